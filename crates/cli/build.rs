@@ -8,9 +8,18 @@ use std::process::Command;
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-env-changed=CIRRUS_COMMIT");
-    let commit = std::env::var("CIRRUS_COMMIT").ok().filter(|commit| !commit.is_empty()).or_else(checked_out);
-    println!("cargo::rustc-env=CIRRUS_COMMIT={}", commit.as_deref().unwrap_or("unknown").trim());
-    Ok(std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("console.rs"), console_files()?)?)
+    let commit = std::env::var("CIRRUS_COMMIT")
+        .ok()
+        .filter(|commit| !commit.is_empty())
+        .or_else(checked_out);
+    println!(
+        "cargo::rustc-env=CIRRUS_COMMIT={}",
+        commit.as_deref().unwrap_or("unknown").trim()
+    );
+    Ok(std::fs::write(
+        Path::new(&std::env::var("OUT_DIR")?).join("console.rs"),
+        console_files()?,
+    )?)
 }
 
 /// Returns the source of a `ConsoleFiles`.
@@ -36,7 +45,12 @@ fn checked_out() -> Option<String> {
     // Name the repository. Otherwise git would also search the parent directories, and might find the repository of another project.
     let repository = Path::new(&std::env::var_os("CARGO_MANIFEST_DIR")?).join("../../.git");
     let git = |arguments: &[&str]| {
-        let output = Command::new("git").arg("--git-dir").arg(&repository).args(arguments).output().ok()?;
+        let output = Command::new("git")
+            .arg("--git-dir")
+            .arg(&repository)
+            .args(arguments)
+            .output()
+            .ok()?;
         let text = String::from_utf8(output.stdout).ok()?;
         output.status.success().then(|| text.trim().to_owned())
     };

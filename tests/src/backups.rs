@@ -15,7 +15,10 @@ use crate::wait::eventually_with_backoff;
 pub async fn moment() -> Result<u64> {
     const APART: Duration = Duration::from_millis(3);
     tokio::time::sleep(APART).await;
-    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis().try_into()?;
+    let now_ms = SystemTime::now()
+        .duration_since(UNIX_EPOCH)?
+        .as_millis()
+        .try_into()?;
     tokio::time::sleep(APART).await;
     Ok(now_ms)
 }
@@ -24,7 +27,10 @@ pub async fn moment() -> Result<u64> {
 pub async fn wait_archived(cluster: &TestCluster) -> Result<()> {
     let now_ms = moment().await?;
     eventually_with_backoff("the archive reaches the present", async || {
-        let run = cluster.command_line().run(&["backup", "list", "-o", "json"]).await?;
+        let run = cluster
+            .command_line()
+            .run(&["backup", "list", "-o", "json"])
+            .await?;
         let listed: Value = serde_json::from_str(&run.output).context(run.errors)?;
         ensure!(listed["until_ms"].as_u64() > Some(now_ms), "{listed}");
         Ok(())
@@ -37,7 +43,11 @@ pub fn files_below(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory)? {
         let path = entry?.path();
-        files.extend(if path.is_dir() { files_below(&path)? } else { vec![path] });
+        files.extend(if path.is_dir() {
+            files_below(&path)?
+        } else {
+            vec![path]
+        });
     }
     files.sort();
     Ok(files)
@@ -46,8 +56,12 @@ pub fn files_below(directory: &Path) -> Result<Vec<PathBuf>> {
 impl TestCluster {
     /// Starts a cluster of any size, and returns it with a client that uses request ids.
     pub async fn with_shape(nodes: u64, shards: u32) -> Result<(TestCluster, Client)> {
-        let mut cluster =
-            TestCluster::start(ClusterOptions { nodes: nodes.min(3), shards, ..Default::default() }).await?;
+        let mut cluster = TestCluster::start(ClusterOptions {
+            nodes: nodes.min(3),
+            shards,
+            ..Default::default()
+        })
+        .await?;
         for node_id in 4..=nodes {
             cluster.add_node(node_id, &[]).await?;
         }
@@ -57,9 +71,15 @@ impl TestCluster {
 
     /// Makes a directory the cluster's archive, which follows quickly, and returns its path.
     pub async fn begin_archive(&self) -> Result<String> {
-        let url = self.directory()?.join("archive").to_string_lossy().into_owned();
+        let url = self
+            .directory()?
+            .join("archive")
+            .to_string_lossy()
+            .into_owned();
         set(&self.client(true).await?, "archive_interval_ms", 200).await?;
-        self.command_line().json(&["backup", "create", &url]).await?;
+        self.command_line()
+            .json(&["backup", "create", &url])
+            .await?;
         Ok(url)
     }
 

@@ -66,7 +66,11 @@ pub struct ClusterOptions {
 impl ClusterOptions {
     /// Returns the options for a test of failover: three nodes with this many shards, and with the timeouts of production.
     pub fn failover(shards: u32) -> ClusterOptions {
-        ClusterOptions { shards, timeouts: Timeouts::Production, ..ClusterOptions::default() }
+        ClusterOptions {
+            shards,
+            timeouts: Timeouts::Production,
+            ..ClusterOptions::default()
+        }
     }
 }
 
@@ -140,13 +144,21 @@ impl Node {
 pub fn cirrus_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("CIRRUS_BIN") {
         let path = PathBuf::from(path);
-        ensure!(path.is_file(), "CIRRUS_BIN names {}, which is not a file", path.display());
+        ensure!(
+            path.is_file(),
+            "CIRRUS_BIN names {}, which is not a file",
+            path.display()
+        );
         return Ok(path);
     }
     // Cargo puts tests into <target>/<profile>/deps, and other programs into <target>/<profile>.
     let own = std::env::current_exe().context("the test's own path")?;
     let folder = own.parent().context("a program is in a folder")?;
-    let profile = if folder.ends_with("deps") { folder.parent().unwrap_or(folder) } else { folder };
+    let profile = if folder.ends_with("deps") {
+        folder.parent().unwrap_or(folder)
+    } else {
+        folder
+    };
     let path = profile.join("cirrus");
     ensure!(
         path.is_file(),
@@ -179,7 +191,11 @@ impl TestCluster {
 
     /// Starts a cluster for a test that is not about replication: one node, or three in the long checks.
     pub async fn of_any_size() -> Result<TestCluster> {
-        TestCluster::start(ClusterOptions { nodes: size(1, 3), ..ClusterOptions::default() }).await
+        TestCluster::start(ClusterOptions {
+            nodes: size(1, 3),
+            ..ClusterOptions::default()
+        })
+        .await
     }
 
     /// Starts three nodes with default options.
@@ -199,11 +215,18 @@ impl TestCluster {
             nodes.insert(node_id, Node::prepare(directory.path(), node_id)?);
         }
         let network = match options.network {
-            true => Some(Network::start(&nodes.iter().map(|(&id, node)| (id, node.listen)).collect())?),
+            true => Some(Network::start(
+                &nodes.iter().map(|(&id, node)| (id, node.listen)).collect(),
+            )?),
             false => None,
         };
         std::fs::write(directory.path().join("cirrus.toml"), &options.config)?;
-        let mut cluster = TestCluster { nodes, options, network, directory: Some(directory) };
+        let mut cluster = TestCluster {
+            nodes,
+            options,
+            network,
+            directory: Some(directory),
+        };
         cluster.create_certificates()?;
         Ok(cluster)
     }
@@ -217,12 +240,26 @@ impl TestCluster {
     }
 
     fn spawn(&mut self, node_id: u64) -> Result<()> {
-        let everyone = self.node_ids().into_iter().map(|id| self.advertised(id)).collect::<Result<Vec<_>>>()?;
-        let (advertised, security_flags) = (self.advertised(node_id)?, self.security_flags(node_id)?);
-        let node = self.nodes.get_mut(&node_id).with_context(|| format!("there is no node {node_id}"))?;
+        let everyone = self
+            .node_ids()
+            .into_iter()
+            .map(|id| self.advertised(id))
+            .collect::<Result<Vec<_>>>()?;
+        let (advertised, security_flags) =
+            (self.advertised(node_id)?, self.security_flags(node_id)?);
+        let node = self
+            .nodes
+            .get_mut(&node_id)
+            .with_context(|| format!("there is no node {node_id}"))?;
         ensure!(node.process.is_none(), "node {node_id} runs already");
-        let log = OpenOptions::new().create(true).append(true).open(&node.log)?;
-        let worker_threads = self.options.worker_threads.unwrap_or(if node_id % 2 == 1 { 1 } else { 2 });
+        let log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&node.log)?;
+        let worker_threads =
+            self.options
+                .worker_threads
+                .unwrap_or(if node_id % 2 == 1 { 1 } else { 2 });
         let mut command = Command::new(&node.binary);
         command
             .arg("serve")
@@ -240,8 +277,15 @@ impl TestCluster {
             .stdout(log.try_clone()?)
             .stderr(log);
         command.args(["--shards", &self.options.shards.to_string()]);
-        command.args(["--expect", &everyone.len().to_string(), "--join", &everyone.join(",")]);
-        command.envs(self.options.timeouts.of_nodes()?).envs(self.options.environment.clone());
+        command.args([
+            "--expect",
+            &everyone.len().to_string(),
+            "--join",
+            &everyone.join(","),
+        ]);
+        command
+            .envs(self.options.timeouts.of_nodes()?)
+            .envs(self.options.environment.clone());
         command
             .env("CIRRUS_MEMCACHED_LISTEN", node.memcached.to_string())
             .env("CIRRUS_REDIS_LISTEN", node.redis.to_string());
@@ -251,10 +295,18 @@ impl TestCluster {
         if self.network.is_some() {
             command.args(["--advertise", &advertised]);
         }
-        if let Some(directory) = self.directory.as_ref().filter(|_| !self.options.config.is_empty()) {
-            command.arg("--config").arg(directory.path().join("cirrus.toml"));
+        if let Some(directory) = self
+            .directory
+            .as_ref()
+            .filter(|_| !self.options.config.is_empty())
+        {
+            command
+                .arg("--config")
+                .arg(directory.path().join("cirrus.toml"));
         }
-        let process = command.spawn().with_context(|| format!("starting {}", node.binary.display()))?;
+        let process = command
+            .spawn()
+            .with_context(|| format!("starting {}", node.binary.display()))?;
         if let Some(network) = &self.network {
             network.set_process(node_id, process.id());
         }
@@ -265,12 +317,17 @@ impl TestCluster {
 
     /// Returns the address at which other nodes and clients reach a node.
     fn advertised(&self, node_id: u64) -> Result<String> {
-        let relay = self.network.as_ref().and_then(|network| network.address(node_id));
+        let relay = self
+            .network
+            .as_ref()
+            .and_then(|network| network.address(node_id));
         Ok(relay.unwrap_or(self.of(node_id)?.listen).to_string())
     }
 
     fn of(&self, node_id: u64) -> Result<&Node> {
-        self.nodes.get(&node_id).with_context(|| format!("there is no node {node_id}"))
+        self.nodes
+            .get(&node_id)
+            .with_context(|| format!("there is no node {node_id}"))
     }
 
     /// Returns the ids of all nodes.
@@ -280,7 +337,11 @@ impl TestCluster {
 
     /// Returns the ids of all nodes that are running and not paused.
     pub fn awake(&self) -> Vec<u64> {
-        self.nodes.iter().filter(|(_, node)| node.process.is_some() && !node.paused).map(|(&id, _)| id).collect()
+        self.nodes
+            .iter()
+            .filter(|(_, node)| node.process.is_some() && !node.paused)
+            .map(|(&id, _)| id)
+            .collect()
     }
 
     /// Returns a node's own gRPC address, host:port, even if a relay forwards the other nodes' traffic to it.
@@ -297,13 +358,17 @@ impl TestCluster {
     pub fn wipe(&self, node_id: u64) -> Result<()> {
         let node = self.of(node_id)?;
         ensure!(node.process.is_none(), "node {node_id} runs");
-        std::fs::remove_dir_all(&node.directory).with_context(|| format!("removing {}", node.directory.display()))
+        std::fs::remove_dir_all(&node.directory)
+            .with_context(|| format!("removing {}", node.directory.display()))
     }
 
     /// Assigns new ports to a stopped node.
     pub fn move_to_other_ports(&mut self, node_id: u64) -> Result<()> {
         let ([listen, http], reserved) = reserve_ports()?;
-        let node = self.nodes.get_mut(&node_id).with_context(|| format!("there is no node {node_id}"))?;
+        let node = self
+            .nodes
+            .get_mut(&node_id)
+            .with_context(|| format!("there is no node {node_id}"))?;
         ensure!(node.process.is_none(), "node {node_id} runs");
         (node.listen, node.http, node._reserved) = (listen, http, reserved);
         Ok(())
@@ -339,37 +404,62 @@ impl TestCluster {
 
     /// Returns the gRPC addresses of all nodes.
     pub fn endpoints(&self) -> Vec<String> {
-        self.nodes.values().map(|node| node.listen.to_string()).collect()
+        self.nodes
+            .values()
+            .map(|node| node.listen.to_string())
+            .collect()
     }
 
     /// Returns the network between the nodes.
     pub fn network(&self) -> Result<&Network> {
-        self.network.as_ref().context("the cluster was started without `network`")
+        self.network
+            .as_ref()
+            .context("the cluster was started without `network`")
     }
 
     /// Returns the directory with the cluster's files.
     pub fn directory(&self) -> Result<&Path> {
-        Ok(self.directory.as_ref().context("the directory is there until the cluster is dropped")?.path())
+        Ok(self
+            .directory
+            .as_ref()
+            .context("the directory is there until the cluster is dropped")?
+            .path())
     }
 
     /// Creates a client that sends requests to one node only.
     pub fn node(&self, node_id: u64) -> Result<NodeClient> {
-        NodeClient::with_connector(&self.endpoint(node_id)?, REQUEST_TIMEOUT, self.config_as(&self.admin()?)?.connector)
+        NodeClient::with_connector(
+            &self.endpoint(node_id)?,
+            REQUEST_TIMEOUT,
+            self.config_as(&self.admin()?)?.connector,
+        )
     }
 
     /// Creates a client for each node, like [`TestCluster::node`].
     pub fn all_nodes(&self) -> Result<Vec<NodeClient>> {
-        self.node_ids().into_iter().map(|node_id| self.node(node_id)).collect()
+        self.node_ids()
+            .into_iter()
+            .map(|node_id| self.node(node_id))
+            .collect()
     }
 
     /// Creates a Rust client that knows the addresses of all nodes.
     pub async fn client(&self, request_ids: bool) -> Result<Client> {
-        Ok(Client::connect(ClientConfig { request_ids, ..self.config_as(&self.admin()?)? }).await?)
+        Ok(Client::connect(ClientConfig {
+            request_ids,
+            ..self.config_as(&self.admin()?)?
+        })
+        .await?)
     }
 
     fn signal(&self, node_id: u64, signal: Signal) -> Result<()> {
-        let process = self.of(node_id)?.process.as_ref().with_context(|| format!("node {node_id} does not run"))?;
-        kill(Pid::from_raw(process.id().try_into()?), signal).with_context(|| format!("{signal} to node {node_id}"))
+        let process = self
+            .of(node_id)?
+            .process
+            .as_ref()
+            .with_context(|| format!("node {node_id} does not run"))?;
+        kill(Pid::from_raw(process.id().try_into()?), signal)
+            .with_context(|| format!("{signal} to node {node_id}"))
     }
 
     /// Kills a node (SIGKILL), and waits until it has ended.
@@ -380,8 +470,12 @@ impl TestCluster {
 
     /// Kills all nodes (SIGKILL), as close to simultaneously as possible.
     pub async fn kill9_all(&mut self) -> Result<()> {
-        let running: Vec<u64> =
-            self.nodes.iter().filter(|(_, node)| node.process.is_some()).map(|(&id, _)| id).collect();
+        let running: Vec<u64> = self
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.process.is_some())
+            .map(|(&id, _)| id)
+            .collect();
         for &node_id in &running {
             self.signal(node_id, Signal::SIGKILL)?;
         }
@@ -412,15 +506,24 @@ impl TestCluster {
     }
 
     async fn wait_gone(&mut self, node_id: u64) -> Result<ExitStatus> {
-        let node = self.nodes.get_mut(&node_id).with_context(|| format!("there is no node {node_id}"))?;
-        let process = node.process.as_mut().with_context(|| format!("node {node_id} does not run"))?;
+        let node = self
+            .nodes
+            .get_mut(&node_id)
+            .with_context(|| format!("there is no node {node_id}"))?;
+        let process = node
+            .process
+            .as_mut()
+            .with_context(|| format!("node {node_id} does not run"))?;
         let deadline = Instant::now() + STOPPED_WITHIN;
         loop {
             if let Some(status) = process.try_wait()? {
                 node.process = None;
                 return Ok(status);
             }
-            ensure!(Instant::now() < deadline, "node {node_id} still runs after {STOPPED_WITHIN:?}");
+            ensure!(
+                Instant::now() < deadline,
+                "node {node_id} still runs after {STOPPED_WITHIN:?}"
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -439,20 +542,27 @@ impl TestCluster {
     /// Pauses a node (SIGSTOP). The process halts, and its connections stay open.
     pub fn pause(&mut self, node_id: u64) -> Result<()> {
         self.signal(node_id, Signal::SIGSTOP)?;
-        self.nodes.entry(node_id).and_modify(|node| node.paused = true);
+        self.nodes
+            .entry(node_id)
+            .and_modify(|node| node.paused = true);
         Ok(())
     }
 
     /// Resumes a paused node (SIGCONT).
     pub fn resume(&mut self, node_id: u64) -> Result<()> {
         self.signal(node_id, Signal::SIGCONT)?;
-        self.nodes.entry(node_id).and_modify(|node| node.paused = false);
+        self.nodes
+            .entry(node_id)
+            .and_modify(|node| node.paused = false);
         Ok(())
     }
 
     /// Whether the node's process is running.
     pub fn is_running(&mut self, node_id: u64) -> Result<bool> {
-        let node = self.nodes.get_mut(&node_id).with_context(|| format!("there is no node {node_id}"))?;
+        let node = self
+            .nodes
+            .get_mut(&node_id)
+            .with_context(|| format!("there is no node {node_id}"))?;
         match &mut node.process {
             Some(process) => Ok(process.try_wait()?.is_none()),
             None => Ok(false),
@@ -460,16 +570,26 @@ impl TestCluster {
     }
 
     fn logs_say(&self, text: &str) -> bool {
-        self.nodes.values().any(|node| std::fs::read_to_string(&node.log).is_ok_and(|log| log.contains(text)))
+        self.nodes
+            .values()
+            .any(|node| std::fs::read_to_string(&node.log).is_ok_and(|log| log.contains(text)))
     }
 
     /// Keeps the directory on disk, and prints its path.
     fn keep_logs(&mut self) {
-        let Some(directory) = self.directory.take() else { return };
-        eprintln!("the nodes' files are kept in {}", directory.keep().display());
+        let Some(directory) = self.directory.take() else {
+            return;
+        };
+        eprintln!(
+            "the nodes' files are kept in {}",
+            directory.keep().display()
+        );
         for (node_id, node) in &self.nodes {
             eprintln!("--- end of node {node_id}'s log, {}", node.log.display());
-            eprintln!("{}", end_of(&node.log, 4000).unwrap_or_else(|error| format!("unreadable: {error}")));
+            eprintln!(
+                "{}",
+                end_of(&node.log, 4000).unwrap_or_else(|error| format!("unreadable: {error}"))
+            );
         }
     }
 }

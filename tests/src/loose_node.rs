@@ -30,8 +30,14 @@ impl LooseNode {
     pub fn start_command(directory: &Path, name: &str, mut command: Command) -> Result<LooseNode> {
         let log = directory.join(format!("{name}.log"));
         let file = File::create(&log)?;
-        command.arg("--exit-with-parent").stdin(Stdio::piped()).stdout(file.try_clone()?).stderr(file);
-        let process = command.spawn().with_context(|| format!("{command:?} does not start"))?;
+        command
+            .arg("--exit-with-parent")
+            .stdin(Stdio::piped())
+            .stdout(file.try_clone()?)
+            .stderr(file);
+        let process = command
+            .spawn()
+            .with_context(|| format!("{command:?} does not start"))?;
         Ok(LooseNode { process, log })
     }
 
@@ -40,15 +46,24 @@ impl LooseNode {
         self.until_it_logs("listening").await?;
         let log = self.log()?;
         let address = |name: &str| {
-            let found = log.split_whitespace().find_map(|word| word.strip_prefix(name));
-            Ok::<_, anyhow::Error>(found.with_context(|| format!("no {name} in {log}"))?.parse()?)
+            let found = log
+                .split_whitespace()
+                .find_map(|word| word.strip_prefix(name));
+            Ok::<_, anyhow::Error>(
+                found
+                    .with_context(|| format!("no {name} in {log}"))?
+                    .parse()?,
+            )
         };
         Ok((address("grpc=")?, address("http=")?))
     }
 
     /// Stops the node with SIGTERM, and waits until it has ended.
     pub fn stop(mut self) -> Result<ExitStatus> {
-        kill(Pid::from_raw(self.process.id().try_into()?), Signal::SIGTERM)?;
+        kill(
+            Pid::from_raw(self.process.id().try_into()?),
+            Signal::SIGTERM,
+        )?;
         Ok(self.process.wait()?)
     }
 

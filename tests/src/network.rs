@@ -40,26 +40,47 @@ impl Network {
         let mut addresses = BTreeMap::new();
         let mut relays = Vec::new();
         for (&node_id, &target) in nodes {
-            let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("a relay's port")?;
+            let listener =
+                std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("a relay's port")?;
             listener.set_nonblocking(true)?;
             addresses.insert(node_id, listener.local_addr()?);
-            relays.push((listener, Relay { node_id, target, callers: callers.clone(), cut: cut_watch.clone() }));
+            relays.push((
+                listener,
+                Relay {
+                    node_id,
+                    target,
+                    callers: callers.clone(),
+                    cut: cut_watch.clone(),
+                },
+            ));
         }
         // The relays have their own thread, so that a busy test does not slow them down.
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        std::thread::Builder::new().name("network".to_owned()).spawn(move || {
-            runtime.block_on(async move {
-                for (listener, relay) in relays {
-                    match TcpListener::from_std(listener) {
-                        Ok(listener) => drop(tokio::spawn(relay.run(listener))),
-                        Err(error) => eprintln!("the relay of node {} did not start: {error}", relay.node_id),
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        std::thread::Builder::new()
+            .name("network".to_owned())
+            .spawn(move || {
+                runtime.block_on(async move {
+                    for (listener, relay) in relays {
+                        match TcpListener::from_std(listener) {
+                            Ok(listener) => drop(tokio::spawn(relay.run(listener))),
+                            Err(error) => eprintln!(
+                                "the relay of node {} did not start: {error}",
+                                relay.node_id
+                            ),
+                        }
                     }
-                }
-                // Waits until the network is dropped.
-                let _ = stopped.await;
-            });
-        })?;
-        Ok(Network { addresses, cut, callers, _stop: stop })
+                    // Waits until the network is dropped.
+                    let _ = stopped.await;
+                });
+            })?;
+        Ok(Network {
+            addresses,
+            cut,
+            callers,
+            _stop: stop,
+        })
     }
 
     /// Returns the address of a node's relay, at which other nodes reach the node.
@@ -69,7 +90,11 @@ impl Network {
 
     /// Sets the process id of a node, by which the relays recognise the node's connections.
     pub fn set_process(&self, node_id: u64, process_id: u32) {
-        self.callers.processes.lock().unwrap_or_else(PoisonError::into_inner).insert(node_id, process_id);
+        self.callers
+            .processes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(node_id, process_id);
     }
 
     /// Cuts all links of a node, in both directions.
@@ -105,7 +130,11 @@ impl Relay {
     async fn run(self, listener: TcpListener) {
         loop {
             match listener.accept().await {
-                Ok((incoming, peer)) => drop(tokio::spawn(self.clone().carry(incoming, peer, Instant::now()))),
+                Ok((incoming, peer)) => drop(tokio::spawn(self.clone().carry(
+                    incoming,
+                    peer,
+                    Instant::now(),
+                ))),
                 Err(error) => {
                     eprintln!("the relay of node {} cannot accept: {error}", self.node_id);
                     tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -116,13 +145,21 @@ impl Relay {
 
     async fn carry(self, incoming: TcpStream, peer: SocketAddr, accepted_at: Instant) {
         let local = incoming.local_addr().ok();
-        let wire = Wire { relay: &self, peer, local, accepted_at, caller: OnceCell::new() };
+        let wire = Wire {
+            relay: &self,
+            peer,
+            local,
+            accepted_at,
+            caller: OnceCell::new(),
+        };
         let mut cut = self.cut.clone();
         if wire.wait_until_whole(&mut cut, Way::In).await.is_err() {
             return;
         }
         // If the node is down, the relay closes the incoming connection, as the node's own operating system would.
-        let Ok(outgoing) = TcpStream::connect(self.target).await else { return };
+        let Ok(outgoing) = TcpStream::connect(self.target).await else {
+            return;
+        };
         let _ = (incoming.set_nodelay(true), outgoing.set_nodelay(true));
         let (incoming_read, incoming_write) = incoming.into_split();
         let (outgoing_read, outgoing_write) = outgoing.into_split();
@@ -148,14 +185,35 @@ struct Callers {
 
 impl Callers {
     /// Returns the node whose process owns the other end of a connection.
-    async fn node_behind(&self, peer: SocketAddr, local: SocketAddr, accepted_at: Instant) -> Option<u64> {
+    async fn node_behind(
+        &self,
+        peer: SocketAddr,
+        local: SocketAddr,
+        accepted_at: Instant,
+    ) -> Option<u64> {
         let mut found = self.found.lock().await;
-        if found.as_ref().is_none_or(|(began, _)| *began <= accepted_at) {
-            let processes = self.processes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if found
+            .as_ref()
+            .is_none_or(|(began, _)| *began <= accepted_at)
+        {
+            let processes = self
+                .processes
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .clone();
             let began = Instant::now();
-            *found = Some((began, tokio::task::spawn_blocking(|| sockets_of(processes)).await.ok()?));
+            *found = Some((
+                began,
+                tokio::task::spawn_blocking(|| sockets_of(processes))
+                    .await
+                    .ok()?,
+            ));
         }
-        found.as_ref()?.1.get(&(hexadecimal(peer)?, hexadecimal(local)?)).copied()
+        found
+            .as_ref()?
+            .1
+            .get(&(hexadecimal(peer)?, hexadecimal(local)?))
+            .copied()
     }
 }
 
@@ -163,9 +221,14 @@ impl Callers {
 fn sockets_of(processes: BTreeMap<u64, u32>) -> BTreeMap<Ends, u64> {
     let mut owners = BTreeMap::new();
     for (node_id, process_id) in processes {
-        let files = std::fs::read_dir(format!("/proc/{process_id}/fd")).into_iter().flatten().flatten();
+        let files = std::fs::read_dir(format!("/proc/{process_id}/fd"))
+            .into_iter()
+            .flatten()
+            .flatten();
         for target in files.filter_map(|file| std::fs::read_link(file.path()).ok()) {
-            let inode = target.to_str().and_then(|target| target.strip_prefix("socket:[")?.strip_suffix(']'));
+            let inode = target
+                .to_str()
+                .and_then(|target| target.strip_prefix("socket:[")?.strip_suffix(']'));
             owners.extend(inode.map(|inode| (inode.to_owned(), node_id)));
         }
     }
@@ -173,7 +236,9 @@ fn sockets_of(processes: BTreeMap<u64, u32>) -> BTreeMap<Ends, u64> {
     let sockets = table.lines().skip(1).filter_map(|line| {
         let mut fields = line.split_whitespace();
         let (own, other, inode) = (fields.nth(1)?, fields.next()?, fields.nth(6)?);
-        owners.get(inode).map(|node_id| ((own.to_owned(), other.to_owned()), *node_id))
+        owners
+            .get(inode)
+            .map(|node_id| ((own.to_owned(), other.to_owned()), *node_id))
     });
     sockets.collect()
 }
@@ -181,7 +246,11 @@ fn sockets_of(processes: BTreeMap<u64, u32>) -> BTreeMap<Ends, u64> {
 fn hexadecimal(address: SocketAddr) -> Option<String> {
     match address {
         // The kernel prints the address as a number in the machine's byte order.
-        SocketAddr::V4(v4) => Some(format!("{:08X}:{:04X}", u32::from_ne_bytes(v4.ip().octets()), v4.port())),
+        SocketAddr::V4(v4) => Some(format!(
+            "{:08X}:{:04X}",
+            u32::from_ne_bytes(v4.ip().octets()),
+            v4.port()
+        )),
         SocketAddr::V6(_) => None,
     }
 }
@@ -205,7 +274,12 @@ struct Wire<'a> {
 
 impl Wire<'_> {
     async fn caller(&self) -> Option<u64> {
-        let find = async || self.relay.callers.node_behind(self.peer, self.local?, self.accepted_at).await;
+        let find = async || {
+            self.relay
+                .callers
+                .node_behind(self.peer, self.local?, self.accepted_at)
+                .await
+        };
         *self.caller.get_or_init(find).await
     }
 
@@ -218,12 +292,16 @@ impl Wire<'_> {
         if cut.borrow().is_empty() {
             return Ok(());
         }
-        let Some(caller) = self.caller().await else { return Ok(()) };
+        let Some(caller) = self.caller().await else {
+            return Ok(());
+        };
         let direction = match way {
             Way::In => (caller, self.relay.node_id),
             Way::Out => (self.relay.node_id, caller),
         };
-        cut.wait_for(|cut| !cut.contains(&direction)).await.map(drop)
+        cut.wait_for(|cut| !cut.contains(&direction))
+            .await
+            .map(drop)
     }
 
     /// Finds the caller as soon as any link is cut, because this is no longer possible after the caller has closed its end. Never returns.
@@ -235,7 +313,12 @@ impl Wire<'_> {
     }
 }
 
-async fn copy(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, wire: &Wire<'_>, way: Way) -> io::Result<()> {
+async fn copy(
+    mut from: OwnedReadHalf,
+    mut to: OwnedWriteHalf,
+    wire: &Wire<'_>,
+    way: Way,
+) -> io::Result<()> {
     let mut cut = wire.relay.cut.clone();
     let gone = |_| io::Error::from(io::ErrorKind::NotConnected);
     let mut buffer = vec![0; 64 * 1024];
@@ -264,40 +347,65 @@ mod tests {
     const ARRIVAL_MAX: Duration = Duration::from_secs(60);
 
     async fn byte_arrives(stream: &mut TcpStream, expected: u8) -> bool {
-        tokio::time::timeout(ARRIVAL_MAX, stream.read_u8()).await.is_ok_and(|byte| byte.unwrap() == expected)
+        tokio::time::timeout(ARRIVAL_MAX, stream.read_u8())
+            .await
+            .is_ok_and(|byte| byte.unwrap() == expected)
     }
 
     async fn is_silent(stream: &mut TcpStream) -> bool {
-        tokio::time::timeout(SILENCE, stream.read_u8()).await.is_err()
+        tokio::time::timeout(SILENCE, stream.read_u8())
+            .await
+            .is_err()
     }
 
     #[tokio::test]
     async fn each_direction_is_cut_alone_and_nothing_is_lost() {
         let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let nodes = BTreeMap::from([(1, server.local_addr().unwrap()), (2, server.local_addr().unwrap())]);
+        let nodes = BTreeMap::from([
+            (1, server.local_addr().unwrap()),
+            (2, server.local_addr().unwrap()),
+        ]);
         let network = Network::start(&nodes).unwrap();
         // This process acts as node 1, and connects to node 2.
         network.set_process(1, std::process::id());
-        let mut caller = TcpStream::connect(network.address(2).unwrap()).await.unwrap();
+        let mut caller = TcpStream::connect(network.address(2).unwrap())
+            .await
+            .unwrap();
         let (mut called, _) = server.accept().await.unwrap();
 
         caller.write_u8(1).await.unwrap();
         assert!(byte_arrives(&mut called, 1).await);
         network.cut(1, 2);
         caller.write_u8(2).await.unwrap();
-        assert!(is_silent(&mut called).await, "the cut direction carries bytes");
+        assert!(
+            is_silent(&mut called).await,
+            "the cut direction carries bytes"
+        );
         called.write_u8(3).await.unwrap();
-        assert!(byte_arrives(&mut caller, 3).await, "the other direction is cut, too");
+        assert!(
+            byte_arrives(&mut caller, 3).await,
+            "the other direction is cut, too"
+        );
         network.heal();
-        assert!(byte_arrives(&mut called, 2).await, "what was held back is lost");
+        assert!(
+            byte_arrives(&mut called, 2).await,
+            "what was held back is lost"
+        );
 
         network.isolate(2);
         caller.write_u8(4).await.unwrap();
         called.write_u8(5).await.unwrap();
         assert!(is_silent(&mut called).await && is_silent(&mut caller).await);
-        let mut late = TcpStream::connect(network.address(2).unwrap()).await.unwrap();
+        let mut late = TcpStream::connect(network.address(2).unwrap())
+            .await
+            .unwrap();
         late.write_u8(6).await.unwrap();
-        assert!(tokio::time::timeout(SILENCE, server.accept()).await.is_err(), "a new connection passes the cut");
+        assert!(
+            tokio::time::timeout(SILENCE, server.accept())
+                .await
+                .is_err(),
+            "a new connection passes the cut"
+        );
         network.heal();
         assert!(byte_arrives(&mut called, 4).await && byte_arrives(&mut caller, 5).await);
         let (mut late_called, _) = server.accept().await.unwrap();
@@ -307,10 +415,15 @@ mod tests {
     #[tokio::test]
     async fn connections_of_others_are_never_cut() {
         let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let nodes = BTreeMap::from([(1, server.local_addr().unwrap()), (2, server.local_addr().unwrap())]);
+        let nodes = BTreeMap::from([
+            (1, server.local_addr().unwrap()),
+            (2, server.local_addr().unwrap()),
+        ]);
         let network = Network::start(&nodes).unwrap();
         network.isolate(1);
-        let mut caller = TcpStream::connect(network.address(1).unwrap()).await.unwrap();
+        let mut caller = TcpStream::connect(network.address(1).unwrap())
+            .await
+            .unwrap();
         caller.write_u8(1).await.unwrap();
         let (mut called, _) = server.accept().await.unwrap();
         assert!(byte_arrives(&mut called, 1).await);

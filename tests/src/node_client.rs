@@ -9,8 +9,9 @@ use cirrus_proto::v1::key_value_client::KeyValueClient;
 use cirrus_proto::v1::procedures_client::ProceduresClient;
 use cirrus_proto::v1::sql_client::SqlClient;
 use cirrus_proto::v1::{
-    CallRequest, DeleteRequest, GetRequest, GetResponse, IncrementRequest, Library, PutRequest, PutResponse,
-    ReadConsistency, RequestId, ScanRequest, ScanResponse, StatusRequest, StatusResponse, UploadLibraryRequest,
+    CallRequest, DeleteRequest, GetRequest, GetResponse, IncrementRequest, Library, PutRequest,
+    PutResponse, ReadConsistency, RequestId, ScanRequest, ScanResponse, StatusRequest,
+    StatusResponse, UploadLibraryRequest,
 };
 use cirrus_proto::{Advice, Failure, Reason, was_never_sent};
 use tonic::service::Interceptor;
@@ -54,8 +55,13 @@ impl NodeClient {
     }
 
     /// The same with a connector, which may use TLS.
-    pub fn with_connector(address: &str, timeout: Duration, connector: Connector) -> Result<NodeClient> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).context("a node's address")?;
+    pub fn with_connector(
+        address: &str,
+        timeout: Duration,
+        connector: Connector,
+    ) -> Result<NodeClient> {
+        let endpoint =
+            Endpoint::from_shared(format!("http://{address}")).context("a node's address")?;
         let endpoint = endpoint
             .connect_timeout(Duration::from_secs(10))
             // A paused node keeps its connections open. Without this setting, requests to it would pile up.
@@ -75,12 +81,24 @@ impl NodeClient {
 
     /// Returns the cluster's status as this node sees it.
     pub async fn status(&self) -> Result<StatusResponse, Status> {
-        Ok(self.cluster.clone().status(StatusRequest::default()).await?.into_inner())
+        Ok(self
+            .cluster
+            .clone()
+            .status(StatusRequest::default())
+            .await?
+            .into_inner())
     }
 
     /// Reads a key.
-    pub async fn get(&self, key: &str, consistency: ReadConsistency) -> Result<GetResponse, Status> {
-        let request = GetRequest { key: key.to_owned().into(), consistency: consistency.into() };
+    pub async fn get(
+        &self,
+        key: &str,
+        consistency: ReadConsistency,
+    ) -> Result<GetResponse, Status> {
+        let request = GetRequest {
+            key: key.to_owned().into(),
+            consistency: consistency.into(),
+        };
         Ok(self.key_value.clone().get(request).await?.into_inner())
     }
 
@@ -92,8 +110,12 @@ impl NodeClient {
 
     /// Stores a value.
     pub async fn put(&self, key: &str, value: impl Into<Vec<u8>>) -> Result<PutResponse, Status> {
-        self.put_request(PutRequest { key: key.to_owned().into(), value: value.into().into(), ..PutRequest::default() })
-            .await
+        self.put_request(PutRequest {
+            key: key.to_owned().into(),
+            value: value.into().into(),
+            ..PutRequest::default()
+        })
+        .await
     }
 
     /// Stores a value, with all options of the request.
@@ -103,28 +125,75 @@ impl NodeClient {
 
     /// Deletes a key. Returns whether it had a value.
     pub async fn delete(&self, key: &str) -> Result<bool, Status> {
-        let request = DeleteRequest { key: key.to_owned().into(), ..DeleteRequest::default() };
-        Ok(self.key_value.clone().delete(request).await?.into_inner().deleted)
+        let request = DeleteRequest {
+            key: key.to_owned().into(),
+            ..DeleteRequest::default()
+        };
+        Ok(self
+            .key_value
+            .clone()
+            .delete(request)
+            .await?
+            .into_inner()
+            .deleted)
     }
 
     /// Adds to a key's value, and returns the sum.
-    pub async fn increment(&self, key: &str, delta: i64, request_id: Option<RequestId>) -> Result<i64, Status> {
-        let request = IncrementRequest { key: key.to_owned().into(), delta, ttl_ms: 0, request_id };
-        Ok(self.key_value.clone().increment(request).await?.into_inner().value)
+    pub async fn increment(
+        &self,
+        key: &str,
+        delta: i64,
+        request_id: Option<RequestId>,
+    ) -> Result<i64, Status> {
+        let request = IncrementRequest {
+            key: key.to_owned().into(),
+            delta,
+            ttl_ms: 0,
+            request_id,
+        };
+        Ok(self
+            .key_value
+            .clone()
+            .increment(request)
+            .await?
+            .into_inner()
+            .value)
     }
 
     /// Calls the procedure "library.function", and returns its result.
-    pub async fn call(&self, procedure: &str, key: &str, arguments: &[&str]) -> Result<Vec<u8>, Status> {
+    pub async fn call(
+        &self,
+        procedure: &str,
+        key: &str,
+        arguments: &[&str],
+    ) -> Result<Vec<u8>, Status> {
         let request = call_request(procedure, key, arguments);
-        Ok(self.procedures.clone().call(request).await?.into_inner().result.to_vec())
+        Ok(self
+            .procedures
+            .clone()
+            .call(request)
+            .await?
+            .into_inner()
+            .result
+            .to_vec())
     }
 
     /// Uploads a library.
     pub async fn upload(&self, name: &str, source: impl Into<Vec<u8>>) -> Result<Library, Status> {
-        let request =
-            UploadLibraryRequest { name: name.to_owned(), source: source.into().into(), ..Default::default() };
-        let response = self.procedures.clone().upload_library(request).await?.into_inner();
-        response.library.ok_or_else(|| Status::data_loss("an upload's response without a library"))
+        let request = UploadLibraryRequest {
+            name: name.to_owned(),
+            source: source.into().into(),
+            ..Default::default()
+        };
+        let response = self
+            .procedures
+            .clone()
+            .upload_library(request)
+            .await?
+            .into_inner();
+        response
+            .library
+            .ok_or_else(|| Status::data_loss("an upload's response without a library"))
     }
 
     /// Returns all pages of a scan.
@@ -143,7 +212,10 @@ pub fn call_request(procedure: &str, key: &str, arguments: &[&str]) -> CallReque
     CallRequest {
         procedure: procedure.to_owned(),
         key: key.to_owned().into(),
-        args: arguments.iter().map(|argument| argument.as_bytes().to_vec().into()).collect(),
+        args: arguments
+            .iter()
+            .map(|argument| argument.as_bytes().to_vec().into())
+            .collect(),
         ..Default::default()
     }
 }
@@ -156,7 +228,10 @@ pub fn reason(status: &Status) -> Option<Reason> {
 /// Whether a request certainly had no effect, because the cluster refused it or because it was never sent.
 pub fn certainly_refused(status: &Status) -> bool {
     if let Some(failure) = Failure::from_status(status) {
-        return matches!(failure.advice(), Advice::FixRequest | Advice::Retry | Advice::RetryElsewhere);
+        return matches!(
+            failure.advice(),
+            Advice::FixRequest | Advice::Retry | Advice::RetryElsewhere
+        );
     }
     was_never_sent(status)
 }

@@ -39,22 +39,44 @@ impl ObjectStore {
     pub async fn start() -> Result<ObjectStore> {
         let mut command = Command::new(python::with_s3().await?);
         python::keep_bytecode(&mut command);
-        let mut server =
-            command.args(["-c", SERVER]).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
-        let port = BufReader::new(server.stdout.take().context("a pipe")?).lines().next_line().await?;
-        let address = format!("127.0.0.1:{}", port.context("the S3 server has not started")?).parse()?;
+        let mut server = command
+            .args(["-c", SERVER])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        let port = BufReader::new(server.stdout.take().context("a pipe")?)
+            .lines()
+            .next_line()
+            .await?;
+        let address = format!(
+            "127.0.0.1:{}",
+            port.context("the S3 server has not started")?
+        )
+        .parse()?;
         let created = exchange(address, "PUT", "/bucket", &[], b"").await?;
-        ensure!(created.code == 200, "{}", String::from_utf8_lossy(&created.body));
+        ensure!(
+            created.code == 200,
+            "{}",
+            String::from_utf8_lossy(&created.body)
+        );
 
-        let (listener, (is_up, state), mut relay) =
-            (TcpListener::bind("127.0.0.1:0").await?, watch::channel(true), JoinSet::new());
+        let (listener, (is_up, state), mut relay) = (
+            TcpListener::bind("127.0.0.1:0").await?,
+            watch::channel(true),
+            JoinSet::new(),
+        );
         let endpoint = format!("http://{}", listener.local_addr()?);
         relay.spawn(async move {
             while let Ok((mut client, _)) = listener.accept().await {
                 let mut state = state.clone();
                 tokio::spawn(async move {
                     let copying = async {
-                        tokio::io::copy_bidirectional(&mut client, &mut TcpStream::connect(address).await?).await
+                        tokio::io::copy_bidirectional(
+                            &mut client,
+                            &mut TcpStream::connect(address).await?,
+                        )
+                        .await
                     };
                     tokio::select! {
                         biased;
@@ -70,8 +92,15 @@ impl ObjectStore {
             ("AWS_ACCESS_KEY_ID", "id"),
             ("AWS_SECRET_ACCESS_KEY", "key"),
         ];
-        let environment = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-        Ok(ObjectStore { environment, is_up, _server: server, _relay: relay })
+        let environment = variables
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .into();
+        Ok(ObjectStore {
+            environment,
+            is_up,
+            _server: server,
+            _relay: relay,
+        })
     }
 
     /// With false, closes all connections, and each new one.

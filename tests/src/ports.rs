@@ -12,7 +12,9 @@ pub(crate) const PORTS: std::ops::Range<u16> = 15_000..32_000;
 /// themselves do not use UDP.
 pub(crate) fn reserve_port(port: u16) -> Option<UdpSocket> {
     let address = (Ipv4Addr::LOCALHOST, port);
-    UdpSocket::bind(address).ok().filter(|_| TcpListener::bind(address).is_ok())
+    UdpSocket::bind(address)
+        .ok()
+        .filter(|_| TcpListener::bind(address).is_ok())
 }
 
 /// Returns addresses on free TCP ports, and the sockets that reserve them.
@@ -20,7 +22,12 @@ pub fn reserve_ports<const N: usize>() -> Result<([SocketAddr; N], Vec<UdpSocket
     let mut reserved = Vec::new();
     for _ in 0..10_000 {
         reserved.extend(reserve_port(rand::rng().random_range(PORTS)));
-        if let Ok(addresses) = reserved.iter().map(UdpSocket::local_addr).collect::<Result<Vec<_>, _>>()?.try_into() {
+        if let Ok(addresses) = reserved
+            .iter()
+            .map(UdpSocket::local_addr)
+            .collect::<Result<Vec<_>, _>>()?
+            .try_into()
+        {
             return Ok((addresses, reserved));
         }
     }

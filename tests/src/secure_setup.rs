@@ -43,18 +43,42 @@ pub struct SecureNode {
 
 impl SecureSetup {
     fn empty() -> Result<SecureSetup> {
-        Ok(SecureSetup { nodes: Vec::new(), started: Vec::new(), dev: None, directory: tempfile::tempdir()? })
+        Ok(SecureSetup {
+            nodes: Vec::new(),
+            started: Vec::new(),
+            dev: None,
+            directory: tempfile::tempdir()?,
+        })
     }
 
     /// Runs `cirrus dev --secure`.
     pub async fn by_dev() -> Result<SecureSetup> {
         let (mut setup, (base_port, reserved)) = (SecureSetup::empty()?, reserve_dev_ports()?);
         let mut command = Command::new(cirrus_binary()?);
-        command.args(["dev", "--unlisted", "--secure", "--shards", "2", "--base-port", &base_port.to_string()]);
-        command.arg("--data-dir").arg(setup.directory.path()).stdout(Stdio::piped()).kill_on_drop(true);
-        let mut process = command.args(["--ready-timeout-ms", &PATIENCE.as_millis().to_string()]).spawn()?;
+        command.args([
+            "dev",
+            "--unlisted",
+            "--secure",
+            "--shards",
+            "2",
+            "--base-port",
+            &base_port.to_string(),
+        ]);
+        command
+            .arg("--data-dir")
+            .arg(setup.directory.path())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true);
+        let mut process = command
+            .args(["--ready-timeout-ms", &PATIENCE.as_millis().to_string()])
+            .spawn()?;
         let mut lines = BufReader::new(process.stdout.take().context("a pipe")?).lines();
-        while !lines.next_line().await?.context("`cirrus dev` has ended")?.starts_with("ready:") {}
+        while !lines
+            .next_line()
+            .await?
+            .context("`cirrus dev` has ended")?
+            .starts_with("ready:")
+        {}
         setup.dev = Some((process, reserved));
         for node_id in 1..=3 {
             setup.nodes.push(SecureNode {
@@ -72,14 +96,22 @@ impl SecureSetup {
     /// Runs `cirrus cert init`, starts node 1, and lets the others join with invitations.
     pub async fn by_invitations() -> Result<SecureSetup> {
         let mut setup = SecureSetup::empty()?;
-        CommandLine::at("127.0.0.1:1").succeeds(&["cert", "init", &setup.path("certs")]).await?;
+        CommandLine::at("127.0.0.1:1")
+            .succeeds(&["cert", "init", &setup.path("certs")])
+            .await?;
         let certificates = setup.path("certs/node-1");
-        let first = setup.serve("node-1", 1, &["--tls-dir", &certificates, "--expect", "1", "--shards", "2"])?;
+        let first = setup.serve(
+            "node-1",
+            1,
+            &["--tls-dir", &certificates, "--expect", "1", "--shards", "2"],
+        )?;
         setup.add(first, certificates, None).await?;
         for node_id in [2, 3] {
             let (name, invitation) = (format!("node-{node_id}"), setup.invite(node_id, &[]).await?);
             let node = setup.join(&name, node_id, &invitation)?;
-            setup.add(node, setup.path(&format!("{name}/tls")), Some(invitation)).await?;
+            setup
+                .add(node, setup.path(&format!("{name}/tls")), Some(invitation))
+                .await?;
         }
         setup.wait_for_voters().await?;
         Ok(setup)
@@ -92,30 +124,60 @@ impl SecureSetup {
 
     /// Returns the administrator's command line.
     pub fn command_line(&self) -> CommandLine {
-        let addresses: Vec<&str> = self.nodes.iter().map(|node| node.address.as_str()).collect();
+        let addresses: Vec<&str> = self
+            .nodes
+            .iter()
+            .map(|node| node.address.as_str())
+            .collect();
         let environment = vec![("CIRRUS_CREDENTIALS".to_owned(), self.path("certs/admin"))];
-        CommandLine { endpoints: addresses.join(","), environment }
+        CommandLine {
+            endpoints: addresses.join(","),
+            environment,
+        }
     }
 
     /// Returns the invitation that `cirrus node invite` prints with these flags.
     pub async fn invite(&self, node_id: u64, flags: &[&str]) -> Result<String> {
         let node_id = node_id.to_string();
         let arguments = [&["node", "invite", "--id", &node_id], flags].concat();
-        Ok(self.command_line().succeeds(&arguments).await?.trim().to_owned())
+        Ok(self
+            .command_line()
+            .succeeds(&arguments)
+            .await?
+            .trim()
+            .to_owned())
     }
 
     /// Starts a node with an invitation. Its data directory has this name.
     pub fn join(&self, name: &str, node_id: u64, invitation: &str) -> Result<LooseNode> {
-        self.serve(name, node_id, &["--join", &self.nodes[0].address, "--invitation", invitation])
+        self.serve(
+            name,
+            node_id,
+            &["--join", &self.nodes[0].address, "--invitation", invitation],
+        )
     }
 
     fn serve(&self, name: &str, node_id: u64, flags: &[&str]) -> Result<LooseNode> {
-        let own = ["--node-id", &node_id.to_string(), "--data-dir", &self.path(name)];
+        let own = [
+            "--node-id",
+            &node_id.to_string(),
+            "--data-dir",
+            &self.path(name),
+        ];
         let any_ports = ["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"];
-        LooseNode::start(self.directory.path(), name, &[&own[..], &any_ports, flags].concat())
+        LooseNode::start(
+            self.directory.path(),
+            name,
+            &[&own[..], &any_ports, flags].concat(),
+        )
     }
 
-    async fn add(&mut self, node: LooseNode, certificates: String, invitation: Option<String>) -> Result<()> {
+    async fn add(
+        &mut self,
+        node: LooseNode,
+        certificates: String,
+        invitation: Option<String>,
+    ) -> Result<()> {
         let (address, http_address) = node.addresses().await?;
         self.nodes.push(SecureNode {
             address: address.to_string(),
@@ -129,14 +191,21 @@ impl SecureSetup {
     }
 
     async fn wait_for_voters(&self) -> Result<()> {
-        eventually("all three nodes vote in the catalog and in both shards", async || {
-            let run = self.command_line().run(&["status", "-o", "json"]).await?;
-            let status: Value = serde_json::from_str(&run.output).context(run.errors)?;
-            let shards = status["shards"].as_array().context("no shards")?;
-            let is_complete = |shard: &&Value| shard["voters"].as_array().is_some_and(|voters| voters.len() == 3);
-            ensure!(shards.iter().filter(is_complete).count() == 3, "{status}");
-            Ok(())
-        })
+        eventually(
+            "all three nodes vote in the catalog and in both shards",
+            async || {
+                let run = self.command_line().run(&["status", "-o", "json"]).await?;
+                let status: Value = serde_json::from_str(&run.output).context(run.errors)?;
+                let shards = status["shards"].as_array().context("no shards")?;
+                let is_complete = |shard: &&Value| {
+                    shard["voters"]
+                        .as_array()
+                        .is_some_and(|voters| voters.len() == 3)
+                };
+                ensure!(shards.iter().filter(is_complete).count() == 3, "{status}");
+                Ok(())
+            },
+        )
         .await
     }
 }
@@ -144,9 +213,12 @@ impl SecureSetup {
 /// Returns a value for `--base-port`, and the sockets that reserve the ports of three nodes.
 pub fn reserve_dev_ports() -> Result<(u16, Vec<UdpSocket>)> {
     let reserve = |base_port: u16| {
-        let reserved =
-            [1, 2, 3, 41, 42, 43, 61, 62, 63, 81, 82, 83].into_iter().map(|offset| reserve_port(base_port + offset));
+        let reserved = [1, 2, 3, 41, 42, 43, 61, 62, 63, 81, 82, 83]
+            .into_iter()
+            .map(|offset| reserve_port(base_port + offset));
         Some((base_port, reserved.collect::<Option<_>>()?))
     };
-    (0..10_000).find_map(|_| reserve(rand::random_range(PORTS))).with_context(|| format!("no free ports in {PORTS:?}"))
+    (0..10_000)
+        .find_map(|_| reserve(rand::random_range(PORTS)))
+        .with_context(|| format!("no free ports in {PORTS:?}"))
 }

@@ -26,7 +26,10 @@ pub async fn eventually<T>(what: &str, condition: impl AsyncFnMut() -> Result<T>
 ///
 /// # Errors
 /// The last error of `condition`, after [`PATIENCE`].
-pub async fn eventually_with_backoff<T>(what: &str, condition: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+pub async fn eventually_with_backoff<T>(
+    what: &str,
+    condition: impl AsyncFnMut() -> Result<T>,
+) -> Result<T> {
     poll(PATIENCE, PAUSE_MAX, what, condition).await
 }
 
@@ -34,7 +37,11 @@ pub async fn eventually_with_backoff<T>(what: &str, condition: impl AsyncFnMut()
 ///
 /// # Errors
 /// The last error of `condition`, after `bound`.
-pub async fn within<T>(bound: Duration, what: &str, condition: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+pub async fn within<T>(
+    bound: Duration,
+    what: &str,
+    condition: impl AsyncFnMut() -> Result<T>,
+) -> Result<T> {
     poll(bound, PAUSE_MIN, what, condition).await
 }
 

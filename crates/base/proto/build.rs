@@ -43,7 +43,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let public = protox::compile(&files[..12], [&root])?;
     std::fs::write(out.join("cirrus_v1.bin"), public.encode_to_vec())?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
-    std::fs::write(out.join("request_shapes.rs"), request_shapes::generate(&pool)?)?;
+    std::fs::write(
+        out.join("request_shapes.rs"),
+        request_shapes::generate(&pool)?,
+    )?;
     // The maps in these messages are ordered, since plans and reports must not depend on the order of hashes.
     let ordered = [
         "StoredLayout",
@@ -59,7 +62,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "StoredAccess",
         "StoredEncryption",
     ];
-    let builder = tonic_prost_build::configure().codec_path("crate::codec::SizedCodec").bytes(".");
+    let builder = tonic_prost_build::configure()
+        .codec_path("crate::codec::SizedCodec")
+        .bytes(".");
     // Every request moves these enums, so their large and rare variants are boxed.
     let boxed = [
         "Command.kind.sql_run",
@@ -72,11 +77,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "QueryResult.kind.sql_try_upgrade",
         "SqlCommit.step.change",
     ];
-    let builder = boxed.iter().fold(builder, |builder, field| builder.boxed(format!(".cirrus.internal.v1.{field}")));
+    let builder = boxed.iter().fold(builder, |builder, field| {
+        builder.boxed(format!(".cirrus.internal.v1.{field}"))
+    });
     ordered
         .iter()
         .fold(builder, |builder, name| {
-            builder.btree_map(format!(".cirrus.v1.{name}")).btree_map(format!(".cirrus.internal.v1.{name}"))
+            builder
+                .btree_map(format!(".cirrus.v1.{name}"))
+                .btree_map(format!(".cirrus.internal.v1.{name}"))
         })
         .compile_fds(descriptors)?;
     Ok(())

@@ -29,16 +29,17 @@ pub(crate) use import::{ImportCommand, ImportOptions, KeyOptions, Notation};
 pub(crate) use kubernetes::{BackupOptions, KubernetesCommand};
 
 pub(crate) use procedures::{
-    Author, CallArguments, DeployArguments, LibraryName, LogsArgs, ProcedureCommand, ScheduleArguments, TestArguments,
-    TimerArguments, TimerVerb,
+    Author, CallArguments, DeployArguments, LibraryName, LogsArgs, ProcedureCommand,
+    ScheduleArguments, TestArguments, TimerArguments, TimerVerb,
 };
 pub(crate) use security::{
-    AccountCommand, AuditCommand, AuthCommand, CertCommand, KeyCommand, NodeCommand, QuotaCommand, RoleCommand,
-    SecurityCommand, TokenArgs, TokenCommand,
+    AccountCommand, AuditCommand, AuthCommand, CertCommand, KeyCommand, NodeCommand, QuotaCommand,
+    RoleCommand, SecurityCommand, TokenArgs, TokenCommand,
 };
 pub(crate) use serve::{DevArgs, DevCommand, ServeArgs};
 pub(crate) use sql::{
-    ParameterArguments, QueryArguments, RolloutAction, RolloutArguments, SchemaCommand, SetSchemaArguments, SqlCommand,
+    ParameterArguments, QueryArguments, RolloutAction, RolloutArguments, SchemaCommand,
+    SetSchemaArguments, SqlCommand,
 };
 
 /// A strongly consistent key-value service: its nodes and its client.
@@ -56,7 +57,13 @@ pub(crate) struct Cli {
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
     /// gRPC addresses of one or more of the cluster's nodes, separated by commas. [default: a running `cirrus dev`, or 127.0.0.1:7100]
-    #[arg(long, global = true, env = "CIRRUS_ENDPOINTS", value_delimiter = ',', value_name = "HOST:PORT,…")]
+    #[arg(
+        long,
+        global = true,
+        env = "CIRRUS_ENDPOINTS",
+        value_delimiter = ',',
+        value_name = "HOST:PORT,…"
+    )]
     endpoints: Vec<String>,
     /// The id of the expected cluster, as shown by `cirrus status`. Nodes of any other cluster refuse the request.
     #[arg(long, global = true, env = "CIRRUS_CLUSTER", value_name = "ID")]
@@ -66,7 +73,13 @@ pub(crate) struct Global {
     #[arg(long, global = true, env = "CIRRUS_CREDENTIALS", value_name = "DIR")]
     credentials: Option<PathBuf>,
     /// Maximum time for each request, including retries. Reads of the past get at least ten minutes.
-    #[arg(long, global = true, env = "CIRRUS_TIMEOUT_MS", value_name = "MS", default_value_t = 10_000)]
+    #[arg(
+        long,
+        global = true,
+        env = "CIRRUS_TIMEOUT_MS",
+        value_name = "MS",
+        default_value_t = 10_000
+    )]
     pub(crate) timeout_ms: u64,
     /// The output format: readable text, or JSON for programs.
     #[arg(short = 'o', long, global = true, value_enum, default_value_t = Format::Table)]
@@ -92,20 +105,36 @@ impl Global {
     pub(crate) fn target(&self) -> Result<&Target, ClientError> {
         let found = self.target.get_or_init(|| {
             let (endpoints, cluster_id) = (self.endpoints.clone(), self.cluster.clone());
-            Target { endpoints, cluster_id, credentials: self.credentials.clone() }.complete()
+            Target {
+                endpoints,
+                cluster_id,
+                credentials: self.credentials.clone(),
+            }
+            .complete()
         });
-        let unclear =
-            |problem| Failure::invalid_field("endpoints", format!("{problem}; set --endpoints or CIRRUS_ENDPOINTS"));
+        let unclear = |problem| {
+            Failure::invalid_field(
+                "endpoints",
+                format!("{problem}; set --endpoints or CIRRUS_ENDPOINTS"),
+            )
+        };
         found.as_ref().map_err(|problem| unclear(problem).into())
     }
 
     pub(crate) fn credentials(&self) -> Result<Credentials, ClientError> {
-        Ok(Credentials { directory: self.target()?.credentials.clone(), ..Credentials::from_environment() })
+        Ok(Credentials {
+            directory: self.target()?.credentials.clone(),
+            ..Credentials::from_environment()
+        })
     }
 
     /// Returns the same flags, but with the credentials in another directory.
     pub(crate) fn with_credentials(&self, directory: &Path) -> Global {
-        Global { credentials: Some(directory.to_owned()), target: OnceLock::new(), ..self.clone() }
+        Global {
+            credentials: Some(directory.to_owned()),
+            target: OnceLock::new(),
+            ..self.clone()
+        }
     }
 
     /// Connects a client that waits long enough for reads of the past, or of all databases.
@@ -117,7 +146,8 @@ impl Global {
     /// Connects a client to the cluster that the flags name.
     pub(crate) async fn client(&self) -> Result<Client, ClientError> {
         let (target, timeout) = (self.target()?, Duration::from_millis(self.timeout_ms));
-        let defaults = ClientConfig::new(&target.endpoints).with_credentials(&self.credentials()?)?;
+        let defaults =
+            ClientConfig::new(&target.endpoints).with_credentials(&self.credentials()?)?;
         Client::connect(ClientConfig {
             timeout,
             cluster_id: target.cluster_id.clone(),
@@ -159,7 +189,12 @@ pub(crate) enum Command {
     /// Say whether the node on this machine is ready, and if not, why; exit 1 if it is not. This needs no credentials.
     Health {
         /// The node's HTTP address.
-        #[arg(long, env = "CIRRUS_HTTP_LISTEN", value_name = "HOST:PORT", default_value = "127.0.0.1:7180")]
+        #[arg(
+            long,
+            env = "CIRRUS_HTTP_LISTEN",
+            value_name = "HOST:PORT",
+            default_value = "127.0.0.1:7180"
+        )]
         address: String,
         /// Only check that it needs no restart.
         #[arg(long)]
@@ -195,7 +230,12 @@ pub(crate) enum Command {
     /// Without flags, only show what may be lost.
     Recover {
         /// The ids of all nodes that do not answer. They are removed for good.
-        #[arg(long, value_delimiter = ',', value_name = "ID,…", requires = "accept_data_loss")]
+        #[arg(
+            long,
+            value_delimiter = ',',
+            value_name = "ID,…",
+            requires = "accept_data_loss"
+        )]
         lost: Vec<u64>,
         /// Go on with the surviving replicas, although they may lack acknowledged writes.
         #[arg(long)]
@@ -369,12 +409,28 @@ mod tests {
 
     #[test]
     fn deltas_and_arguments_may_be_negative() {
-        for (line, expected) in [("incr k", 1), ("incr k -5", -5), ("incr k -5 -o json", -5), ("incr -o json k 7", 7)] {
-            let Command::Incr(args) = parse(line).command else { panic!("{line}") };
-            assert_eq!((args.key.to_str().unwrap(), args.delta), ("k", expected), "{line}");
+        for (line, expected) in [
+            ("incr k", 1),
+            ("incr k -5", -5),
+            ("incr k -5 -o json", -5),
+            ("incr -o json k 7", 7),
+        ] {
+            let Command::Incr(args) = parse(line).command else {
+                panic!("{line}")
+            };
+            assert_eq!(
+                (args.key.to_str().unwrap(), args.delta),
+                ("k", expected),
+                "{line}"
+            );
         }
-        for line in ["proc call counters.incr --key hits -5 x", "proc call counters.incr -5 x --key hits"] {
-            let Command::Proc(ProcedureCommand::Call(call)) = parse(line).command else { panic!("{line}") };
+        for line in [
+            "proc call counters.incr --key hits -5 x",
+            "proc call counters.incr -5 x --key hits",
+        ] {
+            let Command::Proc(ProcedureCommand::Call(call)) = parse(line).command else {
+                panic!("{line}")
+            };
             assert_eq!(call.procedure, "counters.incr");
             assert_eq!(call.keys, ["hits"], "{line}");
             assert_eq!(call.args, ["-5", "x"], "{line}");
@@ -389,21 +445,41 @@ mod tests {
             ("put k --ttl-ms 9 v", "v", 9),
             ("put k -x --ttl-ms 9", "-x", 9),
         ] {
-            let Command::Put(args) = parse(line).command else { panic!("{line}") };
-            assert_eq!((args.value.to_str().unwrap(), args.ttl_ms), (value, ttl_ms), "{line}");
+            let Command::Put(args) = parse(line).command else {
+                panic!("{line}")
+            };
+            assert_eq!(
+                (args.value.to_str().unwrap(), args.ttl_ms),
+                (value, ttl_ms),
+                "{line}"
+            );
         }
     }
 
     #[test]
     fn conditions_exclude_each_other() {
-        assert!(Cli::try_parse_from(["cirrus", "put", "k", "v", "--if-absent", "--if-version", "3"]).is_err());
+        assert!(
+            Cli::try_parse_from([
+                "cirrus",
+                "put",
+                "k",
+                "v",
+                "--if-absent",
+                "--if-version",
+                "3"
+            ])
+            .is_err()
+        );
         assert!(Cli::try_parse_from(["cirrus", "scan", "--prefix", "a", "--start", "b"]).is_err());
     }
 
     #[test]
     fn serve_takes_the_flags_that_scripts_rely_on() {
-        let line = "serve --node-id 2 --listen a:1 --http-listen a:2 --data-dir d --join a:3,b:3 --shards 4 --config f";
-        let Command::Serve(args) = parse(line).command else { panic!() };
+        let line = "serve --node-id 2 --listen a:1 --http-listen a:2 --data-dir d --join a:3,b:3 \
+                    --shards 4 --config f";
+        let Command::Serve(args) = parse(line).command else {
+            panic!()
+        };
         assert_eq!(args.join.unwrap(), ["a:3", "b:3"]);
         assert_eq!((args.node_id, args.shards), (Some(2), Some(4)));
     }

@@ -10,7 +10,9 @@ use cirrus_redis_commands::{Reply, request};
 pub(crate) type Words = Vec<Bytes>;
 
 /// The commands that a dump can have.
-pub(crate) const COMMANDS: [&str; 9] = ["RPUSH", "HSET", "SADD", "ZADD", "XADD", "XDEL", "XSETID", "XGROUP", "XCLAIM"];
+pub(crate) const COMMANDS: [&str; 9] = [
+    "RPUSH", "HSET", "SADD", "ZADD", "XADD", "XDEL", "XSETID", "XGROUP", "XCLAIM",
+];
 /// A command takes no further element once it has this many words or bytes.
 pub(crate) const WORDS_TARGET: usize = 1000;
 pub(crate) const BYTES_TARGET: usize = 256 << 10;
@@ -19,7 +21,13 @@ const LIST_ATTEMPTS: usize = 5;
 
 /// Returns a whole command in RESP.
 pub(crate) fn with_key(key: &Bytes, words: &[Bytes]) -> Bytes {
-    let (name, rest) = words.split_at(words.len().min(if words[0] == "XGROUP" || words[0] == "XINFO" { 2 } else { 1 }));
+    let (name, rest) = words.split_at(words.len().min(
+        if words[0] == "XGROUP" || words[0] == "XINFO" {
+            2
+        } else {
+            1
+        },
+    ));
     request::to_bytes(&[name, std::slice::from_ref(key), rest].concat())
 }
 
@@ -30,7 +38,10 @@ pub(crate) async fn execute(
     commands: Bytes,
     only_reads: bool,
 ) -> Result<Reply, ClientError> {
-    let units = vec![RedisUnit { commands, ..Default::default() }];
+    let units = vec![RedisUnit {
+        commands,
+        ..Default::default()
+    }];
     // A read may be repeated, so every attempt can count as the first, and nothing is stored.
     let request = RedisExecuteRequest {
         key: key.clone(),
@@ -39,9 +50,22 @@ pub(crate) async fn execute(
         needs_no_space: only_reads,
         ..Default::default()
     };
-    let replies = client.raw().send(request).await?.results.pop().unwrap_or_default().replies;
-    let decisive = replies.iter().find(|reply| reply.starts_with(b"-")).or(replies.last()).and_then(Reply::decode);
-    Ok(decisive.ok_or_else(|| cirrus_client::Failure::internal("a node's reply is no RESP"))?.0)
+    let replies = client
+        .raw()
+        .send(request)
+        .await?
+        .results
+        .pop()
+        .unwrap_or_default()
+        .replies;
+    let decisive = replies
+        .iter()
+        .find(|reply| reply.starts_with(b"-"))
+        .or(replies.last())
+        .and_then(Reply::decode);
+    Ok(decisive
+        .ok_or_else(|| cirrus_client::Failure::internal("a node's reply is no RESP"))?
+        .0)
 }
 
 /// `ask` answers a command in RESP2. A key that has vanished gives no commands.
@@ -50,7 +74,12 @@ pub(crate) async fn dump(
     value_type: &str,
     ask: impl AsyncFnMut(Bytes) -> Result<Reply>,
 ) -> Result<Vec<Words>> {
-    let mut dump = Dump { key, ask, commands: Vec::new(), last_bytes: 0 };
+    let mut dump = Dump {
+        key,
+        ask,
+        commands: Vec::new(),
+        last_bytes: 0,
+    };
     match value_type {
         "list" => dump.list().await?,
         "hash" => dump.scan("HSCAN", "HSET", &[0, 1]).await?,
@@ -67,7 +96,13 @@ fn words(template: &str, values: &[Bytes]) -> Words {
     let mut values = values.iter().cloned();
     template
         .split(' ')
-        .filter_map(|word| if word == "?" { values.next() } else { Some(word.to_owned().into()) })
+        .filter_map(|word| {
+            if word == "?" {
+                values.next()
+            } else {
+                Some(word.to_owned().into())
+            }
+        })
         .collect()
 }
 
@@ -76,7 +111,11 @@ fn strings(reply: &Reply) -> Words {
 }
 
 fn field(record: &Reply, name: &'static str) -> Option<Bytes> {
-    record.elements().chunks_exact(2).find(|pair| pair[0] == name.into())?[1].word()
+    record
+        .elements()
+        .chunks_exact(2)
+        .find(|pair| pair[0] == name.into())?[1]
+        .word()
 }
 
 struct Dump<'k, A> {
@@ -97,11 +136,17 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
     }
 
     async fn ask(&mut self, template: &str, values: &[Bytes]) -> Result<Reply> {
-        self.try_ask(template, values).await?.with_context(|| format!("the reply to {template} is too large"))
+        self.try_ask(template, values)
+            .await?
+            .with_context(|| format!("the reply to {template} is too large"))
     }
 
     /// Asks for fewer elements until they fit into a reply.
-    async fn page(&mut self, count: &mut usize, template: impl Fn(usize) -> String) -> Result<Reply> {
+    async fn page(
+        &mut self,
+        count: &mut usize,
+        template: impl Fn(usize) -> String,
+    ) -> Result<Reply> {
         while *count > 1 {
             match self.try_ask(&template(*count), &[]).await? {
                 Some(reply) => return Ok(reply),
@@ -113,10 +158,12 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
 
     fn add(&mut self, command: &'static str, element: Words) {
         let is_full = self.last_bytes >= BYTES_TARGET;
-        let mut last =
-            self.commands.pop_if(|last| last.len() < WORDS_TARGET && !is_full).unwrap_or_else(|| vec![command.into()]);
-        self.last_bytes =
-            if last.len() == 1 { 0 } else { self.last_bytes } + element.iter().map(Bytes::len).sum::<usize>();
+        let mut last = self
+            .commands
+            .pop_if(|last| last.len() < WORDS_TARGET && !is_full)
+            .unwrap_or_else(|| vec![command.into()]);
+        self.last_bytes = if last.len() == 1 { 0 } else { self.last_bytes }
+            + element.iter().map(Bytes::len).sum::<usize>();
         last.extend(element);
         self.commands.push(last);
     }
@@ -126,17 +173,22 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
             Some(whole) => strings(&whole),
             None => self.large_list().await?,
         };
-        elements.into_iter().for_each(|element| self.add("RPUSH", vec![element]));
+        elements
+            .into_iter()
+            .for_each(|element| self.add("RPUSH", vec![element]));
         Ok(())
     }
 
     /// Any change shifts the indexes, so the list must keep its version meanwhile.
     async fn large_list(&mut self) -> Result<Words> {
         for _ in 0..LIST_ATTEMPTS {
-            let (version, mut elements, mut count) = (self.ask("WATCH", &[]).await?, Words::new(), PAGE_ELEMENTS);
+            let (version, mut elements, mut count) =
+                (self.ask("WATCH", &[]).await?, Words::new(), PAGE_ELEMENTS);
             while let page @ [_, ..] = &strings(
                 &self
-                    .page(&mut count, |count| format!("LRANGE {} {}", elements.len(), elements.len() + count - 1))
+                    .page(&mut count, |count| {
+                        format!("LRANGE {} {}", elements.len(), elements.len() + count - 1)
+                    })
                     .await?,
             )[..]
             {
@@ -147,7 +199,8 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
             }
         }
         bail!(
-            "the list is too large to read at once, and keeps changing: stop its writers for a moment, or export a restored backup"
+            "the list is too large to read at once, and keeps changing: stop its writers for a \
+             moment, or export a restored backup"
         )
     }
 
@@ -155,10 +208,17 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
     async fn scan(&mut self, scan: &str, command: &'static str, order: &[usize]) -> Result<()> {
         let mut cursor = Some(Bytes::from("0"));
         while let Some(current) = cursor {
-            let step = self.ask(&format!("{scan} ? COUNT {PAGE_ELEMENTS}"), &[current]).await?;
-            let [next, found] = step.elements() else { bail!("the reply to {scan} is malformed") };
+            let step = self
+                .ask(&format!("{scan} ? COUNT {PAGE_ELEMENTS}"), &[current])
+                .await?;
+            let [next, found] = step.elements() else {
+                bail!("the reply to {scan} is malformed")
+            };
             for element in strings(found).chunks_exact(order.len()) {
-                self.add(command, order.iter().map(|at| element[*at].clone()).collect());
+                self.add(
+                    command,
+                    order.iter().map(|at| element[*at].clone()).collect(),
+                );
             }
             cursor = next.word().filter(|next| next != "0");
         }
@@ -175,12 +235,22 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
             self.group(group, &mut groups).await?;
         }
         // Nothing else creates a stream that has no entries.
-        self.commands.extend(["XGROUP CREATE new 0 MKSTREAM", "XGROUP DESTROY new"].map(|command| words(command, &[])));
+        self.commands.extend(
+            ["XGROUP CREATE new 0 MKSTREAM", "XGROUP DESTROY new"]
+                .map(|command| words(command, &[])),
+        );
         loop {
-            let page = self.page(&mut count, |count| format!("XRANGE {start} + COUNT {count}")).await?;
+            let page = self
+                .page(&mut count, |count| {
+                    format!("XRANGE {start} + COUNT {count}")
+                })
+                .await?;
             for entry in page.elements() {
-                let [Reply::Bulk(id), fields] = entry.elements() else { bail!("the reply to XRANGE is malformed") };
-                self.commands.push([vec!["XADD".into(), id.clone()], strings(fields)].concat());
+                let [Reply::Bulk(id), fields] = entry.elements() else {
+                    bail!("the reply to XRANGE is malformed")
+                };
+                self.commands
+                    .push([vec!["XADD".into(), id.clone()], strings(fields)].concat());
                 start = format!("({}", id.escape_ascii());
             }
             if page.elements().len() < count {
@@ -189,33 +259,67 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
         }
         // An entry can be pending although it was deleted. It must exist while it is claimed.
         let mut deleted = std::collections::BTreeSet::from_iter(
-            groups.iter().filter(|words| words[0] == "XCLAIM").map(|claim| claim[4].clone()),
-        );
-        self.commands.iter().for_each(|add| _ = deleted.remove(&add[1]));
-        self.commands.extend(deleted.iter().map(|id| words("XADD ? deleted 1", std::slice::from_ref(id))));
-        self.commands[2..].sort_by_cached_key(|add| {
-            Vec::from_iter(add[1].split(|byte| *byte == b'-').map(|digits| (digits.len(), digits.to_vec())))
-        });
-        self.commands.extend(groups.into_iter().chain(deleted.into_iter().map(|id| words("XDEL ?", &[id]))));
-        let info = self.ask("XINFO STREAM", &[]).await?;
-        let known = Vec::from_iter(
-            ["last-generated-id", "entries-added", "max-deleted-entry-id"].iter().filter_map(|name| field(&info, name)),
+            groups
+                .iter()
+                .filter(|words| words[0] == "XCLAIM")
+                .map(|claim| claim[4].clone()),
         );
         self.commands
-            .push(words(if known.len() == 3 { "XSETID ? ENTRIESADDED ? MAXDELETEDID ?" } else { "XSETID ?" }, &known));
+            .iter()
+            .for_each(|add| _ = deleted.remove(&add[1]));
+        self.commands.extend(
+            deleted
+                .iter()
+                .map(|id| words("XADD ? deleted 1", std::slice::from_ref(id))),
+        );
+        self.commands[2..].sort_by_cached_key(|add| {
+            Vec::from_iter(
+                add[1]
+                    .split(|byte| *byte == b'-')
+                    .map(|digits| (digits.len(), digits.to_vec())),
+            )
+        });
+        self.commands.extend(
+            groups
+                .into_iter()
+                .chain(deleted.into_iter().map(|id| words("XDEL ?", &[id]))),
+        );
+        let info = self.ask("XINFO STREAM", &[]).await?;
+        let known = Vec::from_iter(
+            ["last-generated-id", "entries-added", "max-deleted-entry-id"]
+                .iter()
+                .filter_map(|name| field(&info, name)),
+        );
+        self.commands.push(words(
+            if known.len() == 3 {
+                "XSETID ? ENTRIESADDED ? MAXDELETEDID ?"
+            } else {
+                "XSETID ?"
+            },
+            &known,
+        ));
         Ok(())
     }
 
     async fn group(&mut self, group: &Reply, commands: &mut Vec<Words>) -> Result<()> {
-        let state = ["name", "last-delivered-id", "entries-read"].map(|name| field(group, name).unwrap_or("-1".into()));
+        let state = ["name", "last-delivered-id", "entries-read"]
+            .map(|name| field(group, name).unwrap_or("-1".into()));
         let (name, mut start) = (&state[..1], "-".to_owned());
         commands.push(words("XGROUP CREATE ? ? ENTRIESREAD ?", &state));
         for consumer in self.ask("XINFO CONSUMERS ?", name).await?.elements() {
-            commands.push(words("XGROUP CREATECONSUMER ? ?", &[name, field(consumer, "name").as_slice()].concat()));
+            commands.push(words(
+                "XGROUP CREATECONSUMER ? ?",
+                &[name, field(consumer, "name").as_slice()].concat(),
+            ));
         }
-        while let page @ [_, ..] = self.ask(&format!("XPENDING ? {start} + {PAGE_ELEMENTS}"), name).await?.elements() {
+        while let page @ [_, ..] = self
+            .ask(&format!("XPENDING ? {start} + {PAGE_ELEMENTS}"), name)
+            .await?
+            .elements()
+        {
             for pending in page {
-                let Ok([id, consumer, idle_ms, count]) = <[Bytes; 4]>::try_from(strings(pending)) else {
+                let Ok([id, consumer, idle_ms, count]) = <[Bytes; 4]>::try_from(strings(pending))
+                else {
                     bail!("the reply to XPENDING is malformed")
                 };
                 start = format!("({}", id.escape_ascii());

@@ -44,24 +44,41 @@ pub(crate) struct DevConnection {
 impl DevConnection {
     /// Connects to each `cirrus dev` of this user.
     pub(crate) fn all() -> Result<Vec<DevConnection>, String> {
-        let Some(directory) = directory().filter(|directory| directory.exists()) else { return Ok(Vec::new()) };
-        let listed = check_private(&directory).and_then(|()| fs::read_dir(&directory)?.collect::<io::Result<Vec<_>>>());
+        let Some(directory) = directory().filter(|directory| directory.exists()) else {
+            return Ok(Vec::new());
+        };
+        let listed = check_private(&directory)
+            .and_then(|()| fs::read_dir(&directory)?.collect::<io::Result<Vec<_>>>());
         let mut found = Vec::new();
-        for socket in listed.map_err(|error| at(&directory, error))?.iter().map(fs::DirEntry::path) {
-            if socket.extension().is_none_or(|extension| extension != "sock") {
+        for socket in listed
+            .map_err(|error| at(&directory, error))?
+            .iter()
+            .map(fs::DirEntry::path)
+        {
+            if socket
+                .extension()
+                .is_none_or(|extension| extension != "sock")
+            {
                 continue;
             }
             match DevConnection::open(&socket) {
                 Ok(connection) => found.push(connection),
                 // Its process was killed. If the file cannot be removed, the next command skips it again.
-                Err(error) if error.kind() == ErrorKind::ConnectionRefused => drop(fs::remove_file(&socket)),
+                Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                    drop(fs::remove_file(&socket))
+                }
                 // Its process is ending.
                 Err(error)
                     if matches!(
                         error.kind(),
                         ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset
                     ) => {}
-                Err(error) => return Err(at(&socket, format!("`cirrus dev` does not answer: {error}"))),
+                Err(error) => {
+                    return Err(at(
+                        &socket,
+                        format!("`cirrus dev` does not answer: {error}"),
+                    ));
+                }
             }
         }
         Ok(found)
@@ -71,7 +88,10 @@ impl DevConnection {
         let stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(LINE_TIMEOUT))?;
         let mut stream = BufReader::new(stream);
-        Ok(DevConnection { cluster: receive(&mut stream)?, stream })
+        Ok(DevConnection {
+            cluster: receive(&mut stream)?,
+            stream,
+        })
     }
 
     /// Asks for a node to be started.
@@ -101,7 +121,10 @@ impl Drop for SocketFile {
 pub(crate) fn listen() -> Result<(UnixListener, SocketFile), String> {
     let directory = directory().ok_or("neither XDG_STATE_HOME nor HOME is set")?;
     let listen = || {
-        DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&directory)?;
         check_private(&directory)?;
         // It gets its name only once it listens. Before that, another command would take it for dead.
         let new = directory.join(format!("{:08x}", rand::random::<u32>()));
@@ -113,8 +136,16 @@ pub(crate) fn listen() -> Result<(UnixListener, SocketFile), String> {
 }
 
 fn directory() -> Option<PathBuf> {
-    let set = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    Some(set("XDG_STATE_HOME").or_else(|| Some(set("HOME")?.join(".local/state")))?.join("cirrus/dev"))
+    let set = |name| {
+        std::env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+    };
+    Some(
+        set("XDG_STATE_HOME")
+            .or_else(|| Some(set("HOME")?.join(".local/state")))?
+            .join("cirrus/dev"),
+    )
 }
 
 /// Whoever can put a socket into the directory can receive this user's commands and credentials.

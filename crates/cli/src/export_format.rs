@@ -95,7 +95,10 @@ pub(crate) struct Pin {
 pub(crate) struct Text(pub(crate) Bytes);
 
 #[derive(Serialize, Deserialize)]
-#[serde(untagged, expecting = "expected text, or an object with the field base64")]
+#[serde(
+    untagged,
+    expecting = "expected text, or an object with the field base64"
+)]
 enum Written {
     Plain(String),
     Encoded { base64: String },
@@ -103,8 +106,12 @@ enum Written {
 
 impl From<Text> for Written {
     fn from(Text(bytes): Text) -> Written {
-        String::from_utf8(bytes.to_vec())
-            .map_or_else(|_| Written::Encoded { base64: BASE64_STANDARD.encode(bytes) }, Written::Plain)
+        String::from_utf8(bytes.to_vec()).map_or_else(
+            |_| Written::Encoded {
+                base64: BASE64_STANDARD.encode(bytes),
+            },
+            Written::Plain,
+        )
     }
 }
 

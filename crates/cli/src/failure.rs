@@ -54,7 +54,10 @@ impl CommandError {
 
     /// Replaces the message with the result of `more`, which adds details to it.
     pub(crate) fn map_message(self, more: impl FnOnce(String) -> String) -> Self {
-        CommandError { message: more(self.message), ..self }
+        CommandError {
+            message: more(self.message),
+            ..self
+        }
     }
 
     /// Adds a detail for programs.
@@ -65,12 +68,18 @@ impl CommandError {
 
     /// Adds fields to the JSON object, next to `error`.
     pub(crate) fn beside(self, beside: Map<String, Value>) -> Self {
-        CommandError { beside: beside.into_iter().collect(), ..self }
+        CommandError {
+            beside: beside.into_iter().collect(),
+            ..self
+        }
     }
 
     /// Returns the reason that a procedure passed to `error(code, message, reason)`.
     fn procedure_reason(&self) -> Option<&str> {
-        self.metadata.iter().find(|(name, _)| name == "procedure_reason").map(|(_, reason)| reason.as_str())
+        self.metadata
+            .iter()
+            .find(|(name, _)| name == "procedure_reason")
+            .map(|(_, reason)| reason.as_str())
     }
 
     /// Whether the request may have taken effect.
@@ -97,11 +106,19 @@ impl CommandError {
                 Format::Json => writeln!(stderr, "{}", self.for_programs()),
             };
         }
-        if self.answer { ExitCode::FAILURE } else { ExitCode::from(EXIT_ERROR) }
+        if self.answer {
+            ExitCode::FAILURE
+        } else {
+            ExitCode::from(EXIT_ERROR)
+        }
     }
 
     pub(crate) fn for_people(&self, coloured: bool) -> String {
-        let label = if coloured { "\x1b[1;31merror:\x1b[0m" } else { "error:" };
+        let label = if coloured {
+            "\x1b[1;31merror:\x1b[0m"
+        } else {
+            "error:"
+        };
         let mut text = match (self.reason.as_str(), self.procedure_reason()) {
             (LOCAL, _) => format!("{label} {}", self.message),
             (reason, None) => format!("{label} {reason}: {}", self.message),
@@ -114,8 +131,11 @@ impl CommandError {
     }
 
     fn for_programs(&self) -> Value {
-        let metadata: Map<String, Value> =
-            self.metadata.iter().map(|(name, value)| (name.clone(), Value::from(value.as_str()))).collect();
+        let metadata: Map<String, Value> = self
+            .metadata
+            .iter()
+            .map(|(name, value)| (name.clone(), Value::from(value.as_str())))
+            .collect();
         let mut error = json!({
             "reason": self.reason,
             "message": self.message,
@@ -136,7 +156,11 @@ impl From<ClientError> for CommandError {
         CommandError {
             reason: error.reason_name().to_owned(),
             outcome_unknown: error.outcome_unknown,
-            metadata: error.failure.into_iter().flat_map(|failure| failure.metadata).collect(),
+            metadata: error
+                .failure
+                .into_iter()
+                .flat_map(|failure| failure.metadata)
+                .collect(),
             message: error.message,
             beside: Vec::new(),
             reader_gone: false,
@@ -154,7 +178,10 @@ impl From<cirrus_client::Failure> for CommandError {
 impl From<io::Error> for CommandError {
     fn from(error: io::Error) -> Self {
         let reader_gone = error.kind() == io::ErrorKind::BrokenPipe;
-        CommandError { reader_gone, ..CommandError::local(error.to_string()) }
+        CommandError {
+            reader_gone,
+            ..CommandError::local(error.to_string())
+        }
     }
 }
 
@@ -176,7 +203,10 @@ mod tests {
     fn people_read_a_line_and_programs_an_object() {
         let failure = Failure::too_large(Reason::KeyTooLarge, "key", 5000, 4096);
         let error = CommandError::from(ClientError::from(failure));
-        assert_eq!(error.for_people(false), "error: KEY_TOO_LARGE: key is 5000 bytes, above the limit of 4096");
+        assert_eq!(
+            error.for_people(false),
+            "error: KEY_TOO_LARGE: key is 5000 bytes, above the limit of 4096"
+        );
         let object = error.for_programs();
         assert_eq!(object["error"]["reason"], "KEY_TOO_LARGE");
         assert_eq!(object["error"]["metadata"]["limit"], "4096");
@@ -185,11 +215,20 @@ mod tests {
 
     #[test]
     fn a_procedures_own_reason_is_told() {
-        let failure = Failure::new(Reason::ProcedureFailed, "sold out").with("procedure_reason", "SOLD_OUT");
+        let failure =
+            Failure::new(Reason::ProcedureFailed, "sold out").with("procedure_reason", "SOLD_OUT");
         let error = CommandError::from(ClientError::from(failure));
-        assert_eq!(error.for_people(false), "error: PROCEDURE_FAILED: SOLD_OUT: sold out");
-        let object = error.beside(Map::from_iter([("cpu_us".to_owned(), Value::from(7))])).for_programs();
-        assert_eq!((&object["error"]["procedure_reason"], &object["cpu_us"]), (&json!("SOLD_OUT"), &json!(7)));
+        assert_eq!(
+            error.for_people(false),
+            "error: PROCEDURE_FAILED: SOLD_OUT: sold out"
+        );
+        let object = error
+            .beside(Map::from_iter([("cpu_us".to_owned(), Value::from(7))]))
+            .for_programs();
+        assert_eq!(
+            (&object["error"]["procedure_reason"], &object["cpu_us"]),
+            (&json!("SOLD_OUT"), &json!(7))
+        );
     }
 
     #[test]
@@ -197,12 +236,18 @@ mod tests {
         let mut error = ClientError::from(Failure::new(Reason::OutcomeUnknown, "deposed"));
         error.outcome_unknown = true;
         let line = CommandError::from(error).for_people(false);
-        assert_eq!(line, "error: OUTCOME_UNKNOWN: deposed (the request may have taken effect)");
+        assert_eq!(
+            line,
+            "error: OUTCOME_UNKNOWN: deposed (the request may have taken effect)"
+        );
     }
 
     #[test]
     fn a_local_error_has_no_reason_for_people() {
-        assert_eq!(CommandError::local("no such file").for_people(false), "error: no such file");
+        assert_eq!(
+            CommandError::local("no such file").for_people(false),
+            "error: no such file"
+        );
         assert!(CommandError::from(io::Error::from(io::ErrorKind::BrokenPipe)).reader_gone);
     }
 }

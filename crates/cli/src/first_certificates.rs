@@ -20,18 +20,40 @@ pub(crate) const ADMIN_DIRECTORY: &str = "admin";
 
 /// Creates the authority of a new cluster, whose id is random unless it is given.
 pub(crate) fn new_authority(cluster_id: Option<String>) -> io::Result<Authority> {
-    Authority::create(&cluster_id.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>())), now_ms())
+    Authority::create(
+        &cluster_id.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>())),
+        now_ms(),
+    )
 }
 
 /// Writes a node's certificate, and the authority's key, without which the node creates no cluster.
 pub(crate) fn write_node(authority: &Authority, node_id: u64, files: &Files) -> io::Result<()> {
     // The certificate comes last, since it shows that the directory is complete.
     files.store_authority(authority)?;
-    write(authority, Holder::Node(node_id), &local_hosts(), NODE_LIFETIME_MS, files)
+    write(
+        authority,
+        Holder::Node(node_id),
+        &local_hosts(),
+        NODE_LIFETIME_MS,
+        files,
+    )
 }
 
-pub(crate) fn write_administrator(authority: &Authority, lifetime_ms: u64, files: &Files) -> io::Result<()> {
-    write(authority, Holder::Account { name: ADMINISTRATOR.to_owned(), epoch: FIRST_EPOCH }, &[], lifetime_ms, files)
+pub(crate) fn write_administrator(
+    authority: &Authority,
+    lifetime_ms: u64,
+    files: &Files,
+) -> io::Result<()> {
+    write(
+        authority,
+        Holder::Account {
+            name: ADMINISTRATOR.to_owned(),
+            epoch: FIRST_EPOCH,
+        },
+        &[],
+        lifetime_ms,
+        files,
+    )
 }
 
 /// Returns the names in a node's first certificate. The node adds its others.
@@ -39,10 +61,22 @@ pub(crate) fn local_hosts() -> Vec<String> {
     ["127.0.0.1", "localhost"].map(str::to_owned).to_vec()
 }
 
-fn write(authority: &Authority, holder: Holder, hosts: &[String], lifetime_ms: u64, files: &Files) -> io::Result<()> {
+fn write(
+    authority: &Authority,
+    holder: Holder,
+    hosts: &[String],
+    lifetime_ms: u64,
+    files: &Files,
+) -> io::Result<()> {
     let key = NewKey::generate()?;
     files.install(
         &key,
-        &authority.issue(&Order { holder, public_key: &key.public, hosts, now_ms: now_ms(), lifetime_ms })?,
+        &authority.issue(&Order {
+            holder,
+            public_key: &key.public,
+            hosts,
+            now_ms: now_ms(),
+            lifetime_ms,
+        })?,
     )
 }

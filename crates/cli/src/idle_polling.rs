@@ -70,7 +70,12 @@ struct Waiting {
 
 impl Waiting {
     fn new(longest: Duration) -> Self {
-        Waiting { longest, window: Duration::ZERO, since: None, looked_at: None }
+        Waiting {
+            longest,
+            window: Duration::ZERO,
+            since: None,
+            looked_at: None,
+        }
     }
 
     /// Decides what the thread does when it has no work: returns true if it should poll, and false if it should sleep.
@@ -94,7 +99,11 @@ impl Waiting {
 
     fn learn(&mut self, waited: Duration) {
         if waited > self.longest {
-            self.window = if self.window > WINDOW_MIN { self.window / 2 } else { Duration::ZERO };
+            self.window = if self.window > WINDOW_MIN {
+                self.window / 2
+            } else {
+                Duration::ZERO
+            };
         } else if waited > self.window {
             self.window = (self.window * 2).max(WINDOW_MIN).min(self.longest);
         }
@@ -129,7 +138,10 @@ mod tests {
             (&[100, 100, 100, 100], &[25, 50, 100, 100]),
             (&[190, 190, 190, 190, 190], &[25, 50, 100, 200, 200]),
             (&[2000, 2000], &[0, 0]),
-            (&[150, 150, 150, 2000, 2000, 2000, 2000], &[25, 50, 100, 50, 25, 0, 0]),
+            (
+                &[150, 150, 150, 2000, 2000, 2000, 2000],
+                &[25, 50, 100, 50, 25, 0, 0],
+            ),
             // Waits that end within the window do not change it.
             (&[20, 20, 20], &[25, 25, 25]),
         ];
@@ -140,7 +152,10 @@ mod tests {
 
     #[test]
     fn a_wait_polls_until_its_window_is_over() {
-        let mut waiting = Waiting { window: Duration::from_micros(100), ..Waiting::new(LONGEST) };
+        let mut waiting = Waiting {
+            window: Duration::from_micros(100),
+            ..Waiting::new(LONGEST)
+        };
         let start = Instant::now();
         for after_us in [0, 2, 4] {
             let now = start + Duration::from_micros(after_us);
@@ -148,8 +163,15 @@ mod tests {
             waiting.looked(now + Duration::from_micros(1));
         }
         waiting.looked(start + Duration::from_micros(99));
-        assert!(!waiting.polls(start + Duration::from_micros(101)), "its time is over");
-        assert_eq!(waiting.window, Duration::from_micros(100), "and the wait is not");
+        assert!(
+            !waiting.polls(start + Duration::from_micros(101)),
+            "its time is over"
+        );
+        assert_eq!(
+            waiting.window,
+            Duration::from_micros(100),
+            "and the wait is not"
+        );
     }
 
     #[test]
@@ -167,7 +189,10 @@ mod tests {
     #[test]
     fn a_runtime_that_polls_hears_of_threads_and_timers() {
         let longest = Duration::from_secs(60);
-        let waiting = Arc::new(Mutex::new(Waiting { window: longest, ..Waiting::new(longest) }));
+        let waiting = Arc::new(Mutex::new(Waiting {
+            window: longest,
+            ..Waiting::new(longest)
+        }));
         let runtime = polling(waiting.clone()).unwrap();
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let answering = std::thread::spawn(move || {
@@ -175,7 +200,10 @@ mod tests {
             let mut last = None;
             let mut looks = 0;
             while looks < 10 {
-                assert!(Instant::now() < deadline, "{looks} looks for events, and then none");
+                assert!(
+                    Instant::now() < deadline,
+                    "{looks} looks for events, and then none"
+                );
                 let looked_at = waiting.lock().looked_at;
                 looks += u32::from(looked_at > last);
                 last = looked_at;

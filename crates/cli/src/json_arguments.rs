@@ -12,7 +12,10 @@ pub(crate) fn parse(argument: &[u8]) -> Result<Option<Value>, String> {
         Ok(value) => return Ok(Some(value)),
         Err(error) => error,
     };
-    if matches!(argument.trim_ascii_start().first(), Some(b'[' | b'{' | b'"')) {
+    if matches!(
+        argument.trim_ascii_start().first(),
+        Some(b'[' | b'{' | b'"')
+    ) {
         return Err(format!("it begins like JSON, but is none: {error}"));
     }
     // A number that is too large for a double is still valid JSON. Report it instead of passing it on as text.
@@ -29,16 +32,31 @@ mod tests {
 
     #[test]
     fn what_is_no_json_is_text_unless_it_begins_like_json() {
-        for (argument, expected) in
-            [("7", json!(7)), (" null", json!(null)), ("\"7\"", json!("7")), ("[1, {}]", json!([1, {}]))]
-        {
+        for (argument, expected) in [
+            ("7", json!(7)),
+            (" null", json!(null)),
+            ("\"7\"", json!("7")),
+            ("[1, {}]", json!([1, {}])),
+        ] {
             assert_eq!(parse(argument.as_bytes()), Ok(Some(expected)), "{argument}");
         }
-        for argument in ["ada", "", "tru", "2026-11-24", "007", "-", "1,5", "1 [2]", "o'neill"] {
+        for argument in [
+            "ada",
+            "",
+            "tru",
+            "2026-11-24",
+            "007",
+            "-",
+            "1,5",
+            "1 [2]",
+            "o'neill",
+        ] {
             assert_eq!(parse(argument.as_bytes()), Ok(None), "{argument}");
         }
         assert_eq!(parse(&[0xFF]), Ok(None));
-        for argument in ["[1,", "{\"a\"", "{a: 1}", " [ada]", "\"ada", "[1] x", "1e999"] {
+        for argument in [
+            "[1,", "{\"a\"", "{a: 1}", " [ada]", "\"ada", "[1] x", "1e999",
+        ] {
             assert!(parse(argument.as_bytes()).is_err(), "{argument}");
         }
     }

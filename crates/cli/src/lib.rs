@@ -37,7 +37,10 @@ pub use crate::commands::import::fuzz::{fuzz_lines, fuzz_tokyo_cabinet};
 
 /// Runs the command that the process's arguments name.
 pub fn run() -> ExitCode {
-    if std::env::args_os().skip(1).eq([cirrus_server::TEST_WORKER_ARGUMENT]) {
+    if std::env::args_os()
+        .skip(1)
+        .eq([cirrus_server::TEST_WORKER_ARGUMENT])
+    {
         library_tests::worker::run();
     }
     let cli = help::parse();

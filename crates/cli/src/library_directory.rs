@@ -30,7 +30,9 @@ impl LibraryDirectory {
 
     /// Returns the directory that contains a file.
     pub(crate) fn of_file(file: &Path) -> Self {
-        let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let parent = file
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty());
         LibraryDirectory::new(parent.unwrap_or(Path::new(".")))
     }
 
@@ -45,7 +47,8 @@ impl LibraryDirectory {
             if is_test(&stem) || stem.contains('@') {
                 continue;
             }
-            check_library_name(&stem).map_err(|failure| CommandError::local(at(&file, failure.message)))?;
+            check_library_name(&stem)
+                .map_err(|failure| CommandError::local(at(&file, failure.message)))?;
             if let Some(other) = found.insert(stem, file.clone()) {
                 let problem = format!("{} is the same library", other.display());
                 return Err(CommandError::local(at(&file, problem)));
@@ -58,14 +61,27 @@ impl LibraryDirectory {
     /// there is no library.
     pub(crate) fn files(&self) -> Result<Vec<PathBuf>, CommandError> {
         if self.libraries()?.is_empty() {
-            return Err(CommandError::local(at(&self.path, "there is no library, which is a file *.lua or *.luau")));
+            return Err(CommandError::local(at(
+                &self.path,
+                "there is no library, which is a file *.lua or *.luau",
+            )));
         }
-        Ok(self.sources()?.into_iter().filter(|(stem, _)| !stem.contains('@')).map(|(_, file)| file).collect())
+        Ok(self
+            .sources()?
+            .into_iter()
+            .filter(|(stem, _)| !stem.contains('@'))
+            .map(|(_, file)| file)
+            .collect())
     }
 
     /// Returns the test files, sorted by name.
     pub(crate) fn test_files(&self) -> Result<Vec<PathBuf>, CommandError> {
-        Ok(self.sources()?.into_iter().filter(|(stem, _)| is_test(stem)).map(|(_, file)| file).collect())
+        Ok(self
+            .sources()?
+            .into_iter()
+            .filter(|(stem, _)| is_test(stem))
+            .map(|(_, file)| file)
+            .collect())
     }
 
     /// Returns each source's name without its extension, and its path.
@@ -76,10 +92,15 @@ impl LibraryDirectory {
             let file = entry.map_err(failed)?.path();
             // Write the path as the user would, without a leading "./".
             let file = file.strip_prefix(".").unwrap_or(&file).to_owned();
-            let is_source =
-                file.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known));
+            let is_source = file
+                .extension()
+                .is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known));
             if is_source && file.is_file() {
-                let stem = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+                let stem = file
+                    .file_stem()
+                    .unwrap_or_default()
+                    .to_string_lossy()
+                    .into_owned();
                 sources.push((stem, file));
             }
         }
@@ -101,7 +122,10 @@ impl LibrarySources for LibraryDirectory {
             let file = self.path.join(format!("{wanted}.{extension}"));
             match std::fs::read(&file) {
                 Ok(_) if found.is_some() => {
-                    let problem = format!("both {wanted}.lua and {wanted}.luau are in {}", self.path.display());
+                    let problem = format!(
+                        "both {wanted}.lua and {wanted}.luau are in {}",
+                        self.path.display()
+                    );
                     return Err(Failure::new(Reason::LibraryInvalid, problem));
                 }
                 Ok(source) => found = Some(Bytes::from(source)),
@@ -112,7 +136,8 @@ impl LibrarySources for LibraryDirectory {
         found.ok_or_else(|| {
             let (directory, file) = (self.path.display(), self.path.join(format!("{wanted}.lua")));
             let problem = format!(
-                "there is no {wanted}.lua in {directory} (from a cluster: cirrus proc show {wanted} > {})",
+                "there is no {wanted}.lua in {directory} (from a cluster: cirrus proc show \
+                 {wanted} > {})",
                 file.display()
             );
             Failure::new(Reason::LibraryNotFound, problem).with("library", wanted)
@@ -136,20 +161,39 @@ mod tests {
 
     #[test]
     fn libraries_tests_and_kept_versions_are_told_apart() {
-        let (_temporary, directory) =
-            directory(&["b.luau", "a.lua", "a_test.lua", "tests.luau", "a@4.lua", "notes.txt", "latest.lua"]);
+        let (_temporary, directory) = directory(&[
+            "b.luau",
+            "a.lua",
+            "a_test.lua",
+            "tests.luau",
+            "a@4.lua",
+            "notes.txt",
+            "latest.lua",
+        ]);
         assert_eq!(directory.libraries().unwrap(), ["a", "b", "latest"]);
         let tests = directory.test_files().unwrap();
-        let names: Vec<_> = tests.iter().map(|file| file.file_name().unwrap().to_str().unwrap()).collect();
+        let names: Vec<_> = tests
+            .iter()
+            .map(|file| file.file_name().unwrap().to_str().unwrap())
+            .collect();
         assert_eq!(names, ["a_test.lua", "tests.luau"]);
         let files = directory.files().unwrap();
-        let names: Vec<_> = files.iter().map(|file| file.file_name().unwrap().to_str().unwrap()).collect();
-        assert_eq!(names, ["a.lua", "a_test.lua", "b.luau", "latest.lua", "tests.luau"]);
+        let names: Vec<_> = files
+            .iter()
+            .map(|file| file.file_name().unwrap().to_str().unwrap())
+            .collect();
+        assert_eq!(
+            names,
+            ["a.lua", "a_test.lua", "b.luau", "latest.lua", "tests.luau"]
+        );
         assert_eq!(directory.source("b", None).unwrap(), "-- b.luau");
         assert_eq!(directory.source("a", Some(4)).unwrap(), "-- a@4.lua");
         let missing = directory.source("a", Some(5)).unwrap_err();
         assert_eq!(missing.reason, Reason::LibraryNotFound);
-        assert!(missing.message.contains("cirrus proc show a@5"), "{missing}");
+        assert!(
+            missing.message.contains("cirrus proc show a@5"),
+            "{missing}"
+        );
     }
 
     #[test]
@@ -158,13 +202,26 @@ mod tests {
         assert!(directory(&["notes.txt", "a_test.lua"]).1.files().is_err());
         let (_temporary, both) = directory(&["a.lua", "a.luau"]);
         assert!(both.libraries().is_err());
-        assert_eq!(both.source("a", None).unwrap_err().reason, Reason::LibraryInvalid);
-        assert!(LibraryDirectory::new("/nowhere/at/all").libraries().is_err());
+        assert_eq!(
+            both.source("a", None).unwrap_err().reason,
+            Reason::LibraryInvalid
+        );
+        assert!(
+            LibraryDirectory::new("/nowhere/at/all")
+                .libraries()
+                .is_err()
+        );
     }
 
     #[test]
     fn a_files_directory_is_its_parent() {
-        assert_eq!(LibraryDirectory::of_file(Path::new("x_test.lua")).path(), Path::new("."));
-        assert_eq!(LibraryDirectory::of_file(Path::new("a/x_test.lua")).path(), Path::new("a"));
+        assert_eq!(
+            LibraryDirectory::of_file(Path::new("x_test.lua")).path(),
+            Path::new(".")
+        );
+        assert_eq!(
+            LibraryDirectory::of_file(Path::new("a/x_test.lua")).path(),
+            Path::new("a")
+        );
     }
 }

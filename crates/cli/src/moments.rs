@@ -2,13 +2,16 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-const FORMS: &str = "write '10 minutes ago', 2026-03-01T14:30:00Z, 2026-03-01T15:30:00+01:00, or Unix milliseconds";
+const FORMS: &str =
+    "write '10 minutes ago', 2026-03-01T14:30:00Z, 2026-03-01T15:30:00+01:00, or Unix milliseconds";
 /// Smaller numbers are probably seconds. As milliseconds, they would be before 2001.
 const UNIX_MS_MIN: u64 = 1_000_000_000_000;
 
 /// Returns this machine's time, in Unix milliseconds; 0 if its clock is set to a time before 1970.
 pub(crate) fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_millis() as u64)
 }
 
 /// Converts a time to Unix milliseconds.
@@ -27,11 +30,18 @@ fn parse_at(text: &str, now_ms: u64) -> Result<u64, String> {
         return Ok(now_ms);
     }
     if let Some(duration) = text.strip_suffix("ago") {
-        return Ok(now_ms.saturating_sub(parse_duration(duration).map_err(|problem| format!("{problem}; {FORMS}"))?));
+        return Ok(now_ms.saturating_sub(
+            parse_duration(duration).map_err(|problem| format!("{problem}; {FORMS}"))?,
+        ));
     }
-    match (text.parse::<u64>(), chrono::DateTime::parse_from_rfc3339(text)) {
+    match (
+        text.parse::<u64>(),
+        chrono::DateTime::parse_from_rfc3339(text),
+    ) {
         (Ok(unix_ms), _) if unix_ms >= UNIX_MS_MIN => Ok(unix_ms),
-        (_, Ok(time)) => u64::try_from(time.timestamp_millis()).map_err(|_| "is before 1970".to_owned()),
+        (_, Ok(time)) => {
+            u64::try_from(time.timestamp_millis()).map_err(|_| "is before 1970".to_owned())
+        }
         // Guessing the zone could restore the wrong hour.
         _ if chrono::DateTime::parse_from_rfc3339(&format!("{text}Z")).is_ok() => {
             Err("has no time zone: add Z for UTC, or an offset such as +01:00".to_owned())
@@ -48,14 +58,26 @@ mod tests {
     #[test]
     fn times_are_read_in_all_forms_and_never_guessed() {
         const NOON: u64 = 1_767_268_800_000;
-        for text in ["10 minutes ago", "600s ago", "2026-01-01T12:00:00Z", "2026-01-01 13:00:00+01:00", "1767268800000"]
-        {
+        for text in [
+            "10 minutes ago",
+            "600s ago",
+            "2026-01-01T12:00:00Z",
+            "2026-01-01 13:00:00+01:00",
+            "1767268800000",
+        ] {
             assert_eq!(parse_at(text, NOON + 600_000), Ok(NOON), "{text}");
         }
         assert_eq!(parse_at("2026-01-01T12:00:00.007Z", 0), Ok(NOON + 7));
-        assert!(parse_at("2026-01-01 12:00:00", 0).unwrap_err().contains("no time zone"));
+        assert!(
+            parse_at("2026-01-01 12:00:00", 0)
+                .unwrap_err()
+                .contains("no time zone")
+        );
         for wrong in ["1767268800", "10 minutes", "long ago", ""] {
-            assert!(parse_at(wrong, NOON).unwrap_err().contains(FORMS), "{wrong}");
+            assert!(
+                parse_at(wrong, NOON).unwrap_err().contains(FORMS),
+                "{wrong}"
+            );
         }
     }
 }

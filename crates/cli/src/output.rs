@@ -48,7 +48,9 @@ pub(crate) fn json(value: &Value) -> io::Result<()> {
 /// Creates an empty table. It separates columns by spaces only, so that `awk` and `cut` can read it, too.
 pub(crate) fn table(header: impl IntoIterator<Item = &'static str>) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table
+        .load_preset(presets::NOTHING)
+        .set_content_arrangement(ContentArrangement::Disabled);
     let header: Vec<_> = header.into_iter().collect();
     if !header.is_empty() {
         table.set_header(header);
@@ -63,8 +65,15 @@ pub(crate) fn print_table(table: &Table) -> io::Result<()> {
 
 /// Formats a table, without the spaces at the beginning and the end of its lines.
 pub(crate) fn table_text(table: &Table) -> String {
-    let lines: Vec<String> =
-        table.lines().map(|line| line.strip_prefix(' ').unwrap_or(&line).trim_end().to_owned()).collect();
+    let lines: Vec<String> = table
+        .lines()
+        .map(|line| {
+            line.strip_prefix(' ')
+                .unwrap_or(&line)
+                .trim_end()
+                .to_owned()
+        })
+        .collect();
     lines.join("\n")
 }
 
@@ -91,12 +100,20 @@ pub(crate) fn cell(bytes: &[u8]) -> String {
 /// Formats a database's name as "ada/notes", with its dbfile unless that is 0.
 pub(crate) fn database_name(database: &SqlDatabase) -> String {
     let name = format!("{}/{}", cell(&database.user), on_one_line(&database.dbname));
-    if database.dbfile == 0 { name } else { format!("{name} of dbfile {}", database.dbfile) }
+    if database.dbfile == 0 {
+        name
+    } else {
+        format!("{name} of dbfile {}", database.dbfile)
+    }
 }
 
 /// Shortens long text if standard output is a terminal. Programs and files get the full text.
 pub(crate) fn short(text: String, byte_count: usize) -> String {
-    if io::stdout().is_terminal() { shortened(text, byte_count) } else { text }
+    if io::stdout().is_terminal() {
+        shortened(text, byte_count)
+    } else {
+        text
+    }
 }
 
 /// Formats bytes for a table. Plain text is printed as it is, and anything else as `$'\xff\n'`, which bash and zsh can read.
@@ -119,13 +136,19 @@ fn escaped(bytes: &[u8], letters: &str) -> String {
                 '\r' => text.push_str("\\r"),
                 '\t' => text.push_str("\\t"),
                 letter if letter.is_control() => {
-                    letter.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| push_byte(&mut text, byte));
+                    letter
+                        .encode_utf8(&mut [0; 4])
+                        .bytes()
+                        .for_each(|byte| push_byte(&mut text, byte));
                 }
                 letter if letters.contains(letter) => text.extend(['\\', letter]),
                 letter => text.push(letter),
             }
         }
-        chunk.invalid().iter().for_each(|&byte| push_byte(&mut text, byte));
+        chunk
+            .invalid()
+            .iter()
+            .for_each(|&byte| push_byte(&mut text, byte));
     }
     text
 }
@@ -157,7 +180,10 @@ mod tests {
         assert_eq!(cell(&[0xff, b'a']), "\\xffa");
         assert_eq!(cell(b"gr\xc3\xbc\xc3\x9f\xc3\x1b\\"), "grüß\\xc3\\x1b\\");
         let long = shortened("x".repeat(1000), 1000);
-        assert!(long.starts_with("xxxx") && long.ends_with("x… (1000 bytes)"), "{long}");
+        assert!(
+            long.starts_with("xxxx") && long.ends_with("x… (1000 bytes)"),
+            "{long}"
+        );
         assert!(long.chars().count() < 90);
     }
 
@@ -175,7 +201,9 @@ mod tests {
             let shown = shell_cell(bytes);
             assert_eq!(shown, expected);
             if shown.starts_with("$'") {
-                let echo = std::process::Command::new("bash").args(["-c", &format!("printf %s {shown}")]).output();
+                let echo = std::process::Command::new("bash")
+                    .args(["-c", &format!("printf %s {shown}")])
+                    .output();
                 assert_eq!(echo.unwrap().stdout, bytes, "{shown}");
             }
         }

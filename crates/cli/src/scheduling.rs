@@ -9,7 +9,11 @@ const PROCESSORS_OF_ONE_THREAD: usize = 2;
 
 /// Returns the default number of threads for a node on a machine with that many processors.
 pub(crate) fn worker_threads(processors: usize) -> usize {
-    if processors <= PROCESSORS_OF_ONE_THREAD { 1 } else { processors }
+    if processors <= PROCESSORS_OF_ONE_THREAD {
+        1
+    } else {
+        processors
+    }
 }
 
 /// Returns the number of processors that this process may use.
@@ -33,7 +37,11 @@ pub(crate) fn set_policy(scheduling: Scheduling) -> std::io::Result<()> {
     // SAFETY: the call only reads through the pointer, which points to a value that is still alive. 0 means the calling thread.
     #[allow(unsafe_code)]
     let outcome = unsafe { sched_setscheduler(0, SCHED_BATCH, &raw const parameter) };
-    if outcome == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
+    if outcome == 0 {
+        Ok(())
+    } else {
+        Err(std::io::Error::last_os_error())
+    }
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -49,7 +57,11 @@ mod tests {
     fn several_threads_need_more_than_two_processors() {
         let cases = [(0, 1), (1, 1), (2, 1), (3, 3), (16, 16)];
         for (processors, expected) in cases {
-            assert_eq!(worker_threads(processors), expected, "{processors} processors");
+            assert_eq!(
+                worker_threads(processors),
+                expected,
+                "{processors} processors"
+            );
         }
     }
 }

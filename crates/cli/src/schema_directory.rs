@@ -25,23 +25,47 @@ pub(crate) fn read(libraries: &Path) -> Result<Vec<SqlPutSchemaRequest>, Command
     }
     let mut requests = BTreeMap::<String, SqlPutSchemaRequest>::new();
     for folder in entries(&schemas, |path| path.is_dir())? {
-        let request = Some(migrations_folder(&folder)?).filter(|request| !request.migrations.is_empty());
-        requests.extend(
-            request.map(|request| (folder.file_name().unwrap_or_default().to_string_lossy().into_owned(), request)),
-        );
+        let request =
+            Some(migrations_folder(&folder)?).filter(|request| !request.migrations.is_empty());
+        requests.extend(request.map(|request| {
+            (
+                folder
+                    .file_name()
+                    .unwrap_or_default()
+                    .to_string_lossy()
+                    .into_owned(),
+                request,
+            )
+        }));
     }
     for file in entries(&schemas, is_sql_file)? {
-        requests.entry(file.file_stem().unwrap_or_default().to_string_lossy().into_owned()).or_default().ddl =
-            text(&file)?;
+        requests
+            .entry(
+                file.file_stem()
+                    .unwrap_or_default()
+                    .to_string_lossy()
+                    .into_owned(),
+            )
+            .or_default()
+            .ddl = text(&file)?;
     }
-    Ok(requests.into_iter().map(|(dbname, request)| SqlPutSchemaRequest { dbname, ..request }).collect())
+    Ok(requests
+        .into_iter()
+        .map(|(dbname, request)| SqlPutSchemaRequest { dbname, ..request })
+        .collect())
 }
 
 /// Reads a folder of migrations. Those of an ORM are numbered from 1 in its own order, and need foreign keys.
 pub(crate) fn migrations_folder(folder: &Path) -> Result<SqlPutSchemaRequest, CommandError> {
     let (generated, mut request) = (generated_files(folder)?, SqlPutSchemaRequest::default());
     for (number, (name, generated_at_ms, path)) in (1..).zip(generated.clone()) {
-        request.migrations.push(SqlMigration { number, sql: text(&path)?, on_new: false, name, generated_at_ms });
+        request.migrations.push(SqlMigration {
+            number,
+            sql: text(&path)?,
+            on_new: false,
+            name,
+            generated_at_ms,
+        });
         request.foreign_keys = Some(true);
     }
     for path in entries(folder, |path| {
@@ -73,17 +97,32 @@ fn generated_files(folder: &Path) -> Result<Vec<(String, u64, PathBuf)>, Command
     }
     let path = folder.join("meta/_journal.json");
     if path.is_file() {
-        let journal: Journal =
-            serde_json::from_str(&text(&path)?).map_err(|error| CommandError::local(at(&path, error)))?;
+        let journal: Journal = serde_json::from_str(&text(&path)?)
+            .map_err(|error| CommandError::local(at(&path, error)))?;
         return Ok(journal
             .entries
             .iter()
-            .map(|entry| (entry.tag.clone(), entry.when, folder.join(format!("{}.sql", entry.tag))))
+            .map(|entry| {
+                (
+                    entry.tag.clone(),
+                    entry.when,
+                    folder.join(format!("{}.sql", entry.tag)),
+                )
+            })
             .collect());
     }
     Ok(entries(folder, Path::is_dir)?
         .into_iter()
-        .map(|one| (one.file_name().unwrap_or_default().to_string_lossy().into_owned(), 0, one.join("migration.sql")))
+        .map(|one| {
+            (
+                one.file_name()
+                    .unwrap_or_default()
+                    .to_string_lossy()
+                    .into_owned(),
+                0,
+                one.join("migration.sql"),
+            )
+        })
         .filter(|(.., file)| file.is_file())
         .collect())
 }
@@ -92,21 +131,51 @@ fn generated_files(folder: &Path) -> Result<Vec<(String, u64, PathBuf)>, Command
 pub(crate) fn beside(test_file: &Path) -> Result<SchemasByDbname, CommandError> {
     let directory = test_file.parent().unwrap_or(Path::new(""));
     let mut schemas = BTreeMap::new();
-    for SqlPutSchemaRequest { dbname, ddl, migrations, foreign_keys, .. } in read(directory)? {
-        let schema =
-            declare(SqlSchema { ddl, migrations, foreign_keys: foreign_keys == Some(true), ..Default::default() })
-                .map_err(|failure| {
-                    CommandError::local(at(&directory.join("schemas").join(format!("{dbname}.sql")), failure.message))
-                })?;
+    for SqlPutSchemaRequest {
+        dbname,
+        ddl,
+        migrations,
+        foreign_keys,
+        ..
+    } in read(directory)?
+    {
+        let schema = declare(SqlSchema {
+            ddl,
+            migrations,
+            foreign_keys: foreign_keys == Some(true),
+            ..Default::default()
+        })
+        .map_err(|failure| {
+            CommandError::local(at(
+                &directory.join("schemas").join(format!("{dbname}.sql")),
+                failure.message,
+            ))
+        })?;
         schemas.insert(dbname, schema);
     }
     Ok(Arc::new(schemas))
 }
 
 /// Compiles a schema for tests, whose databases are all new.
-pub(crate) fn declare(SqlSchema { ddl, migrations, foreign_keys, .. }: SqlSchema) -> Result<Arc<Schema>, Failure> {
-    let request = SqlPutSchemaRequest { ddl, migrations, foreign_keys: Some(foreign_keys), ..Default::default() };
-    Schema::load(cirrus_sql::next_version(None, &request, 1, &SqlLimits::DEFAULT)?, &SqlLimits::DEFAULT).map(Arc::new)
+pub(crate) fn declare(
+    SqlSchema {
+        ddl,
+        migrations,
+        foreign_keys,
+        ..
+    }: SqlSchema,
+) -> Result<Arc<Schema>, Failure> {
+    let request = SqlPutSchemaRequest {
+        ddl,
+        migrations,
+        foreign_keys: Some(foreign_keys),
+        ..Default::default()
+    };
+    Schema::load(
+        cirrus_sql::next_version(None, &request, 1, &SqlLimits::DEFAULT)?,
+        &SqlLimits::DEFAULT,
+    )
+    .map(Arc::new)
 }
 
 fn is_sql_file(path: &Path) -> bool {
@@ -114,10 +183,16 @@ fn is_sql_file(path: &Path) -> bool {
 }
 
 /// Returns some entries of a directory, sorted by name.
-fn entries(directory: &Path, is_wanted: impl Fn(&Path) -> bool) -> Result<Vec<PathBuf>, CommandError> {
+fn entries(
+    directory: &Path,
+    is_wanted: impl Fn(&Path) -> bool,
+) -> Result<Vec<PathBuf>, CommandError> {
     let failed = |error: std::io::Error| CommandError::local(at(directory, error));
     let entries = std::fs::read_dir(directory).map_err(failed)?;
-    let mut files = entries.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>().map_err(failed)?;
+    let mut files = entries
+        .map(|entry| Ok(entry?.path()))
+        .collect::<std::io::Result<Vec<_>>>()
+        .map_err(failed)?;
     files.retain(|file| is_wanted(file));
     files.sort();
     Ok(files)
@@ -125,8 +200,14 @@ fn entries(directory: &Path, is_wanted: impl Fn(&Path) -> bool) -> Result<Vec<Pa
 
 /// Returns the number at the beginning of a migration's file name.
 pub(crate) fn number(path: &Path) -> Result<u64, CommandError> {
-    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    let digits = name.split(|letter: char| !letter.is_ascii_digit()).next().unwrap_or_default();
+    let name = path
+        .file_name()
+        .and_then(|name| name.to_str())
+        .unwrap_or_default();
+    let digits = name
+        .split(|letter: char| !letter.is_ascii_digit())
+        .next()
+        .unwrap_or_default();
     digits.parse().map_err(|_| {
         CommandError::local(format!(
             "{}: a migration's file begins with its number, as in 3-split-names.sql",
@@ -136,5 +217,6 @@ pub(crate) fn number(path: &Path) -> Result<u64, CommandError> {
 }
 
 pub(crate) fn text(path: &Path) -> Result<String, CommandError> {
-    std::fs::read_to_string(path).map_err(|error| CommandError::local(format!("{}: {error}", path.display())))
+    std::fs::read_to_string(path)
+        .map_err(|error| CommandError::local(format!("{}: {error}", path.display())))
 }

@@ -26,28 +26,56 @@ impl Target {
         if !self.endpoints.is_empty() {
             return Ok(self);
         }
-        let running = DevConnection::all()?.into_iter().map(|dev| dev.cluster).collect();
+        let running = DevConnection::all()?
+            .into_iter()
+            .map(|dev| dev.cluster)
+            .collect();
         self.choose(running, || {
             let address = DEFAULT_ENDPOINT.parse();
-            address.is_ok_and(|address| TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok())
+            address.is_ok_and(|address| {
+                TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok()
+            })
         })
     }
 
-    fn choose(self, mut running: Vec<DevCluster>, default_listens: impl FnOnce() -> bool) -> Result<Target, String> {
-        running.retain(|dev| self.cluster_id.as_ref().is_none_or(|id| *id == dev.cluster_id));
+    fn choose(
+        self,
+        mut running: Vec<DevCluster>,
+        default_listens: impl FnOnce() -> bool,
+    ) -> Result<Target, String> {
+        running.retain(|dev| {
+            self.cluster_id
+                .as_ref()
+                .is_none_or(|id| *id == dev.cluster_id)
+        });
         let Some(dev) = running.first() else {
             let credentials = self.credentials.or_else(local_administrator);
-            return Ok(Target { endpoints: vec![DEFAULT_ENDPOINT.to_owned()], credentials, ..self });
+            return Ok(Target {
+                endpoints: vec![DEFAULT_ENDPOINT.to_owned()],
+                credentials,
+                ..self
+            });
         };
-        let describe =
-            |dev: &DevCluster| format!("{} (`cirrus dev` in {})", dev.endpoints.join(","), dev.data_dir.display());
+        let describe = |dev: &DevCluster| {
+            format!(
+                "{} (`cirrus dev` in {})",
+                dev.endpoints.join(","),
+                dev.data_dir.display()
+            )
+        };
         let mut choices: Vec<String> = running.iter().map(describe).collect();
-        let has_default = running.iter().flat_map(|dev| &dev.endpoints).any(|endpoint| endpoint == DEFAULT_ENDPOINT);
+        let has_default = running
+            .iter()
+            .flat_map(|dev| &dev.endpoints)
+            .any(|endpoint| endpoint == DEFAULT_ENDPOINT);
         if self.cluster_id.is_none() && !has_default && default_listens() {
             choices.push(DEFAULT_ENDPOINT.to_owned());
         }
         if choices.len() > 1 {
-            return Err(format!("several clusters run on this machine: {}", choices.join(" and ")));
+            return Err(format!(
+                "several clusters run on this machine: {}",
+                choices.join(" and ")
+            ));
         }
         Ok(Target {
             endpoints: dev.endpoints.clone(),
@@ -70,22 +98,55 @@ mod tests {
 
     fn dev(id: &str) -> DevCluster {
         let (endpoints, credentials) = (vec![format!("{id}:1")], Some("admin".into()));
-        DevCluster { cluster_id: id.to_owned(), endpoints, credentials, data_dir: id.into() }
+        DevCluster {
+            cluster_id: id.to_owned(),
+            endpoints,
+            credentials,
+            data_dir: id.into(),
+        }
     }
 
     #[test]
     fn what_the_user_names_counts_and_nothing_is_guessed() -> Result<(), String> {
-        let named = Target { endpoints: vec!["other:1".to_owned()], ..Target::default() };
+        let named = Target {
+            endpoints: vec!["other:1".to_owned()],
+            ..Target::default()
+        };
         assert_eq!(named.clone().complete()?, named);
-        assert_eq!(Target::default().choose(vec![], || true)?.endpoints, [DEFAULT_ENDPOINT]);
-        let found = Target { credentials: Some("own".into()), ..Target::default() }.choose(vec![dev("a")], || false)?;
-        assert_eq!((found.cluster_id, found.credentials), (Some("a".to_owned()), Some("own".into())));
+        assert_eq!(
+            Target::default().choose(vec![], || true)?.endpoints,
+            [DEFAULT_ENDPOINT]
+        );
+        let found = Target {
+            credentials: Some("own".into()),
+            ..Target::default()
+        }
+        .choose(vec![dev("a")], || false)?;
+        assert_eq!(
+            (found.cluster_id, found.credentials),
+            (Some("a".to_owned()), Some("own".into()))
+        );
 
         assert!(Target::default().choose(vec![dev("a")], || true).is_err());
-        assert!(Target::default().choose(vec![dev("a"), dev("b")], || false).is_err());
-        let by_id = |id: &str| Target { cluster_id: Some(id.to_owned()), ..Target::default() };
-        assert_eq!(by_id("b").choose(vec![dev("a"), dev("b")], || true)?.endpoints, ["b:1"]);
-        assert_eq!(by_id("c").choose(vec![dev("a")], || true)?.credentials, None);
+        assert!(
+            Target::default()
+                .choose(vec![dev("a"), dev("b")], || false)
+                .is_err()
+        );
+        let by_id = |id: &str| Target {
+            cluster_id: Some(id.to_owned()),
+            ..Target::default()
+        };
+        assert_eq!(
+            by_id("b")
+                .choose(vec![dev("a"), dev("b")], || true)?
+                .endpoints,
+            ["b:1"]
+        );
+        assert_eq!(
+            by_id("c").choose(vec![dev("a")], || true)?.credentials,
+            None
+        );
         Ok(())
     }
 }

@@ -14,7 +14,10 @@ pub(crate) const API: &str = "cirrus.v1";
 /// Returns the version with the details that matter for a bug report or an upgrade.
 pub(crate) fn line() -> &'static str {
     static LINE: LazyLock<String> = LazyLock::new(|| {
-        format!("{VERSION} (commit {COMMIT}, API {API}, feature level {FEATURE_LEVEL}, data format {DATA_FORMAT})")
+        format!(
+            "{VERSION} (commit {COMMIT}, API {API}, feature level {FEATURE_LEVEL}, data format \
+             {DATA_FORMAT})"
+        )
     });
     &LINE
 }

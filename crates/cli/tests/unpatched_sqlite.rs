@@ -15,7 +15,11 @@ fn binary_without_the_option() -> Result<Vec<u8>> {
     // The node's own copy of the name must stay. Only SQLite's lies among C strings, which end with NUL.
     let c_string = format!("\0{}\0", cirrus_sqlite::PATCHES_OPTION);
     let places: Vec<usize> = memchr::memmem::find_iter(&binary, &c_string).collect();
-    assert_eq!(places.len(), 1, "only SQLite's list of options has {c_string:?}");
+    assert_eq!(
+        places.len(),
+        1,
+        "only SQLite's list of options has {c_string:?}"
+    );
 
     let first_letter = places[0] + 1;
     binary[first_letter] = b'X';
@@ -31,12 +35,24 @@ async fn a_node_refuses_to_start_on_a_sqlite_without_the_patches() -> Result<()>
 
     let data_dir = directory.path().join("data");
     let mut serve = tokio::process::Command::new(program);
-    serve.arg("serve").arg("--data-dir").arg(&data_dir).kill_on_drop(true);
-    let output = tokio::time::timeout(Duration::from_secs(60), serve.output()).await.context("the node runs")??;
+    serve
+        .arg("serve")
+        .arg("--data-dir")
+        .arg(&data_dir)
+        .kill_on_drop(true);
+    let output = tokio::time::timeout(Duration::from_secs(60), serve.output())
+        .await
+        .context("the node runs")??;
 
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success(), "{errors}");
-    assert!(errors.contains("lacks the patches in crates/data/sqlite/patches"), "{errors}");
-    assert!(!data_dir.exists(), "the node has touched its data directory");
+    assert!(
+        errors.contains("lacks the patches in crates/data/sqlite/patches"),
+        "{errors}"
+    );
+    assert!(
+        !data_dir.exists(),
+        "the node has touched its data directory"
+    );
     Ok(())
 }

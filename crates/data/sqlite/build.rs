@@ -39,8 +39,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let original = Path::new(&env::var("DEP_SQLITE3_INCLUDE")?).join("sqlite3.c");
     let mut source = fs::read_to_string(&original)?;
     for patch in patch_files()? {
-        source = apply(&patch, &source)
-            .map_err(|error| format!("{} does not apply to {}: {error}", patch.display(), original.display()))?;
+        source = apply(&patch, &source).map_err(|error| {
+            format!(
+                "{} does not apply to {}: {error}",
+                patch.display(),
+                original.display()
+            )
+        })?;
     }
 
     let patched = Path::new(&env::var("OUT_DIR")?).join("sqlite3.c");
@@ -58,7 +63,10 @@ fn patch_files() -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(PATCHES)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "patch") {
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "patch")
+        {
             files.push(path);
         }
     }
@@ -85,5 +93,8 @@ fn compile(source: &Path) -> Result<(), cc::Error> {
     for option in OPTIONS {
         build.flag(format!("-D{option}"));
     }
-    build.file(source).warnings(false).try_compile("cirrus_sqlite3")
+    build
+        .file(source)
+        .warnings(false)
+        .try_compile("cirrus_sqlite3")
 }

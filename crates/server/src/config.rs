@@ -208,12 +208,21 @@ impl ServerConfig {
             self.advertise.as_deref(),
             self.http_advertise.as_deref(),
         ];
-        HttpHosts::new(addresses.into_iter().flatten(), &self.http_hosts, &self.http_origins)
+        HttpHosts::new(
+            addresses.into_iter().flatten(),
+            &self.http_hosts,
+            &self.http_origins,
+        )
     }
 
     /// Reads all layers, including the process's environment and its limits, and validates the result.
     pub fn load(file: Option<&Path>, flags: &Flags) -> Result<ServerConfig, ConfigError> {
-        Self::from_layers(file, std::env::vars_os().filter_map(text_variable), flags, ResourceLimits::of_this_process())
+        Self::from_layers(
+            file,
+            std::env::vars_os().filter_map(text_variable),
+            flags,
+            ResourceLimits::of_this_process(),
+        )
     }
 
     /// Like [`ServerConfig::load`], but the environment and the limits are parameters.
@@ -229,37 +238,66 @@ impl ServerConfig {
             // empty layer.
             #[allow(clippy::disallowed_methods)]
             std::fs::metadata(file).map_err(|error| {
-                Box::new(figment::Error::from(format!("cannot read file {}: {error}", file.display())))
+                Box::new(figment::Error::from(format!(
+                    "cannot read file {}: {error}",
+                    file.display()
+                )))
             })?;
             figment = figment.merge(Toml::file_exact(file));
         }
         figment = figment.merge(Environment::of(environment));
         figment = figment.merge(Serialized::defaults(flags));
-        for (key, path) in [("tls.dir", &flags.tls_dir), ("encryption.key_dir", &flags.key_dir)] {
-            figment = path.iter().fold(figment, |figment, path| figment.merge(Serialized::default(key, path)));
+        for (key, path) in [
+            ("tls.dir", &flags.tls_dir),
+            ("encryption.key_dir", &flags.key_dir),
+        ] {
+            figment = path.iter().fold(figment, |figment, path| {
+                figment.merge(Serialized::default(key, path))
+            });
         }
         Self::extract(figment, limits)
     }
 
     /// Puts the defaults below the other layers. They depend on one setting from those.
     fn extract(layers: Figment, limits: ResourceLimits) -> Result<ServerConfig, ConfigError> {
-        let memory_mib = match layers.extract::<ServerConfig>().map_err(Box::new)?.memory_mib {
+        let memory_mib = match layers
+            .extract::<ServerConfig>()
+            .map_err(Box::new)?
+            .memory_mib
+        {
             0 => limits.memory_bytes.map_or(0, |bytes| bytes >> 20),
             configured => configured,
         };
         let defaults = resources::defaults(memory_mib, limits.has_cpu_quota);
-        let config: ServerConfig = layers.join(Serialized::defaults(defaults)).extract().map_err(Box::new)?;
-        let mut config = ServerConfig { memory_mib, ..config };
+        let config: ServerConfig = layers
+            .join(Serialized::defaults(defaults))
+            .extract()
+            .map_err(Box::new)?;
+        let mut config = ServerConfig {
+            memory_mib,
+            ..config
+        };
         if !config.invitation.is_empty() {
-            let invalid =
-                |error: std::io::Error| ConfigError::Invalid { field: "invitation".into(), problem: error.to_string() };
-            config.node_id.get_or_insert(cirrus_tls::invitation::decode(&config.invitation).map_err(invalid)?.node_id);
+            let invalid = |error: std::io::Error| ConfigError::Invalid {
+                field: "invitation".into(),
+                problem: error.to_string(),
+            };
+            config.node_id.get_or_insert(
+                cirrus_tls::invitation::decode(&config.invitation)
+                    .map_err(invalid)?
+                    .node_id,
+            );
         }
         let files = config.tls_files();
         if config.node_id.is_none() && !config.join.is_empty() && files.has_certificate() {
-            let invalid =
-                |error: std::io::Error| ConfigError::Invalid { field: "tls.dir".into(), problem: error.to_string() };
-            config.node_id = Tls::load(files).map_err(invalid)?.certificate().and_then(|own| own.node_id());
+            let invalid = |error: std::io::Error| ConfigError::Invalid {
+                field: "tls.dir".into(),
+                problem: error.to_string(),
+            };
+            config.node_id = Tls::load(files)
+                .map_err(invalid)?
+                .certificate()
+                .and_then(|own| own.node_id());
         }
         validation::validate(&config)?;
         Ok(config)
@@ -268,7 +306,11 @@ impl ServerConfig {
     /// Returns the directory with the node's certificate, which need not exist.
     pub fn tls_files(&self) -> Files {
         let is_named = !self.tls.dir.as_os_str().is_empty();
-        Files::at(if is_named { self.tls.dir.clone() } else { self.data_dir.join("tls") })
+        Files::at(if is_named {
+            self.tls.dir.clone()
+        } else {
+            self.data_dir.join("tls")
+        })
     }
 }
 
@@ -276,7 +318,10 @@ impl ServerConfig {
 #[doc(hidden)]
 pub fn fuzz_file(contents: &[u8]) {
     let file = Toml::string(&String::from_utf8_lossy(contents));
-    drop(ServerConfig::extract(Figment::from(file), ResourceLimits::default()));
+    drop(ServerConfig::extract(
+        Figment::from(file),
+        ResourceLimits::default(),
+    ));
 }
 
 /// Reads either a list, or a string in which commas separate the items.
@@ -291,7 +336,11 @@ fn list_or_commas<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Stri
         ListOrText::List(items) => items,
         ListOrText::Text(text) => text.split(',').map(str::to_owned).collect(),
     };
-    Ok(items.into_iter().map(|item| item.trim().to_owned()).filter(|item| !item.is_empty()).collect())
+    Ok(items
+        .into_iter()
+        .map(|item| item.trim().to_owned())
+        .filter(|item| !item.is_empty())
+        .collect())
 }
 
 /// Reads a name, which may look like a number.
@@ -308,6 +357,8 @@ fn text_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, 
     })
 }
 
-fn text_variable((name, value): (std::ffi::OsString, std::ffi::OsString)) -> Option<(String, String)> {
+fn text_variable(
+    (name, value): (std::ffi::OsString, std::ffi::OsString),
+) -> Option<(String, String)> {
     Some((name.into_string().ok()?, value.into_string().ok()?))
 }

@@ -24,7 +24,10 @@ pub(crate) struct Pages {
 }
 
 pub(crate) fn routes() -> Routes<Pages> {
-    Routes::new().get("/metrics", metrics).get("/livez", live).get("/readyz", ready)
+    Routes::new()
+        .get("/metrics", metrics)
+        .get("/livez", live)
+        .get("/readyz", ready)
 }
 
 pub(crate) fn router(state: watch::Receiver<State>, recorder: PrometheusHandle) -> Router {
@@ -32,13 +35,19 @@ pub(crate) fn router(state: watch::Receiver<State>, recorder: PrometheusHandle) 
 }
 
 async fn metrics(Shared(pages): Shared<Pages>) -> impl IntoResponse {
-    ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], pages.recorder.render())
+    (
+        [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
+        pages.recorder.render(),
+    )
 }
 
 async fn live(Shared(pages): Shared<Pages>) -> (StatusCode, String) {
     match pages.state.borrow().fault() {
         None => (StatusCode::OK, "ok\n".to_owned()),
-        Some(fault) => (StatusCode::SERVICE_UNAVAILABLE, format!("failed: {fault}\n")),
+        Some(fault) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("failed: {fault}\n"),
+        ),
     }
 }
 
@@ -83,15 +92,30 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let timeouts = Timeouts::new(Duration::from_secs(60));
-        let table = ConnectionTable::new("http", Protocol::Http1, 16, timeouts, Answers::new(1_000_000, 1_000_000));
-        tokio::spawn(serve(Connections::new(listener, table), None, address, router));
+        let table = ConnectionTable::new(
+            "http",
+            Protocol::Http1,
+            16,
+            timeouts,
+            Answers::new(1_000_000, 1_000_000),
+        );
+        tokio::spawn(serve(
+            Connections::new(listener, table),
+            None,
+            address,
+            router,
+        ));
         address
     }
 
     #[tokio::test]
     async fn probes_follow_the_nodes_state_and_metrics_are_prometheus_text() {
         let (state, seen) = watch::channel(State::Starting);
-        let address = start(router(seen, crate::telemetry::metrics::recorder().unwrap().clone())).await;
+        let address = start(router(
+            seen,
+            crate::telemetry::metrics::recorder().unwrap().clone(),
+        ))
+        .await;
 
         let cases = [
             (State::Starting, "200 OK", "503", "starting"),
@@ -102,18 +126,29 @@ mod tests {
                 "not ready: shard 4 has no leader\n",
             ),
             (State::Ready, "200 OK", "200 OK", "ok"),
-            (State::Failed("disk full".to_owned()), "503", "503", "failed: disk full"),
+            (
+                State::Failed("disk full".to_owned()),
+                "503",
+                "503",
+                "failed: disk full",
+            ),
             (State::Stopping, "200 OK", "503", "stopping"),
         ];
         for (next, live, ready, reason) in cases {
             state.send_replace(next.clone());
             assert!(fetch(address, "/livez").await.contains(live), "{next:?}");
             let answer = fetch(address, "/readyz").await;
-            assert!(answer.contains(ready) && answer.contains(reason), "{next:?}: {answer}");
+            assert!(
+                answer.contains(ready) && answer.contains(reason),
+                "{next:?}: {answer}"
+            );
         }
         let metrics = fetch(address, "/metrics").await;
         assert!(metrics.contains("text/plain; version=0.0.4"), "{metrics}");
-        assert!(metrics.contains("cirrus_connections{listener=\"http\"} 1"), "{metrics}");
+        assert!(
+            metrics.contains("cirrus_connections{listener=\"http\"} 1"),
+            "{metrics}"
+        );
         assert!(fetch(address, "/nothing").await.contains("404"));
     }
 }

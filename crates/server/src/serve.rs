@@ -52,9 +52,13 @@ pub async fn run(
     let traces = Traces::start(&config)?;
     let reopening = logging::initialise(&config.log, traces.as_ref())?;
     let recorder = metrics::recorder().map_err(ServeError::Metrics)?;
-    let ports = [&config.listen, &config.redis.listen, &config.memcached.listen]
-        .into_iter()
-        .filter(|address| !address.is_empty());
+    let ports = [
+        &config.listen,
+        &config.redis.listen,
+        &config.memcached.listen,
+    ]
+    .into_iter()
+    .filter(|address| !address.is_empty());
     let files = raise_open_files_limit();
     // The other half of the files is for storage and HTTP.
     let connections_max = config.limits.connections.min(files / 2 / ports.count());
@@ -62,9 +66,14 @@ pub async fn run(
     let (grpc_listener, grpc_address) = listen(&config.listen).await?;
     let (http_listener, http_address) = listen(&config.http_listen).await?;
     let (redis_listener, redis_address) = listen_if_set(&config.redis.listen).await?.unzip();
-    let (memcached_listener, memcached_address) = listen_if_set(&config.memcached.listen).await?.unzip();
-    let listening =
-        Vec::from_iter([grpc_address, http_address].into_iter().chain(redis_address).chain(memcached_address));
+    let (memcached_listener, memcached_address) =
+        listen_if_set(&config.memcached.listen).await?.unzip();
+    let listening = Vec::from_iter(
+        [grpc_address, http_address]
+            .into_iter()
+            .chain(redis_address)
+            .chain(memcached_address),
+    );
     tokio::pin!(shutdown);
     let security = tokio::select! {
         prepared = certificate::prepare(&config, &listening) => prepared?,
@@ -85,12 +94,21 @@ pub async fn run(
     let limits = &config.limits;
     let answers = Answers::new(limits.answer_bytes_per_connection, limits.answer_bytes);
     let timeouts = Timeouts::new(Duration::from_millis(limits.answer_idle_ms));
-    let table = |name, protocol, most| ConnectionTable::new(name, protocol, most, timeouts, Arc::clone(&answers));
-    let subscriptions =
-        Limiter::with_metric("subscriptions over HTTP", limits.connections.min(subscriptions_by_files(files)));
-    let http_table = table("http", Protocol::Http1, HTTP_CONNECTIONS_MAX).with_slots_for(subscriptions.clone());
+    let table = |name, protocol, most| {
+        ConnectionTable::new(name, protocol, most, timeouts, Arc::clone(&answers))
+    };
+    let subscriptions = Limiter::with_metric(
+        "subscriptions over HTTP",
+        limits.connections.min(subscriptions_by_files(files)),
+    );
+    let http_table =
+        table("http", Protocol::Http1, HTTP_CONNECTIONS_MAX).with_slots_for(subscriptions.clone());
     let http_connections = Connections::new(http_listener, http_table);
-    let ingress = Arc::new(Ingress::new(config.accepted_hosts(), HTTP_REQUESTS_MAX, subscriptions));
+    let ingress = Arc::new(Ingress::new(
+        config.accepted_hosts(),
+        HTTP_REQUESTS_MAX,
+        subscriptions,
+    ));
     let for_pages = cirrus_http::api::router(ingress.clone())
         .merge(cirrus_grpc::web::router(ingress.clone()))
         .merge(cirrus_http::libsql::router(ingress.clone()));
@@ -100,15 +118,40 @@ pub async fn run(
     };
     let router = probes::router(stop.state.subscribe(), recorder.clone())
         .merge(for_pages)
-        .merge(console::router(Console { files: console, needs_tls: tls.is_some() && !config.insecure }))
-        .merge(sphivedb::router(ingress.clone(), config.sql.http_body_bytes));
-    background.spawn(cirrus_http::serve(http_connections, tls.clone(), http_address, router));
+        .merge(console::router(Console {
+            files: console,
+            needs_tls: tls.is_some() && !config.insecure,
+        }))
+        .merge(sphivedb::router(
+            ingress.clone(),
+            config.sql.http_body_bytes,
+        ));
+    background.spawn(cirrus_http::serve(
+        http_connections,
+        tls.clone(),
+        http_address,
+        router,
+    ));
 
-    let address = config.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
+    let address = config
+        .advertise
+        .clone()
+        .unwrap_or_else(|| grpc_address.to_string());
     let told_http_address = advertised_http(&config, &address, http_address);
-    let node = ClusterNode::start(node_config(&config, machine, security, address.clone(), told_http_address)).await?;
+    let node = ClusterNode::start(node_config(
+        &config,
+        machine,
+        security,
+        address.clone(),
+        told_http_address,
+    ))
+    .await?;
     restart::force_after_timeout(node.evaluators().quarantine(), stop.state.subscribe());
-    background.spawn(readiness::follow(Arc::clone(&node), stop.state.clone(), stop.streams.clone()));
+    background.spawn(readiness::follow(
+        Arc::clone(&node),
+        stop.state.clone(),
+        stop.streams.clone(),
+    ));
     let health = HealthReporter::new();
     background.spawn(readiness::report(stop.state.subscribe(), health.clone()));
 
@@ -120,25 +163,55 @@ pub async fn run(
     background.spawn(running.gateway.clone().sample_metrics());
     ingress.open(running.gateway.clone());
     if let Some((listener, own)) = redis_listener.zip(redis_address) {
-        let connections = Connections::new(listener, table("redis", Protocol::Pooled, connections_max));
-        let port = redis::port(&running.gateway, &config, i32::from(own.port()) - i32::from(grpc_address.port()));
+        let connections =
+            Connections::new(listener, table("redis", Protocol::Pooled, connections_max));
+        let port = redis::port(
+            &running.gateway,
+            &config,
+            i32::from(own.port()) - i32::from(grpc_address.port()),
+        );
         background.spawn(port.clone().forget_erased_users());
-        background.spawn(serve_each(connections, tls.clone(), move |stream, state| {
-            let (port, peer) = (port.clone(), state.peer.get().map(ToString::to_string).unwrap_or_default());
-            async move { port.serve(stream, peer, &*state).await }
-        }));
+        background.spawn(serve_each(
+            connections,
+            tls.clone(),
+            move |stream, state| {
+                let (port, peer) = (
+                    port.clone(),
+                    state
+                        .peer
+                        .get()
+                        .map(ToString::to_string)
+                        .unwrap_or_default(),
+                );
+                async move { port.serve(stream, peer, &*state).await }
+            },
+        ));
     }
     if let Some(listener) = memcached_listener {
-        let connections = Connections::new(listener, table("memcached", Protocol::Pooled, connections_max));
+        let connections = Connections::new(
+            listener,
+            table("memcached", Protocol::Pooled, connections_max),
+        );
         let service = memcached::service(&running.gateway, &config);
-        background.spawn(serve_each(connections, tls.clone(), move |stream, state| {
-            let service = service.clone();
-            async move { cirrus_memcached::serve(&service, stream, &*state).await }
-        }));
+        background.spawn(serve_each(
+            connections,
+            tls.clone(),
+            move |stream, state| {
+                let service = service.clone();
+                async move { cirrus_memcached::serve(&service, stream, &*state).await }
+            },
+        ));
     }
     let (links, accepted_links) = mpsc::channel(1);
-    background.spawn(peers::serve_links(node.replication().clone(), running.gateway.clone(), accepted_links));
-    let connections = Connections::new(grpc_listener, table("grpc", Protocol::Http2, connections_max));
+    background.spawn(peers::serve_links(
+        node.replication().clone(),
+        running.gateway.clone(),
+        accepted_links,
+    ));
+    let connections = Connections::new(
+        grpc_listener,
+        table("grpc", Protocol::Http2, connections_max),
+    );
     let accepted = connections.into_stream(Some(links), tls.clone());
     tracing::info!(
         node = node.replication().node().node_id,
@@ -186,7 +259,10 @@ pub fn http_routes() -> Vec<(&'static str, &'static str)> {
 }
 
 async fn listen(address: &str) -> Result<(TcpListener, SocketAddr), ServeError> {
-    let failed = |source| ServeError::Listen { address: address.to_owned(), source };
+    let failed = |source| ServeError::Listen {
+        address: address.to_owned(),
+        source,
+    };
     let listener = TcpListener::bind(address).await.map_err(failed)?;
     let bound = listener.local_addr().map_err(failed)?;
     Ok((listener, bound))
@@ -200,7 +276,9 @@ fn advertised_http(config: &ServerConfig, grpc_address: &str, http_address: Sock
     if !validation::is_unspecified(&http_address.ip().to_string()) {
         return http_address.to_string();
     }
-    let host = grpc_address.rsplit_once(':').map_or(grpc_address, |(host, _)| host);
+    let host = grpc_address
+        .rsplit_once(':')
+        .map_or(grpc_address, |(host, _)| host);
     format!("{host}:{}", http_address.port())
 }
 
@@ -255,13 +333,22 @@ fn raise_open_files_limit() -> usize {
         Err(_) => soft,
     };
     if files < 4096 {
-        tracing::warn!(files, "the limit on open files is low; raise it (ulimit -n)");
+        tracing::warn!(
+            files,
+            "the limit on open files is low; raise it (ulimit -n)"
+        );
     }
     usize::try_from(files).unwrap_or(usize::MAX)
 }
 
-async fn listen_if_set(address: &str) -> Result<Option<(tokio::net::TcpListener, SocketAddr)>, ServeError> {
-    if address.is_empty() { Ok(None) } else { listen(address).await.map(Some) }
+async fn listen_if_set(
+    address: &str,
+) -> Result<Option<(tokio::net::TcpListener, SocketAddr)>, ServeError> {
+    if address.is_empty() {
+        Ok(None)
+    } else {
+        listen(address).await.map(Some)
+    }
 }
 
 #[cfg(test)]
@@ -274,11 +361,17 @@ mod tests {
     fn the_http_address_that_others_are_told_is_one_they_can_reach() {
         let told = |http_advertise: Option<&str>, bound: &str| {
             let http_advertise = http_advertise.map(str::to_owned);
-            let config = ServerConfig { http_advertise, ..ServerConfig::default() };
+            let config = ServerConfig {
+                http_advertise,
+                ..ServerConfig::default()
+            };
             advertised_http(&config, "node-1.example:7100", bound.parse().unwrap())
         };
         assert_eq!(told(None, "127.0.0.1:7180"), "127.0.0.1:7180");
         assert_eq!(told(None, "0.0.0.0:7180"), "node-1.example:7180");
-        assert_eq!(told(Some("web.example:80"), "0.0.0.0:7180"), "web.example:80");
+        assert_eq!(
+            told(Some("web.example:80"), "0.0.0.0:7180"),
+            "web.example:80"
+        );
     }
 }

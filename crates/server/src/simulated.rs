@@ -42,8 +42,13 @@ impl SimulatedNode {
         adjust: impl FnOnce(&mut NodeConfig),
     ) -> Result<SimulatedNode, ServeError> {
         let (address, http_address) = (config.listen.clone(), config.http_listen.clone());
-        let mut node_config =
-            node_config(config, machine, crate::lifecycle::certificate::without_tls(config), address, http_address);
+        let mut node_config = node_config(
+            config,
+            machine,
+            crate::lifecycle::certificate::without_tls(config),
+            address,
+            http_address,
+        );
         adjust(&mut node_config);
         let node = ClusterNode::start(node_config).await?;
         let running = Running::new(&node, config, Stop::new(), HealthReporter::new())?;
@@ -62,8 +67,20 @@ impl SimulatedNode {
         shutdown: impl Future<Output = ()>,
     ) -> AfterStop {
         let (clients, connections) = mpsc::unbounded_channel();
-        let accepting = tokio::spawn(accept(self.node, self.memcached, self.redis, accepted, clients));
-        self.running.serve(UnboundedReceiverStream::new(connections), move || accepting.abort(), shutdown).await
+        let accepting = tokio::spawn(accept(
+            self.node,
+            self.memcached,
+            self.redis,
+            accepted,
+            clients,
+        ));
+        self.running
+            .serve(
+                UnboundedReceiverStream::new(connections),
+                move || accepting.abort(),
+                shutdown,
+            )
+            .await
     }
 }
 
@@ -76,16 +93,26 @@ async fn accept(
     clients: mpsc::UnboundedSender<io::Result<Connection>>,
 ) {
     while let Some(stream) = accepted.recv().await {
-        let (clients, node, memcached, redis) = (clients.clone(), Arc::clone(&node), memcached.clone(), redis.clone());
+        let (clients, node, memcached, redis) = (
+            clients.clone(),
+            Arc::clone(&node),
+            memcached.clone(),
+            redis.clone(),
+        );
         tokio::spawn(async move {
-            let mut connection = Connection { first: None, stream };
+            let mut connection = Connection {
+                first: None,
+                stream,
+            };
             // If this fails, the other side has closed the connection.
             if let Ok(first) = connection.stream.read_u8().await {
                 connection.first = Some(first);
                 match first {
                     LINK_FIRST_BYTE => node.replication().serve_link(connection, None).await,
                     // A simulated node has one port. HTTP/2 begins with a capital.
-                    b'a'..=b'z' => cirrus_memcached::serve(&memcached, Box::new(connection), &()).await,
+                    b'a'..=b'z' => {
+                        cirrus_memcached::serve(&memcached, Box::new(connection), &()).await
+                    }
                     b'*' => redis.serve(Box::new(connection), String::new(), &()).await,
                     _ => drop(clients.send(Ok(connection))),
                 }
@@ -123,7 +150,11 @@ impl AsyncRead for Connection {
 }
 
 impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 

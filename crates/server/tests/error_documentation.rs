@@ -22,7 +22,11 @@ fn documented() -> BTreeMap<String, (String, String, String)> {
         let [reason, code, advice, meaning] = cells.try_into().ok()?;
         Some((reason, (code, advice, meaning)))
     };
-    reasons.lines().filter(|line| line.starts_with("| `")).map(|line| row(line).unwrap()).collect()
+    reasons
+        .lines()
+        .filter(|line| line.starts_with("| `"))
+        .map(|line| row(line).unwrap())
+        .collect()
 }
 
 /// Returns the code's name, for example `INVALID_ARGUMENT` for `InvalidArgument`.
@@ -51,7 +55,10 @@ fn advice_name(reason: Reason) -> &'static str {
 fn the_page_lists_every_reason_and_no_other() {
     let mut expected: Vec<&str> = Reason::ALL.iter().map(|reason| reason.as_str()).collect();
     expected.sort_unstable();
-    assert_eq!(documented().keys().map(String::as_str).collect::<Vec<_>>(), expected);
+    assert_eq!(
+        documented().keys().map(String::as_str).collect::<Vec<_>>(),
+        expected
+    );
 }
 
 #[test]

@@ -53,7 +53,11 @@ struct Usage {
 #[tokio::main(flavor = "multi_thread", worker_threads = 1)]
 async fn main() -> ExitCode {
     let Arguments { hours } = Arguments::parse();
-    match run(Duration::from_secs_f64(hours.clamp(0.01, 10_000.0) * 3600.0)).await {
+    match run(Duration::from_secs_f64(
+        hours.clamp(0.01, 10_000.0) * 3600.0,
+    ))
+    .await
+    {
         Ok(()) => {
             say("Nothing was lost, and nothing grew.");
             ExitCode::SUCCESS
@@ -71,7 +75,12 @@ fn say(text: &str) {
 }
 
 async fn run(lasts: Duration) -> Result<()> {
-    let options = ClusterOptions { shards: 4, network: true, config: CONFIG.to_owned(), ..ClusterOptions::default() };
+    let options = ClusterOptions {
+        shards: 4,
+        network: true,
+        config: CONFIG.to_owned(),
+        ..ClusterOptions::default()
+    };
     let mut cluster = TestCluster::start(options).await?;
     cluster.node(1)?.upload("counter", COUNTER_LIBRARY).await?;
     let started = Instant::now();
@@ -80,7 +89,10 @@ async fn run(lasts: Duration) -> Result<()> {
     say("   time  operations  faults  memory MiB  open files  disk MiB");
     while started.elapsed() < lasts {
         operations += round(&mut cluster, &mut faults).await?;
-        cluster.identical_replicas(vec![]).await.context("after a round")?;
+        cluster
+            .identical_replicas(vec![])
+            .await
+            .context("after a round")?;
         let usage = Usage {
             resident_bytes: cluster.resident_bytes(STEADY)?,
             open_files: cluster.open_files(STEADY)?,
@@ -101,14 +113,22 @@ async fn run(lasts: Duration) -> Result<()> {
 }
 
 /// Lets clients work while nodes fail, and checks what they saw.
-async fn round(cluster: &mut TestCluster, faults: &mut BTreeMap<&'static str, u32>) -> Result<usize> {
+async fn round(
+    cluster: &mut TestCluster,
+    faults: &mut BTreeMap<&'static str, u32>,
+) -> Result<usize> {
     // Each round uses the same keys, so that the data does not grow.
     let keys: Vec<String> = (0..64).map(|number| format!("key-{number}")).collect();
     let client = cluster.client(true).await?;
     for key in &keys {
         client.delete(key.clone()).await?;
     }
-    let workload = Workload { clients: 16, keys: keys.clone(), mix: Mix::ALL, pause: Duration::from_millis(10) };
+    let workload = Workload {
+        clients: 16,
+        keys: keys.clone(),
+        mix: Mix::ALL,
+        pause: Duration::from_millis(10),
+    };
     let running = workload.start(Access::Client(client));
     let ends = Instant::now() + ROUND;
     while Instant::now() < ends {
@@ -159,11 +179,18 @@ fn check_growth(usages: &[Usage]) -> Result<()> {
     }
     let most = |part: &[Usage], of: fn(&Usage) -> u64| part.iter().map(of).max().unwrap_or(0);
     let (before, after) = (&usages[third..2 * third], &usages[2 * third..]);
-    for (what, of) in
-        [("memory", (|usage| usage.resident_bytes) as fn(&Usage) -> u64), ("disk", |usage| usage.disk_bytes)]
-    {
+    for (what, of) in [
+        (
+            "memory",
+            (|usage| usage.resident_bytes) as fn(&Usage) -> u64,
+        ),
+        ("disk", |usage| usage.disk_bytes),
+    ] {
         let (before, after) = (most(before, of), most(after, of));
-        ensure!(after as f64 <= before as f64 * GROWTH_MAX, "the {what} grew from {before} to {after} bytes");
+        ensure!(
+            after as f64 <= before as f64 * GROWTH_MAX,
+            "the {what} grew from {before} to {after} bytes"
+        );
     }
     let files = |part: &[Usage]| most(part, |usage| usage.open_files as u64) as usize;
     ensure!(
@@ -180,8 +207,14 @@ fn bytes_in(directory: &std::path::Path) -> Result<u64> {
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         // RocksDB removes files at any time.
-        let Ok(metadata) = entry.metadata() else { continue };
-        bytes += if metadata.is_dir() { bytes_in(&entry.path()).unwrap_or(0) } else { metadata.len() };
+        let Ok(metadata) = entry.metadata() else {
+            continue;
+        };
+        bytes += if metadata.is_dir() {
+            bytes_in(&entry.path()).unwrap_or(0)
+        } else {
+            metadata.len()
+        };
     }
     Ok(bytes)
 }

@@ -84,13 +84,19 @@ fn say(out: &mut impl io::Write, line: &str) {
 
 fn run(arguments: &Arguments) -> Result<ExitCode> {
     let jobs = jobs(&arguments.paths)?;
-    ensure!(!jobs.is_empty(), "there is no file *.test in {:?}", arguments.paths);
+    ensure!(
+        !jobs.is_empty(),
+        "there is no file *.test in {:?}",
+        arguments.paths
+    );
     let runtime = Runtime::new()?;
     let cluster = match arguments.endpoints.is_empty() {
         true => Some(runtime.block_on(start_cluster())?),
         false => None,
     };
-    let endpoints = cluster.as_ref().map_or_else(|| arguments.endpoints.clone(), TestCluster::endpoints);
+    let endpoints = cluster
+        .as_ref()
+        .map_or_else(|| arguments.endpoints.clone(), TestCluster::endpoints);
     let config = ClientConfig {
         timeout: Duration::from_secs(60),
         attempt_timeout: Duration::from_secs(60),
@@ -109,7 +115,11 @@ fn run(arguments: &Arguments) -> Result<ExitCode> {
     let done = run_all(arguments, jobs, &runtime, &client, &stop);
     let code = tell(arguments, done, started.elapsed());
     drop(cluster);
-    Ok(if stop.load(Ordering::Relaxed) { ExitCode::from(130) } else { code })
+    Ok(if stop.load(Ordering::Relaxed) {
+        ExitCode::from(130)
+    } else {
+        code
+    })
 }
 
 async fn start_cluster() -> Result<TestCluster> {
@@ -128,17 +138,31 @@ async fn start_cluster() -> Result<TestCluster> {
 /// given folder.
 fn jobs(paths: &[PathBuf]) -> Result<Vec<Job>> {
     let named = |path: PathBuf| {
-        let below = paths.iter().filter(|folder| folder.is_dir()).find_map(|folder| path.strip_prefix(folder).ok());
+        let below = paths
+            .iter()
+            .filter(|folder| folder.is_dir())
+            .find_map(|folder| path.strip_prefix(folder).ok());
         let name = below.unwrap_or(&path).display().to_string();
-        let bytes = std::fs::metadata(&path).with_context(|| path.display().to_string())?.len();
+        let bytes = std::fs::metadata(&path)
+            .with_context(|| path.display().to_string())?
+            .len();
         Ok(Job { path, name, bytes })
     };
-    let mut jobs = find_files(paths)?.into_iter().map(named).collect::<Result<Vec<Job>>>()?;
+    let mut jobs = find_files(paths)?
+        .into_iter()
+        .map(named)
+        .collect::<Result<Vec<Job>>>()?;
     jobs.sort_by_key(|job| job.bytes);
     Ok(jobs)
 }
 
-fn run_all(arguments: &Arguments, jobs: Vec<Job>, runtime: &Runtime, client: &Client, stop: &AtomicBool) -> Vec<Done> {
+fn run_all(
+    arguments: &Arguments,
+    jobs: Vec<Job>,
+    runtime: &Runtime,
+    client: &Client,
+    stop: &AtomicBool,
+) -> Vec<Done> {
     let total = jobs.len();
     let run_id: u64 = rand::random();
     let queue = Mutex::new(jobs);
@@ -154,10 +178,21 @@ fn run_all(arguments: &Arguments, jobs: Vec<Job>, runtime: &Runtime, client: &Cl
                 }
             };
             let user = format!("sqllogictest-{run_id:016x}-{left}").into_bytes();
-            let database = SqlDatabase { dbfile: 0, user: user.into(), dbname: "sqllogictest".to_owned() };
+            let database = SqlDatabase {
+                dbfile: 0,
+                user: user.into(),
+                dbname: "sqllogictest".to_owned(),
+            };
             let database = CirrusDatabase::new(runtime.handle().clone(), client.clone(), database);
             let started = Instant::now();
-            let report = run_file(&job.path, &job.name, database, arguments.keep, &records, stop);
+            let report = run_file(
+                &job.path,
+                &job.name,
+                database,
+                arguments.keep,
+                &records,
+                stop,
+            );
             if sender.send((job, started.elapsed(), report)).is_err() {
                 return;
             }
@@ -175,8 +210,12 @@ fn run_all(arguments: &Arguments, jobs: Vec<Job>, runtime: &Runtime, client: &Cl
             match receiver.recv_timeout(PROGRESS.saturating_sub(told.elapsed())) {
                 Ok(one) => done.push(one),
                 Err(mpsc::RecvTimeoutError::Timeout) => {
-                    let (records, different) = (records.load(Ordering::Relaxed), total_different(&done));
-                    let line = format!("{} of {total} files, {records} records, {different} different", done.len());
+                    let (records, different) =
+                        (records.load(Ordering::Relaxed), total_different(&done));
+                    let line = format!(
+                        "{} of {total} files, {records} records, {different} different",
+                        done.len()
+                    );
                     say(&mut io::stderr(), &line);
                     told = Instant::now();
                 }
@@ -189,14 +228,28 @@ fn run_all(arguments: &Arguments, jobs: Vec<Job>, runtime: &Runtime, client: &Cl
 }
 
 fn total_different(done: &[Done]) -> u64 {
-    done.iter().filter_map(|(.., report)| report.as_ref().ok()).map(|report| report.different.count).sum()
+    done.iter()
+        .filter_map(|(.., report)| report.as_ref().ok())
+        .map(|report| report.different.count)
+        .sum()
 }
 
 /// Prints the table, the differences and the totals.
 fn tell(arguments: &Arguments, done: Vec<Done>, took: Duration) -> ExitCode {
     let mut out = io::BufWriter::new(io::stdout().lock());
-    let width = done.iter().map(|(job, ..)| job.name.len()).max().unwrap_or(0).max("FILE".len());
-    say(&mut out, &format!("{:width$}  RECORDS  DIFFERENT  NOT AS THE FILE SAYS  NOT COMPARED  SECONDS", "FILE"));
+    let width = done
+        .iter()
+        .map(|(job, ..)| job.name.len())
+        .max()
+        .unwrap_or(0)
+        .max("FILE".len());
+    say(
+        &mut out,
+        &format!(
+            "{:width$}  RECORDS  DIFFERENT  NOT AS THE FILE SAYS  NOT COMPARED  SECONDS",
+            "FILE"
+        ),
+    );
     let mut all = Totals::default();
     for (job, took, report) in done {
         let name = &job.name;
@@ -219,15 +272,31 @@ fn tell(arguments: &Arguments, done: Vec<Done>, took: Duration) -> ExitCode {
             }
         }
     }
-    let titles = ["Different:", "Alike, and not as the file says:", "Not compared:"];
+    let titles = [
+        "Different:",
+        "Alike, and not as the file says:",
+        "Not compared:",
+    ];
     // Prints the most important notes last, because a terminal shows the end of the output.
-    for ((title, notes), shown) in titles.iter().zip(&all.notes).zip([arguments.show, 5, 5]).rev() {
+    for ((title, notes), shown) in titles
+        .iter()
+        .zip(&all.notes)
+        .zip([arguments.show, 5, 5])
+        .rev()
+    {
         show(&mut out, title, notes, shown);
     }
-    let Totals { files, records, counts: [different, unexpected, not_compared], failed, .. } = all;
+    let Totals {
+        files,
+        records,
+        counts: [different, unexpected, not_compared],
+        failed,
+        ..
+    } = all;
     let total = format!(
-        "\n{files} files, {records} records: {different} different, {unexpected} alike and not as the file says, \
-         {not_compared} not compared; {failed} files failed; {:.0} s",
+        "\n\
+         {files} files, {records} records: {different} different, {unexpected} alike and not as \
+         the file says, {not_compared} not compared; {failed} files failed; {:.0} s",
         took.as_secs_f64()
     );
     say(&mut out, &total);
@@ -246,7 +315,9 @@ fn show(out: &mut impl io::Write, title: &str, notes: &[Vec<Note>], shown: usize
     say(out, &format!("\n{title}"));
     let share = shown.div_ceil(notes.len());
     let of_files = notes.iter().flat_map(|of_file| of_file.iter().take(share));
-    of_files.take(shown).for_each(|note| say(out, &note.to_string()));
+    of_files
+        .take(shown)
+        .for_each(|note| say(out, &note.to_string()));
     if notes.len() > shown || notes.iter().any(|of_file| of_file.len() > share) {
         say(out, "and others");
     }
@@ -266,13 +337,26 @@ struct Totals {
 
 impl Totals {
     fn add(&mut self, report: Report) {
-        let Report { records, different, unexpected, not_compared } = report;
+        let Report {
+            records,
+            different,
+            unexpected,
+            not_compared,
+        } = report;
         self.files += 1;
         self.records += records;
-        for (count, notes) in self.counts.iter_mut().zip([&different, &unexpected, &not_compared]) {
+        for (count, notes) in self
+            .counts
+            .iter_mut()
+            .zip([&different, &unexpected, &not_compared])
+        {
             *count += notes.count;
         }
-        for (all, notes) in self.notes.iter_mut().zip([different, unexpected, not_compared]) {
+        for (all, notes) in self
+            .notes
+            .iter_mut()
+            .zip([different, unexpected, not_compared])
+        {
             all.extend((!notes.first.is_empty()).then_some(notes.first));
         }
     }

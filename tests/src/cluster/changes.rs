@@ -12,7 +12,8 @@ use crate::wait::eventually_with_backoff;
 impl TestCluster {
     /// Starts a further node, and waits until it is ready.
     pub async fn add_node(&mut self, node_id: u64, flags: &[&str]) -> Result<()> {
-        self.nodes.insert(node_id, Node::prepare(self.directory()?, node_id)?);
+        self.nodes
+            .insert(node_id, Node::prepare(self.directory()?, node_id)?);
         self.set_program(node_id, &cirrus_binary()?, flags)?;
         self.restart(node_id).await
     }
@@ -20,7 +21,10 @@ impl TestCluster {
     /// Runs `cirrus cluster …` until the cluster accepts it, and returns the output. A node that has just returned may cause a refusal.
     pub async fn change(&self, arguments: &[&str]) -> Result<String> {
         eventually_with_backoff("the change is made", async || {
-            let run = self.command_line().run(&[&["cluster"], arguments].concat()).await?;
+            let run = self
+                .command_line()
+                .run(&[&["cluster"], arguments].concat())
+                .await?;
             ensure!(run.code == 0, "{run:?}");
             Ok(run.output)
         })
@@ -36,8 +40,14 @@ impl TestCluster {
 
     /// Sets the binary and the further flags for a node's next starts.
     pub fn set_program(&mut self, node_id: u64, binary: &Path, flags: &[&str]) -> Result<()> {
-        let node = self.nodes.get_mut(&node_id).with_context(|| format!("there is no node {node_id}"))?;
-        (node.binary, node.flags) = (binary.to_owned(), flags.iter().map(ToString::to_string).collect());
+        let node = self
+            .nodes
+            .get_mut(&node_id)
+            .with_context(|| format!("there is no node {node_id}"))?;
+        (node.binary, node.flags) = (
+            binary.to_owned(),
+            flags.iter().map(ToString::to_string).collect(),
+        );
         Ok(())
     }
 
@@ -46,7 +56,11 @@ impl TestCluster {
         let path = self.directory()?.join(format!("node-{node_id}.toml"));
         std::fs::write(&path, config)?;
         self.stop(node_id).await?;
-        self.set_program(node_id, &cirrus_binary()?, &["--config", &path.to_string_lossy()])?;
+        self.set_program(
+            node_id,
+            &cirrus_binary()?,
+            &["--config", &path.to_string_lossy()],
+        )?;
         self.restart(node_id).await
     }
 
@@ -57,6 +71,9 @@ impl TestCluster {
 
     /// Returns the command line, set up for the cluster's present nodes.
     pub fn command_line(&self) -> CommandLine {
-        CommandLine { endpoints: self.endpoints().join(","), environment: self.options.environment.clone() }
+        CommandLine {
+            endpoints: self.endpoints().join(","),
+            environment: self.options.environment.clone(),
+        }
     }
 }

@@ -34,9 +34,16 @@ pub(super) fn environment(data_dir: &Path) -> Result<[(&'static str, PathBuf); 3
     if !library.exists() {
         let source = library.with_extension("c");
         std::fs::write(&source, include_str!("faults.c"))?;
-        let compiled =
-            Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl").output()?;
-        ensure!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
+        let compiled = Command::new("cc")
+            .args(["-shared", "-fPIC", "-o"])
+            .args([&library, &source])
+            .arg("-ldl")
+            .output()?;
+        ensure!(
+            compiled.status.success(),
+            "{}",
+            String::from_utf8_lossy(&compiled.stderr)
+        );
     }
     Ok([
         ("LD_PRELOAD", library),
@@ -49,7 +56,9 @@ fn find_thread(process_id: libc::pid_t, name: &str) -> Result<libc::pid_t> {
     for entry in std::fs::read_dir(format!("/proc/{process_id}/task"))? {
         let entry = entry?;
         // Other threads may end while the list is read.
-        if std::fs::read_to_string(entry.path().join("comm")).is_ok_and(|found| found.trim_end() == name) {
+        if std::fs::read_to_string(entry.path().join("comm"))
+            .is_ok_and(|found| found.trim_end() == name)
+        {
             return Ok(entry.file_name().to_string_lossy().parse()?);
         }
     }
@@ -59,19 +68,30 @@ fn find_thread(process_id: libc::pid_t, name: &str) -> Result<libc::pid_t> {
 impl TestCluster {
     /// Begins or ends a fault.
     pub fn set_fault(&self, node_id: u64, fault: Fault, lasts: bool) -> Result<()> {
-        let path = self.data_directory(node_id)?.with_extension(format!("{fault:?}"));
-        Ok(if lasts { std::fs::write(path, "") } else { std::fs::remove_file(path) }?)
+        let path = self
+            .data_directory(node_id)?
+            .with_extension(format!("{fault:?}"));
+        Ok(if lasts {
+            std::fs::write(path, "")
+        } else {
+            std::fs::remove_file(path)
+        }?)
     }
 
     /// Sends SIGSEGV to a node's thread with this name. This needs no preloaded library.
     #[allow(unsafe_code)]
     pub fn crash_thread(&self, node_id: u64, name: &str) -> Result<()> {
-        let process = self.of(node_id)?.process.as_ref().with_context(|| format!("node {node_id} does not run"))?;
+        let process = self
+            .of(node_id)?
+            .process
+            .as_ref()
+            .with_context(|| format!("node {node_id} does not run"))?;
         let process_id = libc::pid_t::try_from(process.id())?;
         let thread_id = find_thread(process_id, name)?;
 
         // SAFETY: this system call takes only numbers, and affects only the other process.
-        let status = unsafe { libc::syscall(libc::SYS_tgkill, process_id, thread_id, libc::SIGSEGV) };
+        let status =
+            unsafe { libc::syscall(libc::SYS_tgkill, process_id, thread_id, libc::SIGSEGV) };
         Errno::result(status)?;
         Ok(())
     }
@@ -85,7 +105,11 @@ impl TestCluster {
     pub async fn killed(&mut self) -> Result<u64> {
         eventually("a node is killed", async || {
             for (node_id, node) in &mut self.nodes {
-                if node.process.take_if(|process| matches!(process.try_wait(), Ok(Some(_)))).is_some() {
+                if node
+                    .process
+                    .take_if(|process| matches!(process.try_wait(), Ok(Some(_))))
+                    .is_some()
+                {
                     return Ok(*node_id);
                 }
             }

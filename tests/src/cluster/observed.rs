@@ -22,7 +22,11 @@ impl TestCluster {
             for node_id in self.awake() {
                 let status = self.node(node_id)?.status().await?;
                 let is_reached = |id| status.node(id).is_some_and(|node| node.reachable);
-                ensure!(self.awake().into_iter().all(is_reached), "node {node_id}: {:?}", status.nodes);
+                ensure!(
+                    self.awake().into_iter().all(is_reached),
+                    "node {node_id}: {:?}",
+                    status.nodes
+                );
             }
             Ok(())
         })
@@ -60,13 +64,20 @@ impl TestCluster {
 
     /// Returns the path of the kernel's information about a node's process.
     fn in_proc(&self, node_id: u64, name: &str) -> Result<String> {
-        let process = self.of(node_id)?.process.as_ref().with_context(|| format!("node {node_id} does not run"))?;
+        let process = self
+            .of(node_id)?
+            .process
+            .as_ref()
+            .with_context(|| format!("node {node_id} does not run"))?;
         Ok(format!("/proc/{}/{name}", process.id()))
     }
 
     fn memory(&self, node_id: u64, name: &str) -> Result<u64> {
         let status = std::fs::read_to_string(self.in_proc(node_id, "status")?)?;
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).with_context(|| format!("no {name}"))?;
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix(name))
+            .with_context(|| format!("no {name}"))?;
         let kibibytes: u64 = line.trim().trim_end_matches("kB").trim().parse()?;
         Ok(kibibytes * 1024)
     }
@@ -82,7 +93,13 @@ impl TestCluster {
     }
 
     /// Sends an HTTP request to a node with `curl`, and returns the answer.
-    pub async fn curl(&self, node_id: u64, method: &str, path: &str, body: Option<&[u8]>) -> Result<HttpAnswer> {
+    pub async fn curl(
+        &self,
+        node_id: u64,
+        method: &str,
+        path: &str,
+        body: Option<&[u8]>,
+    ) -> Result<HttpAnswer> {
         curl(self.of(node_id)?.http, method, path, body).await
     }
 
@@ -102,26 +119,40 @@ impl TestCluster {
         let awake = self.awake();
         let cluster = &*self;
         let awake = &awake;
-        eventually("every shard has one leader and all nodes as voters", async || {
-            let mut leaders: Option<Vec<u64>> = None;
-            for &node_id in awake {
-                let status = cluster.node(node_id)?.status().await?;
-                ensure!(!status.shards.is_empty(), "node {node_id} knows no shards");
-                for shard in &status.shards {
-                    let mut voters = shard.voters.clone();
-                    voters.sort_unstable();
-                    ensure!(voters == everyone, "node {node_id}: shard {} has voters {voters:?}", shard.shard_id);
+        eventually(
+            "every shard has one leader and all nodes as voters",
+            async || {
+                let mut leaders: Option<Vec<u64>> = None;
+                for &node_id in awake {
+                    let status = cluster.node(node_id)?.status().await?;
+                    ensure!(!status.shards.is_empty(), "node {node_id} knows no shards");
+                    for shard in &status.shards {
+                        let mut voters = shard.voters.clone();
+                        voters.sort_unstable();
+                        ensure!(
+                            voters == everyone,
+                            "node {node_id}: shard {} has voters {voters:?}",
+                            shard.shard_id
+                        );
+                        ensure!(
+                            awake.contains(&shard.leader_node_id),
+                            "node {node_id}: shard {} has no leader",
+                            shard.shard_id
+                        );
+                    }
+                    let mine: Vec<u64> = status
+                        .shards
+                        .iter()
+                        .map(|shard| shard.leader_node_id)
+                        .collect();
                     ensure!(
-                        awake.contains(&shard.leader_node_id),
-                        "node {node_id}: shard {} has no leader",
-                        shard.shard_id
+                        leaders.get_or_insert(mine.clone()) == &mine,
+                        "the nodes disagree on leaders"
                     );
                 }
-                let mine: Vec<u64> = status.shards.iter().map(|shard| shard.leader_node_id).collect();
-                ensure!(leaders.get_or_insert(mine.clone()) == &mine, "the nodes disagree on leaders");
-            }
-            Ok(())
-        })
+                Ok(())
+            },
+        )
         .await
     }
 
@@ -132,7 +163,10 @@ impl TestCluster {
             if matches!(answer, Ok((200, _))) {
                 return Ok(());
             }
-            ensure!(self.is_running(node_id)?, "node {node_id} ended instead of becoming ready");
+            ensure!(
+                self.is_running(node_id)?,
+                "node {node_id} ended instead of becoming ready"
+            );
             if Instant::now() > deadline {
                 let answer = answer.unwrap_or_else(|error| (0, format!("{error:#}")));
                 bail!("node {node_id} is not ready after {PATIENCE:?}; /readyz: {answer:?}");
@@ -168,24 +202,31 @@ impl TestCluster {
         eventually(&format!("shard {shard_id} has a leader"), async || {
             let mut leader = None;
             for node_id in self.awake() {
-                let Ok(status) = self.node(node_id)?.status().await else { continue };
+                let Ok(status) = self.node(node_id)?.status().await else {
+                    continue;
+                };
                 let shard = shard_status(&status, shard_id)?;
                 if shard.role == "leader" {
                     leader = leader.max(Some((shard.term, node_id)));
                 }
             }
-            leader.map(|(_, node_id)| node_id).context("no node says that it leads")
+            leader
+                .map(|(_, node_id)| node_id)
+                .context("no node says that it leads")
         })
         .await
     }
 
     /// Waits until a node other than `old` leads a shard, and returns that node.
     pub async fn next_leader_of_shard(&self, shard_id: u32, old: u64) -> Result<u64> {
-        eventually(&format!("shard {shard_id} has another leader than node {old}"), async || {
-            let leader = self.leader_of_shard(shard_id).await?;
-            ensure!(leader != old, "node {old} leads it still");
-            Ok(leader)
-        })
+        eventually(
+            &format!("shard {shard_id} has another leader than node {old}"),
+            async || {
+                let leader = self.leader_of_shard(shard_id).await?;
+                ensure!(leader != old, "node {old} leads it still");
+                Ok(leader)
+            },
+        )
         .await
     }
 
@@ -194,11 +235,14 @@ impl TestCluster {
         let nodes = self.node_ids();
         for shard_id in 0..=self.options.shards {
             let preferred = nodes[shard_id as usize % nodes.len()];
-            eventually_with_backoff(&format!("node {preferred} leads shard {shard_id}"), async || {
-                let leader = self.leader_of_shard(shard_id).await?;
-                ensure!(leader == preferred, "node {leader} leads it");
-                Ok(())
-            })
+            eventually_with_backoff(
+                &format!("node {preferred} leads shard {shard_id}"),
+                async || {
+                    let leader = self.leader_of_shard(shard_id).await?;
+                    ensure!(leader == preferred, "node {leader} leads it");
+                    Ok(())
+                },
+            )
             .await?;
         }
         Ok(())

@@ -14,17 +14,28 @@ impl TestCluster {
     /// Starts a cluster with TLS and roles.
     pub async fn secure(nodes: u64, shards: u32, config: &str) -> Result<TestCluster> {
         let config = config.to_owned();
-        TestCluster::start(ClusterOptions { nodes, shards, config, secure: true, ..ClusterOptions::default() }).await
+        TestCluster::start(ClusterOptions {
+            nodes,
+            shards,
+            config,
+            secure: true,
+            ..ClusterOptions::default()
+        })
+        .await
     }
 
     pub(super) fn create_certificates(&mut self) -> Result<()> {
         if self.options.secure {
             let mut command = Command::new(cirrus_binary()?);
-            command.args(["cert", "init", "--nodes", &self.options.nodes.to_string()]).arg(self.certificates("")?);
+            command
+                .args(["cert", "init", "--nodes", &self.options.nodes.to_string()])
+                .arg(self.certificates("")?);
             let output = command.output()?;
             ensure!(output.status.success(), "{output:?}");
             let admin = self.certificates("admin")?.display().to_string();
-            self.options.environment.push(("CIRRUS_CREDENTIALS".to_owned(), admin));
+            self.options
+                .environment
+                .push(("CIRRUS_CREDENTIALS".to_owned(), admin));
         }
         Ok(())
     }
@@ -32,7 +43,10 @@ impl TestCluster {
     pub(super) fn security_flags(&self, node_id: u64) -> Result<Vec<OsString>> {
         let mut flags = Vec::new();
         if self.options.secure {
-            flags.extend(["--tls-dir".into(), self.certificates(&format!("node-{node_id}"))?.into()]);
+            flags.extend([
+                "--tls-dir".into(),
+                self.certificates(&format!("node-{node_id}"))?.into(),
+            ]);
         }
         if self.options.encrypted {
             flags.extend(["--key-dir".into(), self.key_directory(node_id)?.into()]);
@@ -52,8 +66,15 @@ impl TestCluster {
 
     /// Returns the credentials that may do everything. They are empty if the cluster has no TLS.
     pub fn admin(&self) -> Result<Credentials> {
-        let directory = self.options.secure.then(|| self.certificates("admin")).transpose()?;
-        Ok(Credentials { directory, ..Credentials::default() })
+        let directory = self
+            .options
+            .secure
+            .then(|| self.certificates("admin"))
+            .transpose()?;
+        Ok(Credentials {
+            directory,
+            ..Credentials::default()
+        })
     }
 
     /// Returns credentials that trust the cluster's nodes, and prove nothing.
@@ -68,19 +89,31 @@ impl TestCluster {
     pub async fn redis(&self, node_id: u64) -> Result<crate::redis::RedisClient> {
         let connector = self.config_as(&self.anonymous()?)?.connector;
         Ok(crate::redis::RedisClient::new(Box::new(
-            connector.connect(&self.redis_address(node_id)?.to_string()).await?,
+            connector
+                .connect(&self.redis_address(node_id)?.to_string())
+                .await?,
         )))
     }
 
     /// Returns the settings for a client with these credentials.
     pub fn config_as(&self, credentials: &Credentials) -> Result<ClientConfig> {
-        let config = ClientConfig { timeout: REQUEST_TIMEOUT, ..ClientConfig::new(self.endpoints()) };
-        Ok(self.options.timeouts.of_client(config).with_credentials(credentials)?)
+        let config = ClientConfig {
+            timeout: REQUEST_TIMEOUT,
+            ..ClientConfig::new(self.endpoints())
+        };
+        Ok(self
+            .options
+            .timeouts
+            .of_client(config)
+            .with_credentials(credentials)?)
     }
 
     /// Creates a client that has only a token.
     pub async fn client_with_token(&self, token: &str) -> Result<Client> {
-        let credentials = Credentials { token: Some(token.to_owned()), ..self.anonymous()? };
+        let credentials = Credentials {
+            token: Some(token.to_owned()),
+            ..self.anonymous()?
+        };
         Ok(Client::connect(self.config_as(&credentials)?).await?)
     }
 
@@ -88,17 +121,33 @@ impl TestCluster {
     pub fn command_line_with(&self, variables: &[(&str, &str)]) -> Result<CommandLine> {
         let authorities = self.certificates("admin/ca.crt")?.display().to_string();
         let variables = [&[("CIRRUS_CREDENTIALS", authorities.as_str())], variables].concat();
-        let environment = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        Ok(CommandLine { environment, ..self.command_line() })
+        let environment = variables
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect();
+        Ok(CommandLine {
+            environment,
+            ..self.command_line()
+        })
     }
 
     /// Creates an account with a role of the same name, and returns a token for it.
     pub async fn account(&self, name: &str, rules: &[&str]) -> Result<String> {
         let cirrus = self.command_line();
         if !rules.is_empty() {
-            cirrus.succeeds(&[&["role", "set", name], rules].concat()).await?;
+            cirrus
+                .succeeds(&[&["role", "set", name], rules].concat())
+                .await?;
         }
-        cirrus.succeeds(&["account", "set", name, "--roles", if rules.is_empty() { "" } else { name }]).await?;
+        cirrus
+            .succeeds(&[
+                "account",
+                "set",
+                name,
+                "--roles",
+                if rules.is_empty() { "" } else { name },
+            ])
+            .await?;
         cirrus.token(&["--account", name]).await
     }
 }
@@ -107,12 +156,18 @@ impl CommandLine {
     /// Returns the token that `cirrus token create` prints with these flags.
     pub async fn token(&self, flags: &[&str]) -> Result<String> {
         let created = self.json(&[&["token", "create"], flags].concat()).await?;
-        Ok(created["token"].as_str().context("there is no token")?.to_owned())
+        Ok(created["token"]
+            .as_str()
+            .context("there is no token")?
+            .to_owned())
     }
 
     /// Returns the reason of a run that must fail.
     pub async fn reason(&self, arguments: &[&str]) -> Result<String> {
         let error = self.json_error(arguments).await?;
-        Ok(error["reason"].as_str().with_context(|| format!("{error} has no reason"))?.to_owned())
+        Ok(error["reason"]
+            .as_str()
+            .with_context(|| format!("{error} has no reason"))?
+            .to_owned())
     }
 }

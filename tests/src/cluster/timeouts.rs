@@ -35,8 +35,13 @@ impl Timeouts {
             }
             return Ok(variables);
         }
-        let is_in_group = std::env::var("NEXTEST_TEST_GROUP").ok().is_none_or(|group| group == FAILOVER_GROUP);
-        ensure!(is_in_group, "add this test to the group `{FAILOVER_GROUP}` in .config/nextest.toml");
+        let is_in_group = std::env::var("NEXTEST_TEST_GROUP")
+            .ok()
+            .is_none_or(|group| group == FAILOVER_GROUP);
+        ensure!(
+            is_in_group,
+            "add this test to the group `{FAILOVER_GROUP}` in .config/nextest.toml"
+        );
         Ok(Vec::new())
     }
 

@@ -2,8 +2,9 @@
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_proto::v1::{
-    ReadConsistency, RequestId, SqlCell, SqlDatabase, SqlExecuteRequest, SqlExportRequest, SqlImportRequest,
-    SqlNamedParameter, SqlNull, SqlQueryRequest, SqlResult, SqlStatement, sql_cell,
+    ReadConsistency, RequestId, SqlCell, SqlDatabase, SqlExecuteRequest, SqlExportRequest,
+    SqlImportRequest, SqlNamedParameter, SqlNull, SqlQueryRequest, SqlResult, SqlStatement,
+    sql_cell,
 };
 use tonic::Status;
 
@@ -11,17 +12,31 @@ use crate::node_client::NodeClient;
 
 /// Returns the name of a user's database in dbfile 0.
 pub fn database(user: &str, dbname: &str) -> SqlDatabase {
-    SqlDatabase { dbfile: 0, user: user.as_bytes().to_vec().into(), dbname: dbname.to_owned() }
+    SqlDatabase {
+        dbfile: 0,
+        user: user.as_bytes().to_vec().into(),
+        dbname: dbname.to_owned(),
+    }
 }
 
 /// Creates a statement with values for its `?` parameters.
 pub fn statement(sql: &str, parameters: impl IntoIterator<Item = SqlCell>) -> SqlStatement {
-    SqlStatement { sql: sql.to_owned(), parameters: parameters.into_iter().collect(), named_parameters: Vec::new() }
+    SqlStatement {
+        sql: sql.to_owned(),
+        parameters: parameters.into_iter().collect(),
+        named_parameters: Vec::new(),
+    }
 }
 
 /// Creates a statement with values for its `:name` parameters.
-pub fn named(sql: &str, parameters: impl IntoIterator<Item = (&'static str, SqlCell)>) -> SqlStatement {
-    let parameter = |(name, value): (&str, _)| SqlNamedParameter { name: name.to_owned(), value: Some(value) };
+pub fn named(
+    sql: &str,
+    parameters: impl IntoIterator<Item = (&'static str, SqlCell)>,
+) -> SqlStatement {
+    let parameter = |(name, value): (&str, _)| SqlNamedParameter {
+        name: name.to_owned(),
+        value: Some(value),
+    };
     SqlStatement {
         sql: sql.to_owned(),
         parameters: Vec::new(),
@@ -31,7 +46,11 @@ pub fn named(sql: &str, parameters: impl IntoIterator<Item = (&'static str, SqlC
 
 /// Creates a request that runs statements on a database.
 pub fn execute_request(database: SqlDatabase, statements: Vec<SqlStatement>) -> SqlExecuteRequest {
-    SqlExecuteRequest { database: Some(database), statements, request_id: None }
+    SqlExecuteRequest {
+        database: Some(database),
+        statements,
+        request_id: None,
+    }
 }
 
 fn cell(kind: sql_cell::Kind) -> SqlCell {
@@ -70,7 +89,9 @@ pub fn rows(result: &SqlResult) -> Vec<Vec<SqlCell>> {
 
 /// Returns the integer in a result that has one row.
 pub fn single_integer(result: &SqlResult) -> Result<i64> {
-    let [row] = &result.rows[..] else { anyhow::bail!("{} rows, not one", result.rows.len()) };
+    let [row] = &result.rows[..] else {
+        anyhow::bail!("{} rows, not one", result.rows.len())
+    };
     match row.cells.first().and_then(|cell| cell.kind.as_ref()) {
         Some(sql_cell::Kind::Int64(value)) => Ok(*value),
         other => anyhow::bail!("{other:?} is no integer"),
@@ -85,8 +106,18 @@ impl NodeClient {
         statements: Vec<SqlStatement>,
         request_id: Option<RequestId>,
     ) -> Result<Vec<SqlResult>, Status> {
-        let request = SqlExecuteRequest { database: Some(database.clone()), statements, request_id };
-        Ok(self.sql.clone().execute(request).await?.into_inner().results)
+        let request = SqlExecuteRequest {
+            database: Some(database.clone()),
+            statements,
+            request_id,
+        };
+        Ok(self
+            .sql
+            .clone()
+            .execute(request)
+            .await?
+            .into_inner()
+            .results)
     }
 
     /// Runs a statement that only reads.
@@ -97,14 +128,27 @@ impl NodeClient {
         consistency: ReadConsistency,
     ) -> Result<SqlResult, Status> {
         let statements = vec![statement(sql, [])];
-        let request = SqlQueryRequest { database: Some(database.clone()), statements, consistency: consistency.into() };
+        let request = SqlQueryRequest {
+            database: Some(database.clone()),
+            statements,
+            consistency: consistency.into(),
+        };
         let mut results = self.sql.clone().query(request).await?.into_inner().results;
-        results.pop().ok_or_else(|| Status::data_loss("a query's response without a result"))
+        results
+            .pop()
+            .ok_or_else(|| Status::data_loss("a query's response without a result"))
     }
 
     /// Exports the database as a file.
-    pub async fn export(&self, database: &SqlDatabase, consistency: ReadConsistency) -> Result<Vec<u8>, Status> {
-        let request = SqlExportRequest { database: Some(database.clone()), consistency: consistency.into() };
+    pub async fn export(
+        &self,
+        database: &SqlDatabase,
+        consistency: ReadConsistency,
+    ) -> Result<Vec<u8>, Status> {
+        let request = SqlExportRequest {
+            database: Some(database.clone()),
+            consistency: consistency.into(),
+        };
         let mut chunks = self.sql.clone().export(request).await?.into_inner();
         let mut file = Vec::new();
         while let Some(next) = chunks.message().await? {
@@ -115,11 +159,22 @@ impl NodeClient {
 
     /// Imports a file as a database, and returns its size.
     pub async fn import(&self, database: &SqlDatabase, file: &[u8]) -> Result<u64, Status> {
-        let first = SqlImportRequest { database: Some(database.clone()), ..Default::default() };
-        let rest =
-            file.chunks(100_000).map(|chunk| SqlImportRequest { chunk: chunk.to_vec().into(), ..Default::default() });
+        let first = SqlImportRequest {
+            database: Some(database.clone()),
+            ..Default::default()
+        };
+        let rest = file.chunks(100_000).map(|chunk| SqlImportRequest {
+            chunk: chunk.to_vec().into(),
+            ..Default::default()
+        });
         let messages: Vec<_> = std::iter::once(first).chain(rest).collect();
-        Ok(self.sql.clone().import(futures::stream::iter(messages)).await?.into_inner().size_bytes)
+        Ok(self
+            .sql
+            .clone()
+            .import(futures::stream::iter(messages))
+            .await?
+            .into_inner()
+            .size_bytes)
     }
 }
 

@@ -67,11 +67,17 @@ pub fn check(history: &History) -> Verdict {
         match check_key(events) {
             KeyVerdict::Linearizable => {}
             KeyVerdict::Violated(explanation) => {
-                return Verdict::Violated(Violation { key: key.clone(), explanation });
+                return Verdict::Violated(Violation {
+                    key: key.clone(),
+                    explanation,
+                });
             }
             KeyVerdict::Undecided(explanation) => {
                 // A later key may still prove a violation.
-                verdict = Verdict::Undecided(Violation { key: key.clone(), explanation });
+                verdict = Verdict::Undecided(Violation {
+                    key: key.clone(),
+                    explanation,
+                });
             }
         }
     }
@@ -86,7 +92,9 @@ pub fn assert_linearizable(history: &History) {
     match check(history) {
         Verdict::Linearizable => {}
         Verdict::Violated(violation) => panic!("the history is not linearizable\n{violation:?}"),
-        Verdict::Undecided(longest) => panic!("found no legal order within {STEPS_MAX} steps\n{longest:?}"),
+        Verdict::Undecided(longest) => {
+            panic!("found no legal order within {STEPS_MAX} steps\n{longest:?}")
+        }
     }
 }
 
@@ -108,7 +116,10 @@ fn step(state: Register, operation: Operation) -> (Outcome, Register) {
 /// Whether an operation with this answer leaves the state unchanged, wherever it is placed in the order. This is never true for a put, even
 /// if it stores the current value, because a put changes the state if it is placed after a delete.
 fn changes_nothing(answer: Outcome) -> bool {
-    matches!(answer, Outcome::Value(_) | Outcome::Found(_) | Outcome::Deleted(false))
+    matches!(
+        answer,
+        Outcome::Value(_) | Outcome::Found(_) | Outcome::Deleted(false)
+    )
 }
 
 enum KeyVerdict {
@@ -164,7 +175,10 @@ impl Seen {
                 (true, 0)
             }
             Entry::Occupied(mut entry) => {
-                let included = |used: &Vec<usize>| used.iter().all(|index| done.unknown.binary_search(index).is_ok());
+                let included = |used: &Vec<usize>| {
+                    used.iter()
+                        .all(|index| done.unknown.binary_search(index).is_ok())
+                };
                 let known = entry.get_mut();
                 if let Some(position) = known.iter().position(included) {
                     return (false, position);
@@ -190,7 +204,10 @@ struct Branch {
 }
 
 fn check_key(events: &[Event]) -> KeyVerdict {
-    let mut operations = Operations { answered: Vec::new(), unknown: Vec::new() };
+    let mut operations = Operations {
+        answered: Vec::new(),
+        unknown: Vec::new(),
+    };
     for event in events {
         match event.returned {
             Some((tick, outcome)) => operations.answered.push((event, tick, outcome)),
@@ -204,7 +221,9 @@ fn check_key(events: &[Event]) -> KeyVerdict {
 
     // In a dead end, the search would try all combinations of the unknown operations. Therefore first look for an order with only a few of
     // them in a row. Only the full search can prove a violation.
-    match (1..=3).any(|in_row_max| matches!(search(&operations, in_row_max), KeyVerdict::Linearizable)) {
+    match (1..=3)
+        .any(|in_row_max| matches!(search(&operations, in_row_max), KeyVerdict::Linearizable))
+    {
         true => KeyVerdict::Linearizable,
         false => search(&operations, usize::MAX),
     }
@@ -212,7 +231,11 @@ fn check_key(events: &[Event]) -> KeyVerdict {
 
 /// Looks for a legal order with at most `in_row_max` consecutive operations of unknown outcome.
 fn search(operations: &Operations<'_>, in_row_max: usize) -> KeyVerdict {
-    let start = Done { low: 0, answered: Vec::new(), unknown: Vec::new() };
+    let start = Done {
+        low: 0,
+        answered: Vec::new(),
+        unknown: Vec::new(),
+    };
     let mut seen = Seen::default();
     let mut path = vec![operations.branch(start, None)];
     let (mut furthest, mut furthest_count) = ((path[0].done.clone(), path[0].state), 0);
@@ -229,7 +252,9 @@ fn search(operations: &Operations<'_>, in_row_max: usize) -> KeyVerdict {
             path.pop();
             continue;
         };
-        let is_in_row = |earlier: &&Branch| earlier.done.low == done.low && earlier.done.answered == done.answered;
+        let is_in_row = |earlier: &&Branch| {
+            earlier.done.low == done.low && earlier.done.answered == done.answered
+        };
         if path.iter().rev().take_while(is_in_row).count() > in_row_max {
             continue;
         }
@@ -279,7 +304,11 @@ impl Operations<'_> {
             }
             if changes_nothing(answer) {
                 let next = done.with_answered(index);
-                return Branch { done, state, untried: vec![(next, state)] };
+                return Branch {
+                    done,
+                    state,
+                    untried: vec![(next, state)],
+                };
             }
             fitting.push((done.with_answered(index), after));
         }
@@ -299,13 +328,18 @@ impl Operations<'_> {
         }
         untried.reverse();
         untried.append(&mut fitting);
-        Branch { done, state, untried }
+        Branch {
+            done,
+            state,
+            untried,
+        }
     }
 
     fn explain(&self, done: &Done, state: Register) -> String {
         let (open, _) = self.next_answered(done);
         let mut text = format!(
-            "{} of {} answered operations can be put in order; the value is then {state:?}, and none of these can follow:\n",
+            "{} of {} answered operations can be put in order; the value is then {state:?}, and \
+             none of these can follow:\n",
             done.low + done.answered.len(),
             self.answered.len(),
         );
@@ -325,7 +359,10 @@ impl Operations<'_> {
             }
         }
         if !unused.is_empty() {
-            let _ = writeln!(text, "operations of unknown outcome, not needed so far: {unused:?}");
+            let _ = writeln!(
+                text,
+                "operations of unknown outcome, not needed so far: {unused:?}"
+            );
         }
         text
     }
@@ -339,7 +376,8 @@ mod tests {
     #[test]
     fn the_one_unknown_write_that_explains_a_read_is_found_among_many() {
         let recorder = Recorder::new();
-        let record = |operation, ending| recorder.finish(recorder.invoke(0, "key", operation), ending);
+        let record =
+            |operation, ending| recorder.finish(recorder.invoke(0, "key", operation), ending);
         for nth in 1..=20 {
             record(Operation::Put(nth * 1000), Ending::Unknown);
             record(Operation::Add(nth), Ending::Unknown);

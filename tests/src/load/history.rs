@@ -73,8 +73,13 @@ impl Event {
     /// Whether the operation was acknowledged, and stored or deleted a value.
     pub fn is_acknowledged_write(&self) -> bool {
         match self.returned {
-            None | Some((_, Outcome::Value(_) | Outcome::Found(_) | Outcome::Deleted(false))) => false,
-            Some((_, Outcome::Stored | Outcome::Deleted(true) | Outcome::Swapped | Outcome::Sum(_))) => true,
+            None | Some((_, Outcome::Value(_) | Outcome::Found(_) | Outcome::Deleted(false))) => {
+                false
+            }
+            Some((
+                _,
+                Outcome::Stored | Outcome::Deleted(true) | Outcome::Swapped | Outcome::Sum(_),
+            )) => true,
         }
     }
 }
@@ -82,7 +87,11 @@ impl Event {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let at_ms = self.at.as_millis();
-        write!(f, "{at_ms:>7} ms  client {:<3} [{}, ", self.client, self.invoked)?;
+        write!(
+            f,
+            "{at_ms:>7} ms  client {:<3} [{}, ",
+            self.client, self.invoked
+        )?;
         match &self.returned {
             Some((tick, outcome)) => write!(f, "{tick}] {:?} -> {outcome:?}", self.operation),
             None => write!(f, "?] {:?} -> unknown", self.operation),
@@ -167,9 +176,27 @@ impl Recorder {
             }
             Ending::Unknown => None,
         };
-        let Invocation { client, key, operation, invoked, at } = invocation;
-        let event = Event { client, operation, invoked, returned, at, ended: self.started.elapsed() };
-        self.events.lock().unwrap_or_else(PoisonError::into_inner).entry(key).or_default().push(event);
+        let Invocation {
+            client,
+            key,
+            operation,
+            invoked,
+            at,
+        } = invocation;
+        let event = Event {
+            client,
+            operation,
+            invoked,
+            returned,
+            at,
+            ended: self.started.elapsed(),
+        };
+        self.events
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(key)
+            .or_default()
+            .push(event);
     }
 
     /// Returns the number of operations that failed, with or without an effect.
@@ -180,20 +207,37 @@ impl Recorder {
     /// Returns the number of recorded operations, and the number of those with an unknown outcome.
     pub fn counts(&self) -> (usize, usize) {
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
-        let unknown = |events: &Vec<Event>| events.iter().filter(|event| event.returned.is_none()).count();
-        (events.values().map(Vec::len).sum(), events.values().map(unknown).sum())
+        let unknown = |events: &Vec<Event>| {
+            events
+                .iter()
+                .filter(|event| event.returned.is_none())
+                .count()
+        };
+        (
+            events.values().map(Vec::len).sum(),
+            events.values().map(unknown).sum(),
+        )
     }
 
     /// Returns the time from `from` to the first acknowledgement of a write that was sent after `from`. Ignores all keys that `on` does not
     /// select. Returns `None` if there was no such write.
     pub fn first_write_after(&self, from: Duration, on: impl Fn(&str) -> bool) -> Option<Duration> {
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
-        let writes = events.iter().filter(|(key, _)| on(key)).flat_map(|(_, events)| events);
-        writes.filter(|event| event.at >= from && event.is_acknowledged_write()).map(|event| event.ended - from).min()
+        let writes = events
+            .iter()
+            .filter(|(key, _)| on(key))
+            .flat_map(|(_, events)| events);
+        writes
+            .filter(|event| event.at >= from && event.is_acknowledged_write())
+            .map(|event| event.ended - from)
+            .min()
     }
 
     /// Returns the history so far.
     pub fn history(&self) -> History {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.events
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 }

@@ -24,23 +24,43 @@ pub fn user(number: usize) -> String {
 /// Sets a user's timers with the names `first` to `last`.
 pub async fn arm(client: &Client, user: &str, (first, last): (u64, u64), at_ms: u64) -> Result<()> {
     let [first, last, at_ms] = [first, last, at_ms].map(|number| number.to_string());
-    Ok(client.raw().send(call_request("post.arm", user, &[&first, &last, &at_ms])).await.map(drop)?)
+    Ok(client
+        .raw()
+        .send(call_request("post.arm", user, &[&first, &last, &at_ms]))
+        .await
+        .map(drop)?)
 }
 
 /// Sends messages, each of which is then passed back and forth `hops` times.
 pub async fn mail(client: &Client, (from, to): (&str, &str), count: u64, hops: u64) -> Result<()> {
-    let request = call_request("post.mail", from, &[to, &count.to_string(), &hops.to_string()]);
+    let request = call_request(
+        "post.mail",
+        from,
+        &[to, &count.to_string(), &hops.to_string()],
+    );
     Ok(client.raw().send(request).await.map(drop)?)
 }
 
 /// Checks that nothing waits, and that everything has taken effect once. Returns the numbers of timers and of messages.
 pub async fn check(client: &Client) -> Result<(u64, u64)> {
-    let waiting = client.admin().list_timers(ListTimersRequest { page_size: 1, ..Default::default() }).await?.timers;
+    let waiting = client
+        .admin()
+        .list_timers(ListTimersRequest {
+            page_size: 1,
+            ..Default::default()
+        })
+        .await?
+        .timers;
     ensure!(waiting.is_empty(), "still waiting: {waiting:?}");
-    let pairs = client.raw().scan(ScanRequest { prefix: "{post".into(), ..Default::default() });
+    let pairs = client.raw().scan(ScanRequest {
+        prefix: "{post".into(),
+        ..Default::default()
+    });
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let found: BTreeMap<String, String> =
-        pairs.map_ok(|pair| (text(&pair.key), text(&pair.value))).try_collect().await?;
+    let found: BTreeMap<String, String> = pairs
+        .map_ok(|pair| (text(&pair.key), text(&pair.value)))
+        .try_collect()
+        .await?;
     let (mut timers, mut messages) = (0, 0);
     for (key, value) in &found {
         let (user, name) = key[1..].split_once("}.").unwrap_or_default();
@@ -52,9 +72,16 @@ pub async fn check(client: &Client) -> Result<(u64, u64)> {
             _ => anyhow::bail!("{key} is {value}"),
         };
         let other = found.get(&counterpart);
-        ensure!(other == Some(value), "{key} is {value}, and {counterpart} is {other:?}");
+        ensure!(
+            other == Some(value),
+            "{key} is {value}, and {counterpart} is {other:?}"
+        );
         timers += if name == "set" { value.parse()? } else { 0 };
-        messages += if name.starts_with("sent.") { value.parse()? } else { 0 };
+        messages += if name.starts_with("sent.") {
+            value.parse()?
+        } else {
+            0
+        };
     }
     Ok((timers, messages))
 }

@@ -13,8 +13,8 @@ use cirrus_proto::v1::compare::{Operator, Target};
 use cirrus_proto::v1::transact_operation::Operation as Step;
 use cirrus_proto::v1::transact_result::Result as StepResult;
 use cirrus_proto::v1::{
-    CallRequest, Compare, DeleteRequest, GetRequest, IncrementRequest, PutRequest, ReadConsistency, TransactOperation,
-    TransactRequest, TransactResponse,
+    CallRequest, Compare, DeleteRequest, GetRequest, IncrementRequest, PutRequest, ReadConsistency,
+    TransactOperation, TransactRequest, TransactResponse,
 };
 use rand::Rng as _;
 use tokio::sync::watch;
@@ -60,9 +60,25 @@ pub struct Mix {
 
 impl Mix {
     /// A mix of all operations that do not depend on clocks.
-    pub const ALL: Mix = Mix { get: 8, lease_get: 0, put: 4, delete: 1, cas: 3, increment: 2, call: 2 };
+    pub const ALL: Mix = Mix {
+        get: 8,
+        lease_get: 0,
+        put: 4,
+        delete: 1,
+        cas: 3,
+        increment: 2,
+        call: 2,
+    };
     /// Puts and reads in equal numbers.
-    pub const GET_PUT: Mix = Mix { get: 1, lease_get: 0, put: 1, delete: 0, cas: 0, increment: 0, call: 0 };
+    pub const GET_PUT: Mix = Mix {
+        get: 1,
+        lease_get: 0,
+        put: 1,
+        delete: 0,
+        cas: 0,
+        increment: 0,
+        call: 0,
+    };
 }
 
 /// The number of clients, their keys and their operations.
@@ -103,7 +119,11 @@ impl Workload {
             };
             tasks.spawn(one.run(stopped.clone()));
         }
-        Running { recorder, stop, tasks }
+        Running {
+            recorder,
+            stop,
+            tasks,
+        }
     }
 }
 
@@ -131,9 +151,17 @@ impl Running {
     ///
     /// # Errors
     /// After [`PATIENCE`](crate::wait::PATIENCE).
-    pub async fn wait_for_write_after(&self, from: Duration, on: impl Fn(&str) -> bool) -> Result<Duration> {
-        eventually("writes resume", async || self.recorder.first_write_after(from, &on).context("none is acknowledged"))
-            .await
+    pub async fn wait_for_write_after(
+        &self,
+        from: Duration,
+        on: impl Fn(&str) -> bool,
+    ) -> Result<Duration> {
+        eventually("writes resume", async || {
+            self.recorder
+                .first_write_after(from, &on)
+                .context("none is acknowledged")
+        })
+        .await
     }
 
     /// Lets every client finish its operation.
@@ -209,7 +237,9 @@ impl OneClient {
             self.recorder.finish(invocation, ending);
             let mut pause = self.workload.pause;
             match ending {
-                Ending::Answered(Outcome::Value(seen) | Outcome::Found(seen)) => self.last_seen = seen,
+                Ending::Answered(Outcome::Value(seen) | Outcome::Found(seen)) => {
+                    self.last_seen = seen
+                }
                 Ending::Answered(_) => {}
                 Ending::Refused | Ending::Unknown => {
                     self.next_node += 1;
@@ -224,8 +254,17 @@ impl OneClient {
 
     /// Chooses the next operation.
     fn draw(&mut self) -> (Operation, Method) {
-        let Mix { get, lease_get, put, delete, cas, increment, call } = self.workload.mix;
-        let mut number = rand::rng().random_range(0..get + lease_get + put + delete + cas + increment + call);
+        let Mix {
+            get,
+            lease_get,
+            put,
+            delete,
+            cas,
+            increment,
+            call,
+        } = self.workload.mix;
+        let mut number =
+            rand::rng().random_range(0..get + lease_get + put + delete + cas + increment + call);
         let mut below = |weight: u32| {
             let drawn = number < weight;
             number = number.wrapping_sub(if drawn { 0 } else { weight });
@@ -241,15 +280,27 @@ impl OneClient {
             return (Operation::Delete, Method::Plain);
         }
         if below(increment) {
-            return (Operation::Add(rand::rng().random_range(1..10)), Method::Plain);
+            return (
+                Operation::Add(rand::rng().random_range(1..10)),
+                Method::Plain,
+            );
         }
         if below(call) {
-            return (Operation::Add(rand::rng().random_range(1..10)), Method::Call);
+            return (
+                Operation::Add(rand::rng().random_range(1..10)),
+                Method::Call,
+            );
         }
         self.next_value += 1000;
         match below(put) {
             true => (Operation::Put(self.next_value), Method::Plain),
-            false => (Operation::Cas { expected: self.last_seen, new: self.next_value }, Method::Plain),
+            false => (
+                Operation::Cas {
+                    expected: self.last_seen,
+                    new: self.next_value,
+                },
+                Method::Plain,
+            ),
         }
     }
 
@@ -258,8 +309,12 @@ impl OneClient {
             Access::Nodes(nodes) => {
                 let node = &nodes[self.next_node % nodes.len()];
                 let answer = match operation {
-                    Operation::Add(delta) if method == Method::Call => call_on_node(node, key, delta).await,
-                    Operation::Get if method == Method::Lease => get_on_node(node, key, ReadConsistency::Lease).await,
+                    Operation::Add(delta) if method == Method::Call => {
+                        call_on_node(node, key, delta).await
+                    }
+                    Operation::Get if method == Method::Lease => {
+                        get_on_node(node, key, ReadConsistency::Lease).await
+                    }
                     _ => perform_on_node(node, key, operation).await,
                 };
                 match answer {
@@ -268,7 +323,8 @@ impl OneClient {
                     Err(_) => Ending::Unknown,
                 }
             }
-            Access::Client(client) => match perform_by_client(client, key, operation, method).await {
+            Access::Client(client) => match perform_by_client(client, key, operation, method).await
+            {
                 Ok(outcome) => Ending::Answered(outcome),
                 Err(error) if error.outcome_unknown => Ending::Unknown,
                 // This includes failed reads, which the history does not need.
@@ -282,7 +338,11 @@ impl OneClient {
 ///
 /// # Errors
 /// The error from the node or the connection.
-pub async fn perform_on_node(node: &NodeClient, key: &str, operation: Operation) -> Result<Outcome, Status> {
+pub async fn perform_on_node(
+    node: &NodeClient,
+    key: &str,
+    operation: Operation,
+) -> Result<Outcome, Status> {
     Ok(match operation {
         Operation::Get => get_on_node(node, key, ReadConsistency::Linearizable).await?,
         Operation::Put(value) => {
@@ -291,19 +351,32 @@ pub async fn perform_on_node(node: &NodeClient, key: &str, operation: Operation)
         }
         Operation::Delete => Outcome::Deleted(node.delete(key).await?),
         Operation::Add(delta) => Outcome::Sum(node.increment(key, delta, None).await?),
-        Operation::Cas { expected, new } => {
-            swap_outcome(&node.key_value.clone().transact(swap_request(key, expected, new)).await?.into_inner())
-        }
+        Operation::Cas { expected, new } => swap_outcome(
+            &node
+                .key_value
+                .clone()
+                .transact(swap_request(key, expected, new))
+                .await?
+                .into_inner(),
+        ),
     })
 }
 
-async fn get_on_node(node: &NodeClient, key: &str, consistency: ReadConsistency) -> Result<Outcome, Status> {
+async fn get_on_node(
+    node: &NodeClient,
+    key: &str,
+    consistency: ReadConsistency,
+) -> Result<Outcome, Status> {
     let found = node.get(key, consistency).await?;
     Ok(Outcome::Value(value_of(found.found, &found.value)))
 }
 
 async fn call_on_node(node: &NodeClient, key: &str, delta: i64) -> Result<Outcome, Status> {
-    Ok(Outcome::Sum(number(&node.call(COUNTER_PROCEDURE, key, &[&delta.to_string()]).await?)))
+    Ok(Outcome::Sum(number(
+        &node
+            .call(COUNTER_PROCEDURE, key, &[&delta.to_string()])
+            .await?,
+    )))
 }
 
 async fn perform_by_client(
@@ -315,7 +388,10 @@ async fn perform_by_client(
     let key_bytes = bytes::Bytes::copy_from_slice(key.as_bytes());
     Ok(match operation {
         Operation::Get => {
-            let mut request = GetRequest { key: key_bytes, ..GetRequest::default() };
+            let mut request = GetRequest {
+                key: key_bytes,
+                ..GetRequest::default()
+            };
             if method == Method::Lease {
                 request.set_consistency(ReadConsistency::Lease);
             }
@@ -325,25 +401,49 @@ async fn perform_by_client(
         Operation::Put(value) => {
             client
                 .raw()
-                .send(PutRequest { key: key_bytes, value: value.to_string().into(), ..PutRequest::default() })
+                .send(PutRequest {
+                    key: key_bytes,
+                    value: value.to_string().into(),
+                    ..PutRequest::default()
+                })
                 .await?;
             Outcome::Stored
         }
         Operation::Delete => Outcome::Deleted(
-            client.raw().send(DeleteRequest { key: key_bytes, ..DeleteRequest::default() }).await?.deleted,
+            client
+                .raw()
+                .send(DeleteRequest {
+                    key: key_bytes,
+                    ..DeleteRequest::default()
+                })
+                .await?
+                .deleted,
         ),
         Operation::Add(delta) if method == Method::Call => {
             let args = vec![delta.to_string().into()];
             let procedure = COUNTER_PROCEDURE.to_owned();
-            let called =
-                client.raw().send(CallRequest { procedure, key: key_bytes, args, ..Default::default() }).await?;
+            let called = client
+                .raw()
+                .send(CallRequest {
+                    procedure,
+                    key: key_bytes,
+                    args,
+                    ..Default::default()
+                })
+                .await?;
             Outcome::Sum(number(&called.result))
         }
         Operation::Add(delta) => {
-            let request = IncrementRequest { key: key_bytes, delta, ..IncrementRequest::default() };
+            let request = IncrementRequest {
+                key: key_bytes,
+                delta,
+                ..IncrementRequest::default()
+            };
             Outcome::Sum(client.raw().send(request).await?.value)
         }
-        Operation::Cas { expected, new } => swap_outcome(&client.raw().send(swap_request(key, expected, new)).await?),
+        Operation::Cas { expected, new } => {
+            swap_outcome(&client.raw().send(swap_request(key, expected, new)).await?)
+        }
     })
 }
 
@@ -357,7 +457,8 @@ fn value_of(found: bool, value: &[u8]) -> Option<i64> {
 /// If the bytes are not a decimal number.
 fn number(bytes: &[u8]) -> i64 {
     let text = std::str::from_utf8(bytes).ok();
-    text.and_then(|text| text.parse().ok()).unwrap_or_else(|| panic!("{} is no number", bytes.escape_ascii()))
+    text.and_then(|text| text.parse().ok())
+        .unwrap_or_else(|| panic!("{} is no number", bytes.escape_ascii()))
 }
 
 /// Creates a request that stores `new` if the value is `expected`, and otherwise reads the current value.
@@ -366,11 +467,26 @@ fn swap_request(key: &str, expected: Option<i64>, new: i64) -> TransactRequest {
         None => Target::Version(0),
         Some(value) => Target::Value(value.to_string().into()),
     };
-    let put = PutRequest { key: key.to_owned().into(), value: new.to_string().into(), ..PutRequest::default() };
-    let get = GetRequest { key: key.to_owned().into(), ..GetRequest::default() };
-    let step = |step| vec![TransactOperation { operation: Some(step) }];
+    let put = PutRequest {
+        key: key.to_owned().into(),
+        value: new.to_string().into(),
+        ..PutRequest::default()
+    };
+    let get = GetRequest {
+        key: key.to_owned().into(),
+        ..GetRequest::default()
+    };
+    let step = |step| {
+        vec![TransactOperation {
+            operation: Some(step),
+        }]
+    };
     TransactRequest {
-        compare: vec![Compare { key: key.to_owned().into(), operator: Operator::Equal.into(), target: Some(target) }],
+        compare: vec![Compare {
+            key: key.to_owned().into(),
+            operator: Operator::Equal.into(),
+            target: Some(target),
+        }],
         success: step(Step::Put(put)),
         failure: step(Step::Get(get)),
         request_id: None,
@@ -378,9 +494,15 @@ fn swap_request(key: &str, expected: Option<i64>, new: i64) -> TransactRequest {
 }
 
 fn swap_outcome(response: &TransactResponse) -> Outcome {
-    match response.results.first().and_then(|result| result.result.as_ref()) {
+    match response
+        .results
+        .first()
+        .and_then(|result| result.result.as_ref())
+    {
         Some(StepResult::Put(put)) if response.succeeded && put.applied => Outcome::Swapped,
-        Some(StepResult::Get(get)) if !response.succeeded => Outcome::Found(value_of(get.found, &get.value)),
+        Some(StepResult::Get(get)) if !response.succeeded => {
+            Outcome::Found(value_of(get.found, &get.value))
+        }
         _ => panic!("a transaction of one put or one get answers {response:?}"),
     }
 }

@@ -29,7 +29,10 @@ impl Writers {
         W: Fn(usize, usize) -> F + Clone + Send + 'static,
         F: Future<Output = Result<()>> + Send,
     {
-        let (ends, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let (ends, acknowledged) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicUsize::new(0)),
+        );
         let run = |client: usize| {
             let (write, ends, acknowledged) = (write.clone(), ends.clone(), acknowledged.clone());
             tokio::spawn(async move {
@@ -47,7 +50,11 @@ impl Writers {
             })
         };
         let running = (0..clients).map(run).collect();
-        Writers { ends, acknowledged, running }
+        Writers {
+            ends,
+            acknowledged,
+            running,
+        }
     }
 
     /// Waits until `more` further writes have been acknowledged.
@@ -63,7 +70,12 @@ impl Writers {
 
     /// Kills the leader of each shard in turn (SIGKILL), and starts it again. Waits for `writes` writes before each kill, and again before
     /// each restart.
-    pub async fn kill_leaders(&self, cluster: &mut TestCluster, shard_ids: &[u32], writes: usize) -> Result<()> {
+    pub async fn kill_leaders(
+        &self,
+        cluster: &mut TestCluster,
+        shard_ids: &[u32],
+        writes: usize,
+    ) -> Result<()> {
         for &shard_id in shard_ids {
             self.wait_for(writes).await?;
             let leader = cluster.leader_of_shard(shard_id).await?;
@@ -94,9 +106,14 @@ impl Made {
     /// Returns the numbers of the writes made by the clients for which `is_of` returns true, in ascending order.
     pub fn numbers_of(&self, is_of: impl Fn(usize) -> bool) -> Vec<i64> {
         let clients = self.0.len();
-        let of = self.0.iter().enumerate().filter(|&(client, _)| is_of(client));
-        let mut numbers: Vec<_> =
-            of.flat_map(|(client, &made)| (0..made).map(move |nth| (nth * clients + client) as i64)).collect();
+        let of = self
+            .0
+            .iter()
+            .enumerate()
+            .filter(|&(client, _)| is_of(client));
+        let mut numbers: Vec<_> = of
+            .flat_map(|(client, &made)| (0..made).map(move |nth| (nth * clients + client) as i64))
+            .collect();
         numbers.sort_unstable();
         numbers
     }

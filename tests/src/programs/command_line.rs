@@ -33,7 +33,10 @@ pub struct CommandLine {
 impl CommandLine {
     /// Returns the command line for these addresses.
     pub fn at(endpoints: impl Into<String>) -> CommandLine {
-        CommandLine { endpoints: endpoints.into(), environment: Vec::new() }
+        CommandLine {
+            endpoints: endpoints.into(),
+            environment: Vec::new(),
+        }
     }
 
     /// Runs `cirrus` with empty standard input.
@@ -44,8 +47,13 @@ impl CommandLine {
     /// Runs `cirrus` with `input` as its standard input, from a pipe.
     pub async fn run_with_input(&self, arguments: &[&str], input: &str) -> Result<Run> {
         let mut command = Command::new(cirrus_binary()?);
-        command.args(arguments).env("CIRRUS_ENDPOINTS", &self.endpoints).envs(self.environment.clone());
-        finish(command, input).await.with_context(|| format!("cirrus {arguments:?}"))
+        command
+            .args(arguments)
+            .env("CIRRUS_ENDPOINTS", &self.endpoints)
+            .envs(self.environment.clone());
+        finish(command, input)
+            .await
+            .with_context(|| format!("cirrus {arguments:?}"))
     }
 
     /// Returns the output of a run that must succeed.
@@ -56,9 +64,14 @@ impl CommandLine {
         let run = self.run(arguments).await?;
         assert_eq!(run.code, 0, "cirrus {arguments:?}: {run:?}");
         // On a busy machine, a change of the cluster takes long enough to report its progress.
-        let is_progress = |line: &str| arguments.contains(&"cluster") && line.contains(" to go, about ");
+        let is_progress =
+            |line: &str| arguments.contains(&"cluster") && line.contains(" to go, about ");
         let complaint = run.errors.lines().find(|line| !is_progress(line));
-        assert_eq!(complaint, None, "cirrus {arguments:?} succeeds and complains: {}", run.errors);
+        assert_eq!(
+            complaint, None,
+            "cirrus {arguments:?} succeeds and complains: {}",
+            run.errors
+        );
         Ok(run.output)
     }
 
@@ -69,20 +82,35 @@ impl CommandLine {
     pub async fn fails(&self, arguments: &[&str]) -> Result<String> {
         let run = self.run(arguments).await?;
         assert_eq!(run.code, 2, "cirrus {arguments:?}: {run:?}");
-        assert_eq!(run.output, "", "cirrus {arguments:?} fails and prints a result");
-        assert!(!run.errors.trim().is_empty(), "cirrus {arguments:?} fails without a word");
+        assert_eq!(
+            run.output, "",
+            "cirrus {arguments:?} fails and prints a result"
+        );
+        assert!(
+            !run.errors.trim().is_empty(),
+            "cirrus {arguments:?} fails without a word"
+        );
         Ok(run.errors)
     }
 
     /// Returns the output of a successful run with `-o json`.
     pub async fn json(&self, arguments: &[&str]) -> Result<Value> {
-        let output = self.succeeds(&[arguments, &["-o", "json"]].concat()).await?;
-        serde_json::from_str(&output).with_context(|| format!("cirrus {arguments:?} -o json prints {output}"))
+        let output = self
+            .succeeds(&[arguments, &["-o", "json"]].concat())
+            .await?;
+        serde_json::from_str(&output)
+            .with_context(|| format!("cirrus {arguments:?} -o json prints {output}"))
     }
 
     /// Returns the sorted lines of `cirrus export`, without its header.
     pub async fn contents(&self) -> Result<Vec<String>> {
-        let mut lines: Vec<String> = self.succeeds(&["export"]).await?.lines().skip(1).map(str::to_owned).collect();
+        let mut lines: Vec<String> = self
+            .succeeds(&["export"])
+            .await?
+            .lines()
+            .skip(1)
+            .map(str::to_owned)
+            .collect();
         lines.sort();
         Ok(lines)
     }
@@ -94,8 +122,11 @@ impl CommandLine {
             ensure!(run.code == 0, "{run:?}");
             let status: Value = serde_json::from_str(&run.output)?;
             let nodes = status["nodes"].as_array().context("no nodes")?;
-            let mut ids: Vec<_> =
-                nodes.iter().filter_map(|node| node["cluster_key_id"].as_str()).map(str::to_owned).collect();
+            let mut ids: Vec<_> = nodes
+                .iter()
+                .filter_map(|node| node["cluster_key_id"].as_str())
+                .map(str::to_owned)
+                .collect();
             ids.sort();
             Ok(ids)
         })
@@ -105,7 +136,8 @@ impl CommandLine {
     /// Returns the error of a failing run with `-o json`.
     pub async fn json_error(&self, arguments: &[&str]) -> Result<Value> {
         let errors = self.fails(&[arguments, &["-o", "json"]].concat()).await?;
-        let error: Value = serde_json::from_str(&errors).with_context(|| format!("cirrus {arguments:?}: {errors}"))?;
+        let error: Value = serde_json::from_str(&errors)
+            .with_context(|| format!("cirrus {arguments:?}: {errors}"))?;
         Ok(error["error"].clone())
     }
 }
@@ -115,13 +147,19 @@ impl CommandLine {
 /// # Errors
 /// If the command takes longer than [`PATIENCE`].
 pub async fn finish(mut command: Command, input: &str) -> Result<Run> {
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
     let mut process = command.spawn()?;
     let mut stdin = process.stdin.take().context("a pipe")?;
     // The process may end before it has read everything, so a failed write is not an error.
     let write = async move { stdin.write_all(input.as_bytes()).await };
     let ended = async { tokio::join!(write, process.wait_with_output()).1 };
-    let output = tokio::time::timeout(PATIENCE, ended).await.context("it does not end")??;
+    let output = tokio::time::timeout(PATIENCE, ended)
+        .await
+        .context("it does not end")??;
     Ok(Run {
         code: output.status.code().context("it was killed")?,
         output: String::from_utf8(output.stdout)?,
@@ -131,8 +169,17 @@ pub async fn finish(mut command: Command, input: &str) -> Result<Run> {
 
 /// Runs one of the scripts that build or fetch a program once, and returns the path that it prints.
 pub async fn provided_by(script: &str) -> Result<PathBuf> {
-    let output =
-        Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/setup").join(script)).output().await?;
-    ensure!(output.status.success(), "scripts/setup/{script}: {}", String::from_utf8_lossy(&output.stderr));
+    let output = Command::new(
+        Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("../scripts/setup")
+            .join(script),
+    )
+    .output()
+    .await?;
+    ensure!(
+        output.status.success(),
+        "scripts/setup/{script}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8(output.stdout)?.trim().into())
 }

@@ -39,7 +39,10 @@ pub fn steps(page: &str) -> Result<Vec<Step>> {
         match kind {
             "console" => steps.extend(session(text)?),
             "sh" => steps.extend(script(text)),
-            "lua" => steps.extend(named_file(text).map(|file| Step::Write { file, text: format!("{text}\n") })),
+            "lua" => steps.extend(named_file(text).map(|file| Step::Write {
+                file,
+                text: format!("{text}\n"),
+            })),
             _ => {}
         }
     }
@@ -57,12 +60,21 @@ fn session(text: &str) -> Result<Vec<Step>> {
     let mut steps: Vec<Step> = Vec::new();
     for line in text.lines() {
         match (line.strip_prefix("$ "), steps.last_mut()) {
-            (Some(command), _) => steps.push(Step::Run { command: command.to_owned(), prints: Some(String::new()) }),
+            (Some(command), _) => steps.push(Step::Run {
+                command: command.to_owned(),
+                prints: Some(String::new()),
+            }),
             (None, Some(Step::Run { command, .. })) if command.ends_with('\\') => {
                 command.push('\n');
                 command.push_str(line);
             }
-            (None, Some(Step::Run { prints: Some(prints), .. })) => {
+            (
+                None,
+                Some(Step::Run {
+                    prints: Some(prints),
+                    ..
+                }),
+            ) => {
                 prints.push_str(line);
                 prints.push('\n');
             }
@@ -74,20 +86,33 @@ fn session(text: &str) -> Result<Vec<Step>> {
 
 fn script(text: &str) -> impl Iterator<Item = Step> {
     let joined = text.replace("\\\n", " ");
-    let commands: Vec<String> = joined.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
-    commands.into_iter().map(|command| Step::Run { command, prints: None })
+    let commands: Vec<String> = joined
+        .lines()
+        .filter(|line| !line.is_empty())
+        .map(str::to_owned)
+        .collect();
+    commands.into_iter().map(|command| Step::Run {
+        command,
+        prints: None,
+    })
 }
 
 /// Returns the words of each line, with "~" in place of words that depend on the machine or the date.
 pub fn comparable(text: &str) -> Vec<Vec<String>> {
-    let is_number = |word: &str| !word.is_empty() && word.chars().all(|char| char.is_ascii_digit() || char == '.');
+    let is_number = |word: &str| {
+        !word.is_empty()
+            && word
+                .chars()
+                .all(|char| char.is_ascii_digit() || char == '.')
+    };
     let is_operation = |word: &str| word.starts_with("kv.") || word == "error";
     let lines = text.trim_end().lines().map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let hides = |index: usize| {
             let (word, next) = (words[index], words.get(index + 1).copied().unwrap_or(""));
             let timed = is_number(word) && matches!(next, "ms" | "us" | "s" | "bytes");
-            let step = index < 2 && is_number(word) && words.get(2).is_some_and(|word| is_operation(word));
+            let step =
+                index < 2 && is_number(word) && words.get(2).is_some_and(|word| is_operation(word));
             let file = index == 3 && words.len() == 4 && words[0].ends_with("_test.lua");
             let moment = [20, 24].contains(&word.trim_end_matches('.').len())
                 && word.trim_end_matches('.').ends_with('Z')
@@ -95,7 +120,15 @@ pub fn comparable(text: &str) -> Vec<Vec<String>> {
             let hash = word.len() == 12 && word.chars().all(|char| char.is_ascii_hexdigit());
             timed || step || file || moment || hash
         };
-        (0..words.len()).map(|index| if hides(index) { "~".to_owned() } else { words[index].to_owned() }).collect()
+        (0..words.len())
+            .map(|index| {
+                if hides(index) {
+                    "~".to_owned()
+                } else {
+                    words[index].to_owned()
+                }
+            })
+            .collect()
     });
     lines.collect()
 }
@@ -113,17 +146,31 @@ pub struct Reader {
 impl Reader {
     /// Runs a command line in a shell. Returns whether it succeeded, and its output, including errors.
     pub async fn run(&self, command: &str) -> Result<(bool, String)> {
-        let binaries = cirrus_binary()?.parent().context("the binary's directory")?.to_owned();
-        let path = std::env::join_paths(
-            std::iter::once(binaries).chain(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())),
-        )?;
+        let binaries = cirrus_binary()?
+            .parent()
+            .context("the binary's directory")?
+            .to_owned();
+        let path = std::env::join_paths(std::iter::once(binaries).chain(std::env::split_paths(
+            &std::env::var_os("PATH").unwrap_or_default(),
+        )))?;
         let mut shell = Command::new("sh");
-        shell.args(["-c", &format!("exec 2>&1\n{command}")]).current_dir(&self.directory).env("PATH", path);
-        shell.env("CIRRUS_ENDPOINTS", &self.endpoints).env("USER", "ada").env_remove("CIRRUS_AUTHOR");
+        shell
+            .args(["-c", &format!("exec 2>&1\n{command}")])
+            .current_dir(&self.directory)
+            .env("PATH", path);
+        shell
+            .env("CIRRUS_ENDPOINTS", &self.endpoints)
+            .env("USER", "ada")
+            .env_remove("CIRRUS_AUTHOR");
         shell.envs(self.environment.clone());
-        shell.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
+        shell
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true);
         let ended = shell.spawn()?.wait_with_output();
-        let output = tokio::time::timeout(Duration::from_secs(60), ended).await.context("it takes over a minute")??;
+        let output = tokio::time::timeout(Duration::from_secs(60), ended)
+            .await
+            .context("it takes over a minute")??;
         Ok((output.status.success(), String::from_utf8(output.stdout)?))
     }
 
@@ -159,15 +206,37 @@ mod tests {
 
     #[test]
     fn a_pages_blocks_are_what_its_reader_types() -> Result<()> {
-        let page = "# T\n```console\n$ one \\\n  more\n1  2\n\n$ two\n```\ntext\n```lua\n-- a/b.lua: x\nx()\n```\n```lua\n-- text\n```\n\
-                    ```sh\nthree \\\n  four\n```\n";
+        let page = "# T\n\
+                    ```console\n\
+                    $ one \\\n  more\n\
+                    1  2\n\n\
+                    $ two\n\
+                    ```\n\
+                    text\n\
+                    ```lua\n\
+                    -- a/b.lua: x\n\
+                    x()\n\
+                    ```\n\
+                    ```lua\n\
+                    -- text\n\
+                    ```\n\
+                    ```sh\n\
+                    three \\\n  four\n\
+                    ```\n";
         let run = |command: &str, prints: Option<&str>| Step::Run {
             command: command.into(),
             prints: prints.map(str::to_owned),
         };
-        let write = Step::Write { file: "a/b.lua".into(), text: "-- a/b.lua: x\nx()\n".into() };
-        let expected =
-            [run("one \\\n  more", Some("1  2\n\n")), run("two", Some("")), write, run("three    four", None)];
+        let write = Step::Write {
+            file: "a/b.lua".into(),
+            text: "-- a/b.lua: x\nx()\n".into(),
+        };
+        let expected = [
+            run("one \\\n  more", Some("1  2\n\n")),
+            run("two", Some("")),
+            write,
+            run("three    four", None),
+        ];
         assert_eq!(steps(page)?, expected);
         assert!(steps("\n```console\nno command\n```\n").is_err());
         Ok(())
@@ -177,14 +246,20 @@ mod tests {
     fn only_what_differs_between_machines_is_ignored() {
         assert_eq!(comparable("ok  a  0.5 ms"), comparable("ok a 17.0 ms"));
         assert_eq!(comparable("87  2  kv.get  k"), comparable("1 20 kv.get k"));
-        assert_eq!(comparable("a_test.lua  5  0  91"), comparable("a_test.lua  5  0  9"));
+        assert_eq!(
+            comparable("a_test.lua  5  0  91"),
+            comparable("a_test.lua  5  0  9")
+        );
         assert_eq!(
             comparable("2 active 2026-11-25T17:16:13Z 26da8f61923c"),
             comparable("2 active 2027-01-01T00:00:00Z 000000000000")
         );
-        for (a, b) in
-            [("28", "27"), ("a_test.lua 5 0 9", "a_test.lua 4 0 9"), ("1 2 kv.get k", "1 2 kv.put k"), ("x", "x\ny")]
-        {
+        for (a, b) in [
+            ("28", "27"),
+            ("a_test.lua 5 0 9", "a_test.lua 4 0 9"),
+            ("1 2 kv.get k", "1 2 kv.put k"),
+            ("x", "x\ny"),
+        ] {
             assert_ne!(comparable(a), comparable(b));
         }
     }

@@ -23,14 +23,20 @@ pub fn show(reply: &Reply) -> String {
         (Reply::Null | Reply::NullArray, _) => "nil".to_owned(),
         (Reply::Error(text), _) => format!("-{text}"),
         (_, Some(word)) => String::from_utf8_lossy(&word).into_owned(),
-        _ => format!("[{}]", Vec::from_iter(reply.elements().iter().map(show)).join(" ")),
+        _ => format!(
+            "[{}]",
+            Vec::from_iter(reply.elements().iter().map(show)).join(" ")
+        ),
     }
 }
 
 impl RedisClient {
     /// Wraps a connection.
     pub fn new(stream: Box<dyn Stream>) -> RedisClient {
-        RedisClient { stream, input: Bytes::new() }
+        RedisClient {
+            stream,
+            input: Bytes::new(),
+        }
     }
 
     /// Connects without TLS.
@@ -50,7 +56,12 @@ impl RedisClient {
     pub async fn send(&mut self, commands: &str) -> Result<()> {
         let mut bytes = Vec::new();
         for line in commands.lines() {
-            request::encode(&request::words(&line.to_owned().into()).ok().context("unbalanced quotes")?, &mut bytes);
+            request::encode(
+                &request::words(&line.to_owned().into())
+                    .ok()
+                    .context("unbalanced quotes")?,
+                &mut bytes,
+            );
         }
         self.write(&bytes).await
     }
@@ -84,8 +95,13 @@ impl RedisClient {
     /// Checks the last command's reply, or the next reply if there is no command. `…` at the end stands for any rest.
     pub async fn expect(&mut self, commands: &str, expected: &str) -> Result<()> {
         let found = show(&self.call(commands).await?);
-        let fits = expected.strip_suffix('…').map_or(found == expected, |start| found.starts_with(start));
-        ensure!(fits, "{commands:.200} gave {found:.300} instead of {expected:.300}");
+        let fits = expected
+            .strip_suffix('…')
+            .map_or(found == expected, |start| found.starts_with(start));
+        ensure!(
+            fits,
+            "{commands:.200} gave {found:.300} instead of {expected:.300}"
+        );
         Ok(())
     }
 
@@ -93,7 +109,10 @@ impl RedisClient {
     pub async fn await_blocked(&mut self, count: usize) -> Result<()> {
         crate::wait::within(TIMEOUT, "the clients are blocked", async || {
             let info = show(&self.call("INFO clients").await?);
-            ensure!(info.contains(&format!("blocked_clients:{count}\r")), "{info}");
+            ensure!(
+                info.contains(&format!("blocked_clients:{count}\r")),
+                "{info}"
+            );
             Ok(())
         })
         .await

@@ -22,11 +22,30 @@ impl RealRedis {
     pub async fn start() -> Result<(RealRedis, RedisClient)> {
         let ([address], _reserved) = crate::ports::reserve_ports()?;
         let mut command = Command::new(crate::command_line::provided_by("fetch-redis").await?);
-        command.args(["--bind", "127.0.0.1", "--save", "", "--port", &address.port().to_string()]);
-        let _process = command.env("LC_ALL", "C").stdout(Stdio::null()).kill_on_drop(true).spawn()?;
-        let client =
-            crate::wait::within(Duration::from_secs(60), "Redis listens", async || RedisClient::connect(address).await)
-                .await?;
-        Ok((RealRedis { address, _process, _reserved }, client))
+        command.args([
+            "--bind",
+            "127.0.0.1",
+            "--save",
+            "",
+            "--port",
+            &address.port().to_string(),
+        ]);
+        let _process = command
+            .env("LC_ALL", "C")
+            .stdout(Stdio::null())
+            .kill_on_drop(true)
+            .spawn()?;
+        let client = crate::wait::within(Duration::from_secs(60), "Redis listens", async || {
+            RedisClient::connect(address).await
+        })
+        .await?;
+        Ok((
+            RealRedis {
+                address,
+                _process,
+                _reserved,
+            },
+            client,
+        ))
     }
 }

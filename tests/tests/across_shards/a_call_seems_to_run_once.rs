@@ -54,13 +54,39 @@ async fn keys_may_be_made_from_the_time_and_from_random_numbers() -> TestResult 
 async fn its_log_its_stash_and_its_trace_show_one_run() -> TestResult {
     let (cluster, client, [ada, bob, _]) = &start(one_node(), LIBRARY).await?;
     let cirrus = cluster.command_line();
-    let traced = client.raw().send(CallRequest { trace: true, ..request("transfer", &[ada], &[bob]) }).await?;
-    assert_eq!(traced.steps.iter().filter(|step| step.operation == "kv.incr").count(), 2, "{traced:?}");
-    assert_eq!(cirrus.succeeds(&["proc", "logs", "app"]).await?.matches("paying").count(), 1);
+    let traced = client
+        .raw()
+        .send(CallRequest {
+            trace: true,
+            ..request("transfer", &[ada], &[bob])
+        })
+        .await?;
+    assert_eq!(
+        traced
+            .steps
+            .iter()
+            .filter(|step| step.operation == "kv.incr")
+            .count(),
+        2,
+        "{traced:?}"
+    );
+    assert_eq!(
+        cirrus
+            .succeeds(&["proc", "logs", "app"])
+            .await?
+            .matches("paying")
+            .count(),
+        1
+    );
     assert_eq!(outcome(client, request("runs", &[ada], &[])).await, "1");
-    let run = cirrus.run(&["proc", "call", "app.transfer", "--key", ada, bob, "--trace"]).await?;
+    let run = cirrus
+        .run(&["proc", "call", "app.transfer", "--key", ada, bob, "--trace"])
+        .await?;
     let shown = format!("{}{}", run.output, run.errors);
-    assert!(run.code == 0 && shown.contains("lock") && shown.contains("shard 2 (users: "), "{shown}");
+    assert!(
+        run.code == 0 && shown.contains("lock") && shown.contains("shard 2 (users: "),
+        "{shown}"
+    );
     Ok(())
 }
 
@@ -68,18 +94,36 @@ async fn its_log_its_stash_and_its_trace_show_one_run() -> TestResult {
 async fn a_dry_run_shows_the_writes_to_all_shards_and_makes_none() -> TestResult {
     let (cluster, client, [ada, bob, _]) = &start(one_node(), LIBRARY).await?;
     client.put(bob, "41").await?;
-    let called = client.raw().send(CallRequest { dry_run: true, ..request("transfer", &[ada, bob], &[]) }).await?;
+    let called = client
+        .raw()
+        .send(CallRequest {
+            dry_run: true,
+            ..request("transfer", &[ada, bob], &[])
+        })
+        .await?;
     let effects = called.dry_run.unwrap().effects;
-    let written: Vec<_> = effects.iter().map(|effect| (&effect.key[..], &effect.value[..])).collect();
-    assert_eq!(written, [(ada.as_bytes(), &b"-1"[..]), (bob.as_bytes(), b"42")]);
-    assert_eq!((client.get(ada).await?, client.get(bob).await?), (None, Some("41".into())));
+    let written: Vec<_> = effects
+        .iter()
+        .map(|effect| (&effect.key[..], &effect.value[..]))
+        .collect();
+    assert_eq!(
+        written,
+        [(ada.as_bytes(), &b"-1"[..]), (bob.as_bytes(), b"42")]
+    );
+    assert_eq!(
+        (client.get(ada).await?, client.get(bob).await?),
+        (None, Some("41".into()))
+    );
     Ok(check_settled(cluster, client).await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_only_call_sees_its_shards_at_one_moment_while_a_schedule_changes_them() -> TestResult {
+async fn a_read_only_call_sees_its_shards_at_one_moment_while_a_schedule_changes_them() -> TestResult
+{
     let (cluster, client, [ada, bob, _]) = &start(ClusterOptions::default(), LIBRARY).await?;
-    client.batch(Batch::new().put(ada, "1000").put(bob, "0")).await?;
+    client
+        .batch(Batch::new().put(ada, "1000").put(bob, "0"))
+        .await?;
     let schedule = ScheduleProcedureRequest {
         name: "rent".into(),
         procedure: "app.transfer".into(),
@@ -91,15 +135,34 @@ async fn a_read_only_call_sees_its_shards_at_one_moment_while_a_schedule_changes
     client.admin().schedule_procedure(schedule).await?;
     let read = async || {
         for mut node in cluster.all_nodes()? {
-            for consistency in [ReadConsistency::Linearizable, ReadConsistency::Lease, ReadConsistency::Stale] {
+            for consistency in [
+                ReadConsistency::Linearizable,
+                ReadConsistency::Lease,
+                ReadConsistency::Stale,
+            ] {
                 for keys in [[ada, bob], [bob, ada]] {
-                    let sum = CallRequest { consistency: consistency.into(), ..request("sum", &keys, &[]) };
-                    let answer = node.procedures.call(sum).await.map(|answer| answer.into_inner().result);
-                    assert_eq!(answer.unwrap(), "1000", "{consistency:?} through {}", node.address);
+                    let sum = CallRequest {
+                        consistency: consistency.into(),
+                        ..request("sum", &keys, &[])
+                    };
+                    let answer = node
+                        .procedures
+                        .call(sum)
+                        .await
+                        .map(|answer| answer.into_inner().result);
+                    assert_eq!(
+                        answer.unwrap(),
+                        "1000",
+                        "{consistency:?} through {}",
+                        node.address
+                    );
                 }
             }
         }
-        ensure!(client.increment(bob, 0).await? >= 5, "the schedule has not run often yet");
+        ensure!(
+            client.increment(bob, 0).await? >= 5,
+            "the schedule has not run often yet"
+        );
         Ok(())
     };
     Ok(eventually("the schedule runs", read).await?)

@@ -29,14 +29,18 @@ async fn a_counter_is_exact_while_its_neighbour_is_contested() -> TestResult {
     let add = request("add", &[bob], &[bob]);
     let add_from_afar = request("add_in_two_rounds", &[ada], &[bob, &neighbour]);
     let lock_neighbour = request("add", &[eve], &[&neighbour]);
-    let clients = [&add, &add, &add_from_afar, &lock_neighbour, &lock_neighbour].map(|call| async move {
-        for _ in 0..CALLS {
-            client.raw().send(call.clone()).await?;
-        }
-        anyhow::Ok(())
-    });
+    let clients =
+        [&add, &add, &add_from_afar, &lock_neighbour, &lock_neighbour].map(|call| async move {
+            for _ in 0..CALLS {
+                client.raw().send(call.clone()).await?;
+            }
+            anyhow::Ok(())
+        });
     futures::future::try_join_all(clients).await?;
 
-    assert_eq!(client.raw().send(add).await?.result, (3 * CALLS + 1).to_string());
+    assert_eq!(
+        client.raw().send(add).await?.result,
+        (3 * CALLS + 1).to_string()
+    );
     Ok(())
 }

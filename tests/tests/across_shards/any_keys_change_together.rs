@@ -4,12 +4,15 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use cirrus_client::{Batch, Client, Compare, Condition, Operation, PutOptions, Transaction, TransactionOutcome};
+use cirrus_client::{
+    Batch, Client, Compare, Condition, Operation, PutOptions, Transaction, TransactionOutcome,
+};
 use cirrus_proto::Reason;
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{
-    BatchRequest, CallRequest, IncrementRequest, PipelineRequest, RequestId, WriteOperation, write_operation,
+    BatchRequest, CallRequest, IncrementRequest, PipelineRequest, RequestId, WriteOperation,
+    write_operation,
 };
 use cirrus_tests::cluster::ClusterOptions;
 use cirrus_tests::outcome::TestResult;
@@ -82,28 +85,51 @@ function flood(key, user, count)
 end";
 
 fn increment(key: &str, delta: i64) -> WriteOperation {
-    let request = IncrementRequest { key: key.to_owned().into(), delta, ..Default::default() };
-    WriteOperation { operation: Some(write_operation::Operation::Increment(request)) }
+    let request = IncrementRequest {
+        key: key.to_owned().into(),
+        delta,
+        ..Default::default()
+    };
+    WriteOperation {
+        operation: Some(write_operation::Operation::Increment(request)),
+    }
 }
 
 fn sql(user: &str, text: &str) -> WriteOperation {
     let request = execute_request(database(user, "bank"), vec![statement(text, [])]);
-    WriteOperation { operation: Some(write_operation::Operation::Sql(request)) }
+    WriteOperation {
+        operation: Some(write_operation::Operation::Sql(request)),
+    }
 }
 
 /// Returns a user's balance, if the key and the database agree on it.
 async fn balance(client: &Client, user: &str) -> Result<i64> {
-    let sum = execute_request(database(user, "bank"), vec![statement("SELECT sum(amount) FROM bookings", [])]);
+    let sum = execute_request(
+        database(user, "bank"),
+        vec![statement("SELECT sum(amount) FROM bookings", [])],
+    );
     let booked = single_integer(&client.raw().send(sum).await?.results[0])?;
-    ensure!(client.get(user).await? == Some(booked.to_string().into()), "{user} has booked {booked}");
+    ensure!(
+        client.get(user).await? == Some(booked.to_string().into()),
+        "{user} has booked {booked}"
+    );
     Ok(booked)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_or_none_and_once_through_any_node() -> TestResult {
     let (cluster, client, [ada, bob, eve]) = &start(ClusterOptions::default(), LIBRARY).await?;
-    let id = |sequence| Some(RequestId { client_id: "teller".into(), sequence, ..Default::default() });
-    let call = CallRequest { request_id: id(1), ..request("transfer", &[ada, bob], &["10"]) };
+    let id = |sequence| {
+        Some(RequestId {
+            client_id: "teller".into(),
+            sequence,
+            ..Default::default()
+        })
+    };
+    let call = CallRequest {
+        request_id: id(1),
+        ..request("transfer", &[ada, bob], &["10"])
+    };
     let operations = vec![
         increment(bob, -3),
         sql(bob, "INSERT INTO bookings VALUES (-3)"),
@@ -111,19 +137,48 @@ async fn all_or_none_and_once_through_any_node() -> TestResult {
         sql(eve, "INSERT INTO bookings VALUES (3)"),
         increment(eve, 3),
     ];
-    let batch = BatchRequest { operations: operations.clone(), request_id: id(2) };
-    let failing =
-        BatchRequest { operations: [operations, vec![sql(ada, "SELECT nothing")]].concat(), request_id: None };
+    let batch = BatchRequest {
+        operations: operations.clone(),
+        request_id: id(2),
+    };
+    let failing = BatchRequest {
+        operations: [operations, vec![sql(ada, "SELECT nothing")]].concat(),
+        request_id: None,
+    };
     let mut replies = Vec::new();
     for mut node in cluster.all_nodes()? {
-        assert_eq!(node.procedures.call(call.clone()).await?.into_inner().result, "10");
+        assert_eq!(
+            node.procedures
+                .call(call.clone())
+                .await?
+                .into_inner()
+                .result,
+            "10"
+        );
         replies.push(node.key_value.batch(batch.clone()).await?.into_inner());
-        assert!(node.key_value.batch(failing.clone()).await.unwrap_err().message().contains("nothing"));
-        assert_eq!(outcome(client, request("transfer", &[eve, ada], &["1", "fail"])).await, "PROCEDURE_FAILED");
-        let balances = [balance(client, ada).await?, balance(client, bob).await?, balance(client, eve).await?];
+        assert!(
+            node.key_value
+                .batch(failing.clone())
+                .await
+                .unwrap_err()
+                .message()
+                .contains("nothing")
+        );
+        assert_eq!(
+            outcome(client, request("transfer", &[eve, ada], &["1", "fail"])).await,
+            "PROCEDURE_FAILED"
+        );
+        let balances = [
+            balance(client, ada).await?,
+            balance(client, bob).await?,
+            balance(client, eve).await?,
+        ];
         assert_eq!(balances, [-10, 7, 3]);
     }
-    assert!(replies.iter().all(|reply| *reply == replies[0]), "{replies:?}");
+    assert!(
+        replies.iter().all(|reply| *reply == replies[0]),
+        "{replies:?}"
+    );
     Ok(check_settled(cluster, client).await?)
 }
 
@@ -151,23 +206,48 @@ async fn another_shards_keys_keep_their_versions_and_expire() -> TestResult {
         version = client.put(bob, "old").await?;
     }
     let swap = |version| {
-        let transaction = Transaction::new().when(Compare::absent(ada)).when(Compare::version_equals(bob, version));
-        client.transact(transaction.then(Operation::put(bob, "new")).otherwise(Operation::increment(eve, 1)))
+        let transaction = Transaction::new()
+            .when(Compare::absent(ada))
+            .when(Compare::version_equals(bob, version));
+        client.transact(
+            transaction
+                .then(Operation::put(bob, "new"))
+                .otherwise(Operation::increment(eve, 1)),
+        )
     };
-    assert!(matches!(swap(version).await?, TransactionOutcome::Succeeded(_)));
-    assert!(matches!(swap(version).await?, TransactionOutcome::Failed(_)));
+    assert!(matches!(
+        swap(version).await?,
+        TransactionOutcome::Succeeded(_)
+    ));
+    assert!(matches!(
+        swap(version).await?,
+        TransactionOutcome::Failed(_)
+    ));
     let swapped = client.get_entry(bob).await?.unwrap();
-    assert!(swapped.value == "new" && swapped.version > version, "{swapped:?} after {version}");
+    assert!(
+        swapped.value == "new" && swapped.version > version,
+        "{swapped:?} after {version}"
+    );
     assert!(client.put(bob, "newer").await? > swapped.version);
     assert_eq!(client.get(eve).await?, Some("1".into()));
 
-    let outdated = Batch::new().put(ada, "lost").delete_if(bob, Condition::Version(version));
-    assert_eq!(client.batch(outdated).await.unwrap_err().reason(), Some(Reason::ConditionFailed));
+    let outdated = Batch::new()
+        .put(ada, "lost")
+        .delete_if(bob, Condition::Version(version));
+    assert_eq!(
+        client.batch(outdated).await.unwrap_err().reason(),
+        Some(Reason::ConditionFailed)
+    );
     assert_eq!(client.get(ada).await?, None);
 
     let ttl = |ms| PutOptions::new().ttl(Duration::from_millis(ms));
     client
-        .batch(Batch::new().put(ada, "home").put_with(bob, "lasting", ttl(3_600_000)).put_with(eve, "brief", ttl(100)))
+        .batch(
+            Batch::new()
+                .put(ada, "home")
+                .put_with(bob, "lasting", ttl(3_600_000))
+                .put_with(eve, "brief", ttl(100)),
+        )
         .await?;
     assert!(client.get_entry(bob).await?.unwrap().expires_at.is_some());
     eventually("the value has expired for other shards, too", async || {
@@ -176,84 +256,180 @@ async fn another_shards_keys_keep_their_versions_and_expire() -> TestResult {
     })
     .await?;
     assert_eq!(client.get(eve).await?, None);
-    assert_eq!(outcome(client, request("careful", &[ada], &[bob])).await, "lasting");
+    assert_eq!(
+        outcome(client, request("careful", &[ada], &[bob])).await,
+        "lasting"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_reads_and_changes_a_large_database_of_another_shard() -> TestResult {
     let config = "[limits]\ncall_cpu_ms = 20000\n[sql]\ncpu_ms = 20000\n".to_owned();
-    let (_cluster, client, [ada, bob, _]) = &start(ClusterOptions { config, ..one_node() }, LIBRARY).await?;
-    let execute = |text| client.raw().send(execute_request(database(bob, "notes"), vec![statement(text, [])]));
+    let (_cluster, client, [ada, bob, _]) = &start(
+        ClusterOptions {
+            config,
+            ..one_node()
+        },
+        LIBRARY,
+    )
+    .await?;
+    let execute = |text| {
+        client.raw().send(execute_request(
+            database(bob, "notes"),
+            vec![statement(text, [])],
+        ))
+    };
     execute("CREATE TABLE notes (id INTEGER PRIMARY KEY, body)").await?;
     // A round of locks fetches only a part of these pages.
     execute(
-        "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n WHERE x < 1000) \
-         INSERT INTO notes (body) SELECT randomblob(800) FROM n",
+        "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n WHERE x < 1000) INSERT \
+         INTO notes (body) SELECT randomblob(800) FROM n",
     )
     .await?;
-    assert_eq!(outcome(client, request("survey", &[ada], &[bob])).await, "800 799205");
-    assert_eq!(single_integer(&execute("SELECT sum(length(body)) FROM notes").await?.results[0])?, 799_205);
+    assert_eq!(
+        outcome(client, request("survey", &[ada], &[bob])).await,
+        "800 799205"
+    );
+    assert_eq!(
+        single_integer(
+            &execute("SELECT sum(length(body)) FROM notes")
+                .await?
+                .results[0]
+        )?,
+        799_205
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_that_is_too_large_names_the_limit_and_changes_nothing() -> TestResult {
     let config = "[limits]\ntransaction_runs = 20".to_owned();
-    let (cluster, client, [ada, bob, _]) = &start(ClusterOptions { config, ..one_node() }, LIBRARY).await?;
+    let (cluster, client, [ada, bob, _]) = &start(
+        ClusterOptions {
+            config,
+            ..one_node()
+        },
+        LIBRARY,
+    )
+    .await?;
     for number in 1..=40 {
-        client.put(format!("{{{bob}}}{number}"), vec![b'x'; 1_000_000]).await?;
+        client
+            .put(format!("{{{bob}}}{number}"), vec![b'x'; 1_000_000])
+            .await?;
     }
-    let refused = client.raw().send(request("flood", &[ada], &[bob, "40"])).await.unwrap_err();
+    let refused = client
+        .raw()
+        .send(request("flood", &[ada], &[bob, "40"]))
+        .await
+        .unwrap_err();
     assert!(
-        refused.reason() == Some(Reason::TransactionTooLarge) && refused.to_string().contains("limit"),
+        refused.reason() == Some(Reason::TransactionTooLarge)
+            && refused.to_string().contains("limit"),
         "{refused}"
     );
     assert_eq!(client.get(ada).await?, None);
 
     // Each link of a chain needs a further round.
     for number in 0..100 {
-        client.put(format!("link{number}"), format!("link{}", number + 1)).await?;
+        client
+            .put(format!("link{number}"), format!("link{}", number + 1))
+            .await?;
     }
-    assert_eq!(outcome(client, request("follow", &[&"link90".to_owned()], &[])).await, "link100");
+    assert_eq!(
+        outcome(client, request("follow", &[&"link90".to_owned()], &[])).await,
+        "link100"
+    );
     let long = request("follow", &[&"link0".to_owned()], &[]);
     let refused = client.raw().send(long.clone()).await.unwrap_err();
     assert!(
-        refused.reason() == Some(Reason::TransactionTooLarge) && refused.to_string().contains("limit of 20 runs"),
+        refused.reason() == Some(Reason::TransactionTooLarge)
+            && refused.to_string().contains("limit of 20 runs"),
         "{refused}"
     );
-    let traced = client.raw().send(CallRequest { trace: true, failure_in_response: true, ..long }).await?;
+    let traced = client
+        .raw()
+        .send(CallRequest {
+            trace: true,
+            failure_in_response: true,
+            ..long
+        })
+        .await?;
     assert_eq!(traced.failure.unwrap().reason, "TRANSACTION_TOO_LARGE");
-    assert!(traced.steps.iter().filter(|step| step.operation == "lock").count() >= 20);
+    assert!(
+        traced
+            .steps
+            .iter()
+            .filter(|step| step.operation == "lock")
+            .count()
+            >= 20
+    );
     Ok(check_settled(cluster, client).await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_discarded_runs_of_a_call_have_a_common_limit_on_time() -> TestResult {
     let config = "[limits]\ncall_cpu_ms = 50\ndeadline_max_ms = 120000".to_owned();
-    let (_cluster, client, [_, bob, _]) = &start(ClusterOptions { config, ..one_node() }, LIBRARY).await?;
+    let (_cluster, client, [_, bob, _]) = &start(
+        ClusterOptions {
+            config,
+            ..one_node()
+        },
+        LIBRARY,
+    )
+    .await?;
     for number in 0..100 {
-        client.put(format!("link{number}"), format!("link{}", number + 1)).await?;
+        client
+            .put(format!("link{number}"), format!("link{}", number + 1))
+            .await?;
     }
     let patient = client.with_timeout(Duration::from_secs(120));
-    let refused = patient.raw().send(request("follow_and_spin", &[bob], &["link0"])).await.unwrap_err();
-    assert!(refused.to_string().contains("above the limit of 1000 ms"), "{refused}");
+    let refused = patient
+        .raw()
+        .send(request("follow_and_spin", &[bob], &["link0"]))
+        .await
+        .unwrap_err();
+    assert!(
+        refused.to_string().contains("above the limit of 1000 ms"),
+        "{refused}"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plain_loop_over_many_users_needs_few_runs() -> TestResult {
     let config = "[limits]\ntransaction_runs = 20\ncall_cpu_ms = 10000".to_owned();
-    let (_cluster, client, _) = &start(ClusterOptions { config, ..one_node() }, LIBRARY).await?;
+    let (_cluster, client, _) = &start(
+        ClusterOptions {
+            config,
+            ..one_node()
+        },
+        LIBRARY,
+    )
+    .await?;
     let users: Vec<String> = (1..=100).map(|number| format!("u{number}")).collect();
     for user in &users {
-        let operations =
-            vec![increment(&format!("{{{user}}}:balance"), 10), sql(user, "CREATE TABLE bookings (amount INT)")];
-        client.raw().send(BatchRequest { operations, request_id: None }).await?;
+        let operations = vec![
+            increment(&format!("{{{user}}}:balance"), 10),
+            sql(user, "CREATE TABLE bookings (amount INT)"),
+        ];
+        client
+            .raw()
+            .send(BatchRequest {
+                operations,
+                request_id: None,
+            })
+            .await?;
     }
     let patient = &client.with_timeout(Duration::from_secs(60));
-    assert_eq!(outcome(patient, request("book_for_unnamed", &[&users[0]], &["100"])).await, "ok");
-    assert_eq!(outcome(patient, request("charge", &Vec::from_iter(&users), &[])).await, "100");
+    assert_eq!(
+        outcome(patient, request("book_for_unnamed", &[&users[0]], &["100"])).await,
+        "ok"
+    );
+    assert_eq!(
+        outcome(patient, request("charge", &Vec::from_iter(&users), &[])).await,
+        "100"
+    );
     assert_eq!(client.get("{u77}:balance").await?, Some("9".into()));
     Ok(())
 }
@@ -265,13 +441,22 @@ async fn a_pipeline_keeps_its_order_in_every_shard_of_a_batch() -> TestResult {
     let (sender, mut receiver) = client.raw().pipeline_to(&cluster.endpoint(1)?).await?;
     for id in 1..=6 {
         let request = match id % 2 {
-            0 => Request::Increment(IncrementRequest { key: bob.clone().into(), delta: 1, ..Default::default() }),
+            0 => Request::Increment(IncrementRequest {
+                key: bob.clone().into(),
+                delta: 1,
+                ..Default::default()
+            }),
             _ => Request::Batch(BatchRequest {
                 operations: vec![increment(ada, 1), increment(bob, 1)],
                 request_id: None,
             }),
         };
-        sender.send(PipelineRequest { id, request: Some(request) }).await?;
+        sender
+            .send(PipelineRequest {
+                id,
+                request: Some(request),
+            })
+            .await?;
     }
     for _ in 1..=6 {
         let answer = receiver.receive().await?.unwrap();

@@ -120,7 +120,12 @@ const CALLS: &[(&str, &str, &str, &str)] = &[
     ("whole.size", "any", "", "744"),
     ("whole.fwmkeys", "k1", "4", "k1 k10 k100 k101"),
     ("whole.iterate", "any", "", "120 k1 k99"),
-    ("whole.find", "^k.7$", "", "k17=v17;k27=v27;k37=v37;k47=v47;k57=v57;k67=v67;k77=v77;k87=v87;k97=v97;"),
+    (
+        "whole.find",
+        "^k.7$",
+        "",
+        "k17=v17;k27=v27;k37=v37;k47=v47;k57=v57;k67=v67;k77=v77;k87=v87;k97=v97;",
+    ),
     ("whole.lengths", "any", "", "2:9;3:90;4:21;"),
     ("whole.getlist", "any", "k1 none k2", "k1 v1 k2 v2"),
 ];
@@ -129,15 +134,28 @@ const CALLS: &[(&str, &str, &str, &str)] = &[
 async fn on_eight_shards() -> TestResult {
     let mut contents = Vec::new();
     for shards in [1, 8] {
-        let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards, ..Default::default() }).await?;
+        let cluster = TestCluster::start(ClusterOptions {
+            nodes: 1,
+            shards,
+            ..Default::default()
+        })
+        .await?;
         let client = cluster.client(true).await?;
-        for (name, source) in [("queue", QUEUE), ("index", INDEX), ("lists", LISTS), ("whole", WHOLE), ("stash", STASH)]
-        {
+        for (name, source) in [
+            ("queue", QUEUE),
+            ("index", INDEX),
+            ("lists", LISTS),
+            ("whole", WHOLE),
+            ("stash", STASH),
+        ] {
             client.admin().upload_library(name, source).await?;
         }
         for (procedure, key, argument, expected) in CALLS {
             let found = outcome(&client, call_request(procedure, key, &[argument])).await;
-            assert_eq!(found, *expected, "{procedure}({key}, {argument}) on {shards} shards");
+            assert_eq!(
+                found, *expected,
+                "{procedure}({key}, {argument}) on {shards} shards"
+            );
         }
         contents.push(cluster.contents().await?);
     }

@@ -60,29 +60,87 @@ function hold(key, other)
 end";
 
 fn secure() -> ClusterOptions {
-    ClusterOptions { secure: true, ..one_node() }
+    ClusterOptions {
+        secure: true,
+        ..one_node()
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_users_token_changes_others_only_as_a_granted_procedure_says() -> TestResult {
     let (cluster, admin, [ada, bob, eve]) = &start(secure(), LIBRARY).await?;
-    let (cirrus, neighbour) = (cluster.command_line(), &keys_of_shard(&cluster.status().await?, 1, "next", 1)[0]);
+    let (cirrus, neighbour) = (
+        cluster.command_line(),
+        &keys_of_shard(&cluster.status().await?, 1, "next", 1)[0],
+    );
     let app = cluster.account("app", &["allow read,write,call"]).await?;
-    let hers = cluster.command_line_with(&[("CIRRUS_TOKEN", &app)])?.token(&["--only-user", ada]).await?;
-    let refused = cirrus.fails(&["token", "create", "--only-user", &format!("{bob}}}x")]).await?;
-    assert!(refused.contains("without braces"), "this user would share bob's lock: {refused}");
-    let (app, hers) = (&cluster.client_with_token(&app).await?, &cluster.client_with_token(&hers).await?);
-    admin.batch(Batch::new().put(ada, "0").put(neighbour, "0").put(bob, "0").put(eve, "0")).await?;
+    let hers = cluster
+        .command_line_with(&[("CIRRUS_TOKEN", &app)])?
+        .token(&["--only-user", ada])
+        .await?;
+    let refused = cirrus
+        .fails(&["token", "create", "--only-user", &format!("{bob}}}x")])
+        .await?;
+    assert!(
+        refused.contains("without braces"),
+        "this user would share bob's lock: {refused}"
+    );
+    let (app, hers) = (
+        &cluster.client_with_token(&app).await?,
+        &cluster.client_with_token(&hers).await?,
+    );
+    admin
+        .batch(
+            Batch::new()
+                .put(ada, "0")
+                .put(neighbour, "0")
+                .put(bob, "0")
+                .put(eve, "0"),
+        )
+        .await?;
 
-    assert_eq!(outcome(app, request("give", &[ada, bob], &[])).await, "1", "a call reaches the users of its keys");
-    assert_eq!(outcome(hers, request("give", &[ada, bob], &[])).await, DENIED);
-    assert_eq!(hers.batch(Batch::new().put(ada, "1").put(bob, "9")).await.unwrap_err().reason_name(), DENIED);
+    assert_eq!(
+        outcome(app, request("give", &[ada, bob], &[])).await,
+        "1",
+        "a call reaches the users of its keys"
+    );
+    assert_eq!(
+        outcome(hers, request("give", &[ada, bob], &[])).await,
+        DENIED
+    );
+    assert_eq!(
+        hers.batch(Batch::new().put(ada, "1").put(bob, "9"))
+            .await
+            .unwrap_err()
+            .reason_name(),
+        DENIED
+    );
     for function in ["give", "give_in_shard", "give_anywhere"] {
-        assert_eq!(outcome(hers, request(function, &[ada], &[bob])).await, DENIED, "{function} has no grant");
+        assert_eq!(
+            outcome(hers, request(function, &[ada], &[bob])).await,
+            DENIED,
+            "{function} has no grant"
+        );
     }
-    assert_eq!(outcome(hers, request("count_anywhere", &[ada], &[])).await, DENIED, "1 would look like the total");
-    assert_eq!(outcome(hers, request("count_of", &[ada], &[bob])).await, DENIED, "so would 0");
-    cirrus.succeeds(&["role", "set", "wide", "allow read,write", &format!("deny read,write user={eve}")]).await?;
+    assert_eq!(
+        outcome(hers, request("count_anywhere", &[ada], &[])).await,
+        DENIED,
+        "1 would look like the total"
+    );
+    assert_eq!(
+        outcome(hers, request("count_of", &[ada], &[bob])).await,
+        DENIED,
+        "so would 0"
+    );
+    cirrus
+        .succeeds(&[
+            "role",
+            "set",
+            "wide",
+            "allow read,write",
+            &format!("deny read,write user={eve}"),
+        ])
+        .await?;
     cirrus.succeeds(&["role", "library", "app", "wide"]).await?;
     for (function, other, expected) in [
         ("give", bob, DENIED),
@@ -91,10 +149,22 @@ async fn one_users_token_changes_others_only_as_a_granted_procedure_says() -> Te
         ("give_anywhere", bob, "2"),
         ("give_anywhere", eve, DENIED),
     ] {
-        assert_eq!(outcome(hers, request(function, &[ada], &[other])).await, expected, "{function} {other}");
+        assert_eq!(
+            outcome(hers, request(function, &[ada], &[other])).await,
+            expected,
+            "{function} {other}"
+        );
     }
-    for (function, expected) in [("count", "1"), ("count_in_shard", "2"), ("count_anywhere", "3")] {
-        assert_eq!(outcome(hers, request(function, &[ada], &[])).await, expected, "{function}");
+    for (function, expected) in [
+        ("count", "1"),
+        ("count_in_shard", "2"),
+        ("count_anywhere", "3"),
+    ] {
+        assert_eq!(
+            outcome(hers, request(function, &[ada], &[])).await,
+            expected,
+            "{function}"
+        );
     }
     assert_eq!(outcome(app, request("count", &[ada, bob], &[])).await, "2");
     Ok(())
@@ -103,23 +173,43 @@ async fn one_users_token_changes_others_only_as_a_granted_procedure_says() -> Te
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_user_gets_nothing_from_another_shard() -> TestResult {
     let (cluster, client, [ada, bob, _]) = &start(secure(), LIBRARY).await?;
-    cluster.command_line().succeeds(&["quota", "set", bob, "--bytes", "100KB"]).await?;
+    cluster
+        .command_line()
+        .succeeds(&["quota", "set", bob, "--bytes", "100KB"])
+        .await?;
     let mut stored = 0;
     let refused = eventually("the quota refuses a batch", async || {
-        let batch = Batch::new().increment(ada, 1).put(format!("{{{bob}}}.{stored}"), vec![0; 30_000]);
+        let batch = Batch::new()
+            .increment(ada, 1)
+            .put(format!("{{{bob}}}.{stored}"), vec![0; 30_000]);
         let refused = client.batch(batch).await.err();
         stored += i64::from(refused.is_none());
         refused.context("it was accepted")
     })
     .await?;
-    assert!(refused.reason() == Some(Reason::StorageQuotaExceeded) && refused.to_string().contains(bob), "{refused}");
+    assert!(
+        refused.reason() == Some(Reason::StorageQuotaExceeded) && refused.to_string().contains(bob),
+        "{refused}"
+    );
     assert_eq!(client.increment(ada, 0).await?, stored);
-    client.batch(Batch::new().increment(ada, 1).delete(format!("{{{bob}}}.0"))).await?;
+    client
+        .batch(
+            Batch::new()
+                .increment(ada, 1)
+                .delete(format!("{{{bob}}}.0")),
+        )
+        .await?;
     // A value that shrinks needs no room, even if the call finds its key only after it has locked the user.
     let pointer = &format!("{{{bob}}}.pointer");
     client.put(pointer, format!("{{{bob}}}.1")).await?;
-    cluster.command_line().succeeds(&["quota", "set", bob, "--bytes", "50KB"]).await?;
-    assert_eq!(outcome(client, request("overwrite", &[ada, pointer], &["20000"])).await, "ok");
+    cluster
+        .command_line()
+        .succeeds(&["quota", "set", bob, "--bytes", "50KB"])
+        .await?;
+    assert_eq!(
+        outcome(client, request("overwrite", &[ada, pointer], &["20000"])).await,
+        "ok"
+    );
     Ok(())
 }
 
@@ -127,34 +217,67 @@ async fn a_full_user_gets_nothing_from_another_shard() -> TestResult {
 async fn what_another_shard_has_written_is_encrypted_and_can_be_erased() -> TestResult {
     // Compression leaves this as it is.
     const SECRET: &str = "Zq7xK2mVw9RtYb4HnC6jLp";
-    let (cluster, client, [ada, bob, _]) = &start(ClusterOptions { encrypted: true, ..one_node() }, LIBRARY).await?;
+    let (cluster, client, [ada, bob, _]) = &start(
+        ClusterOptions {
+            encrypted: true,
+            ..one_node()
+        },
+        LIBRARY,
+    )
+    .await?;
     let recall = || outcome(client, request("recall", &[ada, bob], &[]));
-    assert_eq!(outcome(client, request("note", &[ada, bob], &[SECRET])).await, "noted");
+    assert_eq!(
+        outcome(client, request("note", &[ada, bob], &[SECRET])).await,
+        "noted"
+    );
     assert_eq!(recall().await, format!("{SECRET} 1"));
     check_settled(cluster, client).await?;
     for file in files_below(cluster.data_directory(1)?)? {
         let bytes = std::fs::read(&file).unwrap_or_default();
-        assert!(!String::from_utf8_lossy(&bytes).contains(SECRET), "{file:?}");
+        assert!(
+            !String::from_utf8_lossy(&bytes).contains(SECRET),
+            "{file:?}"
+        );
     }
-    cluster.command_line().succeeds(&["erase-user", bob, "--yes"]).await?;
+    cluster
+        .command_line()
+        .succeeds(&["erase-user", bob, "--yes"])
+        .await?;
     assert_eq!(recall().await, "nothing 0");
-    assert_eq!(outcome(client, request("note", &[ada, bob], &["again"])).await, "noted");
-    assert_eq!(client.get(format!("{{{bob}}}.note")).await?, Some("again".into()));
+    assert_eq!(
+        outcome(client, request("note", &[ada, bob], &["again"])).await,
+        "noted"
+    );
+    assert_eq!(
+        client.get(format!("{{{bob}}}.note")).await?,
+        Some("again".into())
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_status_names_hot_users_only_to_those_who_look_after_the_cluster() -> TestResult {
     let config = "[limits]\ncall_cpu_ms = 20000\n".to_owned();
-    let (cluster, admin, [ada, bob, eve]) = &start(ClusterOptions { config, ..secure() }, LIBRARY).await?;
-    let app = cluster.client_with_token(&cluster.account("app", &["allow read,write,call"]).await?).await?;
+    let (cluster, admin, [ada, bob, eve]) =
+        &start(ClusterOptions { config, ..secure() }, LIBRARY).await?;
+    let app = cluster
+        .client_with_token(&cluster.account("app", &["allow read,write,call"]).await?)
+        .await?;
     let address = cluster.endpoint(1)?;
-    let status = async |client: &Client| client.admin().status_in(&address, StatusScope::Cluster).await;
+    let status = async |client: &Client| {
+        client
+            .admin()
+            .status_in(&address, StatusScope::Cluster)
+            .await
+    };
     admin.put(bob, "0").await?;
     let is_done = std::cell::Cell::new(false);
     let contend = async |home| {
         while !is_done.get() {
-            assert_eq!(outcome(admin, request("hold", &[home, bob], &[])).await, "held");
+            assert_eq!(
+                outcome(admin, request("hold", &[home, bob], &[])).await,
+                "held"
+            );
         }
     };
     let look = async {
@@ -162,8 +285,20 @@ async fn the_status_names_hot_users_only_to_those_who_look_after_the_cluster() -
             let (full, narrow) = (status(admin).await?, status(&app).await?);
             assert!(!format!("{narrow:?}").contains(bob), "{narrow:?}");
             ensure!(narrow.shards[2].locks > 0, "no lock");
-            ensure!(full.shards[2].hot_users.iter().any(|hot| hot.user == bob && hot.waits > 1), "{full:?}");
-            ensure!(cluster.command_line().succeeds(&["status"]).await?.contains(&format!("{bob} (")));
+            ensure!(
+                full.shards[2]
+                    .hot_users
+                    .iter()
+                    .any(|hot| hot.user == bob && hot.waits > 1),
+                "{full:?}"
+            );
+            ensure!(
+                cluster
+                    .command_line()
+                    .succeeds(&["status"])
+                    .await?
+                    .contains(&format!("{bob} ("))
+            );
             Ok(())
         })
         .await;

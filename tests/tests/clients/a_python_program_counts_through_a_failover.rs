@@ -33,18 +33,31 @@ pub(crate) async fn counts_through_a_failover(mut command: Command) -> TestResul
         }
     }
     let key = key.context("node 1 leads a shard")?;
-    command.arg(&key).arg(COUNTS.to_string()).env("CIRRUS_ENDPOINTS", cluster.endpoints().join(","));
-    let mut counter = command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
+    command
+        .arg(&key)
+        .arg(COUNTS.to_string())
+        .env("CIRRUS_ENDPOINTS", cluster.endpoints().join(","));
+    let mut counter = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
     let mut totals = BufReader::new(counter.stdout.take().context("its output")?).lines();
     let mut last = 0;
     while let Some(total) = totals.next_line().await? {
         last = total.parse()?;
         if last == KILL_AT {
             cluster.kill9(1).await?;
-            assert!(counter.try_wait()?.is_none(), "the program ended before the leader did");
+            assert!(
+                counter.try_wait()?.is_none(),
+                "the program ended before the leader did"
+            );
         }
     }
-    assert!(counter.wait().await?.success(), "the program failed after {last} increments");
+    assert!(
+        counter.wait().await?.success(),
+        "the program failed after {last} increments"
+    );
     assert_eq!(last, COUNTS);
     let stored = cluster.client(true).await?.get(key).await?;
     assert_eq!(stored, Some(COUNTS.to_string().into()));

@@ -28,32 +28,60 @@ fn python_jobs() -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bullmq_runs_every_acknowledged_job_while_leaders_are_killed() -> TestResult {
     install_node_modules().await?;
-    runs_every_acknowledged_job(Path::new("node"), "bullmq_jobs.js", cirrus_tests::tier::size(2000, 10_000)).await
+    runs_every_acknowledged_job(
+        Path::new("node"),
+        "bullmq_jobs.js",
+        cirrus_tests::tier::size(2000, 10_000),
+    )
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rq_runs_every_acknowledged_job_while_leaders_are_killed() -> TestResult {
-    runs_every_acknowledged_job(&python::with_job_queues().await?, "rq_jobs.py", python_jobs()).await
+    runs_every_acknowledged_job(
+        &python::with_job_queues().await?,
+        "rq_jobs.py",
+        python_jobs(),
+    )
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn celery_runs_every_acknowledged_job_while_leaders_are_killed() -> TestResult {
-    runs_every_acknowledged_job(&python::with_job_queues().await?, "celery_jobs.py", python_jobs()).await
+    runs_every_acknowledged_job(
+        &python::with_job_queues().await?,
+        "celery_jobs.py",
+        python_jobs(),
+    )
+    .await
 }
 
 async fn install_node_modules() -> Result<()> {
-    let modified = |name: &str| Path::new(PROGRAMS).join(name).metadata().and_then(|file| file.modified()).ok();
+    let modified = |name: &str| {
+        Path::new(PROGRAMS)
+            .join(name)
+            .metadata()
+            .and_then(|file| file.modified())
+            .ok()
+    };
     // npm writes the first file last, so it is also missing after an installation that was interrupted.
     if modified("node_modules/.package-lock.json") < modified("package-lock.json") {
         let mut npm = Command::new("npm");
-        npm.args(["ci", "--ignore-scripts", "--prefer-offline", "--no-audit"]).current_dir(PROGRAMS);
-        python::run(&mut npm, 2 * PATIENCE).await.context("this test needs Node.js and npm")?;
+        npm.args(["ci", "--ignore-scripts", "--prefer-offline", "--no-audit"])
+            .current_dir(PROGRAMS);
+        python::run(&mut npm, 2 * PATIENCE)
+            .await
+            .context("this test needs Node.js and npm")?;
     }
     Ok(())
 }
 
 async fn runs_every_acknowledged_job(interpreter: &Path, program: &str, jobs: usize) -> TestResult {
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 1, ..Default::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions {
+        shards: 1,
+        ..Default::default()
+    })
+    .await?;
     // The lead returns to this node after each restart, so the clients can stay on another.
     cluster.wait_spread().await?;
     let leader = cluster.leader_of("{db0}").await?;
@@ -61,14 +89,19 @@ async fn runs_every_acknowledged_job(interpreter: &Path, program: &str, jobs: us
     let command = |arguments: &[&str]| {
         let mut command = Command::new(interpreter);
         python::keep_bytecode(&mut command);
-        command.arg(Path::new(PROGRAMS).join(program)).arg(&address).args(arguments);
+        command
+            .arg(Path::new(PROGRAMS).join(program))
+            .arg(&address)
+            .args(arguments);
         command
     };
     let (enqueue, work) = (command(&["enqueue", &jobs.to_string()]), command(&["work"]));
-    let acknowledged =
-        run_through_kills(&mut cluster, leader, enqueue, jobs, &[jobs * 2 / 5]).await.context("enqueueing")?;
-    let ran =
-        run_through_kills(&mut cluster, leader, work, jobs, &[jobs / 5, jobs * 3 / 5]).await.context("working")?;
+    let acknowledged = run_through_kills(&mut cluster, leader, enqueue, jobs, &[jobs * 2 / 5])
+        .await
+        .context("enqueueing")?;
+    let ran = run_through_kills(&mut cluster, leader, work, jobs, &[jobs / 5, jobs * 3 / 5])
+        .await
+        .context("working")?;
     let lost: Vec<&String> = acknowledged.difference(&ran).collect();
     assert!(lost.is_empty(), "these jobs never ran: {lost:?}");
     Ok(())
@@ -83,7 +116,11 @@ async fn run_through_kills(
     jobs: usize,
     kills: &[usize],
 ) -> Result<BTreeSet<String>> {
-    let mut program = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
+    let mut program = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
     let mut permits = program.stdin.take().context("its input")?;
     let mut lines = BufReader::new(program.stdout.take().context("its output")?).lines();
     let (mut ids, mut permitted) = (BTreeSet::new(), 0);
@@ -91,7 +128,9 @@ async fn run_through_kills(
     let leeway = jobs / 5;
     for &kill_at in kills {
         cluster.wait_spread().await?;
-        permits.write_all(&vec![b'.'; kill_at + leeway - permitted]).await?;
+        permits
+            .write_all(&vec![b'.'; kill_at + leeway - permitted])
+            .await?;
         permitted = kill_at + leeway;
         read_ids(&mut lines, &mut ids, kill_at).await?;
         // This returns at once, unless a busy machine has caused an election in the meantime.
@@ -107,12 +146,24 @@ async fn run_through_kills(
 }
 
 /// Reads until there are `count` different ids. A lost job shows here, as an id that never comes.
-async fn read_ids(lines: &mut Lines<BufReader<ChildStdout>>, ids: &mut BTreeSet<String>, count: usize) -> Result<()> {
+async fn read_ids(
+    lines: &mut Lines<BufReader<ChildStdout>>,
+    ids: &mut BTreeSet<String>,
+    count: usize,
+) -> Result<()> {
     while ids.len() < count {
-        let line = tokio::time::timeout(PATIENCE, lines.next_line()).await.with_context(|| {
-            let missing = (0..count).map(|number| format!("job-{number}")).filter(|id| !ids.contains(id));
-            format!("no progress after {} jobs; the first missing: {:?}", ids.len(), Vec::from_iter(missing.take(20)))
-        })??;
+        let line = tokio::time::timeout(PATIENCE, lines.next_line())
+            .await
+            .with_context(|| {
+                let missing = (0..count)
+                    .map(|number| format!("job-{number}"))
+                    .filter(|id| !ids.contains(id));
+                format!(
+                    "no progress after {} jobs; the first missing: {:?}",
+                    ids.len(),
+                    Vec::from_iter(missing.take(20))
+                )
+            })??;
         let id = line.with_context(|| format!("the program ended after {} jobs", ids.len()))?;
         ensure!(id.starts_with("job-"), "the program printed {id:?}");
         ids.insert(id);

@@ -15,18 +15,35 @@ use tokio::net::TcpStream;
 struct Api(SocketAddr);
 
 impl Api {
-    async fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Result<Answer> {
+    async fn send(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Result<Answer> {
         exchange(self.0, method, path, headers, body).await
     }
 
-    async fn json(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Result<(u16, Value)> {
+    async fn json(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> Result<(u16, Value)> {
         let answer = self.send(method, path, headers, body.as_bytes()).await?;
         Ok((answer.code, serde_json::from_slice(&answer.body)?))
     }
 }
 
 async fn start() -> Result<(TestCluster, Api)> {
-    let cluster = TestCluster::start(ClusterOptions { nodes: 3, shards: 4, ..Default::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 3,
+        shards: 4,
+        ..Default::default()
+    })
+    .await?;
     let api = Api(cluster.http_address(2)?);
     Ok((cluster, api))
 }
@@ -36,7 +53,9 @@ async fn a_value_comes_back_byte_for_byte_and_conditions_hold() -> TestResult {
     let (_cluster, api) = start().await?;
     let value: Vec<u8> = (0..=255).cycle().take(100_000).collect();
     let path = "/v1/keys/a%2Fb%FF?ttl_ms=3600000&flags=7";
-    let stored = api.send("PUT", path, &[("If-None-Match", "*")], &value).await?;
+    let stored = api
+        .send("PUT", path, &[("If-None-Match", "*")], &value)
+        .await?;
     assert_eq!(stored.code, 200, "{stored:?}");
     let first = stored.headers["etag"].clone();
     assert_eq!(
@@ -46,22 +65,55 @@ async fn a_value_comes_back_byte_for_byte_and_conditions_hold() -> TestResult {
 
     let path = "/v1/keys/a%2Fb%FF";
     let read = api.send("GET", path, &[], b"").await?;
-    assert_eq!((read.code, &read.headers["etag"], &read.headers["cirrus-flags"]), (200, &first, &"7".to_owned()));
+    assert_eq!(
+        (
+            read.code,
+            &read.headers["etag"],
+            &read.headers["cirrus-flags"]
+        ),
+        (200, &first, &"7".to_owned())
+    );
     assert!(read.body == value && read.headers.contains_key("cirrus-expires-at-ms"));
-    assert_eq!(api.send("GET", path, &[("If-None-Match", &first)], b"").await?.code, 304);
+    assert_eq!(
+        api.send("GET", path, &[("If-None-Match", &first)], b"")
+            .await?
+            .code,
+        304
+    );
 
     for condition in [("If-None-Match", "*"), ("If-Match", "\"99\"")] {
         let refused = api.send("PUT", path, &[condition], b"other").await?;
-        assert_eq!((refused.code, &refused.headers["etag"]), (412, &first), "{condition:?}");
+        assert_eq!(
+            (refused.code, &refused.headers["etag"]),
+            (412, &first),
+            "{condition:?}"
+        );
         assert_eq!(refused.headers["content-type"], "application/problem+json");
-        assert_eq!(serde_json::from_slice::<Value>(&refused.body)?["reason"], "CONDITION_FAILED");
+        assert_eq!(
+            serde_json::from_slice::<Value>(&refused.body)?["reason"],
+            "CONDITION_FAILED"
+        );
     }
-    assert_eq!(api.send("PUT", path, &[("If-Match", &first)], b"other").await?.code, 200);
-    assert_eq!(api.send("DELETE", path, &[("If-Match", &first)], b"").await?.code, 412);
+    assert_eq!(
+        api.send("PUT", path, &[("If-Match", &first)], b"other")
+            .await?
+            .code,
+        200
+    );
+    assert_eq!(
+        api.send("DELETE", path, &[("If-Match", &first)], b"")
+            .await?
+            .code,
+        412
+    );
     assert_eq!(api.send("DELETE", path, &[], b"").await?.code, 204);
     for method in ["GET", "DELETE"] {
         let (code, problem) = api.json(method, path, &[], "").await?;
-        assert_eq!((code, &problem["reason"]), (404, &json!("KEY_NOT_FOUND")), "{method}");
+        assert_eq!(
+            (code, &problem["reason"]),
+            (404, &json!("KEY_NOT_FOUND")),
+            "{method}"
+        );
     }
     Ok(())
 }
@@ -71,10 +123,14 @@ async fn counters_count_once_under_an_idempotency_key_and_listings_stream() -> T
     let (cluster, api) = start().await?;
     for _ in 0..3 {
         let once = [("Idempotency-Key", "\"visit 1\"")];
-        let (code, answer) = api.json("POST", "/v1/keys/visits/increment?by=5", &once, "").await?;
+        let (code, answer) = api
+            .json("POST", "/v1/keys/visits/increment?by=5", &once, "")
+            .await?;
         assert_eq!((code, &answer["value"]), (200, &json!(5)));
     }
-    let (_, answer) = api.json("POST", "/v1/keys/visits/increment", &[], "").await?;
+    let (_, answer) = api
+        .json("POST", "/v1/keys/visits/increment", &[], "")
+        .await?;
     assert_eq!(answer["value"], 6);
 
     api.send("PUT", "/v1/keys/user%3A0000", &[], b"0").await?;
@@ -88,11 +144,29 @@ async fn counters_count_once_under_an_idempotency_key_and_listings_stream() -> T
     let lines: Vec<Value> = listed.lines()?;
     assert_eq!((listed.code, lines.len()), (200, 1501));
     assert!(
-        lines.iter().take(1500).enumerate().all(|(number, line)| line["value"].as_str() == Some(&*number.to_string()))
+        lines
+            .iter()
+            .take(1500)
+            .enumerate()
+            .all(|(number, line)| line["value"].as_str() == Some(&*number.to_string()))
     );
-    assert_eq!((&lines[1500]["key_base64"], &lines[1500]["value_base64"]), (&json!("dXNlcjr/"), &json!("/w==")));
-    let some = api.send("GET", "/v1/keys?start=user:0007&limit=2&keys_only=true&consistency=lease", &[], b"").await?;
-    let keys: Vec<Value> = some.lines()?.into_iter().map(|line| line["key"].clone()).collect();
+    assert_eq!(
+        (&lines[1500]["key_base64"], &lines[1500]["value_base64"]),
+        (&json!("dXNlcjr/"), &json!("/w=="))
+    );
+    let some = api
+        .send(
+            "GET",
+            "/v1/keys?start=user:0007&limit=2&keys_only=true&consistency=lease",
+            &[],
+            b"",
+        )
+        .await?;
+    let keys: Vec<Value> = some
+        .lines()?
+        .into_iter()
+        .map(|line| line["key"].clone())
+        .collect();
     assert_eq!(keys, ["user:0007", "user:0008"]);
     Ok(())
 }
@@ -101,77 +175,184 @@ async fn counters_count_once_under_an_idempotency_key_and_listings_stream() -> T
 async fn a_procedure_takes_and_returns_json() -> TestResult {
     let (cluster, api) = start().await?;
     let source = "function allow(key, most) return kv.incr(key) <= most end\n\
-        function echo(key, ...) return { key, ... } end\n\
-        function buy() error('FAILED_PRECONDITION', 'sold out', 'SOLD_OUT') end\n";
-    cluster.client(true).await?.admin().upload_library("shop", source).await?;
+                  function echo(key, ...) return { key, ... } end\n\
+                  function buy() error('FAILED_PRECONDITION', 'sold out', 'SOLD_OUT') end\n";
+    cluster
+        .client(true)
+        .await?
+        .admin()
+        .upload_library("shop", source)
+        .await?;
     let mut allowed = Vec::new();
     for _ in 0..3 {
-        allowed.push(api.json("POST", "/v1/call/shop.allow?key=ada", &[], "[2]").await?);
+        allowed.push(
+            api.json("POST", "/v1/call/shop.allow?key=ada", &[], "[2]")
+                .await?,
+        );
     }
     // A call that returns false still keeps its changes.
-    assert_eq!(allowed, [(200, json!(true)), (200, json!(true)), (200, json!(false))]);
+    assert_eq!(
+        allowed,
+        [(200, json!(true)), (200, json!(true)), (200, json!(false))]
+    );
     assert_eq!(api.send("GET", "/v1/keys/ada", &[], b"").await?.body, b"3");
 
     let arguments = r#"[1,"two",{"three":[4.5]},{"base64":"/w=="}]"#;
-    let (code, echoed) = api.json("POST", "/v1/call/shop.echo?key=%7Ba%7D1&key=%7Ba%7D2", &[], arguments).await?;
-    assert_eq!((code, echoed[0].clone(), echoed[1].clone()), (200, json!("{a}1"), json!("{a}2")));
+    let (code, echoed) = api
+        .json(
+            "POST",
+            "/v1/call/shop.echo?key=%7Ba%7D1&key=%7Ba%7D2",
+            &[],
+            arguments,
+        )
+        .await?;
+    assert_eq!(
+        (code, echoed[0].clone(), echoed[1].clone()),
+        (200, json!("{a}1"), json!("{a}2"))
+    );
     assert_eq!(echoed[4], json!({ "three": [4.5] }));
 
-    let (code, problem) = api.json("POST", "/v1/call/shop.buy?key=ada", &[], "").await?;
-    assert_eq!((code, &problem["reason"], &problem["detail"]), (409, &json!("PROCEDURE_FAILED"), &json!("sold out")));
+    let (code, problem) = api
+        .json("POST", "/v1/call/shop.buy?key=ada", &[], "")
+        .await?;
+    assert_eq!(
+        (code, &problem["reason"], &problem["detail"]),
+        (409, &json!("PROCEDURE_FAILED"), &json!("sold out"))
+    );
     assert_eq!(problem["metadata"]["procedure_reason"], "SOLD_OUT");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_wrong_is_named_and_other_sites_are_refused() -> TestResult {
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, ..Default::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        ..Default::default()
+    })
+    .await?;
     let api = Api(cluster.http_address(1)?);
     let cases = [
         ("PUT", "/v1/keys/a?ttl=5", "", 400, "INVALID_FIELD", "ttl"),
-        ("PUT", "/v1/keys/a?ttl_ms=soon", "", 400, "INVALID_FIELD", "ttl_ms"),
-        ("GET", "/v1/keys?consistency=perhaps", "", 400, "INVALID_FIELD", "consistency"),
-        ("POST", "/v1/call/none.such", "", 400, "INVALID_FIELD", "key"),
-        ("POST", "/v1/call/none.such?key=a", "{}", 400, "INVALID_FIELD", "body"),
-        ("POST", "/v1/call/none.such?key=a", "", 404, "LIBRARY_NOT_FOUND", ""),
+        (
+            "PUT",
+            "/v1/keys/a?ttl_ms=soon",
+            "",
+            400,
+            "INVALID_FIELD",
+            "ttl_ms",
+        ),
+        (
+            "GET",
+            "/v1/keys?consistency=perhaps",
+            "",
+            400,
+            "INVALID_FIELD",
+            "consistency",
+        ),
+        (
+            "POST",
+            "/v1/call/none.such",
+            "",
+            400,
+            "INVALID_FIELD",
+            "key",
+        ),
+        (
+            "POST",
+            "/v1/call/none.such?key=a",
+            "{}",
+            400,
+            "INVALID_FIELD",
+            "body",
+        ),
+        (
+            "POST",
+            "/v1/call/none.such?key=a",
+            "",
+            404,
+            "LIBRARY_NOT_FOUND",
+            "",
+        ),
         ("POST", "/v1/key/a", "", 404, "PATH_NOT_FOUND", ""),
         ("GET", "/v1/keys/", "", 404, "PATH_NOT_FOUND", ""),
     ];
     for (method, path, body, code, reason, field) in cases {
         let (answered, problem) = api.json(method, path, &[], body).await?;
-        assert_eq!((answered, problem["reason"].as_str()), (code, Some(reason)), "{method} {path}: {problem}");
-        assert_eq!(problem["metadata"]["field"].as_str().unwrap_or_default(), field, "{problem}");
+        assert_eq!(
+            (answered, problem["reason"].as_str()),
+            (code, Some(reason)),
+            "{method} {path}: {problem}"
+        );
+        assert_eq!(
+            problem["metadata"]["field"].as_str().unwrap_or_default(),
+            field,
+            "{problem}"
+        );
     }
-    let long = api.send("PUT", "/v1/keys/a", &[], &vec![0; 1024 * 1024 + 1]).await?;
+    let long = api
+        .send("PUT", "/v1/keys/a", &[], &vec![0; 1024 * 1024 + 1])
+        .await?;
     assert_eq!(
-        (long.code, serde_json::from_slice::<Value>(&long.body)?["metadata"]["limit"].clone()),
+        (
+            long.code,
+            serde_json::from_slice::<Value>(&long.body)?["metadata"]["limit"].clone()
+        ),
         (413, json!("1048576"))
     );
 
     let foreign = [("Origin", "http://evil.example")];
-    for (method, path) in [("PUT", "/v1/keys/a"), ("GET", "/v1/keys"), ("POST", "/v1/call/shop.buy?key=a")] {
+    for (method, path) in [
+        ("PUT", "/v1/keys/a"),
+        ("GET", "/v1/keys"),
+        ("POST", "/v1/call/shop.buy?key=a"),
+    ] {
         let (code, problem) = api.json(method, path, &foreign, "").await?;
-        assert_eq!((code, &problem["reason"]), (403, &json!("ORIGIN_NOT_ALLOWED")), "{method} {path}");
+        assert_eq!(
+            (code, &problem["reason"]),
+            (403, &json!("ORIGIN_NOT_ALLOWED")),
+            "{method} {path}"
+        );
     }
-    assert_eq!(api.send("GET", "/v1/keys/a", &[], b"").await?.code, 404, "a page of another site wrote");
+    assert_eq!(
+        api.send("GET", "/v1/keys/a", &[], b"").await?.code,
+        404,
+        "a page of another site wrote"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_description_lists_what_the_node_serves() -> TestResult {
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, ..Default::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        ..Default::default()
+    })
+    .await?;
     let api = Api(cluster.http_address(1)?);
     let (code, description) = api.json("GET", "/v1/openapi.json", &[], "").await?;
     assert_eq!(code, 200);
     let mut operations = 0;
     for (path, methods) in description["paths"].as_object().unwrap() {
-        for method in methods.as_object().unwrap().keys().filter(|name| *name != "parameters") {
-            let path = path.replace("{key}", "a").replace("{procedure}", "a.b").replace("{user}/{dbname}", "a/b");
+        for method in methods
+            .as_object()
+            .unwrap()
+            .keys()
+            .filter(|name| *name != "parameters")
+        {
+            let path = path
+                .replace("{key}", "a")
+                .replace("{procedure}", "a.b")
+                .replace("{user}/{dbname}", "a/b");
             // A valid watch would never end.
             let path = path.replace("/watch", "/watch?position=none");
             let answer = api.send(&method.to_uppercase(), &path, &[], b"").await?;
             let body = String::from_utf8_lossy(&answer.body).into_owned();
-            assert!(answer.code != 405 && !body.contains("PATH_NOT_FOUND"), "{method} {path}: {body}");
+            assert!(
+                answer.code != 405 && !body.contains("PATH_NOT_FOUND"),
+                "{method} {path}: {body}"
+            );
             operations += 1;
         }
     }
@@ -181,14 +362,34 @@ async fn the_description_lists_what_the_node_serves() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_that_nobody_reads_count_towards_the_limits() -> TestResult {
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, ..Default::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        ..Default::default()
+    })
+    .await?;
     let api = Api(cluster.http_address(1)?);
-    assert_eq!(api.send("PUT", "/v1/keys/big", &[], &vec![7; 1_000_000]).await?.code, 200);
+    assert_eq!(
+        api.send("PUT", "/v1/keys/big", &[], &vec![7; 1_000_000])
+            .await?
+            .code,
+        200
+    );
     let mut client = TcpStream::connect(api.0).await?;
     // Requests more data than all buffers between the node and a client can hold.
-    client.write_all("GET /v1/keys/big HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(50).as_bytes()).await?;
-    let waiting =
-        async || anyhow::Ok(metric_sum(&http_get(api.0, "/metrics").await?.1, "cirrus_answers_waiting_bytes"));
+    client
+        .write_all(
+            "GET /v1/keys/big HTTP/1.1\r\nHost: localhost\r\n\r\n"
+                .repeat(50)
+                .as_bytes(),
+        )
+        .await?;
+    let waiting = async || {
+        anyhow::Ok(metric_sum(
+            &http_get(api.0, "/metrics").await?.1,
+            "cirrus_answers_waiting_bytes",
+        ))
+    };
     eventually("the unread answer is counted", async || {
         let bytes: f64 = waiting().await?;
         ensure!(bytes >= 100_000.0, "{bytes} bytes");
@@ -207,19 +408,36 @@ async fn answers_that_nobody_reads_count_towards_the_limits() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_whose_clients_have_left_do_not_run() -> TestResult {
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, ..Default::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        ..Default::default()
+    })
+    .await?;
     let api = Api(cluster.http_address(1)?);
     let source = "function slow(key) kv.incr(key) _sleep(0.3) end";
-    cluster.client(true).await?.admin().upload_library("slow", source).await?;
+    cluster
+        .client(true)
+        .await?
+        .admin()
+        .upload_library("slow", source)
+        .await?;
     let mut clients = Vec::new();
     for _ in 0..40 {
         let mut client = TcpStream::connect(api.0).await?;
-        let call = "POST /v1/call/slow.slow?key=runs HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n";
+        let call = "POST /v1/call/slow.slow?key=runs HTTP/1.1\r\n\
+                    Host: localhost\r\n\
+                    Content-Length: 0\r\n\r\n";
         client.write_all(call.as_bytes()).await?;
         clients.push(client);
     }
     eventually("one of them ran", async || {
-        ensure!(api.send("GET", "/v1/keys/runs?consistency=stale", &[], b"").await?.code == 200);
+        ensure!(
+            api.send("GET", "/v1/keys/runs?consistency=stale", &[], b"")
+                .await?
+                .code
+                == 200
+        );
         Ok(())
     })
     .await?;

@@ -48,11 +48,16 @@ async fn start(options: ClusterOptions) -> Result<(TestCluster, Client)> {
 }
 
 fn one_node() -> ClusterOptions {
-    ClusterOptions { nodes: 1, ..ClusterOptions::default() }
+    ClusterOptions {
+        nodes: 1,
+        ..ClusterOptions::default()
+    }
 }
 
 async fn next<T>(live: &mut Live<T>) -> Result<T, ClientError> {
-    tokio::time::timeout(PATIENCE, live.next()).await.expect("a live query has an outcome")
+    tokio::time::timeout(PATIENCE, live.next())
+        .await
+        .expect("a live query has an outcome")
 }
 
 async fn number(live: &mut Live<LuaValue>) -> Result<i64> {
@@ -66,14 +71,23 @@ async fn cell(live: &mut Live<Vec<Row>>) -> Result<i64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn equal_ones_share_their_runs_and_only_what_they_read_causes_one() -> TestResult {
     let (cluster, client) = start(one_node()).await?;
-    let mut counts: Vec<_> = (0..20).map(|_| client.live_call("app.count", "ada", ())).collect();
+    let mut counts: Vec<_> = (0..20)
+        .map(|_| client.live_call("app.count", "ada", ()))
+        .collect();
     assert_eq!(try_join_all(counts.iter_mut().map(number)).await?, [0; 20]);
     let before = cluster.metric(1, "cirrus_live_query_runs_total").await?;
     for place in 0..30 {
         client
-            .batch(Batch::new().put(format!("{{ada}}other/{place}"), "").put(format!("{{bob}}item/{place}"), ""))
+            .batch(
+                Batch::new()
+                    .put(format!("{{ada}}other/{place}"), "")
+                    .put(format!("{{bob}}item/{place}"), ""),
+            )
             .await?;
-        client.database("ada", "d").execute(&format!("CREATE TABLE t{place} (n)"), ()).await?;
+        client
+            .database("ada", "d")
+            .execute(&format!("CREATE TABLE t{place} (n)"), ())
+            .await?;
     }
     client.put("{ada}item/1", "").await?;
     assert_eq!(try_join_all(counts.iter_mut().map(number)).await?, [1; 20]);
@@ -93,7 +107,14 @@ async fn equal_ones_share_their_runs_and_only_what_they_read_causes_one() -> Tes
 async fn a_call_follows_what_it_reads_now_and_its_librarys_version() -> TestResult {
     let (_cluster, client) = start(one_node()).await?;
     let mut live = client.live_call("app.follow", "pointer", ());
-    assert!(next(&mut live).await.unwrap_err().message.contains("no pointer") && !live.has_ended());
+    assert!(
+        next(&mut live)
+            .await
+            .unwrap_err()
+            .message
+            .contains("no pointer")
+            && !live.has_ended()
+    );
     for (target, value) in [("a", 1), ("b", 2), ("c", 3), ("d", 4)] {
         client.put("pointer", target).await?;
         assert_eq!(number(&mut live).await?, 0);
@@ -102,7 +123,10 @@ async fn a_call_follows_what_it_reads_now_and_its_librarys_version() -> TestResu
     }
     client
         .admin()
-        .upload_library("app", LIBRARY.replace("return tonumber(kv.get(kv", "return -tonumber(kv.get(kv"))
+        .upload_library(
+            "app",
+            LIBRARY.replace("return tonumber(kv.get(kv", "return -tonumber(kv.get(kv"),
+        )
         .await?;
     assert_eq!(number(&mut live).await?, -4);
     Ok(())
@@ -114,26 +138,48 @@ async fn one_that_can_never_work_ends_and_one_that_may_goes_on() -> TestResult {
     let notes = client.database("ada", "d");
     let mut rows = notes.live("SELECT n FROM t", ());
     assert_eq!(
-        (next(&mut rows).await.unwrap_err().reason(), rows.has_ended()),
+        (
+            next(&mut rows).await.unwrap_err().reason(),
+            rows.has_ended()
+        ),
         (Some(Reason::DatabaseNotFound), false)
     );
     notes.execute("CREATE TABLE t AS SELECT 5 AS n", ()).await?;
     assert_eq!(cell(&mut rows).await?, 5);
     let mut writing = notes.live("DELETE FROM t", ());
     assert_eq!(
-        (next(&mut writing).await.unwrap_err().reason(), writing.has_ended()),
+        (
+            next(&mut writing).await.unwrap_err().reason(),
+            writing.has_ended()
+        ),
         (Some(Reason::SqlReadOnly), true)
     );
     let mut writing = client.live_call("app.writes", "ada", ());
     assert_eq!(
-        (next(&mut writing).await.unwrap_err().reason(), writing.has_ended()),
+        (
+            next(&mut writing).await.unwrap_err().reason(),
+            writing.has_ended()
+        ),
         (Some(Reason::NotReadOnly), true)
     );
     let mut invalid = client.database("a".repeat(1500), "d").live("SELECT 1", ());
-    assert!(next(&mut invalid).await.unwrap_err().message.contains("user") && invalid.has_ended());
+    assert!(
+        next(&mut invalid)
+            .await
+            .unwrap_err()
+            .message
+            .contains("user")
+            && invalid.has_ended()
+    );
     let mut wide = client.live_call("app.many", "ada", (300,));
-    let refused = eventually("it has too many users", async || next(&mut wide).await.err().context("a result")).await?;
-    assert!(refused.message.contains("more than 256 users") && wide.has_ended(), "{refused}");
+    let refused = eventually("it has too many users", async || {
+        next(&mut wide).await.err().context("a result")
+    })
+    .await?;
+    assert!(
+        refused.message.contains("more than 256 users") && wide.has_ended(),
+        "{refused}"
+    );
 
     let mut command = tokio::process::Command::new(cirrus_binary()?);
     command.args([
@@ -159,22 +205,48 @@ async fn one_that_can_never_work_ends_and_one_that_may_goes_on() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_ends_with_its_right_and_an_equal_one_goes_on() -> TestResult {
-    let (cluster, admin) = start(ClusterOptions { secure: true, ..one_node() }).await?;
+    let (cluster, admin) = start(ClusterOptions {
+        secure: true,
+        ..one_node()
+    })
+    .await?;
     let notes = admin.database("ada", "d");
     notes.execute("CREATE TABLE t AS SELECT 1 AS n", ()).await?;
     let mut lives = Vec::new();
-    for (account, rule) in [("first", "allow read"), ("second", "allow read"), ("bob", "allow read user=$self")] {
-        let client = cluster.client_with_token(&cluster.account(account, &[rule]).await?).await?;
+    for (account, rule) in [
+        ("first", "allow read"),
+        ("second", "allow read"),
+        ("bob", "allow read user=$self"),
+    ] {
+        let client = cluster
+            .client_with_token(&cluster.account(account, &[rule]).await?)
+            .await?;
         let mut live = client.database("ada", "d").live("SELECT n FROM t", ());
-        let outcome = next(&mut live).await.map(|rows| rows.len()).map_err(|error| error.reason());
-        assert_eq!(outcome, if account == "bob" { Err(Some(Reason::PermissionDenied)) } else { Ok(1) });
+        let outcome = next(&mut live)
+            .await
+            .map(|rows| rows.len())
+            .map_err(|error| error.reason());
+        assert_eq!(
+            outcome,
+            if account == "bob" {
+                Err(Some(Reason::PermissionDenied))
+            } else {
+                Ok(1)
+            }
+        );
         lives.push(live);
     }
-    cluster.command_line().succeeds(&["role", "set", "first", "allow read user=nobody"]).await?;
+    cluster
+        .command_line()
+        .succeeds(&["role", "set", "first", "allow read user=nobody"])
+        .await?;
     notes.execute("UPDATE t SET n = 2", ()).await?;
     assert_eq!(cell(&mut lives[1]).await?, 2);
     assert_eq!(
-        (next(&mut lives[0]).await.unwrap_err().reason(), lives[0].has_ended()),
+        (
+            next(&mut lives[0]).await.unwrap_err().reason(),
+            lives[0].has_ended()
+        ),
         (Some(Reason::PermissionDenied), true)
     );
     Ok(())
@@ -182,42 +254,79 @@ async fn one_ends_with_its_right_and_an_equal_one_goes_on() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_grant_and_a_new_schema_change_results_without_a_write() -> TestResult {
-    let (cluster, client) = start(ClusterOptions { secure: true, ..one_node() }).await?;
+    let (cluster, client) = start(ClusterOptions {
+        secure: true,
+        ..one_node()
+    })
+    .await?;
     let cirrus = cluster.command_line();
-    client.batch(Batch::new().put("pointer", "secret").put("secret", "7")).await?;
+    client
+        .batch(Batch::new().put("pointer", "secret").put("secret", "7"))
+        .await?;
     let mut live = client.live_call("app.follow", "pointer", ());
     assert_eq!(
-        (next(&mut live).await.unwrap_err().reason(), live.has_ended()),
+        (
+            next(&mut live).await.unwrap_err().reason(),
+            live.has_ended()
+        ),
         (Some(Reason::PermissionDenied), false)
     );
-    cirrus.succeeds(&["role", "set", "reader", "allow read"]).await?;
-    cirrus.succeeds(&["role", "library", "app", "reader"]).await?;
+    cirrus
+        .succeeds(&["role", "set", "reader", "allow read"])
+        .await?;
+    cirrus
+        .succeeds(&["role", "library", "app", "reader"])
+        .await?;
     assert_eq!(number(&mut live).await?, 7);
 
     let notes = client.database("ada", "d");
     notes.execute("CREATE TABLE t (n)", ()).await?;
     let mut rows = notes.live("SELECT count(*) FROM later", ());
-    assert_eq!(next(&mut rows).await.unwrap_err().reason(), Some(Reason::SqlInvalid));
+    assert_eq!(
+        next(&mut rows).await.unwrap_err().reason(),
+        Some(Reason::SqlInvalid)
+    );
     let ddl = "CREATE TABLE t (n); CREATE TABLE later (n)".to_owned();
-    client.raw().send(SqlPutSchemaRequest { dbname: "d".to_owned(), ddl, ..Default::default() }).await?;
+    client
+        .raw()
+        .send(SqlPutSchemaRequest {
+            dbname: "d".to_owned(),
+            ddl,
+            ..Default::default()
+        })
+        .await?;
     assert_eq!(cell(&mut rows).await?, 0);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn results_are_whole_and_never_go_back_through_kills_and_a_split() -> TestResult {
-    let (mut cluster, client) = start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await?;
+    let (mut cluster, client) = start(ClusterOptions {
+        shards: 2,
+        ..ClusterOptions::default()
+    })
+    .await?;
     assert_ne!(cluster.shard_of("a").await?, cluster.shard_of("b").await?);
     let client = client.with_timeout(PATIENCE);
     let database = client.database("b", "d");
-    database.execute("CREATE TABLE t AS SELECT 0 AS n", ()).await?;
+    database
+        .execute("CREATE TABLE t AS SELECT 0 AS n", ())
+        .await?;
     let mut live = client.live_call_with("app.both", "a", (), CallOptions::new().also_key("b"));
     let reading = async {
         let mut last = -1;
         while last < 80 {
             let result = next(&mut live).await?;
-            let numbers: Vec<_> = result.as_list().context("a list")?.iter().filter_map(LuaValue::as_i64).collect();
-            ensure!(numbers[0] == numbers[1] && numbers[0] > last, "{numbers:?} after {last}");
+            let numbers: Vec<_> = result
+                .as_list()
+                .context("a list")?
+                .iter()
+                .filter_map(LuaValue::as_i64)
+                .collect();
+            ensure!(
+                numbers[0] == numbers[1] && numbers[0] > last,
+                "{numbers:?} after {last}"
+            );
             last = numbers[0];
         }
         Ok(())
@@ -225,8 +334,11 @@ async fn results_are_whole_and_never_go_back_through_kills_and_a_split() -> Test
     let writing = async {
         for round in 1..=4 {
             let update = || Statement::new("UPDATE t SET n = n + 1", ());
-            try_join_all((0..20).map(|_| client.batch(Batch::new().increment("a", 1).sql(&database, update()))))
-                .await?;
+            try_join_all(
+                (0..20)
+                    .map(|_| client.batch(Batch::new().increment("a", 1).sql(&database, update()))),
+            )
+            .await?;
             match round {
                 1 => drop(cluster.change(&["split", "--to", "4", "--no-wait"]).await?),
                 _ => {
@@ -235,7 +347,10 @@ async fn results_are_whole_and_never_go_back_through_kills_and_a_split() -> Test
                 }
             }
         }
-        eventually("the split is complete", async || check_split(&client, 4).await).await
+        eventually("the split is complete", async || {
+            check_split(&client, 4).await
+        })
+        .await
     };
     tokio::try_join!(reading, writing)?;
     Ok(())

@@ -13,14 +13,22 @@ use tokio::net::TcpStream;
 /// Sends lines, and returns all that the node answers. `|` stands for a line end.
 async fn exchange(address: std::net::SocketAddr, lines: &str) -> Result<String> {
     let (mut stream, mut replies) = (TcpStream::connect(address).await?, String::new());
-    stream.write_all(lines.replace('|', "\r\n").as_bytes()).await?;
+    stream
+        .write_all(lines.replace('|', "\r\n").as_bytes())
+        .await?;
     stream.shutdown().await?;
     tokio::time::timeout(PATIENCE, stream.read_to_string(&mut replies)).await??;
     Ok(replies.replace("\r\n", "|"))
 }
 
 async fn start(config: &str) -> Result<TestCluster> {
-    TestCluster::start(ClusterOptions { nodes: 1, shards: 2, config: config.to_owned(), ..Default::default() }).await
+    TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 2,
+        config: config.to_owned(),
+        ..Default::default()
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -28,24 +36,55 @@ async fn replies_are_those_of_memcached() -> TestResult {
     let cluster = start("").await?;
     let address = cluster.memcached_address(1)?;
     for (lines, replies) in [
-        ("replace a 0 0 1|x|add a 7 0 1|b|add a 0 0 1|x|", "NOT_STORED|STORED|NOT_STORED|"),
-        ("append a 0 -1 1 noreply|c|prepend a 0 0 1|a|get none a|", "STORED|VALUE a 7 3|abc|END|"),
-        ("cas a 0 0 1 0|x|cas none 0 0 1 1|x|delete noreply|", "EXISTS|NOT_FOUND|NOT_FOUND|"),
-        ("incr a 1|", "CLIENT_ERROR cannot increment or decrement non-numeric value|"),
+        (
+            "replace a 0 0 1|x|add a 7 0 1|b|add a 0 0 1|x|",
+            "NOT_STORED|STORED|NOT_STORED|",
+        ),
+        (
+            "append a 0 -1 1 noreply|c|prepend a 0 0 1|a|get none a|",
+            "STORED|VALUE a 7 3|abc|END|",
+        ),
+        (
+            "cas a 0 0 1 0|x|cas none 0 0 1 1|x|delete noreply|",
+            "EXISTS|NOT_FOUND|NOT_FOUND|",
+        ),
+        (
+            "incr a 1|",
+            "CLIENT_ERROR cannot increment or decrement non-numeric value|",
+        ),
         (
             "set n 0 0 20|18446744073709551615|incr n 3|decr n 9|gat -1 n|incr n 1|",
             "STORED|2|0|VALUE n 0 1|0|END|NOT_FOUND|",
         ),
-        ("set e 0 2592000 0||touch e 2592001|get e|", "STORED|TOUCHED|END|"),
-        ("mg YQ== b s v f t k Ox|mg none q|mg none|mn|", "VA 3 s3 f7 t-1 kYQ== b Ox|abc|EN|MN|"),
-        ("ma c|ma c N0 J5 q|ma c MD D2 v|ms c 1 ME|x|md c C0|md c|", "NF|VA 1|3|NS|EX|HD|"),
+        (
+            "set e 0 2592000 0||touch e 2592001|get e|",
+            "STORED|TOUCHED|END|",
+        ),
+        (
+            "mg YQ== b s v f t k Ox|mg none q|mg none|mn|",
+            "VA 3 s3 f7 t-1 kYQ== b Ox|abc|EN|MN|",
+        ),
+        (
+            "ma c|ma c N0 J5 q|ma c MD D2 v|ms c 1 ME|x|md c C0|md c|",
+            "NF|VA 1|3|NS|EX|HD|",
+        ),
     ] {
         assert_eq!(exchange(address, lines).await?, replies, "{lines}");
     }
-    let cas = exchange(address, "mg a c|").await?.replace("HD c", "cas a 0 0 3 ") + "new|";
+    let cas = exchange(address, "mg a c|")
+        .await?
+        .replace("HD c", "cas a 0 0 3 ")
+        + "new|";
     assert_eq!(exchange(address, &cas.repeat(2)).await?, "STORED|EXISTS|");
-    assert!(exchange(address, "flush_all|").await?.contains("flush_all not allowed"));
-    assert_eq!(cluster.client(true).await?.get("a").await?, Some("new".into()));
+    assert!(
+        exchange(address, "flush_all|")
+            .await?
+            .contains("flush_all not allowed")
+    );
+    assert_eq!(
+        cluster.client(true).await?.get("a").await?,
+        Some("new".into())
+    );
     Ok(())
 }
 
@@ -66,9 +105,15 @@ async fn a_refused_value_is_never_run_and_a_flush_stays_within_its_user() -> Tes
         "x".repeat(1 << 20),
     ] {
         let replies = exchange(address, &lines).await?;
-        assert!(replies.contains("_ERROR ") && replies.matches('|').count() == 1, "{lines:.50}: {replies}");
+        assert!(
+            replies.contains("_ERROR ") && replies.matches('|').count() == 1,
+            "{lines:.50}: {replies}"
+        );
     }
-    assert_eq!(exchange(address, "mg a v|flush_all|mg a v|").await?, "VA 4|item|OK|EN|");
+    assert_eq!(
+        exchange(address, "mg a v|flush_all|mg a v|").await?,
+        "VA 4|item|OK|EN|"
+    );
     assert_eq!(client.get("a").await?, Some("other".into()));
     Ok(())
 }
@@ -95,27 +140,41 @@ async fn a_killed_leader_fails_no_command_on_another_node_and_repeats_none() -> 
 async fn commands_that_reach_no_item_need_quota_and_valid_credentials() -> TestResult {
     let cluster = TestCluster::secure(1, 1, "").await?;
     let cirrus = cluster.command_line();
-    cirrus.succeeds(&["quota", "set", "ada", "--requests-per-second", "2"]).await?;
+    cirrus
+        .succeeds(&["quota", "set", "ada", "--requests-per-second", "2"])
+        .await?;
     let token = cirrus.token(&["--only-user", "ada"]).await?;
 
     let connector = cluster.config_as(&cluster.anonymous()?)?.connector;
-    let mut stream = BufReader::new(connector.connect(&cluster.memcached_address(1)?.to_string()).await?);
+    let mut stream = BufReader::new(
+        connector
+            .connect(&cluster.memcached_address(1)?.to_string())
+            .await?,
+    );
     let mut ask = async |command: &str| {
-        stream.write_all(format!("{command}\r\n").as_bytes()).await?;
+        stream
+            .write_all(format!("{command}\r\n").as_bytes())
+            .await?;
         stream.flush().await?;
         let mut reply = String::new();
         tokio::time::timeout(PATIENCE, stream.read_line(&mut reply)).await??;
         anyhow::Ok(reply)
     };
     let secret = format!("_token {token}");
-    assert_eq!(ask(&format!("set login 0 0 {}\r\n{secret}", secret.len())).await?, "STORED\r\n");
+    assert_eq!(
+        ask(&format!("set login 0 0 {}\r\n{secret}", secret.len())).await?,
+        "STORED\r\n"
+    );
 
     // Three commands pass at once, and each further one waits for half a second.
     let began = Instant::now();
     for _ in 0..6 {
         assert_eq!(ask("mn").await?, "MN\r\n");
     }
-    assert!(began.elapsed() >= Duration::from_secs(1), "the commands got around the quota");
+    assert!(
+        began.elapsed() >= Duration::from_secs(1),
+        "the commands got around the quota"
+    );
 
     cirrus.succeeds(&["token", "revoke", &token]).await?;
     let refusal = ask("version").await?;

@@ -16,7 +16,10 @@ async fn a_python_client_needs_nothing_but_reflection() -> TestResult {
         let mut command = Command::new(&python);
         command.arg(program("reflection_client.py")).arg(&endpoint);
         let said = run(&mut command, Duration::from_secs(60)).await?;
-        assert!(said.contains("all checks passed"), "the client said:\n{said}");
+        assert!(
+            said.contains("all checks passed"),
+            "the client said:\n{said}"
+        );
         eprintln!("{endpoint}:\n{said}");
     }
     Ok(())

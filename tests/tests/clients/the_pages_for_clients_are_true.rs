@@ -21,9 +21,15 @@ async fn the_page_for_python_runs() -> TestResult {
     let python = with_cirrus().await?;
     let cluster = TestCluster::three_nodes().await?;
     let mut command = Command::new(python);
-    command.arg(program("page.py")).arg(page("python.md")).env("CIRRUS_ENDPOINTS", cluster.endpoints().join(","));
+    command
+        .arg(program("page.py"))
+        .arg(page("python.md"))
+        .env("CIRRUS_ENDPOINTS", cluster.endpoints().join(","));
     let said = run(&mut command, Duration::from_secs(60)).await?;
-    assert!(said.contains("b'user:ada' b'Ada'") && said.contains("ran 8 blocks"), "{said}");
+    assert!(
+        said.contains("b'user:ada' b'Ada'") && said.contains("ran 8 blocks"),
+        "{said}"
+    );
     Ok(())
 }
 

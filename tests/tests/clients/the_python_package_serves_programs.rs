@@ -14,7 +14,9 @@ async fn a_program_finds_what_it_expects() -> TestResult {
     let python = with_cirrus().await?;
     let cluster = TestCluster::three_nodes().await?;
     let mut command = Command::new(python);
-    command.arg(program("package.py")).env("CIRRUS_ENDPOINTS", cluster.endpoints().join(","));
+    command
+        .arg(program("package.py"))
+        .env("CIRRUS_ENDPOINTS", cluster.endpoints().join(","));
     let said = run(&mut command, Duration::from_secs(120)).await?;
     assert!(said.contains("all checks passed"), "{said}");
     Ok(())
@@ -27,7 +29,9 @@ async fn a_request_that_waits_can_be_interrupted() -> TestResult {
     cluster.kill9(2).await?;
     cluster.kill9(3).await?;
     let mut command = Command::new(python);
-    command.arg(program("interrupted.py")).env("CIRRUS_ENDPOINTS", cluster.endpoint(1)?);
+    command
+        .arg(program("interrupted.py"))
+        .env("CIRRUS_ENDPOINTS", cluster.endpoint(1)?);
     let said = run(&mut command, Duration::from_secs(60)).await?;
     assert!(said.contains("all checks passed"), "{said}");
     Ok(())
@@ -38,9 +42,13 @@ async fn lightclouds_client_is_a_page() -> TestResult {
     let python = with_cirrus().await?;
     let cluster = TestCluster::of_any_size().await?;
     let endpoints = cluster.endpoints().join(",");
-    CommandLine::at(endpoints.clone()).succeeds(&["proc", "upload", "--shipped", "lightcloud"]).await?;
+    CommandLine::at(endpoints.clone())
+        .succeeds(&["proc", "upload", "--shipped", "lightcloud"])
+        .await?;
     let mut command = Command::new(python);
-    command.arg(program("../../docs/examples/lightcloud.py")).env("CIRRUS_ENDPOINTS", endpoints);
+    command
+        .arg(program("../../docs/examples/lightcloud.py"))
+        .env("CIRRUS_ENDPOINTS", endpoints);
     let said = run(&mut command, Duration::from_secs(60)).await?;
     assert_eq!(said, "hello\n5\n['bread', 'milk']\n['milk']\n");
     Ok(())

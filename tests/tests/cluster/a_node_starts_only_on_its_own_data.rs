@@ -14,13 +14,25 @@ use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
 
 pub(crate) fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
-    ensure!(Command::new("cp").arg("-r").arg(from).arg(to).status()?.success(), "cp failed");
+    ensure!(
+        Command::new("cp")
+            .arg("-r")
+            .arg(from)
+            .arg(to)
+            .status()?
+            .success(),
+        "cp failed"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_part_is_noticed_and_named() -> TestResult {
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions {
+        shards: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
     cluster.node(1)?.put("key", "value").await?;
     for (part, says) in [("log", "is missing"), ("IDENTITY", "IDENTITY is missing")] {
         cluster.stop(2).await?;
@@ -28,7 +40,11 @@ async fn a_missing_part_is_noticed_and_named() -> TestResult {
         let aside = part.with_extension("aside");
         std::fs::rename(&part, &aside)?;
         let log = cluster.refuses_to_start(2).await?;
-        assert!(log.contains(says) && log.contains("--join"), "{}: {log}", part.display());
+        assert!(
+            log.contains(says) && log.contains("--join"),
+            "{}: {log}",
+            part.display()
+        );
         assert!(!part.exists(), "nothing takes its place");
         std::fs::rename(&aside, &part)?;
         cluster.restart(2).await?;
@@ -38,7 +54,10 @@ async fn a_missing_part_is_noticed_and_named() -> TestResult {
     let log = cluster.data_directory(2)?.join("log");
     std::fs::rename(&log, log.with_extension("aside"))?;
     std::fs::create_dir(&log)?;
-    assert!(cluster.refuses_to_start(2).await?.contains("is empty"), "it starts on an empty log");
+    assert!(
+        cluster.refuses_to_start(2).await?.contains("is empty"),
+        "it starts on an empty log"
+    );
     std::fs::remove_dir_all(&log)?;
     std::fs::rename(log.with_extension("aside"), &log)?;
     cluster.restart(2).await?;
@@ -65,9 +84,15 @@ async fn yesterdays_copy_is_refused_after_all_nodes_were_stopped() -> TestResult
 }
 
 /// Stops node 3 with `stop`, and starts it with an old copy of its directory that lacks acknowledged writes.
-async fn bring_back_yesterdays_copy(stop: impl AsyncFnOnce(&mut TestCluster) -> anyhow::Result<()>) -> TestResult {
+async fn bring_back_yesterdays_copy(
+    stop: impl AsyncFnOnce(&mut TestCluster) -> anyhow::Result<()>,
+) -> TestResult {
     // The test uses several shards, because the node may still open some of them after the other nodes have refused it.
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 4, ..ClusterOptions::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions {
+        shards: 4,
+        ..ClusterOptions::default()
+    })
+    .await?;
     cluster.stop(3).await?;
     let data = cluster.data_directory(3)?.to_owned();
     let yesterday = data.with_extension("yesterday");
@@ -96,7 +121,10 @@ async fn bring_back_yesterdays_copy(stop: impl AsyncFnOnce(&mut TestCluster) -> 
     .await?;
     eventually("it says that it is not ready", async || {
         let (code, reason) = cluster.http_get(3, "/readyz").await?;
-        ensure!(code == 503 && reason.contains("older copy"), "{code}: {reason}");
+        ensure!(
+            code == 503 && reason.contains("older copy"),
+            "{code}: {reason}"
+        );
         Ok(())
     })
     .await?;
@@ -107,7 +135,10 @@ async fn bring_back_yesterdays_copy(stop: impl AsyncFnOnce(&mut TestCluster) -> 
     cluster.wait_ready().await?;
     let reader = cluster.node(1)?;
     for nth in 0..200 {
-        assert!(reader.value(&format!("key{nth}")).await?.is_some(), "write {nth} is lost");
+        assert!(
+            reader.value(&format!("key{nth}")).await?.is_some(),
+            "write {nth} is lost"
+        );
     }
     cluster.identical_replicas(vec![]).await?;
     Ok(())
@@ -118,9 +149,29 @@ async fn an_id_can_be_corrected_before_the_node_belongs_to_a_cluster() -> TestRe
     let directory = tempfile::tempdir()?;
     let data = directory.path().join("data");
     let data = data.to_str().unwrap();
-    let listen = ["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0", "--data-dir", data];
+    let listen = [
+        "--listen",
+        "127.0.0.1:0",
+        "--http-listen",
+        "127.0.0.1:0",
+        "--data-dir",
+        data,
+    ];
     // Nothing listens at this address, so the node waits for the others.
-    let arguments = |node_id| [&listen[..], &["--node-id", node_id, "--expect", "2", "--join", "127.0.0.1:1"]].concat();
+    let arguments = |node_id| {
+        [
+            &listen[..],
+            &[
+                "--node-id",
+                node_id,
+                "--expect",
+                "2",
+                "--join",
+                "127.0.0.1:1",
+            ],
+        ]
+        .concat()
+    };
     for node_id in ["1", "2"] {
         let node = LooseNode::start(directory.path(), node_id, &arguments(node_id))?;
         node.until_it_logs("not in a cluster yet").await?;
@@ -134,7 +185,14 @@ async fn a_node_that_was_started_alone_does_not_pretend_to_join_others() -> Test
     let directory = tempfile::tempdir()?;
     let data = directory.path().join("data");
     let data = data.to_str().unwrap();
-    let listen = ["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0", "--data-dir", data];
+    let listen = [
+        "--listen",
+        "127.0.0.1:0",
+        "--http-listen",
+        "127.0.0.1:0",
+        "--data-dir",
+        data,
+    ];
     let alone = LooseNode::start(directory.path(), "alone", &listen)?;
     let (_, http) = alone.addresses().await?;
     eventually("the node is ready", async || {
@@ -147,23 +205,48 @@ async fn a_node_that_was_started_alone_does_not_pretend_to_join_others() -> Test
     twin.until_it_logs("NODE_CONFLICT").await?;
     twin.until_it_logs("is in use by another process").await?;
     assert!(alone.stop()?.success());
-    let others = ["--node-id", "1", "--expect", "3", "--join", "127.0.0.1:1,127.0.0.1:2,127.0.0.1:3"];
-    let node = LooseNode::start(directory.path(), "with-others", &[&listen[..], &others].concat())?;
-    node.until_it_logs("belongs to a cluster of one node").await?;
+    let others = [
+        "--node-id",
+        "1",
+        "--expect",
+        "3",
+        "--join",
+        "127.0.0.1:1,127.0.0.1:2,127.0.0.1:3",
+    ];
+    let node = LooseNode::start(
+        directory.path(),
+        "with-others",
+        &[&listen[..], &others].concat(),
+    )?;
+    node.until_it_logs("belongs to a cluster of one node")
+        .await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_damaged_log_returns_once_its_directory_is_removed() -> TestResult {
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await?;
-    cluster.client(true).await?.put("key", "to be damaged").await?;
+    let mut cluster = TestCluster::start(ClusterOptions {
+        shards: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    cluster
+        .client(true)
+        .await?
+        .put("key", "to be damaged")
+        .await?;
     cluster.identical_replicas(vec![]).await?;
     cluster.client(true).await?.put("later", "value").await?;
     cluster.identical_replicas(vec![]).await?;
     cluster.stop(2).await?;
-    let segment = cluster.data_directory(2)?.join("log/00000000000000000001.segment");
+    let segment = cluster
+        .data_directory(2)?
+        .join("log/00000000000000000001.segment");
     let mut bytes = std::fs::read(&segment)?;
-    let position = bytes.windows(13).position(|window| window == b"to be damaged").unwrap();
+    let position = bytes
+        .windows(13)
+        .position(|window| window == b"to be damaged")
+        .unwrap();
     bytes[position] ^= 1;
     std::fs::write(&segment, bytes)?;
     assert!(cluster.refuses_to_start(2).await?.contains("damaged"));
@@ -176,7 +259,11 @@ async fn a_node_with_a_damaged_log_returns_once_its_directory_is_removed() -> Te
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copies_of_all_stopped_nodes_restore_the_cluster() -> TestResult {
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions {
+        shards: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
     for (value, restores) in [("in the copies", false), ("later", true)] {
         cluster.client(true).await?.put("key", value).await?;
         cluster.stop_all().await?;
@@ -184,12 +271,17 @@ async fn copies_of_all_stopped_nodes_restore_the_cluster() -> TestResult {
             let data = cluster.data_directory(node_id)?;
             match restores {
                 false => copy(data, &data.with_extension("copy"))?,
-                true => cluster.wipe(node_id).and_then(|()| copy(&data.with_extension("copy"), data))?,
+                true => cluster
+                    .wipe(node_id)
+                    .and_then(|()| copy(&data.with_extension("copy"), data))?,
             }
         }
         cluster.start_all().await?;
     }
-    assert_eq!(cluster.client(true).await?.get("key").await?, Some("in the copies".into()));
+    assert_eq!(
+        cluster.client(true).await?.get("key").await?,
+        Some("in the copies".into())
+    );
     cluster.identical_replicas(vec![]).await?;
     Ok(())
 }

@@ -22,8 +22,10 @@ const OLD_LEVEL: u32 = NEW_LEVEL - 1;
 /// Starts a cluster of the last release, and returns it with that binary.
 async fn old_cluster(config: &str) -> Result<(TestCluster, PathBuf)> {
     let old = provided_by("build-previous").await?;
-    let mut cluster =
-        TestCluster::prepare(ClusterOptions { config: config.to_owned(), ..ClusterOptions::failover(4) })?;
+    let mut cluster = TestCluster::prepare(ClusterOptions {
+        config: config.to_owned(),
+        ..ClusterOptions::failover(4)
+    })?;
     for node_id in cluster.node_ids() {
         cluster.set_program(node_id, &old, &[])?;
     }
@@ -32,7 +34,12 @@ async fn old_cluster(config: &str) -> Result<(TestCluster, PathBuf)> {
 }
 
 /// Restarts all nodes in turn, as the documentation describes it.
-async fn roll(cluster: &mut TestCluster, load: &SteadyLoad, binary: &Path, flags: &[&str]) -> Result<()> {
+async fn roll(
+    cluster: &mut TestCluster,
+    load: &SteadyLoad,
+    binary: &Path,
+    flags: &[&str],
+) -> Result<()> {
     for node_id in cluster.node_ids() {
         eventually("a node may be restarted", async || {
             let run = cluster.command_line().run(&["upgrade", "check"]).await?;
@@ -54,32 +61,72 @@ async fn transfer_across_shards(cluster: &TestCluster) -> Result<[Option<Reason>
     ensure!(cluster.shard_of("foo").await? != cluster.shard_of("bar").await?);
     client
         .admin()
-        .upload_library("money", "function move(from, to) kv.incr(from, -1) return kv.incr(to, 1) end")
+        .upload_library(
+            "money",
+            "function move(from, to) kv.incr(from, -1) return kv.incr(to, 1) end",
+        )
         .await?;
-    let batch = client.batch(Batch::new().increment("foo", -1).increment("bar", 1)).await.map(drop);
-    let call = client.raw().send(call_request("money.move", "foo", &["bar"])).await.map(drop);
-    let reasons = [batch, call].map(|outcome| outcome.err().map(|error| error.reason().unwrap_or(Reason::Internal)));
+    let batch = client
+        .batch(Batch::new().increment("foo", -1).increment("bar", 1))
+        .await
+        .map(drop);
+    let call = client
+        .raw()
+        .send(call_request("money.move", "foo", &["bar"]))
+        .await
+        .map(drop);
+    let reasons = [batch, call].map(|outcome| {
+        outcome
+            .err()
+            .map(|error| error.reason().unwrap_or(Reason::Internal))
+    });
     let moved = reasons.iter().filter(|reason| reason.is_none()).count() as i64;
-    ensure!((client.increment("foo", 0).await?, client.increment("bar", 0).await?) == (-moved, moved), "{reasons:?}");
+    ensure!(
+        (
+            client.increment("foo", 0).await?,
+            client.increment("bar", 0).await?
+        ) == (-moved, moved),
+        "{reasons:?}"
+    );
     Ok(reasons)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_cross_shards_only_once_the_upgrade_is_final() -> TestResult {
-    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, ..Default::default() })?;
+    let mut cluster = TestCluster::prepare(ClusterOptions {
+        nodes: 1,
+        ..Default::default()
+    })?;
     cluster.set_program(1, &cirrus_binary()?, &["--preserve-downgrade"])?;
     cluster.start_all().await?;
-    assert_eq!(transfer_across_shards(&cluster).await?, [Some(Reason::CrossShard); 2]);
-    let (client, set_timer) = (cluster.client(true).await?, call_request("later.set", "foo", &[]));
+    assert_eq!(
+        transfer_across_shards(&cluster).await?,
+        [Some(Reason::CrossShard); 2]
+    );
+    let (client, set_timer) = (
+        cluster.client(true).await?,
+        call_request("later.set", "foo", &[]),
+    );
     client
         .admin()
-        .upload_library("later", "function set() timer.set('t', now() + 1e9, 'later.set') return 1 end")
+        .upload_library(
+            "later",
+            "function set() timer.set('t', now() + 1e9, 'later.set') return 1 end",
+        )
         .await?;
     assert_eq!(
-        client.raw().send(set_timer.clone()).await.err().and_then(|error| error.reason()),
+        client
+            .raw()
+            .send(set_timer.clone())
+            .await
+            .err()
+            .and_then(|error| error.reason()),
         Some(Reason::ChangeRefused)
     );
-    cluster.command_line().succeeds(&["upgrade", "finalize"]).await?;
+    cluster
+        .command_line()
+        .succeeds(&["upgrade", "finalize"])
+        .await?;
     wait_for_level(&cluster, NEW_LEVEL).await?;
     assert_eq!(transfer_across_shards(&cluster).await?, [None; 2]);
     client.raw().send(set_timer).await?;
@@ -103,12 +150,24 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
     let cirrus = cluster.command_line();
     let load = SteadyLoad::start(&cluster).await?;
     let ends = Arc::new(AtomicBool::new(false));
-    let pinned: Vec<_> =
-        cluster.all_nodes()?.into_iter().zip(1..).map(|(node, nth)| pinned(node, nth, ends.clone())).collect();
+    let pinned: Vec<_> = cluster
+        .all_nodes()?
+        .into_iter()
+        .zip(1..)
+        .map(|(node, nth)| pinned(node, nth, ends.clone()))
+        .collect();
     roll(&mut cluster, &load, &new, &["--preserve-downgrade"]).await?;
-    assert!(cirrus.succeeds(&["upgrade", "status"]).await?.contains("The old version can still return"));
+    assert!(
+        cirrus
+            .succeeds(&["upgrade", "status"])
+            .await?
+            .contains("The old version can still return")
+    );
     wait_for_level(&cluster, OLD_LEVEL).await?;
-    assert_eq!(transfer_across_shards(&cluster).await?, [Some(Reason::CrossShard); 2]);
+    assert_eq!(
+        transfer_across_shards(&cluster).await?,
+        [Some(Reason::CrossShard); 2]
+    );
     roll(&mut cluster, &load, &old, &[]).await?;
     roll(&mut cluster, &load, &new, &[]).await?;
     wait_for_level(&cluster, NEW_LEVEL).await?;
@@ -117,10 +176,16 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
     load.check(&cluster).await?;
     ends.store(true, Ordering::Relaxed);
     for found in futures::future::try_join_all(pinned).await? {
-        eprintln!("a client of one node: refused {:?}, unknown {:?}", found.refused, found.unknown);
+        eprintln!(
+            "a client of one node: refused {:?}, unknown {:?}",
+            found.refused, found.unknown
+        );
         for (key, times) in found.acknowledged {
             let surplus = cluster.client(true).await?.increment(key, 0).await? - times;
-            assert!((0..=found.unknown.len() as i64).contains(&surplus), "{surplus} more than were acknowledged");
+            assert!(
+                (0..=found.unknown.len() as i64).contains(&surplus),
+                "{surplus} more than were acknowledged"
+            );
         }
     }
     cluster.identical_replicas(vec![]).await?;
@@ -130,25 +195,43 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: builds the previous release"]
 async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestResult {
-    let ((mut cluster, old), new) =
-        (old_cluster("[replication]\nsnapshot_log_entries = 10\nkeep_log_entries = 1").await?, cirrus_binary()?);
+    let ((mut cluster, old), new) = (
+        old_cluster("[replication]\nsnapshot_log_entries = 10\nkeep_log_entries = 1").await?,
+        cirrus_binary()?,
+    );
     let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
     for number in 0..200 {
         client.put(format!("key-{number}"), "value").await?;
     }
     let preserving: &[&str] = &["--preserve-downgrade"];
-    for (node_id, binary, flags) in
-        [(1, &new, preserving), (2, &new, preserving), (3, &old, &[]), (3, &new, preserving)]
-    {
-        assert!(cirrus.fails(&["upgrade", "finalize"]).await?.contains(&format!("restart node {node_id}")));
+    for (node_id, binary, flags) in [
+        (1, &new, preserving),
+        (2, &new, preserving),
+        (3, &old, &[]),
+        (3, &new, preserving),
+    ] {
+        assert!(
+            cirrus
+                .fails(&["upgrade", "finalize"])
+                .await?
+                .contains(&format!("restart node {node_id}"))
+        );
         cluster.stop(node_id).await?;
         assert_eq!(cirrus.run(&["upgrade", "check"]).await?.code, 1);
         cluster.wipe(node_id)?;
         cluster.set_program(node_id, binary, flags)?;
         cluster.start_again(node_id)?;
         cluster.wait_ready().await?;
-        assert!(cluster.metric(node_id, "cirrus_state_installs_total").await? > 0.0);
-        eventually("the replicas are identical", async || cluster.identical_replicas(vec![]).await).await?;
+        assert!(
+            cluster
+                .metric(node_id, "cirrus_state_installs_total")
+                .await?
+                > 0.0
+        );
+        eventually("the replicas are identical", async || {
+            cluster.identical_replicas(vec![]).await
+        })
+        .await?;
     }
     cirrus.succeeds(&["upgrade", "finalize"]).await?;
     wait_for_level(&cluster, NEW_LEVEL).await?;
@@ -158,17 +241,32 @@ async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestRe
     old_client.args(["get", "key-7", "--endpoints", &cirrus.endpoints]);
     assert_eq!(finish(old_client, "").await?.output, "value\n");
     let mut old_client = tokio::process::Command::new(&old);
-    old_client.args(["cluster", "split", "1", "--accept-cross-shard", "--dry-run", "--endpoints", &cirrus.endpoints]);
+    old_client.args([
+        "cluster",
+        "split",
+        "1",
+        "--accept-cross-shard",
+        "--dry-run",
+        "--endpoints",
+        &cirrus.endpoints,
+    ]);
     assert_eq!(finish(old_client, "").await?.code, 0);
     cluster.stop(3).await?;
     cluster.set_program(3, &old, &[])?;
-    assert!(cluster.refuses_to_start(3).await?.contains("install a newer version"));
+    assert!(
+        cluster
+            .refuses_to_start(3)
+            .await?
+            .contains("install a newer version")
+    );
     cluster.wipe(3)?;
     cluster.start_again(3)?;
     eventually("the old node is refused", async || {
         let (_, why) = cluster.http_get(3, "/readyz").await?;
         ensure!(
-            why.contains(&format!("supports feature level {OLD_LEVEL}, but the cluster is at {NEW_LEVEL}")),
+            why.contains(&format!(
+                "supports feature level {OLD_LEVEL}, but the cluster is at {NEW_LEVEL}"
+            )),
             "{why}"
         );
         Ok(())
@@ -178,16 +276,26 @@ async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestRe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_cluster_with_tls_or_encryption_serves_although_it_preserves_the_way_back() -> TestResult {
+async fn a_new_cluster_with_tls_or_encryption_serves_although_it_preserves_the_way_back()
+-> TestResult {
     for (nodes, secure, encrypted) in [(3, true, false), (1, false, true)] {
-        let options = ClusterOptions { nodes, shards: 1, secure, encrypted, ..Default::default() };
+        let options = ClusterOptions {
+            nodes,
+            shards: 1,
+            secure,
+            encrypted,
+            ..Default::default()
+        };
         let mut cluster = TestCluster::prepare(options)?;
         for node_id in 1..=nodes {
             cluster.set_program(node_id, &cirrus_binary()?, &["--preserve-downgrade"])?;
         }
         cluster.start_all().await?;
         cluster.client(true).await?.put("key", "value").await?;
-        cluster.command_line().succeeds(&["upgrade", "finalize"]).await?;
+        cluster
+            .command_line()
+            .succeeds(&["upgrade", "finalize"])
+            .await?;
     }
     Ok(())
 }
@@ -195,27 +303,59 @@ async fn a_new_cluster_with_tls_or_encryption_serves_although_it_preserves_the_w
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: builds the previous release"]
 async fn a_cluster_that_gets_tls_too_early_can_still_be_finalized() -> TestResult {
-    let mut cluster =
-        TestCluster::prepare(ClusterOptions { nodes: 1, shards: 1, encrypted: false, ..Default::default() })?;
+    let mut cluster = TestCluster::prepare(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        encrypted: false,
+        ..Default::default()
+    })?;
     // Only the last release still creates a cluster at the first level, which has no roles.
-    cluster.set_program(1, &provided_by("build-previous").await?, &["--preserve-downgrade"])?;
+    cluster.set_program(
+        1,
+        &provided_by("build-previous").await?,
+        &["--preserve-downgrade"],
+    )?;
     cluster.start_all().await?;
-    let (mut cirrus, certificates) = (cluster.command_line(), cluster.certificates("")?.display().to_string());
+    let (mut cirrus, certificates) = (
+        cluster.command_line(),
+        cluster.certificates("")?.display().to_string(),
+    );
     cirrus.succeeds(&["put", "key", "value"]).await?;
-    cirrus.succeeds(&["cert", "init", &certificates, "--cluster", &cluster.status().await?.cluster_id]).await?;
+    cirrus
+        .succeeds(&[
+            "cert",
+            "init",
+            &certificates,
+            "--cluster",
+            &cluster.status().await?.cluster_id,
+        ])
+        .await?;
     cluster.stop(1).await?;
     cluster.set_program(
         1,
         &cirrus_binary()?,
-        &["--preserve-downgrade", "--tls-dir", &format!("{certificates}node-1")],
+        &[
+            "--preserve-downgrade",
+            "--tls-dir",
+            &format!("{certificates}node-1"),
+        ],
     )?;
     cluster.start_again(1)?;
     eventually("the node names the remedy", async || {
-        ensure!(cluster.http_get(1, "/readyz").await?.1.contains("cirrus upgrade finalize"));
+        ensure!(
+            cluster
+                .http_get(1, "/readyz")
+                .await?
+                .1
+                .contains("cirrus upgrade finalize")
+        );
         Ok(())
     })
     .await?;
-    cirrus.environment.push(("CIRRUS_CREDENTIALS".to_owned(), format!("{certificates}admin")));
+    cirrus.environment.push((
+        "CIRRUS_CREDENTIALS".to_owned(),
+        format!("{certificates}admin"),
+    ));
     cirrus.succeeds(&["upgrade", "finalize"]).await?;
     assert_eq!(cirrus.succeeds(&["get", "key"]).await?, "value\n");
     Ok(())

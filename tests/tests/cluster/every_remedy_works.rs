@@ -14,69 +14,135 @@ use super::operators_see_what_is_wrong::wait_for_warning;
 
 /// How each row of the page's table begins, and its test.
 const REMEDIES: [(&str, &str); 20] = [
-    ("A node dies", "writes_resume_and_nothing_acknowledged_is_lost"),
-    ("Two of three nodes are down", "one_survivor_of_three_serves_stale_reads_only"),
-    ("All nodes are killed", "killing_all_nodes_at_once_loses_nothing_acknowledged"),
+    (
+        "A node dies",
+        "writes_resume_and_nothing_acknowledged_is_lost",
+    ),
+    (
+        "Two of three nodes are down",
+        "one_survivor_of_three_serves_stale_reads_only",
+    ),
+    (
+        "All nodes are killed",
+        "killing_all_nodes_at_once_loses_nothing_acknowledged",
+    ),
     ("A node hangs", "a_disk_that_hangs_is_replaced"),
     ("Lua or SQL crashes", "until_an_operator_lifts_it"),
     ("A node's clock is wrong", "a_wrong_clock_is_set"),
     ("A disk is nearly full", "freeing_space_needs_no_restart"),
     ("A disk fails", "a_node_whose_disk_failed_is_restarted"),
-    ("A node's disk or its whole data directory is lost", "each_node_in_turn_loses_its_disk_while_clients_write"),
-    ("`log/`, `IDENTITY` or the mount", "a_missing_part_is_noticed_and_named"),
-    ("The log is damaged", "a_node_with_a_damaged_log_returns_once_its_directory_is_removed"),
+    (
+        "A node's disk or its whole data directory is lost",
+        "each_node_in_turn_loses_its_disk_while_clients_write",
+    ),
+    (
+        "`log/`, `IDENTITY` or the mount",
+        "a_missing_part_is_noticed_and_named",
+    ),
+    (
+        "The log is damaged",
+        "a_node_with_a_damaged_log_returns_once_its_directory_is_removed",
+    ),
     ("An older copy", "yesterdays_copy_is_refused_by_the_others"),
-    ("Most nodes were restored", "copies_of_different_ages_run_without_their_peer_records"),
-    ("A copy of a running node's directory", "a_copy_of_a_running_node_takes_nothing_from_it"),
-    ("The files of one shard", "its_node_serves_on_and_its_leader_fills_it"),
+    (
+        "Most nodes were restored",
+        "copies_of_different_ages_run_without_their_peer_records",
+    ),
+    (
+        "A copy of a running node's directory",
+        "a_copy_of_a_running_node_takes_nothing_from_it",
+    ),
+    (
+        "The files of one shard",
+        "its_node_serves_on_and_its_leader_fills_it",
+    ),
     ("A replica differs", "or_else_it_is_found"),
-    ("A node has the same", "a_copied_id_or_address_is_refused_and_named"),
+    (
+        "A node has the same",
+        "a_copied_id_or_address_is_refused_and_named",
+    ),
     ("Two failures", "the_last_copy_of_a_write_is_kept"),
-    ("Most nodes are lost", "one_survivor_of_three_goes_on_after_consent"),
-    ("The store for backups", "on_s3_while_nodes_and_the_store_fail"),
+    (
+        "Most nodes are lost",
+        "one_survivor_of_three_goes_on_after_consent",
+    ),
+    (
+        "The store for backups",
+        "on_s3_while_nodes_and_the_store_fail",
+    ),
 ];
 
 #[test]
 fn every_row_of_the_page_has_a_test() -> TestResult {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let page = std::fs::read_to_string(here.join("../docs/operations.md"))?;
-    let table = page.split_once("| event | consequence | solution |").context("the table")?.1;
-    let rows: Vec<&str> = table.lines().skip(2).map_while(|line| line.strip_prefix("| ")).collect();
-    let sources = cirrus_tests::backups::files_below(&here.join("tests"))?.into_iter().map(std::fs::read_to_string);
+    let table = page
+        .split_once("| event | consequence | solution |")
+        .context("the table")?
+        .1;
+    let rows: Vec<&str> = table
+        .lines()
+        .skip(2)
+        .map_while(|line| line.strip_prefix("| "))
+        .collect();
+    let sources = cirrus_tests::backups::files_below(&here.join("tests"))?
+        .into_iter()
+        .map(std::fs::read_to_string);
     let sources: String = sources.collect::<Result<_, _>>()?;
     assert_eq!(rows.len(), REMEDIES.len());
     for (row, (event, test)) in rows.into_iter().zip(REMEDIES) {
-        assert!(row.starts_with(event) && sources.contains(&format!("async fn {test}()")), "{row}");
+        assert!(
+            row.starts_with(event) && sources.contains(&format!("async fn {test}()")),
+            "{row}"
+        );
     }
     Ok(())
 }
 
 async fn start() -> Result<TestCluster> {
-    TestCluster::start(ClusterOptions { shards: 1, faults: true, ..ClusterOptions::default() }).await
+    TestCluster::start(ClusterOptions {
+        shards: 1,
+        faults: true,
+        ..ClusterOptions::default()
+    })
+    .await
 }
 
 /// Waits until the cluster is whole, and checks the value of the key that all these tests use.
 async fn check_whole(cluster: &mut TestCluster, value: &str) -> Result<()> {
     cluster.wait_ready().await?;
-    let found = cluster.client(true).await?.get("key").await?.unwrap_or_default();
+    let found = cluster
+        .client(true)
+        .await?
+        .get("key")
+        .await?
+        .unwrap_or_default();
     ensure!(found == value, "{found:?}");
     cluster.identical_replicas(vec![]).await.map(drop)
 }
 
 /// Breaks the leader's disk, writes, and waits until `probe` and the status report it. Kills the node, and returns it.
 async fn break_disk(cluster: &mut TestCluster, fault: Fault, probe: &str) -> Result<u64> {
-    let (client, node_id) = (cluster.client(true).await?, cluster.leader_of_shard(1).await?);
+    let (client, node_id) = (
+        cluster.client(true).await?,
+        cluster.leader_of_shard(1).await?,
+    );
     cluster.set_fault(node_id, fault, true)?;
     client.put("key", "written meanwhile").await?;
-    eventually_with_backoff("the probe fails, and the status names the node", async || {
-        ensure!(cluster.http_get(node_id, probe).await?.0 == 503);
-        let status = cluster.command_line().succeeds(&["status"]).await?;
-        ensure!(
-            status.lines().any(|line| line.contains("disk") && line.contains(&format!("node {node_id}"))),
-            "{status}"
-        );
-        Ok(())
-    })
+    eventually_with_backoff(
+        "the probe fails, and the status names the node",
+        async || {
+            ensure!(cluster.http_get(node_id, probe).await?.0 == 503);
+            let status = cluster.command_line().succeeds(&["status"]).await?;
+            ensure!(
+                status
+                    .lines()
+                    .any(|line| line.contains("disk") && line.contains(&format!("node {node_id}"))),
+                "{status}"
+            );
+            Ok(())
+        },
+    )
     .await?;
     cluster.kill9(node_id).await?;
     cluster.set_fault(node_id, fault, false).map(|()| node_id)
@@ -105,28 +171,44 @@ async fn freeing_space_needs_no_restart() -> TestResult {
     let client = cluster.client(true).await?;
     client.put("key", "before").await?;
     (1..=3).try_for_each(|node_id| cluster.set_fault(node_id, Fault::DiskIsNearlyFull, true))?;
-    let refusal =
-        eventually("writes are refused", async || client.put("other", "value").await.err().context("accepted")).await?;
+    let refusal = eventually("writes are refused", async || {
+        client.put("other", "value").await.err().context("accepted")
+    })
+    .await?;
     assert_eq!(refusal.reason(), Some(Reason::DiskFull));
     assert_eq!(client.get("key").await?, Some("before".into()));
     client.delete("key").await?;
     eventually("a split would wait", async || {
-        let run = cluster.command_line().run(&["cluster", "split", "1", "--dry-run"]).await?;
+        let run = cluster
+            .command_line()
+            .run(&["cluster", "split", "1", "--dry-run"])
+            .await?;
         ensure!(run.output.contains("less free space"), "{run:?}");
         Ok(())
     })
     .await?;
     (1..=3).try_for_each(|node_id| cluster.set_fault(node_id, Fault::DiskIsNearlyFull, false))?;
-    eventually("writes work again", async || Ok(client.put("key", "after").await?)).await?;
+    eventually("writes work again", async || {
+        Ok(client.put("key", "after").await?)
+    })
+    .await?;
     Ok(check_whole(&mut cluster, "after").await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_clock_is_set() -> TestResult {
     let mut cluster = start().await?;
-    let (client, leader) = (cluster.client(true).await?, cluster.leader_of_shard(1).await?);
+    let (client, leader) = (
+        cluster.client(true).await?,
+        cluster.leader_of_shard(1).await?,
+    );
     let put = |key: &'static str, ttl_ms| {
-        client.raw().send(PutRequest { key: key.into(), value: "value".into(), ttl_ms, ..Default::default() })
+        client.raw().send(PutRequest {
+            key: key.into(),
+            value: "value".into(),
+            ttl_ms,
+            ..Default::default()
+        })
     };
     put("key", 3_600_000).await?;
     for is_wrong in [true, false] {
@@ -134,7 +216,12 @@ async fn a_wrong_clock_is_set() -> TestResult {
         wait_for_warning(&cluster, "clock", is_wrong).await?;
         put("brief", 100).await?;
         eventually("a value expires", async || {
-            client.get("brief").await?.is_none().then_some(()).context("it is there")
+            client
+                .get("brief")
+                .await?
+                .is_none()
+                .then_some(())
+                .context("it is there")
         })
         .await?;
     }
@@ -142,21 +229,31 @@ async fn a_wrong_clock_is_set() -> TestResult {
 }
 
 /// Writes, stops all nodes, and copies the directories of `copied`.
-async fn write_and_copy(cluster: &mut TestCluster, value: &'static str, copied: &[u64]) -> Result<()> {
+async fn write_and_copy(
+    cluster: &mut TestCluster,
+    value: &'static str,
+    copied: &[u64],
+) -> Result<()> {
     let client = cluster.client(true).await?;
     for _ in 0..50 {
         client.put("key", value).await?;
     }
     check_whole(cluster, value).await?;
     cluster.stop_all().await?;
-    copied
-        .iter()
-        .try_for_each(|id| copy(cluster.data_directory(*id)?, &cluster.data_directory(*id)?.with_extension("copy")))
+    copied.iter().try_for_each(|id| {
+        copy(
+            cluster.data_directory(*id)?,
+            &cluster.data_directory(*id)?.with_extension("copy"),
+        )
+    })
 }
 
 fn restore(cluster: &TestCluster, node_id: u64) -> Result<()> {
     cluster.wipe(node_id)?;
-    copy(&cluster.data_directory(node_id)?.with_extension("copy"), cluster.data_directory(node_id)?)
+    copy(
+        &cluster.data_directory(node_id)?.with_extension("copy"),
+        cluster.data_directory(node_id)?,
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -167,10 +264,17 @@ async fn copies_of_different_ages_run_without_their_peer_records() -> TestResult
         cluster.start_all().await?;
     }
     cluster.stop_all().await?;
-    (1..=3).try_for_each(|node_id| restore(&cluster, node_id).and_then(|()| cluster.start_again(node_id)))?;
+    (1..=3).try_for_each(|node_id| {
+        restore(&cluster, node_id).and_then(|()| cluster.start_again(node_id))
+    })?;
     for node_id in [1, 2] {
-        eventually("the node is refused", async || cluster.log_of(node_id)?.find("older copy").context("not yet"))
-            .await?;
+        eventually("the node is refused", async || {
+            cluster
+                .log_of(node_id)?
+                .find("older copy")
+                .context("not yet")
+        })
+        .await?;
     }
 
     cluster.stop_all().await?;
@@ -191,7 +295,9 @@ async fn the_last_copy_of_a_write_is_kept() -> TestResult {
     cluster.start_all().await?;
     write_and_copy(&mut cluster, "only on node 1", &[]).await?;
     std::fs::remove_file(cluster.data_directory(1)?.join("PEERS"))?;
-    [2, 3].into_iter().try_for_each(|node_id| restore(&cluster, node_id))?;
+    [2, 3]
+        .into_iter()
+        .try_for_each(|node_id| restore(&cluster, node_id))?;
     // The two go on without node 1, in later terms than it knows.
     for _ in 0..4 {
         cluster.stop_all().await?;
@@ -200,14 +306,19 @@ async fn the_last_copy_of_a_write_is_kept() -> TestResult {
     }
     cluster.start_again(1)?;
     eventually("node 1 refuses to drop its entries", async || {
-        ensure!(cluster.log_of(1)?.contains("keeps its own") && cluster.http_get(1, "/readyz").await?.0 == 503);
+        ensure!(
+            cluster.log_of(1)?.contains("keeps its own")
+                && cluster.http_get(1, "/readyz").await?.0 == 503
+        );
         Ok(())
     })
     .await?;
     cluster.kill9_all().await?;
     cluster.start_again(1)?;
-    let kept =
-        eventually("node 1 answers", async || Ok(cluster.node(1)?.get("key", ReadConsistency::Stale).await?)).await?;
+    let kept = eventually("node 1 answers", async || {
+        Ok(cluster.node(1)?.get("key", ReadConsistency::Stale).await?)
+    })
+    .await?;
     assert_eq!(kept.value, "only on node 1");
     Ok(())
 }

@@ -13,7 +13,10 @@ use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
 
 fn two_shards() -> ClusterOptions {
-    ClusterOptions { shards: 2, ..ClusterOptions::default() }
+    ClusterOptions {
+        shards: 2,
+        ..ClusterOptions::default()
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -23,16 +26,38 @@ async fn a_copied_id_or_address_is_refused_and_named() -> TestResult {
     let (join, taken) = (cluster.endpoint(1)?, cluster.endpoint(2)?);
     let start = |name: &str, node_id: &str, more: &[&str]| {
         let data = directory.join(name).display().to_string();
-        let arguments =
-            [&["--node-id", node_id, "--data-dir", &data, "--join", &join, "--http-listen", "127.0.0.1:0"], more];
+        let arguments = [
+            &[
+                "--node-id",
+                node_id,
+                "--data-dir",
+                &data,
+                "--join",
+                &join,
+                "--http-listen",
+                "127.0.0.1:0",
+            ],
+            more,
+        ];
         LooseNode::start(&directory, name, &arguments.concat())
     };
     let same_id = start("same-id", "2", &["--listen", "127.0.0.1:0"])?;
-    same_id.until_it_logs(&format!("node 2 runs at {taken} already")).await?;
+    same_id
+        .until_it_logs(&format!("node 2 runs at {taken} already"))
+        .await?;
     // It must not wait for node 2 to be restarted, and take its place then.
     same_id.until_it_logs("gives up joining").await?;
-    assert!(!same_id.log()?.contains("not in a cluster yet reason=\"node 2 runs at"), "it has tried again");
-    let same_address = start("same-address", "4", &["--listen", "127.0.0.1:0", "--advertise", &taken])?;
+    assert!(
+        !same_id
+            .log()?
+            .contains("not in a cluster yet reason=\"node 2 runs at"),
+        "it has tried again"
+    );
+    let same_address = start(
+        "same-address",
+        "4",
+        &["--listen", "127.0.0.1:0", "--advertise", &taken],
+    )?;
     same_address.until_it_logs("check its --advertise").await?;
     let status = cluster.node(1)?.status().await?;
     assert_eq!(status.nodes.len(), 3, "nobody was admitted");
@@ -46,8 +71,19 @@ async fn a_copy_of_a_running_node_takes_nothing_from_it() -> TestResult {
         let cluster = TestCluster::start(two_shards()).await?;
         cluster.node(2)?.put("key", "before").await?;
         let directory = cluster.directory()?.to_owned();
-        let (original, copied) = (cluster.data_directory(2)?, directory.join("copy").display().to_string());
-        assert!(Command::new("cp").arg("-r").arg(original).arg(&copied).status()?.success(), "cp failed");
+        let (original, copied) = (
+            cluster.data_directory(2)?,
+            directory.join("copy").display().to_string(),
+        );
+        assert!(
+            Command::new("cp")
+                .arg("-r")
+                .arg(original)
+                .arg(&copied)
+                .status()?
+                .success(),
+            "cp failed"
+        );
         for nth in 0..writes_since {
             cluster.node(2)?.put(&format!("key{nth}"), "value").await?;
         }
@@ -55,7 +91,11 @@ async fn a_copy_of_a_running_node_takes_nothing_from_it() -> TestResult {
         tokio::time::sleep(Duration::from_millis(2500)).await;
         let (join, address) = (cluster.endpoint(1)?, cluster.endpoint(2)?);
         let listen = ["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"];
-        let arguments = [&["--node-id", "2", "--data-dir", &copied, "--join", &join], &listen[..]].concat();
+        let arguments = [
+            &["--node-id", "2", "--data-dir", &copied, "--join", &join],
+            &listen[..],
+        ]
+        .concat();
         let copy = LooseNode::start(&directory, "copy", &arguments)?;
         copy.until_it_logs(&format!("runs at {address}")).await?;
         // If the cluster had registered the copy, the original node would stop being ready within this time.
@@ -65,10 +105,19 @@ async fn a_copy_of_a_running_node_takes_nothing_from_it() -> TestResult {
             assert_eq!(code, 200, "{reason}");
         }
         let refusals = copy.log()?.matches("does not register this one").count();
-        assert!(refusals <= 2, "it tries again each second, and logged {refusals} refusals");
+        assert!(
+            refusals <= 2,
+            "it tries again each second, and logged {refusals} refusals"
+        );
         cluster.node(2)?.put("key", "after").await?;
         let status = cluster.node(1)?.status().await?;
-        assert!(status.nodes.iter().any(|node| node.address == address && node.reachable), "{status:?}");
+        assert!(
+            status
+                .nodes
+                .iter()
+                .any(|node| node.address == address && node.reachable),
+            "{status:?}"
+        );
         drop(copy);
         cluster.identical_replicas(vec![]).await?;
     }
@@ -89,7 +138,10 @@ async fn no_node_is_taken_for_another_after_all_were_restarted() -> TestResult {
     tokio::time::sleep(Duration::from_millis(2500)).await;
     for node_id in cluster.node_ids() {
         let log = cluster.log_of(node_id)?;
-        assert!(!log.contains("needs another --node-id"), "node {node_id}: {log}");
+        assert!(
+            !log.contains("needs another --node-id"),
+            "node {node_id}: {log}"
+        );
     }
     Ok(())
 }
@@ -97,7 +149,11 @@ async fn no_node_is_taken_for_another_after_all_were_restarted() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_comes_back_at_another_address() -> TestResult {
     for nodes in [2, 3] {
-        let mut cluster = TestCluster::start(ClusterOptions { nodes, ..two_shards() }).await?;
+        let mut cluster = TestCluster::start(ClusterOptions {
+            nodes,
+            ..two_shards()
+        })
+        .await?;
         cluster.node(1)?.put("key", "before").await?;
         cluster.stop(2).await?;
         cluster.move_to_other_ports(2)?;
@@ -108,7 +164,13 @@ async fn a_node_comes_back_at_another_address() -> TestResult {
         eventually("every node knows the new address", async || {
             for node in cluster.all_nodes()? {
                 let status = node.status().await?;
-                ensure!(status.nodes.iter().any(|node| node.address == address && node.reachable), "{status:?}");
+                ensure!(
+                    status
+                        .nodes
+                        .iter()
+                        .any(|node| node.address == address && node.reachable),
+                    "{status:?}"
+                );
             }
             Ok(())
         })
@@ -125,13 +187,28 @@ async fn another_cluster_at_a_dead_nodes_address_gets_none_of_its_requests() -> 
     client.put("key0", "value").await?;
     cluster.kill9(2).await?;
     let directory = cluster.directory()?.to_owned();
-    let (address, data) = (cluster.endpoint(2)?, directory.join("other").display().to_string());
-    let arguments = ["--listen", &address, "--http-listen", "127.0.0.1:0", "--data-dir", &data];
+    let (address, data) = (
+        cluster.endpoint(2)?,
+        directory.join("other").display().to_string(),
+    );
+    let arguments = [
+        "--listen",
+        &address,
+        "--http-listen",
+        "127.0.0.1:0",
+        "--data-dir",
+        &data,
+    ];
     let _other = LooseNode::start(&directory, "other", &arguments)?;
     let other = cluster.node(2)?;
-    eventually("the other cluster serves", async || Ok(other.put("own", "value").await?)).await?;
+    eventually("the other cluster serves", async || {
+        Ok(other.put("own", "value").await?)
+    })
+    .await?;
     eventually("its status names the first cluster's calls", async || {
-        let status = CommandLine::at(address.clone()).succeeds(&["status"]).await?;
+        let status = CommandLine::at(address.clone())
+            .succeeds(&["status"])
+            .await?;
         ensure!(status.contains("belongs to another cluster"), "{status}");
         Ok(())
     })
@@ -143,7 +220,14 @@ async fn another_cluster_at_a_dead_nodes_address_gets_none_of_its_requests() -> 
     for number in 0..200 {
         let astray = other.value(&format!("key{number}")).await?;
         assert!(astray.is_none(), "write {number} went to another cluster");
-        assert!(cluster.node(1)?.value(&format!("key{number}")).await?.is_some(), "write {number} is lost");
+        assert!(
+            cluster
+                .node(1)?
+                .value(&format!("key{number}"))
+                .await?
+                .is_some(),
+            "write {number} is lost"
+        );
     }
     Ok(())
 }

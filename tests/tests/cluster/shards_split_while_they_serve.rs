@@ -9,8 +9,9 @@ use cirrus_client::{Batch, Client};
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{
-    BatchRequest, IncrementRequest, PipelineRequest, PutRequest, RequestId, ScanRequest, ScheduleProcedureRequest,
-    SlotRange, SplitShardsRequest, SqlListRequest, WriteOperation, write_operation,
+    BatchRequest, IncrementRequest, PipelineRequest, PutRequest, RequestId, ScanRequest,
+    ScheduleProcedureRequest, SlotRange, SplitShardsRequest, SqlListRequest, WriteOperation,
+    write_operation,
 };
 use cirrus_tests::cluster::{ClusterOptions, TestCluster, cirrus_binary};
 use cirrus_tests::node_client::call_request;
@@ -37,12 +38,21 @@ const STEPS: [&str; 10] = [
 ];
 
 async fn ask_for(client: &Client, shard_count: u32) -> Result<()> {
-    client.admin().split_shards(SplitShardsRequest { shard_count, ..Default::default() }).await?;
+    client
+        .admin()
+        .split_shards(SplitShardsRequest {
+            shard_count,
+            ..Default::default()
+        })
+        .await?;
     Ok(())
 }
 
 async fn wait_for(client: &Client, shard_count: u32) -> Result<()> {
-    eventually("the splits are complete", async || check_split(client, shard_count).await).await
+    eventually("the splits are complete", async || {
+        check_split(client, shard_count).await
+    })
+    .await
 }
 
 async fn split_to(client: &Client, shard_count: u32) -> Result<()> {
@@ -51,8 +61,13 @@ async fn split_to(client: &Client, shard_count: u32) -> Result<()> {
 }
 
 async fn start(nodes: u64, shards: u32, config: &str) -> Result<(TestCluster, Client)> {
-    let cluster =
-        TestCluster::start(ClusterOptions { nodes, shards, config: config.to_owned(), ..Default::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes,
+        shards,
+        config: config.to_owned(),
+        ..Default::default()
+    })
+    .await?;
     let client = cluster.client(true).await?;
     Ok((cluster, client))
 }
@@ -62,7 +77,10 @@ async fn fill(client: &Client, count: usize, value_bytes: usize) -> Result<Vec<S
     let keys: Vec<String> = (0..count).map(|nth| format!("kept-{nth:05}")).collect();
     for chunk in keys.chunks(20) {
         let value = || {
-            std::iter::repeat_with(rand::random::<u128>).take(value_bytes / 16).flat_map(u128::to_le_bytes).collect()
+            std::iter::repeat_with(rand::random::<u128>)
+                .take(value_bytes / 16)
+                .flat_map(u128::to_le_bytes)
+                .collect()
         };
         let put = |key: &String| {
             client.raw().send(PutRequest {
@@ -80,9 +98,17 @@ async fn fill(client: &Client, count: usize, value_bytes: usize) -> Result<Vec<S
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: 192 replicas"]
 async fn from_8_shards_to_64_with_a_kill_at_each_step() -> TestResult {
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 8, faults: true, ..Default::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions {
+        shards: 8,
+        faults: true,
+        ..Default::default()
+    })
+    .await?;
     let client = cluster.client(true).await?;
-    let (keys, load) = (fill(&client, 500, 16).await?, SteadyLoad::start(&cluster).await?);
+    let (keys, load) = (
+        fill(&client, 500, 16).await?,
+        SteadyLoad::start(&cluster).await?,
+    );
     for (step, shard_count) in STEPS.into_iter().zip(9..) {
         cluster.kill_at(step)?;
         ask_for(&client, shard_count).await?;
@@ -95,8 +121,17 @@ async fn from_8_shards_to_64_with_a_kill_at_each_step() -> TestResult {
     }
     load.check(&cluster).await?;
     assert_eq!(scanned_keys(&client, "kept-").await?, keys);
-    let status = eventually("the leaders are even", async || check_even(&client, &[1, 2, 3]).await).await?;
-    assert!(status.shards.iter().flat_map(|shard| &shard.slots).all(|slots| slots.last - slots.first == 255));
+    let status = eventually("the leaders are even", async || {
+        check_even(&client, &[1, 2, 3]).await
+    })
+    .await?;
+    assert!(
+        status
+            .shards
+            .iter()
+            .flat_map(|shard| &shard.slots)
+            .all(|slots| slots.last - slots.first == 255)
+    );
     cluster.identical_replicas(vec![]).await?;
     Ok(())
 }
@@ -106,24 +141,50 @@ async fn scans_lists_databases_and_request_ids_go_on_across_splits() -> TestResu
     let (mut cluster, client) = start(1, 1, "[limits]\nscan_page_pairs = 8").await?;
     let (keys, node) = (fill(&client, 200, 64 << 10).await?, cluster.node(1)?);
     let users: BTreeSet<String> = (0..40).map(|nth| format!("user{nth}")).collect();
-    let request_id =
-        |user: &String| Some(RequestId { client_id: user.clone().into(), sequence: 1, ..Default::default() });
+    let request_id = |user: &String| {
+        Some(RequestId {
+            client_id: user.clone().into(),
+            sequence: 1,
+            ..Default::default()
+        })
+    };
     for user in &users {
         client
             .raw()
-            .send(execute_request(database(user, "notes"), vec![statement("CREATE TABLE t AS SELECT 7 AS n", [])]))
+            .send(execute_request(
+                database(user, "notes"),
+                vec![statement("CREATE TABLE t AS SELECT 7 AS n", [])],
+            ))
             .await?;
         node.increment(user, 1, request_id(user)).await?;
     }
     // The scan stands still after some megabytes, until its pages are read.
-    let mut scan =
-        node.key_value.clone().scan(ScanRequest { prefix: "kept-".into(), ..Default::default() }).await?.into_inner();
-    let (mut list, mut listed, mut scanned) =
-        (SqlListRequest { page_size: 7, ..Default::default() }, Vec::new(), Vec::new());
+    let mut scan = node
+        .key_value
+        .clone()
+        .scan(ScanRequest {
+            prefix: "kept-".into(),
+            ..Default::default()
+        })
+        .await?
+        .into_inner();
+    let (mut list, mut listed, mut scanned) = (
+        SqlListRequest {
+            page_size: 7,
+            ..Default::default()
+        },
+        Vec::new(),
+        Vec::new(),
+    );
     let mut shard_counts = [3, 6].into_iter();
     while listed.is_empty() || !list.page_token.is_empty() {
         let page = client.admin().list_databases(list.clone()).await?;
-        listed.extend(page.databases.into_iter().filter_map(|info| info.database).map(|database| database.user));
+        listed.extend(
+            page.databases
+                .into_iter()
+                .filter_map(|info| info.database)
+                .map(|database| database.user),
+        );
         list.page_token = page.next_page_token;
         if let Some(shard_count) = shard_counts.next() {
             split_to(&client, shard_count).await?;
@@ -132,12 +193,21 @@ async fn scans_lists_databases_and_request_ids_go_on_across_splits() -> TestResu
     while let Some(page) = scan.message().await? {
         scanned.extend(page.pairs.into_iter().map(|pair| pair.key));
     }
-    assert!(cluster.metric(1, "cirrus_requests_rerouted_total").await? > 0.0, "the scan ended before the first split");
+    assert!(
+        cluster.metric(1, "cirrus_requests_rerouted_total").await? > 0.0,
+        "the scan ended before the first split"
+    );
     listed.sort();
     assert_eq!(listed, Vec::from_iter(users.clone()));
     assert_eq!(scanned, keys);
     eventually("the leftovers have freed their space", async || {
-        let bytes: u64 = cluster.status().await?.shards.iter().map(|shard| shard.state_disk_bytes).sum();
+        let bytes: u64 = cluster
+            .status()
+            .await?
+            .shards
+            .iter()
+            .map(|shard| shard.state_disk_bytes)
+            .sum();
         ensure!(bytes < 16 << 20, "{bytes} bytes");
         Ok(())
     })
@@ -146,9 +216,21 @@ async fn scans_lists_databases_and_request_ids_go_on_across_splits() -> TestResu
     cluster.kill9(1).await?;
     cluster.restart(1).await?;
     for user in &users {
-        assert_eq!(cluster.node(1)?.increment(user, 1, request_id(user)).await?, 1, "{user} counted twice");
-        let found =
-            client.raw().send(execute_request(database(user, "notes"), vec![statement("SELECT n FROM t", [])])).await?;
+        assert_eq!(
+            cluster
+                .node(1)?
+                .increment(user, 1, request_id(user))
+                .await?,
+            1,
+            "{user} counted twice"
+        );
+        let found = client
+            .raw()
+            .send(execute_request(
+                database(user, "notes"),
+                vec![statement("SELECT n FROM t", [])],
+            ))
+            .await?;
         assert_eq!(single_integer(&found.results[0])?, 7);
     }
     Ok(())
@@ -166,16 +248,26 @@ async fn a_batch_whose_keys_were_separated_still_gets_its_reply() -> TestResult 
     };
     let mut node = cluster.node(1)?.key_value;
     let mut send = async |sequence| {
-        let request_id = Some(RequestId { client_id: "client".into(), sequence, ..Default::default() });
-        node.batch(BatchRequest { operations: ["foo", "bar"].map(increment).into(), request_id })
-            .await
-            .map(tonic::Response::into_inner)
+        let request_id = Some(RequestId {
+            client_id: "client".into(),
+            sequence,
+            ..Default::default()
+        });
+        node.batch(BatchRequest {
+            operations: ["foo", "bar"].map(increment).into(),
+            request_id,
+        })
+        .await
+        .map(tonic::Response::into_inner)
     };
     let first = send(1).await?;
     split_to(&client, 2).await?;
     assert_eq!(send(1).await?, first);
     send(2).await?;
-    assert_eq!((client.get("foo").await?, client.get("bar").await?), (Some("2".into()), Some("2".into())));
+    assert_eq!(
+        (client.get("foo").await?, client.get("bar").await?),
+        (Some("2".into()), Some("2".into()))
+    );
     Ok(())
 }
 
@@ -184,11 +276,22 @@ async fn count_in_order(client: &Client, address: String, ends: &AtomicBool) -> 
     let (sender, mut receiver) = client.raw().pipeline_to(&address).await?;
     let mut answers = BTreeMap::new();
     for id in (0..u64::MAX).take_while(|_| !ends.load(Ordering::Relaxed)) {
-        let increment =
-            IncrementRequest { key: format!("{address}-{}", id % 16).into(), delta: 1, ..Default::default() };
-        sender.send(PipelineRequest { id, request: Some(Request::Increment(increment)) }).await?;
+        let increment = IncrementRequest {
+            key: format!("{address}-{}", id % 16).into(),
+            delta: 1,
+            ..Default::default()
+        };
+        sender
+            .send(PipelineRequest {
+                id,
+                request: Some(Request::Increment(increment)),
+            })
+            .await?;
         if id >= 64 {
-            let answer = receiver.receive().await?.context("the pipeline has ended")?;
+            let answer = receiver
+                .receive()
+                .await?
+                .context("the pipeline has ended")?;
             answers.insert(answer.id, answer.response);
         }
     }
@@ -197,7 +300,8 @@ async fn count_in_order(client: &Client, address: String, ends: &AtomicBool) -> 
         answers.insert(answer.id, answer.response);
     }
     for (id, answer) in answers {
-        let is_right = matches!(&answer, Some(Response::Increment(sum)) if sum.value == id as i64 / 16 + 1);
+        let is_right =
+            matches!(&answer, Some(Response::Increment(sum)) if sum.value == id as i64 / 16 + 1);
         ensure!(is_right, "request {id} through {address} got {answer:?}");
     }
     Ok(())
@@ -206,15 +310,33 @@ async fn count_in_order(client: &Client, address: String, ends: &AtomicBool) -> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelines_keep_their_order_and_fail_no_request() -> TestResult {
     // No request may fail, so no election may happen.
-    let timeouts = [("CIRRUS_REPLICATION_ELECTION_MIN_MS", "2000"), ("CIRRUS_REPLICATION_ELECTION_MAX_MS", "3000")];
-    let environment = timeouts.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    let cluster = TestCluster::start(ClusterOptions { shards: 1, environment, ..Default::default() }).await?;
+    let timeouts = [
+        ("CIRRUS_REPLICATION_ELECTION_MIN_MS", "2000"),
+        ("CIRRUS_REPLICATION_ELECTION_MAX_MS", "3000"),
+    ];
+    let environment = timeouts
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .into();
+    let cluster = TestCluster::start(ClusterOptions {
+        shards: 1,
+        environment,
+        ..Default::default()
+    })
+    .await?;
     let client = cluster.client(true).await?;
     let ends = AtomicBool::new(false);
-    let counting = try_join_all(cluster.endpoints().into_iter().map(|address| count_in_order(&client, address, &ends)));
+    let counting = try_join_all(
+        cluster
+            .endpoints()
+            .into_iter()
+            .map(|address| count_in_order(&client, address, &ends)),
+    );
     let splitting = async {
         split_to(&client, 4).await?;
-        eventually("the leaders are even", async || check_even(&client, &[1, 2, 3]).await).await?;
+        eventually("the leaders are even", async || {
+            check_even(&client, &[1, 2, 3]).await
+        })
+        .await?;
         ends.store(true, Ordering::Relaxed);
         Ok(())
     };
@@ -231,33 +353,54 @@ async fn a_large_shard_and_a_busy_one_split_by_themselves_but_not_for_one_hash_t
             .filter(move |key| SlotRange::at_founding(shard_id, 3).has_key(key.as_bytes()))
     };
     let tag = keys_in(3).next().context("a tag")?;
-    for key in keys_in(1).take(40).flat_map(|key| [format!("{{{tag}}}{key}"), key]) {
+    for key in keys_in(1)
+        .take(40)
+        .flat_map(|key| [format!("{{{tag}}}{key}"), key])
+    {
         let mut value = vec![0_u8; 32 << 10];
         rand::fill(value.as_mut_slice());
         client.put(key, value).await?;
     }
     client
         .admin()
-        .upload_library("work", "function spin() local t = os.clock() while os.clock() - t < 0.005 do end return 0 end")
+        .upload_library(
+            "work",
+            "function spin() local t = os.clock() while os.clock() - t < 0.005 do end return 0 end",
+        )
         .await?;
     set(&client, "split_mib", 1).await?;
     set(&client, "split_busy_percent", 1).await?;
     // A shard counts as busy only if both of its halves are, so the keys alternate between them.
     let is_lower = |key: &String| SlotRange::at_founding(1, 2).has_key(key.as_bytes());
     let upper_keys = keys_in(2).filter(|key| !is_lower(key));
-    let mut busy = keys_in(2).filter(is_lower).zip(upper_keys).flat_map(|(lower, upper)| [lower, upper]);
+    let mut busy = keys_in(2)
+        .filter(is_lower)
+        .zip(upper_keys)
+        .flat_map(|(lower, upper)| [lower, upper]);
     eventually("two shards have split", async || {
         for key in busy.by_ref().take(8) {
-            client.raw().send(call_request("work.spin", &key, &[])).await?;
+            client
+                .raw()
+                .send(call_request("work.spin", &key, &[]))
+                .await?;
         }
         // With this pause, the calls still take several times the 1 % that counts as busy.
         tokio::time::sleep(Duration::from_millis(size(500, 0))).await;
         check_split(&client, 5).await
     })
     .await?;
-    let events = cluster.command_line().succeeds(&["cluster", "events"]).await?;
-    assert!(events.contains("shard 1: the split into shard 4 has begun: it is larger than 1 MiB"), "{events}");
-    assert!(events.contains("shard 2: the split into shard 5 has begun: it is busy"), "{events}");
+    let events = cluster
+        .command_line()
+        .succeeds(&["cluster", "events"])
+        .await?;
+    assert!(
+        events.contains("shard 1: the split into shard 4 has begun: it is larger than 1 MiB"),
+        "{events}"
+    );
+    assert!(
+        events.contains("shard 2: the split into shard 5 has begun: it is busy"),
+        "{events}"
+    );
     Ok(())
 }
 
@@ -265,35 +408,66 @@ async fn a_large_shard_and_a_busy_one_split_by_themselves_but_not_for_one_hash_t
 async fn the_command_refuses_waits_and_cancels() -> TestResult {
     let (mut cluster, client) = start(3, 1, "").await?;
     let cirrus = cluster.command_line();
-    assert!(cirrus.succeeds(&["cluster", "split", "1"]).await?.contains("has 2 data shards"));
+    assert!(
+        cirrus
+            .succeeds(&["cluster", "split", "1"])
+            .await?
+            .contains("has 2 data shards")
+    );
     eventually("a key of the upper half is in the new shard", async || {
         let found = cirrus.json(&["cluster", "locate", "foo"]).await?;
         ensure!(found["slot"] == 12182 && found["shard_id"] == 2, "{found}");
         Ok(())
     })
     .await?;
-    for (argument, refusal) in
-        [("--to=1", "cannot be merged"), ("--to=1025", "2 to 1024, not 1025"), ("3", "1 to 2, not 3")]
-    {
-        assert!(cirrus.fails(&["cluster", "split", argument]).await?.contains(refusal), "{argument}");
+    for (argument, refusal) in [
+        ("--to=1", "cannot be merged"),
+        ("--to=1025", "2 to 1024, not 1025"),
+        ("3", "1 to 2, not 3"),
+    ] {
+        assert!(
+            cirrus
+                .fails(&["cluster", "split", argument])
+                .await?
+                .contains(refusal),
+            "{argument}"
+        );
     }
-    let repeated =
-        client.admin().split_shards(SplitShardsRequest { shard_id: 1, shard_count: 2, ..Default::default() }).await?;
+    let repeated = client
+        .admin()
+        .split_shards(SplitShardsRequest {
+            shard_id: 1,
+            shard_count: 2,
+            ..Default::default()
+        })
+        .await?;
     assert_eq!(repeated.plan.context("no plan")?.splits, []);
 
     cluster.kill9(3).await?;
     eventually("the splits wait", async || {
-        let run = cirrus.run(&["cluster", "split", "--to", "4", "--no-wait"]).await?;
+        let run = cirrus
+            .run(&["cluster", "split", "--to", "4", "--no-wait"])
+            .await?;
         ensure!(run.output.contains("waits: node 3 is down"), "{run:?}");
         Ok(())
     })
     .await?;
     eventually("the status shows the waiting split", async || {
-        ensure!(cirrus.succeeds(&["status"]).await?.contains("waits: node 3 is down"));
+        ensure!(
+            cirrus
+                .succeeds(&["status"])
+                .await?
+                .contains("waits: node 3 is down")
+        );
         Ok(())
     })
     .await?;
-    assert!(cirrus.succeeds(&["cluster", "split", "--cancel"]).await?.contains("has 2 data shards"));
+    assert!(
+        cirrus
+            .succeeds(&["cluster", "split", "--cancel"])
+            .await?
+            .contains("has 2 data shards")
+    );
     // A node that has lost its disk gets the new shard as well.
     cluster.wipe(3)?;
     cluster.start_again(3)?;
@@ -305,18 +479,35 @@ async fn the_command_refuses_waits_and_cancels() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_schedule_goes_on_when_a_split_separates_its_keys() -> TestResult {
     let (cluster, client) = start(1, 1, "").await?;
-    client.admin().upload_library("work", "function run(one, other) kv.incr(one) return kv.incr(other) end").await?;
-    client.admin().schedule_procedure(schedule_of_two_halves()).await?;
+    client
+        .admin()
+        .upload_library(
+            "work",
+            "function run(one, other) kv.incr(one) return kv.incr(other) end",
+        )
+        .await?;
+    client
+        .admin()
+        .schedule_procedure(schedule_of_two_halves())
+        .await?;
     split_to(&client, 2).await?;
     let before = client.increment("bar", 0).await?;
     eventually("the schedule changes both keys", async || {
-        let counts = client.batch(Batch::new().increment("foo", 0).increment("bar", 0)).await?;
+        let counts = client
+            .batch(Batch::new().increment("foo", 0).increment("bar", 0))
+            .await?;
         assert_eq!(counts[0], counts[1]);
         ensure!(client.increment("bar", 0).await? > before + 1);
         Ok(())
     })
     .await?;
-    assert!(!cluster.command_line().succeeds(&["status"]).await?.contains("nightly"));
+    assert!(
+        !cluster
+            .command_line()
+            .succeeds(&["status"])
+            .await?
+            .contains("nightly")
+    );
     Ok(())
 }
 
@@ -333,7 +524,11 @@ fn schedule_of_two_halves() -> ScheduleProcedureRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_split_breaks_a_schedule_before_the_upgrade_is_complete() -> TestResult {
-    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, shards: 2, ..Default::default() })?;
+    let mut cluster = TestCluster::prepare(ClusterOptions {
+        nodes: 1,
+        shards: 2,
+        ..Default::default()
+    })?;
     cluster.set_program(1, &cirrus_binary()?, &["--preserve-downgrade"])?;
     cluster.start_all().await?;
     let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
@@ -343,21 +538,44 @@ async fn no_split_breaks_a_schedule_before_the_upgrade_is_complete() -> TestResu
             .find(|key| SlotRange::at_founding(quarter, 4).has_key(key.as_bytes()))
             .context("a key")
     };
-    client.admin().upload_library("work", "function run() return 1 end").await?;
+    client
+        .admin()
+        .upload_library("work", "function run() return 1 end")
+        .await?;
     let (key, more_keys) = (key_in(1)?.into(), vec![key_in(2)?.into()]);
-    let schedule = ScheduleProcedureRequest { key, more_keys, ..schedule_of_two_halves() };
+    let schedule = ScheduleProcedureRequest {
+        key,
+        more_keys,
+        ..schedule_of_two_halves()
+    };
     for arguments in [&["pause"][..], &["split", "1", "--no-wait"], &["plan"]] {
         cirrus.succeeds(&[&["cluster"], arguments].concat()).await?;
     }
-    let refusal = client.admin().schedule_procedure(schedule.clone()).await.err().context("accepted")?;
-    assert!(refusal.to_string().contains("after the planned splits"), "{refusal}");
+    let refusal = client
+        .admin()
+        .schedule_procedure(schedule.clone())
+        .await
+        .err()
+        .context("accepted")?;
+    assert!(
+        refusal.to_string().contains("after the planned splits"),
+        "{refusal}"
+    );
     cirrus.succeeds(&["cluster", "split", "--cancel"]).await?;
     cirrus.succeeds(&["cluster", "resume"]).await?;
 
     client.admin().schedule_procedure(schedule).await?;
     let refusal = cirrus.fails(&["cluster", "split", "1"]).await?;
-    assert!(refusal.contains("would separate the keys of the schedule nightly: complete the upgrade"), "{refusal}");
+    assert!(
+        refusal.contains("would separate the keys of the schedule nightly: complete the upgrade"),
+        "{refusal}"
+    );
     cirrus.succeeds(&["upgrade", "finalize"]).await?;
-    assert!(cirrus.succeeds(&["cluster", "split", "1"]).await?.contains("has 3 data shards"));
+    assert!(
+        cirrus
+            .succeeds(&["cluster", "split", "1"])
+            .await?
+            .contains("has 3 data shards")
+    );
     Ok(())
 }

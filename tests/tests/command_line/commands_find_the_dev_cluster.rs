@@ -20,8 +20,16 @@ use tokio::process::{Child, Command};
 /// Returns a command of a user who has only this home directory, and no other variables.
 fn cirrus(home: &Path, line: &str) -> Result<Command> {
     let mut command = Command::new(cirrus_binary()?);
-    command.args(line.split_whitespace()).current_dir(home).env_clear().env("HOME", home).kill_on_drop(true);
-    command.envs(std::env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH" || name == "RUST_MIN_STACK"));
+    command
+        .args(line.split_whitespace())
+        .current_dir(home)
+        .env_clear()
+        .env("HOME", home)
+        .kill_on_drop(true);
+    command.envs(
+        std::env::vars_os()
+            .filter(|(name, _)| name == "LD_LIBRARY_PATH" || name == "RUST_MIN_STACK"),
+    );
     Ok(command)
 }
 
@@ -32,11 +40,19 @@ async fn run(home: &Path, line: &str) -> Result<Run> {
 /// Starts a cluster of one node. Returns its process, what it has printed, and the reservation of its ports.
 async fn dev(home: &Path, flags: &str) -> Result<(Child, Value, Vec<UdpSocket>)> {
     let ((port, reserved), limit) = (reserve_dev_ports()?, PATIENCE.as_millis());
-    let line = format!("dev --nodes 1 --shards 1 --base-port {port} --ready-timeout-ms {limit} -o json {flags}");
+    let line = format!(
+        "dev --nodes 1 --shards 1 --base-port {port} --ready-timeout-ms {limit} -o json {flags}"
+    );
     let mut process = cirrus(home, &line)?.stdout(Stdio::piped()).spawn()?;
-    let (mut output, mut text) = (BufReader::new(process.stdout.take().context("a pipe")?), String::new());
+    let (mut output, mut text) = (
+        BufReader::new(process.stdout.take().context("a pipe")?),
+        String::new(),
+    );
     loop {
-        ensure!(output.read_line(&mut text).await? > 0, "`cirrus dev` has ended");
+        ensure!(
+            output.read_line(&mut text).await? > 0,
+            "`cirrus dev` has ended"
+        );
         if let Ok(ready) = serde_json::from_str(&text) {
             return Ok((process, ready, reserved));
         }
@@ -52,17 +68,41 @@ async fn without_an_export_and_without_guessing() -> TestResult {
     let put = run(home, "put greeting hello").await?;
     assert_eq!(put.code, 0, "{put:?}");
 
-    assert!(run(home, "dev start-node 2").await?.errors.contains("no node 2"));
-    kill(Pid::from_raw(first["nodes"][0]["pid"].as_i64().context("no pid")? as i32), Signal::SIGKILL)?;
+    assert!(
+        run(home, "dev start-node 2")
+            .await?
+            .errors
+            .contains("no node 2")
+    );
+    kill(
+        Pid::from_raw(first["nodes"][0]["pid"].as_i64().context("no pid")? as i32),
+        Signal::SIGKILL,
+    )?;
     let started = run(home, "dev start-node 1").await?;
-    assert!(started.output.starts_with("node 1 runs again"), "{started:?}");
-    assert!(run(home, "dev start-node 1").await?.errors.contains("is running"));
+    assert!(
+        started.output.starts_with("node 1 runs again"),
+        "{started:?}"
+    );
+    assert!(
+        run(home, "dev start-node 1")
+            .await?
+            .errors
+            .contains("is running")
+    );
 
     let (mut other, second, _ports) = dev(home, "--data-dir second").await?;
     let refused = run(home, "get greeting").await?;
-    assert!(refused.code == 2 && refused.errors.contains("several clusters"), "{refused:?}");
+    assert!(
+        refused.code == 2 && refused.errors.contains("several clusters"),
+        "{refused:?}"
+    );
     let endpoint = second["endpoints"][0].as_str().context("no endpoint")?;
-    assert_eq!(run(home, &format!("get greeting --endpoints {endpoint}")).await?.code, 1);
+    assert_eq!(
+        run(home, &format!("get greeting --endpoints {endpoint}"))
+            .await?
+            .code,
+        1
+    );
 
     // A killed `dev` leaves its socket behind.
     other.kill().await?;
@@ -73,7 +113,16 @@ async fn without_an_export_and_without_guessing() -> TestResult {
     })
     .await?;
 
-    std::fs::set_permissions(home.join(".local/state/cirrus/dev"), std::fs::Permissions::from_mode(0o777))?;
-    assert!(run(home, "get greeting").await?.errors.contains("mode 0700"), "anybody could have put a socket there");
+    std::fs::set_permissions(
+        home.join(".local/state/cirrus/dev"),
+        std::fs::Permissions::from_mode(0o777),
+    )?;
+    assert!(
+        run(home, "get greeting")
+            .await?
+            .errors
+            .contains("mode 0700"),
+        "anybody could have put a socket there"
+    );
     Ok(())
 }

@@ -10,26 +10,80 @@ async fn without_an_error() -> TestResult {
     let cirrus = cluster.command_line();
     let measure = async |operation| {
         // It runs for several seconds, because one write on a busy machine may take a second.
-        let small =
-            ["--clients", "2", "--keys", "200", "--idle-watchers", "3", "--seconds", "4", "--warmup-seconds", "0"];
+        let small = [
+            "--clients",
+            "2",
+            "--keys",
+            "200",
+            "--idle-watchers",
+            "3",
+            "--seconds",
+            "4",
+            "--warmup-seconds",
+            "0",
+        ];
         let report = cirrus
-            .json(&[&["bench", "kv", "--op", operation, "--idle-live-queries", "2"][..], &small].concat())
+            .json(
+                &[
+                    &["bench", "kv", "--op", operation, "--idle-live-queries", "2"][..],
+                    &small,
+                ]
+                .concat(),
+            )
             .await?;
-        ensure!(report["operations"].as_u64() > Some(0) && report["errors"] == serde_json::json!({}), "{report}");
+        ensure!(
+            report["operations"].as_u64() > Some(0) && report["errors"] == serde_json::json!({}),
+            "{report}"
+        );
         Ok(())
     };
-    tokio::try_join!(measure("queue"), measure("watch"), measure("ycsb-d"), measure("ycsb-e"), measure("ycsb-f"))?;
+    tokio::try_join!(
+        measure("queue"),
+        measure("watch"),
+        measure("ycsb-d"),
+        measure("ycsb-e"),
+        measure("ycsb-f")
+    )?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn and_transfers_are_compared_with_calls_within_one_shard() -> TestResult {
-    let (cluster, small) = (TestCluster::with_shape(1, 4).await?.0, ["--clients", "4", "--keys", "2"]);
-    let arguments = ["bench", "kv", "--op", "transfer", "--seconds", "2", "--warmup-seconds", "0"];
-    let report = cluster.command_line().json(&[&arguments[..], &small].concat()).await?;
-    assert!(report["baseline"]["ratio"].as_f64() > Some(0.0) && report["errors"] == serde_json::json!({}), "{report}");
-    let accounts = cluster.client(true).await?.scan_prefix("bench/account/").collect().await?;
-    let balances = accounts.iter().map(|account| Ok(std::str::from_utf8(&account.value)?.parse::<i64>()?));
-    assert_eq!((accounts.len(), balances.sum::<anyhow::Result<i64>>()?), (2, 0));
+    let (cluster, small) = (
+        TestCluster::with_shape(1, 4).await?.0,
+        ["--clients", "4", "--keys", "2"],
+    );
+    let arguments = [
+        "bench",
+        "kv",
+        "--op",
+        "transfer",
+        "--seconds",
+        "2",
+        "--warmup-seconds",
+        "0",
+    ];
+    let report = cluster
+        .command_line()
+        .json(&[&arguments[..], &small].concat())
+        .await?;
+    assert!(
+        report["baseline"]["ratio"].as_f64() > Some(0.0)
+            && report["errors"] == serde_json::json!({}),
+        "{report}"
+    );
+    let accounts = cluster
+        .client(true)
+        .await?
+        .scan_prefix("bench/account/")
+        .collect()
+        .await?;
+    let balances = accounts
+        .iter()
+        .map(|account| Ok(std::str::from_utf8(&account.value)?.parse::<i64>()?));
+    assert_eq!(
+        (accounts.len(), balances.sum::<anyhow::Result<i64>>()?),
+        (2, 0)
+    );
     Ok(())
 }

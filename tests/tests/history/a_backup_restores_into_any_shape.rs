@@ -18,27 +18,72 @@ use rand::Rng as _;
 pub(crate) async fn fill(cluster: &TestCluster, client: &Client) -> Result<()> {
     let cirrus = cluster.command_line();
     for version in 1..=3 {
-        client.admin().upload_library("base", format!("return {{ number = function() return {version} end }}")).await?;
+        client
+            .admin()
+            .upload_library(
+                "base",
+                format!("return {{ number = function() return {version} end }}"),
+            )
+            .await?;
     }
     client.admin().delete_library("base", 1).await?;
     let source = "local old, new = require('base@2'), require('base')
                   return { sum = function(key) return old.number() + new.number() end }";
     client.admin().upload_library("above", source).await?;
-    cirrus.succeeds(&["proc", "activate", "base@2", "--canary", "10"]).await?;
-    cirrus.succeeds(&["proc", "limit", "above", "--concurrency", "3"]).await?;
-    cirrus.succeeds(&["proc", "schedule", "above.sum", "--key", "sum", "--every", "1h"]).await?;
+    cirrus
+        .succeeds(&["proc", "activate", "base@2", "--canary", "10"])
+        .await?;
+    cirrus
+        .succeeds(&["proc", "limit", "above", "--concurrency", "3"])
+        .await?;
+    cirrus
+        .succeeds(&[
+            "proc",
+            "schedule",
+            "above.sum",
+            "--key",
+            "sum",
+            "--every",
+            "1h",
+        ])
+        .await?;
     let migration = cluster.directory()?.join("1-first.sql");
     std::fs::write(&migration, "INSERT INTO notes VALUES (-1)")?;
     let ddl = "CREATE TABLE notes (number)";
     cirrus
-        .succeeds(&["sql", "schema", "set", "notes", ddl, "--migration-on-new", &migration.to_string_lossy()])
+        .succeeds(&[
+            "sql",
+            "schema",
+            "set",
+            "notes",
+            ddl,
+            "--migration-on-new",
+            &migration.to_string_lossy(),
+        ])
         .await?;
     client.admin().put_sphivedb_settings(3, 9).await?;
     for number in 0..40 {
         let insert = statement("INSERT INTO notes VALUES (?)", [integer(number)]);
-        client.raw().send(execute_request(database(&format!("user{number}"), "notes"), vec![insert])).await?;
-        let (key, value) = (vec![0xff, number as u8].into(), vec![number as u8; 3000].into());
-        client.raw().send(PutRequest { key, value, flags: 7, ..Default::default() }).await?;
+        client
+            .raw()
+            .send(execute_request(
+                database(&format!("user{number}"), "notes"),
+                vec![insert],
+            ))
+            .await?;
+        let (key, value) = (
+            vec![0xff, number as u8].into(),
+            vec![number as u8; 3000].into(),
+        );
+        client
+            .raw()
+            .send(PutRequest {
+                key,
+                value,
+                flags: 7,
+                ..Default::default()
+            })
+            .await?;
     }
     Ok(())
 }
@@ -47,12 +92,24 @@ pub(crate) async fn fill(cluster: &TestCluster, client: &Client) -> Result<()> {
 async fn from_3_nodes_into_5_with_more_shards() -> TestResult {
     let (mut old, client) = TestCluster::with_shape(3, size(2, 8)).await?;
     fill(&old, &client).await?;
-    client.raw().send(PutRequest { key: "expiring".into(), ttl_ms: 3_600_000, ..Default::default() }).await?;
+    client
+        .raw()
+        .send(PutRequest {
+            key: "expiring".into(),
+            ttl_ms: 3_600_000,
+            ..Default::default()
+        })
+        .await?;
     let sent_at_ms = moment().await?;
     let once = |number: u64| IncrementRequest {
         key: format!("once{number}").into(),
         delta: 1,
-        request_id: Some(RequestId { client_id: "patient".into(), sequence: number, sent_at_ms, ..Default::default() }),
+        request_id: Some(RequestId {
+            client_id: "patient".into(),
+            sequence: number,
+            sent_at_ms,
+            ..Default::default()
+        }),
         ..Default::default()
     };
     for number in 1..=10 {
@@ -61,7 +118,12 @@ async fn from_3_nodes_into_5_with_more_shards() -> TestResult {
     let writing = client.clone();
     let writers = Writers::start(4, move |_, number| {
         let client = writing.clone();
-        async move { Ok(client.increment(format!("counter{}", number % 50), 1).await.map(drop)?) }
+        async move {
+            Ok(client
+                .increment(format!("counter{}", number % 50), 1)
+                .await
+                .map(drop)?)
+        }
     });
     writers.wait_for(100).await?;
     let url = old.begin_archive().await?;
@@ -81,15 +143,36 @@ async fn from_3_nodes_into_5_with_more_shards() -> TestResult {
     assert_eq!(origin["backup_number"], 1);
     assert_eq!(new.contents().await?, contents);
     for number in 1..=20 {
-        assert_eq!(client.raw().send(once(number)).await?.value, 1, "request {number} has taken effect twice");
+        assert_eq!(
+            client.raw().send(once(number)).await?.value,
+            1,
+            "request {number} has taken effect twice"
+        );
     }
     assert_eq!(new.contents().await?, contents);
     assert!(client.put("deleted", "").await? > highest);
-    assert_eq!(new.command_line().succeeds(&["proc", "call", "above.sum", "--key", "any"]).await?, "5\n");
-    assert!(new.command_line().fails(&["restore", &url]).await?.contains("this cluster has keys"));
-    assert!(new.command_line().fails(&["backup", "create", &url]).await?.contains("has the backups of cluster"));
-    eventually_with_backoff("the replicas have spread", async || check_replicated(&client, &[1, 2, 3, 4, 5]).await)
-        .await?;
+    assert_eq!(
+        new.command_line()
+            .succeeds(&["proc", "call", "above.sum", "--key", "any"])
+            .await?,
+        "5\n"
+    );
+    assert!(
+        new.command_line()
+            .fails(&["restore", &url])
+            .await?
+            .contains("this cluster has keys")
+    );
+    assert!(
+        new.command_line()
+            .fails(&["backup", "create", &url])
+            .await?
+            .contains("has the backups of cluster")
+    );
+    eventually_with_backoff("the replicas have spread", async || {
+        check_replicated(&client, &[1, 2, 3, 4, 5]).await
+    })
+    .await?;
     assert_eq!(verify(&client, vec![]).await?.len(), size(6, 17));
     new.command_line().succeeds(&["cluster", "verify"]).await?;
     Ok(())
@@ -98,8 +181,11 @@ async fn from_3_nodes_into_5_with_more_shards() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_backup_ships_only_the_changes_and_pruning_keeps_what_it_needs() -> TestResult {
     let (cluster, client) = TestCluster::with_shape(1, 2).await?;
-    let (cirrus, noise) =
-        (cluster.command_line(), || std::iter::repeat_with(rand::random).take(10_000).collect::<Vec<u8>>());
+    let (cirrus, noise) = (cluster.command_line(), || {
+        std::iter::repeat_with(rand::random)
+            .take(10_000)
+            .collect::<Vec<u8>>()
+    });
     for number in 0..200 {
         client.put(format!("key{number}"), noise()).await?;
     }
@@ -108,32 +194,73 @@ async fn a_second_backup_ships_only_the_changes_and_pruning_keeps_what_it_needs(
     client.put("key0", noise()).await?;
     client.put("key1", noise()).await?;
     let second = cirrus.json(&["backup", "create"]).await?;
-    assert!((20_000..100_000).contains(&second["new_bytes"].as_u64().unwrap_or(0)), "{second}");
-    assert_eq!(cirrus.json(&["backup", "prune", "--keep", "1", "--dry-run"]).await?["backups"][0], 1);
+    assert!(
+        (20_000..100_000).contains(&second["new_bytes"].as_u64().unwrap_or(0)),
+        "{second}"
+    );
+    assert_eq!(
+        cirrus
+            .json(&["backup", "prune", "--keep", "1", "--dry-run"])
+            .await?["backups"][0],
+        1
+    );
     cirrus.json(&["get", "key7", "--at", &first]).await?;
-    assert_eq!(cirrus.json(&["backup", "prune", "--keep", "1"]).await?["backups"][0], 1);
-    assert_eq!(cirrus.json_error(&["get", "key7", "--at", &first]).await?["reason"], "HISTORY_PURGED");
+    assert_eq!(
+        cirrus.json(&["backup", "prune", "--keep", "1"]).await?["backups"][0],
+        1
+    );
+    assert_eq!(
+        cirrus.json_error(&["get", "key7", "--at", &first]).await?["reason"],
+        "HISTORY_PURGED"
+    );
     cirrus.json(&["backup", "verify", &url]).await?;
 
-    assert!(cirrus.json(&["backup", "create", "--full"]).await?["new_bytes"].as_u64() > Some(2_000_000));
-    let chunk = files_below(format!("{url}/bases/1").as_ref())?.pop().context("a chunk of the new copy")?;
+    assert!(
+        cirrus.json(&["backup", "create", "--full"]).await?["new_bytes"].as_u64() > Some(2_000_000)
+    );
+    let chunk = files_below(format!("{url}/bases/1").as_ref())?
+        .pop()
+        .context("a chunk of the new copy")?;
     let whole = std::fs::read(&chunk)?;
     std::fs::write(&chunk, "damaged")?;
-    assert_eq!(cirrus.json_error(&["backup", "prune", "--keep", "1"]).await?["reason"], "ARCHIVE_DAMAGED");
+    assert_eq!(
+        cirrus
+            .json_error(&["backup", "prune", "--keep", "1"])
+            .await?["reason"],
+        "ARCHIVE_DAMAGED"
+    );
     std::fs::write(&chunk, whole)?;
-    std::fs::write(files_below(format!("{url}/backups").as_ref())?.remove(0), "damaged")?;
-    assert_eq!(cirrus.json(&["backup", "prune", "--keep", "5"]).await?["backups"][0], 2);
+    std::fs::write(
+        files_below(format!("{url}/backups").as_ref())?.remove(0),
+        "damaged",
+    )?;
+    assert_eq!(
+        cirrus.json(&["backup", "prune", "--keep", "5"]).await?["backups"][0],
+        2
+    );
     cirrus.json(&["backup", "verify"]).await?;
-    cirrus.json(&["backup", "schedule", "--every", "1s", "--keep", "2"]).await?;
+    cirrus
+        .json(&["backup", "schedule", "--every", "1s", "--keep", "2"])
+        .await?;
     eventually("scheduled backups replace the old ones", async || {
         let listed = cirrus.json(&["backup", "list"]).await?;
-        ensure!(listed["backups"][0]["number"].as_u64() > Some(3), "{listed}");
+        ensure!(
+            listed["backups"][0]["number"].as_u64() > Some(3),
+            "{listed}"
+        );
         Ok(())
     })
     .await?;
     cirrus.json(&["backup", "stop"]).await?;
-    let bytes: u64 = files_below(url.as_ref())?.iter().flat_map(std::fs::metadata).map(|file| file.len()).sum();
-    assert!(bytes < 2_300_000, "the first copy of the data is still there: {bytes}");
+    let bytes: u64 = files_below(url.as_ref())?
+        .iter()
+        .flat_map(std::fs::metadata)
+        .map(|file| file.len())
+        .sum();
+    assert!(
+        bytes < 2_300_000,
+        "the first copy of the data is still there: {bytes}"
+    );
     let (new, _) = TestCluster::with_shape(1, 1).await?;
     new.command_line().json(&["restore", &url]).await?;
     assert_eq!(new.contents().await?, cluster.contents().await?);
@@ -150,20 +277,38 @@ async fn a_flipped_byte_in_any_file_is_found_and_refused() -> TestResult {
     let contents = old.contents().await?;
     old.stop(1).await?;
     let (new, _) = TestCluster::with_shape(1, 2).await?;
-    let (cirrus, empty, files) = (new.command_line(), new.contents().await?, files_below(url.as_ref())?);
+    let (cirrus, empty, files) = (
+        new.command_line(),
+        new.contents().await?,
+        files_below(url.as_ref())?,
+    );
     assert!(files.len() >= 8, "{files:?}");
     let mut random = seeded("flips");
     for path in files {
-        let (whole, name) = (std::fs::read(&path)?, path.strip_prefix(&url)?.to_string_lossy());
+        let (whole, name) = (
+            std::fs::read(&path)?,
+            path.strip_prefix(&url)?.to_string_lossy(),
+        );
         let mut flipped = whole.clone();
         flipped[random.random_range(0..whole.len())] ^= 1 << random.random_range(0..8);
         std::fs::write(&path, flipped)?;
         let verified = cirrus.run(&["backup", "verify", &url]).await?;
-        assert!(verified.code != 0 && format!("{verified:?}").contains(&*name), "{name}: {verified:?}");
-        assert_eq!(cirrus.json_error(&["restore", &url]).await?["reason"], "ARCHIVE_DAMAGED", "{name}");
+        assert!(
+            verified.code != 0 && format!("{verified:?}").contains(&*name),
+            "{name}: {verified:?}"
+        );
+        assert_eq!(
+            cirrus.json_error(&["restore", &url]).await?["reason"],
+            "ARCHIVE_DAMAGED",
+            "{name}"
+        );
         assert_eq!(new.contents().await?, empty, "{name}");
         std::fs::remove_file(&path)?;
-        assert_ne!(cirrus.run(&["backup", "verify", &url]).await?.code, 0, "{name} is missing");
+        assert_ne!(
+            cirrus.run(&["backup", "verify", &url]).await?.code,
+            0,
+            "{name} is missing"
+        );
         cirrus.fails(&["restore", &url]).await?;
         std::fs::write(&path, whole)?;
     }
@@ -175,21 +320,41 @@ async fn a_flipped_byte_in_any_file_is_found_and_refused() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_export_has_everything() -> TestResult {
-    let ((old, client), (new, _)) = (TestCluster::with_shape(1, 4).await?, TestCluster::with_shape(1, 3).await?);
+    let ((old, client), (new, _)) = (
+        TestCluster::with_shape(1, 4).await?,
+        TestCluster::with_shape(1, 3).await?,
+    );
     fill(&old, &client).await?;
-    let (export, cirrus) = (old.command_line().succeeds(&["export"]).await?, new.command_line());
-    for kind in ["key", "database", "schema", "sphivedb", "library_version", "library", "schedule"] {
+    let (export, cirrus) = (
+        old.command_line().succeeds(&["export"]).await?,
+        new.command_line(),
+    );
+    for kind in [
+        "key",
+        "database",
+        "schema",
+        "sphivedb",
+        "library_version",
+        "library",
+        "schedule",
+    ] {
         assert!(export.contains(&format!(r#""type":"{kind}""#)), "{kind}");
     }
     for _ in 0..2 {
-        let imported = cirrus.run_with_input(&["import", "json", "-"], &export).await?;
+        let imported = cirrus
+            .run_with_input(&["import", "json", "-"], &export)
+            .await?;
         assert_eq!(imported.code, 0, "{imported:?}");
     }
     // A cluster assigns its own versions, and rewrites the files.
     let comparable = |lines: Vec<String>| -> Result<Vec<String>> {
         let without = |line: &String| {
             let mut line: serde_json::Value = serde_json::from_str(line)?;
-            let field = if line["type"] == "key" { "version" } else { "file_base64" };
+            let field = if line["type"] == "key" {
+                "version"
+            } else {
+                "file_base64"
+            };
             line[field].take();
             Ok(line.to_string())
         };
@@ -197,21 +362,58 @@ async fn an_export_has_everything() -> TestResult {
         lines.sort();
         Ok(lines)
     };
-    assert_eq!(comparable(new.contents().await?)?, comparable(old.contents().await?)?);
-    cirrus.json(&["sql", "exec", "user7/notes", "INSERT INTO notes VALUES (100)"]).await?;
-    let rows = cirrus.json(&["sql", "query", "user7/notes", "SELECT group_concat(number) FROM notes"]).await?;
-    assert!(rows.to_string().contains("-1,7,100"), "the migration must not run again: {rows}");
-    assert_eq!(cirrus.succeeds(&["proc", "call", "above.sum", "--key", "any"]).await?, "5\n");
+    assert_eq!(
+        comparable(new.contents().await?)?,
+        comparable(old.contents().await?)?
+    );
+    cirrus
+        .json(&[
+            "sql",
+            "exec",
+            "user7/notes",
+            "INSERT INTO notes VALUES (100)",
+        ])
+        .await?;
+    let rows = cirrus
+        .json(&[
+            "sql",
+            "query",
+            "user7/notes",
+            "SELECT group_concat(number) FROM notes",
+        ])
+        .await?;
+    assert!(
+        rows.to_string().contains("-1,7,100"),
+        "the migration must not run again: {rows}"
+    );
+    assert_eq!(
+        cirrus
+            .succeeds(&["proc", "call", "above.sum", "--key", "any"])
+            .await?,
+        "5\n"
+    );
 
     // In a cluster with other code under the same numbers, the import must not activate that code.
     let (other, client) = TestCluster::with_shape(1, 1).await?;
     for _ in 1..=4 {
-        client.admin().upload_library("base", "return { number = function() return 0 end }").await?;
+        client
+            .admin()
+            .upload_library("base", "return { number = function() return 0 end }")
+            .await?;
     }
     for flag in ["--if-absent", "--keep-going"] {
-        other.command_line().run_with_input(&["import", "json", "-", flag], &export).await?;
+        other
+            .command_line()
+            .run_with_input(&["import", "json", "-", flag], &export)
+            .await?;
         assert_eq!(
-            client.admin().list_library_versions("base").await?.activation.unwrap_or_default().active_version,
+            client
+                .admin()
+                .list_library_versions("base")
+                .await?
+                .activation
+                .unwrap_or_default()
+                .active_version,
             4,
             "{flag}"
         );

@@ -13,12 +13,26 @@ use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
 
 fn copy(from: &Path, to: &Path) -> Result<()> {
-    ensure!(std::process::Command::new("cp").arg("-rT").arg(from).arg(to).status()?.success(), "cp failed");
+    ensure!(
+        std::process::Command::new("cp")
+            .arg("-rT")
+            .arg(from)
+            .arg(to)
+            .status()?
+            .success(),
+        "cp failed"
+    );
     Ok(())
 }
 
 async fn position(client: &Client) -> Result<String> {
-    Ok(client.raw().watch(Default::default()).next().await?.context("a message")?.position)
+    Ok(client
+        .raw()
+        .watch(Default::default())
+        .next()
+        .await?
+        .context("a message")?
+        .position)
 }
 
 /// Returns the last version.
@@ -32,8 +46,16 @@ async fn write(client: &Client, value: &'static str, times: usize) -> Result<u64
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn although_it_has_the_same_certificates() -> TestResult {
-    let mut cluster = TestCluster::prepare(ClusterOptions { nodes: 1, shards: 1, secure: true, ..Default::default() })?;
-    let (certificates, saved) = (cluster.certificates("node-1")?, cluster.directory()?.join("saved"));
+    let mut cluster = TestCluster::prepare(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        secure: true,
+        ..Default::default()
+    })?;
+    let (certificates, saved) = (
+        cluster.certificates("node-1")?,
+        cluster.directory()?.join("saved"),
+    );
     copy(&certificates, &saved)?;
     cluster.start_all().await?;
     let (client, cirrus) = (cluster.client(true).await?, cluster.command_line());
@@ -45,8 +67,18 @@ async fn although_it_has_the_same_certificates() -> TestResult {
     copy(&saved, &certificates)?;
     cluster.start_all().await?;
     cirrus.succeeds(&["restore", &url]).await?;
-    assert!(cirrus.fails(&["watch", "--position", &position, "--until-now"]).await?.contains("another cluster"));
-    assert!(cirrus.fails(&["backup", "create", &url]).await?.contains("another cluster with the same id"));
+    assert!(
+        cirrus
+            .fails(&["watch", "--position", &position, "--until-now"])
+            .await?
+            .contains("another cluster")
+    );
+    assert!(
+        cirrus
+            .fails(&["backup", "create", &url])
+            .await?
+            .contains("another cluster with the same id")
+    );
     Ok(())
 }
 
@@ -78,14 +110,33 @@ async fn a_cursor_that_does_not_fit_its_log_is_refused() -> TestResult {
             &["get", "key", "--at", &now],
             &["restore-user", "key", "--at", &now],
         ] {
-            assert!(cirrus.fails(command).await?.contains("another history"), "{command:?} after {times}");
+            assert!(
+                cirrus.fails(command).await?.contains("another history"),
+                "{command:?} after {times}"
+            );
         }
-        let events = exchange(cluster.http_address(1)?, "GET", "/v1/watch", &[("last-event-id", &lost)], b"").await?;
+        let events = exchange(
+            cluster.http_address(1)?,
+            "GET",
+            "/v1/watch",
+            &[("last-event-id", &lost)],
+            b"",
+        )
+        .await?;
         let events = String::from_utf8(events.body)?;
-        assert!(events.contains("HISTORY_PURGED") && !events.contains("\"keys\""), "{events}");
+        assert!(
+            events.contains("HISTORY_PURGED") && !events.contains("\"keys\""),
+            "{events}"
+        );
     }
-    let seen = cirrus.run(&["watch", "--position", &common, "--until-now"]).await?;
-    assert_eq!((seen.code, seen.output.matches("key = new").count()), (0, 41), "{seen:?}");
+    let seen = cirrus
+        .run(&["watch", "--position", &common, "--until-now"])
+        .await?;
+    assert_eq!(
+        (seen.code, seen.output.matches("key = new").count()),
+        (0, 41),
+        "{seen:?}"
+    );
     Ok(())
 }
 
@@ -99,19 +150,45 @@ async fn a_stale_condition_fails_after_a_restore() -> TestResult {
     wait_archived(&old).await?;
     for _ in 0..2 {
         let (new, client) = TestCluster::with_shape(1, 2).await?;
-        new.command_line().succeeds(&["restore", &url, "--at", &earlier]).await?;
-        assert_eq!(client.get_entry("key").await?.context("no value")?.version, restored);
+        new.command_line()
+            .succeeds(&["restore", &url, "--at", &earlier])
+            .await?;
+        assert_eq!(
+            client.get_entry("key").await?.context("no value")?.version,
+            restored
+        );
         let version = write(&client, "somebody's", 3).await?;
         let put = async |version: u64| {
             let condition = format!("\"{version}\"");
             anyhow::Ok(
-                exchange(new.http_address(1)?, "PUT", "/v1/keys/key", &[("if-match", &condition)], b"").await?.code,
+                exchange(
+                    new.http_address(1)?,
+                    "PUT",
+                    "/v1/keys/key",
+                    &[("if-match", &condition)],
+                    b"",
+                )
+                .await?
+                .code,
             )
         };
         assert_eq!(put(stale).await?, 412);
-        assert!(stale < version && version < 1 << 53, "{version} after {stale}");
-        client.admin().upload_library("versions", "function of(key) return kv.version(key) end").await?;
-        assert_eq!(client.raw().send(call_request("versions.of", "key", &[])).await?.result, version.to_string());
+        assert!(
+            stale < version && version < 1 << 53,
+            "{version} after {stale}"
+        );
+        client
+            .admin()
+            .upload_library("versions", "function of(key) return kv.version(key) end")
+            .await?;
+        assert_eq!(
+            client
+                .raw()
+                .send(call_request("versions.of", "key", &[]))
+                .await?
+                .result,
+            version.to_string()
+        );
         assert_eq!(put(version).await?, 200);
         stale = version;
     }
@@ -146,12 +223,25 @@ async fn a_recovery_skips_the_versions_of_lost_writes() -> TestResult {
 /// Increments two keys that only a cluster with one shard has together.
 async fn count_both(cluster: &TestCluster, sequence: u64) -> Result<Option<Reason>> {
     let increment = |key: &'static str| {
-        let request = IncrementRequest { key: key.into(), delta: 1, ..Default::default() };
-        TransactOperation { operation: Some(Operation::Increment(request)) }
+        let request = IncrementRequest {
+            key: key.into(),
+            delta: 1,
+            ..Default::default()
+        };
+        TransactOperation {
+            operation: Some(Operation::Increment(request)),
+        }
     };
-    let request_id = Some(RequestId { client_id: "patient".into(), sequence, ..Default::default() });
-    let request =
-        TransactRequest { success: vec![increment("foo"), increment("bar")], request_id, ..Default::default() };
+    let request_id = Some(RequestId {
+        client_id: "patient".into(),
+        sequence,
+        ..Default::default()
+    });
+    let request = TransactRequest {
+        success: vec![increment("foo"), increment("bar")],
+        request_id,
+        ..Default::default()
+    };
     match cluster.client(true).await?.raw().send(request).await {
         Ok(_) => Ok(None),
         Err(error) => error.reason().map(Some).ok_or(error.into()),
@@ -161,24 +251,44 @@ async fn count_both(cluster: &TestCluster, sequence: u64) -> Result<Option<Reaso
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retry_does_not_run_again_in_a_cluster_of_another_kind() -> TestResult {
     let start = |shards, secure, encrypted| {
-        TestCluster::start(ClusterOptions { nodes: 1, shards, secure, encrypted, ..Default::default() })
+        TestCluster::start(ClusterOptions {
+            nodes: 1,
+            shards,
+            secure,
+            encrypted,
+            ..Default::default()
+        })
     };
     let expired = Some(Reason::RequestIdExpired);
     for (was_secure, heirs) in [
-        (false, &[(2, false, false, None), (1, false, true, expired), (1, true, false, expired)][..]),
+        (
+            false,
+            &[
+                (2, false, false, None),
+                (1, false, true, expired),
+                (1, true, false, expired),
+            ][..],
+        ),
         (true, &[(2, false, false, expired)]),
     ] {
         let old = start(1, was_secure, false).await?;
         assert_eq!(count_both(&old, 1).await?, None);
         let url = old.begin_archive().await?;
         for (shards, secure, encrypted, expected) in heirs.iter().copied() {
-            let (new, kind) = (start(shards, secure, encrypted).await?, (was_secure, shards, secure, encrypted));
+            let (new, kind) = (
+                start(shards, secure, encrypted).await?,
+                (was_secure, shards, secure, encrypted),
+            );
             new.command_line().succeeds(&["restore", &url]).await?;
             assert_eq!(count_both(&new, 1).await?, expected, "{kind:?}");
             assert_eq!(count_both(&new, 2).await?, None, "{kind:?}");
             assert_eq!(count_both(&new, 1).await?, expected, "{kind:?}");
             for key in ["foo", "bar"] {
-                assert_eq!(new.client(true).await?.get(key).await?.unwrap_or_default(), "2", "{kind:?}");
+                assert_eq!(
+                    new.client(true).await?.get(key).await?.unwrap_or_default(),
+                    "2",
+                    "{kind:?}"
+                );
             }
         }
     }

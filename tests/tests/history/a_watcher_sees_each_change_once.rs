@@ -27,13 +27,20 @@ fn count(client: &Client) -> Writers {
         let client = client.clone();
         async move {
             client.put(format!("other{}", number % 7), "").await?;
-            Ok(client.increment(format!("seen{}", number % 20), 1).await.map(drop)?)
+            Ok(client
+                .increment(format!("seen{}", number % 20), 1)
+                .await
+                .map(drop)?)
         }
     })
 }
 
 fn watch(client: &Client, position: String, batch_size: u32) -> Changes {
-    client.raw().watch(WatchRequest { prefix: "seen".into(), position, batch_size })
+    client.raw().watch(WatchRequest {
+        prefix: "seen".into(),
+        position,
+        batch_size,
+    })
 }
 
 /// Reads until there were `total` changes, each of which must raise its counter by one. Returns the position.
@@ -53,7 +60,9 @@ async fn read(
                 "{change:?} is not number {counter}"
             );
             ensure!(
-                change.cause() == Cause::Increment && change.request_id.is_some() && change.at_ms > 0,
+                change.cause() == Cause::Increment
+                    && change.request_id.is_some()
+                    && change.at_ms > 0,
                 "{change:?}"
             );
         }
@@ -70,17 +79,33 @@ async fn while_leaders_are_killed_and_shards_split() -> TestResult {
     for batch_size in [0, 1, 3] {
         let (mut changes, total) = (watch(&client, String::new(), batch_size), total.subscribe());
         changes.next().await?;
-        watchers.push(tokio::spawn(async move { read(&mut changes, &mut BTreeMap::new(), || *total.borrow()).await }));
+        watchers.push(tokio::spawn(async move {
+            read(&mut changes, &mut BTreeMap::new(), || *total.borrow()).await
+        }));
     }
     let writers = count(&client);
-    writers.kill_leaders(&mut cluster, &[1, 2], size(40, 100)).await?;
-    cluster.command_line().json(&["cluster", "split", "--to", "4", "--no-wait"]).await?;
-    writers.kill_leaders(&mut cluster, &[1], size(40, 100)).await?;
-    eventually("the shards have split", async || check_split(&client, 4).await).await?;
-    writers.kill_leaders(&mut cluster, &[4], size(40, 100)).await?;
+    writers
+        .kill_leaders(&mut cluster, &[1, 2], size(40, 100))
+        .await?;
+    cluster
+        .command_line()
+        .json(&["cluster", "split", "--to", "4", "--no-wait"])
+        .await?;
+    writers
+        .kill_leaders(&mut cluster, &[1], size(40, 100))
+        .await?;
+    eventually("the shards have split", async || {
+        check_split(&client, 4).await
+    })
+    .await?;
+    writers
+        .kill_leaders(&mut cluster, &[4], size(40, 100))
+        .await?;
     total.send_replace(writers.end().await?.count());
     for watcher in watchers {
-        tokio::time::timeout(PATIENCE, watcher).await.context("changes are missing")???;
+        tokio::time::timeout(PATIENCE, watcher)
+            .await
+            .context("changes are missing")???;
     }
     Ok(())
 }
@@ -88,7 +113,13 @@ async fn while_leaders_are_killed_and_shards_split() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_an_absence_it_goes_on_from_the_archive() -> TestResult {
     let config = "[replication]\nsnapshot_log_entries = 50\nkeep_log_entries = 10\n".to_owned();
-    let mut cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 2, config, ..Default::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 2,
+        config,
+        ..Default::default()
+    })
+    .await?;
     let (client, mut counters) = (cluster.client(true).await?, BTreeMap::new());
     cluster.begin_archive().await?;
     let mut changes = watch(&client, String::new(), 1);
@@ -97,7 +128,10 @@ async fn after_an_absence_it_goes_on_from_the_archive() -> TestResult {
     let position = read(&mut changes, &mut counters, || 30).await?;
     drop(changes);
     writers.wait_for(300).await?;
-    cluster.command_line().json(&["cluster", "split", "--to", "3"]).await?;
+    cluster
+        .command_line()
+        .json(&["cluster", "split", "--to", "3"])
+        .await?;
     wait_archived(&cluster).await?;
     writers.wait_for(300).await?;
     let total = writers.end().await?.count();
@@ -105,7 +139,11 @@ async fn after_an_absence_it_goes_on_from_the_archive() -> TestResult {
     cluster.stop(1).await?;
     cluster.restart(1).await?;
     let mut changes = watch(&client, position.clone(), 0);
-    tokio::time::timeout(PATIENCE, read(&mut changes, &mut counters.clone(), || total)).await??;
+    tokio::time::timeout(
+        PATIENCE,
+        read(&mut changes, &mut counters.clone(), || total),
+    )
+    .await??;
 
     // Without the archive, the same position is too old.
     cluster.command_line().json(&["backup", "stop"]).await?;
@@ -113,9 +151,15 @@ async fn after_an_absence_it_goes_on_from_the_archive() -> TestResult {
         .await
         .err()
         .context("the log is still there")?;
-    assert_eq!(refused.downcast::<cirrus_client::ClientError>()?.reason(), Some(Reason::HistoryPurged));
+    assert_eq!(
+        refused.downcast::<cirrus_client::ClientError>()?.reason(),
+        Some(Reason::HistoryPurged)
+    );
     let nonsense = watch(&client, "nonsense".to_owned(), 0).next().await;
-    assert_eq!(nonsense.err().and_then(|error| error.reason()), Some(Reason::InvalidField));
+    assert_eq!(
+        nonsense.err().and_then(|error| error.reason()),
+        Some(Reason::InvalidField)
+    );
     Ok(())
 }
 
@@ -125,7 +169,10 @@ async fn over_http_and_on_the_command_line() -> TestResult {
     let open = async |header: &str| {
         let mut stream = tokio::net::TcpStream::connect(cluster.http_address(1)?).await?;
         stream
-            .write_all(format!("GET /v1/watch?prefix=seen HTTP/1.0\r\nhost: localhost\r\n{header}\r\n").as_bytes())
+            .write_all(
+                format!("GET /v1/watch?prefix=seen HTTP/1.0\r\nhost: localhost\r\n{header}\r\n")
+                    .as_bytes(),
+            )
             .await?;
         anyhow::Ok(BufReader::new(stream).lines())
     };
@@ -136,24 +183,47 @@ async fn over_http_and_on_the_command_line() -> TestResult {
         }
     };
     let mut lines = open("").await?;
-    assert_eq!(next(&mut lines, "content-type: ").await?, "text/event-stream");
+    assert_eq!(
+        next(&mut lines, "content-type: ").await?,
+        "text/event-stream"
+    );
     let position = next(&mut lines, "id: ").await?;
     client
         .raw()
-        .send(PutRequest { key: "seen".into(), value: "two\nlines".into(), ttl_ms: 200, ..Default::default() })
+        .send(PutRequest {
+            key: "seen".into(),
+            value: "two\nlines".into(),
+            ttl_ms: 200,
+            ..Default::default()
+        })
         .await?;
     let first: serde_json::Value = serde_json::from_str(&next(&mut lines, "data: ").await?)?;
-    assert_eq!((&first["cause"], &first["keys"][0]["value"]), (&"put".into(), &"two\nlines".into()));
-    assert!(next(&mut lines, "data: ").await?.contains(r#""cause":"expiry""#));
+    assert_eq!(
+        (&first["cause"], &first["keys"][0]["value"]),
+        (&"put".into(), &"two\nlines".into())
+    );
+    assert!(
+        next(&mut lines, "data: ")
+            .await?
+            .contains(r#""cause":"expiry""#)
+    );
     let mut again = open(&format!("last-event-id: {position}\r\n")).await?;
     assert_eq!(next(&mut again, "data: ").await?, first.to_string());
 
     client.put("seen-large", vec![1; 100_000]).await?;
-    assert!(next(&mut lines, "data: ").await?.contains(r#""key":"seen-large","value":null"#));
-
-    let printed = cluster.command_line().run(&["watch", "seen", "--position", &position, "--until-now"]).await?;
     assert!(
-        printed.output.contains(r"put  seen = $'two\nlines'") && printed.output.contains("expiry  seen was removed"),
+        next(&mut lines, "data: ")
+            .await?
+            .contains(r#""key":"seen-large","value":null"#)
+    );
+
+    let printed = cluster
+        .command_line()
+        .run(&["watch", "seen", "--position", &position, "--until-now"])
+        .await?;
+    assert!(
+        printed.output.contains(r"put  seen = $'two\nlines'")
+            && printed.output.contains("expiry  seen was removed"),
         "{printed:?}"
     );
     assert!(printed.errors.starts_with("--position "), "{printed:?}");
@@ -166,12 +236,18 @@ async fn watchers_that_do_not_read_hold_nobody_up() -> TestResult {
     cluster.begin_archive().await?;
     let mut stalled = Vec::new();
     for _ in 0..40 {
-        let mut changes = cluster.client(false).await?.raw().watch(WatchRequest::default());
+        let mut changes = cluster
+            .client(false)
+            .await?
+            .raw()
+            .watch(WatchRequest::default());
         changes.next().await?;
         stalled.push(changes);
     }
     for number in 0..600 {
-        client.put(format!("key{}", number % 10), vec![0; 20_000]).await?;
+        client
+            .put(format!("key{}", number % 10), vec![0; 20_000])
+            .await?;
     }
     let mut changes = watch(&client, String::new(), 0);
     changes.next().await?;
@@ -207,19 +283,34 @@ async fn watchers_that_keep_up_do_not_read_the_log() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_for_one_database_has_nothing_else() -> TestResult {
     let (cluster, client) = TestCluster::with_shape(1, 2).await?;
-    let mut changes =
-        client.raw().follow(FollowRequest { database: Some(database("ada", "notes")), ..Default::default() });
+    let mut changes = client.raw().follow(FollowRequest {
+        database: Some(database("ada", "notes")),
+        ..Default::default()
+    });
     changes.next().await?;
     client.put("{ada}.key", "").await?;
     for name in ["ada/mail", "bob/notes", "ada/notes"] {
-        cluster.command_line().json(&["sql", "exec", name, "CREATE TABLE t (x)"]).await?;
+        cluster
+            .command_line()
+            .json(&["sql", "exec", name, "CREATE TABLE t (x)"])
+            .await?;
     }
     let first = loop {
-        if let Some(change) = changes.next().await?.context("the stream has ended")?.changes.into_iter().next() {
+        if let Some(change) = changes
+            .next()
+            .await?
+            .context("the stream has ended")?
+            .changes
+            .into_iter()
+            .next()
+        {
             break change;
         }
     };
-    assert_eq!((first.keys.len(), &first.databases[0].database), (0, &Some(database("ada", "notes"))));
+    assert_eq!(
+        (first.keys.len(), &first.databases[0].database),
+        (0, &Some(database("ada", "notes")))
+    );
     Ok(())
 }
 
@@ -227,19 +318,36 @@ async fn a_stream_for_one_database_has_nothing_else() -> TestResult {
 async fn a_forged_position_harms_no_other_watcher() -> TestResult {
     let (cluster, client) = TestCluster::with_shape(4, 1).await?;
     client.put("other", "").await?;
-    let voters =
-        cluster.status().await?.shards.into_iter().find(|shard| shard.shard_id == 1).context("shard 1")?.voters;
+    let voters = cluster
+        .status()
+        .await?
+        .shards
+        .into_iter()
+        .find(|shard| shard.shard_id == 1)
+        .context("shard 1")?
+        .voters;
     let mut nodes = cluster.node_ids();
     // A node without a replica reads another one's log, so the fence matters there.
     nodes.retain(|node_id| !voters.contains(node_id));
     let address = cluster.endpoint(*nodes.first().context("a node without a replica")?)?;
     let mut node = KeyValueClient::connect(format!("http://{address}")).await?;
     let mut open = async |position| {
-        let request = WatchRequest { prefix: "seen".into(), position, batch_size: 0 };
+        let request = WatchRequest {
+            prefix: "seen".into(),
+            position,
+            batch_size: 0,
+        };
         anyhow::Ok(node.watch(request).await?.into_inner())
     };
-    let decode = |text: &str| anyhow::Ok(FollowPosition::decode(&BASE64_URL_SAFE_NO_PAD.decode(text)?[..])?);
-    let mut ending = client.raw().follow(FollowRequest { until_now: true, ..Default::default() });
+    let decode = |text: &str| {
+        anyhow::Ok(FollowPosition::decode(
+            &BASE64_URL_SAFE_NO_PAD.decode(text)?[..],
+        )?)
+    };
+    let mut ending = client.raw().follow(FollowRequest {
+        until_now: true,
+        ..Default::default()
+    });
     let mut forged = decode(&ending.next().await?.context("the first message")?.position)?;
     forged.cursors[0].fence.get_or_insert_default().sequence = 0;
     forged.cursors[0].clock_ms = u64::MAX / 16;
@@ -254,12 +362,17 @@ async fn a_forged_position_harms_no_other_watcher() -> TestResult {
     let seeing = async {
         loop {
             let message = victim.message().await?.context("the stream has ended")?;
-            ensure!(decode(&message.position)?.cursors[0].clock_ms < u64::MAX / 16, "the forged clock has spread");
+            ensure!(
+                decode(&message.position)?.cursors[0].clock_ms < u64::MAX / 16,
+                "the forged clock has spread"
+            );
             if !message.changes.is_empty() {
                 return Ok(());
             }
         }
     };
-    tokio::time::timeout(PATIENCE, seeing).await.context("the change is missing")??;
+    tokio::time::timeout(PATIENCE, seeing)
+        .await
+        .context("the change is missing")??;
     Ok(())
 }

@@ -14,7 +14,10 @@ use crate::cluster::operators_see_what_is_wrong::wait_for_warning;
 
 async fn fill_disks(cluster: &TestCluster) -> Result<()> {
     let client = cluster.client(true).await?;
-    cluster.node_ids().into_iter().try_for_each(|id| cluster.set_fault(id, Fault::DiskIsNearlyFull, true))?;
+    cluster
+        .node_ids()
+        .into_iter()
+        .try_for_each(|id| cluster.set_fault(id, Fault::DiskIsNearlyFull, true))?;
     eventually("the nodes notice their free space", async || {
         let refused = client.put("probe", "value").await.is_err();
         // A restore needs an empty cluster.
@@ -27,10 +30,19 @@ async fn fill_disks(cluster: &TestCluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn such_as_a_wrong_clock_and_full_disks() -> TestResult {
-    let options = |nodes| ClusterOptions { nodes, shards: 1, faults: true, ..Default::default() };
+    let options = |nodes| ClusterOptions {
+        nodes,
+        shards: 1,
+        faults: true,
+        ..Default::default()
+    };
     let cluster = TestCluster::start(options(3)).await?;
     let (client, url) = (cluster.client(true).await?, cluster.begin_archive().await?);
-    cluster.set_fault(cluster.leader_of_shard(1).await?, Fault::ClockIsADayAhead, true)?;
+    cluster.set_fault(
+        cluster.leader_of_shard(1).await?,
+        Fault::ClockIsADayAhead,
+        true,
+    )?;
     wait_for_warning(&cluster, "clock", true).await?;
     // The corrected clock is only as exact as the messages between the nodes are fast.
     let pause = || tokio::time::sleep(std::time::Duration::from_secs(1));
@@ -53,7 +65,10 @@ async fn such_as_a_wrong_clock_and_full_disks() -> TestResult {
         })
         .await?;
         pause().await;
-        ensure!(!heir.log_of(1)?.contains("restored from"), "the restore has filled a full disk");
+        ensure!(
+            !heir.log_of(1)?.contains("restored from"),
+            "the restore has filled a full disk"
+        );
         heir.set_fault(1, Fault::DiskIsNearlyFull, false)
     };
     tokio::try_join!(cirrus.succeeds(&restore), free_space)?;
@@ -64,14 +79,23 @@ async fn such_as_a_wrong_clock_and_full_disks() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_backup_is_not_taken_for_an_earlier_one_with_its_number() -> TestResult {
     let (cluster, client) = TestCluster::with_shape(1, 1).await?;
-    let (cirrus, url) = (cluster.command_line(), cluster.directory()?.join("nightly").to_string_lossy().into_owned());
+    let (cirrus, url) = (
+        cluster.command_line(),
+        cluster
+            .directory()?
+            .join("nightly")
+            .to_string_lossy()
+            .into_owned(),
+    );
     let create = ["backup", "create", &url, "--once"];
     cirrus.json(&create).await?;
     std::fs::rename(&url, format!("{url}-yesterday"))?;
     // At this rate, the copy takes half a minute.
     set(&client, "backup_mib_per_second", 1).await?;
     for number in 0..32 {
-        client.put(format!("large{number}"), "x".repeat(1_000_000)).await?;
+        client
+            .put(format!("large{number}"), "x".repeat(1_000_000))
+            .await?;
     }
     let stop = async {
         eventually("the copy has begun", async || {
@@ -93,13 +117,24 @@ async fn a_damaged_small_segment_is_followed_by_a_new_backup() -> TestResult {
     let url = cluster.begin_archive().await?;
     let segment = eventually("the log has segments", async || {
         client.put("key", "value").await?;
-        files_below(&Path::new(&url).join("log/1"))?.into_iter().nth(4).context("too few")
+        files_below(&Path::new(&url).join("log/1"))?
+            .into_iter()
+            .nth(4)
+            .context("too few")
     })
     .await?;
     std::fs::write(segment, "damaged")?;
     eventually("a new backup is made", async || {
         client.put("key", "value").await?;
-        ensure!(client.admin().backup_status().await?.recent.last().is_some_and(|backup| backup.automatic));
+        ensure!(
+            client
+                .admin()
+                .backup_status()
+                .await?
+                .recent
+                .last()
+                .is_some_and(|backup| backup.automatic)
+        );
         Ok(())
     })
     .await?;

@@ -28,32 +28,65 @@ end";
 async fn book(client: &Client, procedure: &str, user: usize) -> Result<()> {
     Ok(client
         .raw()
-        .send(call_request(procedure, &format!("user{user}"), &[&(user + 1).to_string()]))
+        .send(call_request(
+            procedure,
+            &format!("user{user}"),
+            &[&(user + 1).to_string()],
+        ))
         .await
         .map(drop)?)
 }
 
 async fn balance(client: &Client, user: &str) -> Result<i64> {
-    let (database, statements) =
-        (Some(database(user, "account")), vec![statement("SELECT sum(amount) FROM bookings", [])]);
-    single_integer(&client.raw().send(SqlQueryRequest { database, statements, ..Default::default() }).await?.results[0])
+    let (database, statements) = (
+        Some(database(user, "account")),
+        vec![statement("SELECT sum(amount) FROM bookings", [])],
+    );
+    single_integer(
+        &client
+            .raw()
+            .send(SqlQueryRequest {
+                database,
+                statements,
+                ..Default::default()
+            })
+            .await?
+            .results[0],
+    )
 }
 
 /// `CIRRUS_TEST_USERS` sets the number of users.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bad_version_is_undone_in_one_command() -> TestResult {
-    let users: usize = std::env::var("CIRRUS_TEST_USERS").map_or(Ok(size(200, 400)), |text| text.parse())?;
+    let users: usize =
+        std::env::var("CIRRUS_TEST_USERS").map_or(Ok(size(200, 400)), |text| text.parse())?;
     let (cluster, client) = TestCluster::with_shape(3, 4).await?;
-    let (cirrus, victims) = (cluster.command_line(), (0..users).step_by(users / 100).collect::<Vec<_>>());
+    let (cirrus, victims) = (
+        cluster.command_line(),
+        (0..users).step_by(users / 100).collect::<Vec<_>>(),
+    );
     client.admin().upload_library("bank", GOOD).await?;
-    stream::iter(0..users).map(Ok).try_for_each_concurrent(32, |user| book(&client, "bank.add", user)).await?;
+    stream::iter(0..users)
+        .map(Ok)
+        .try_for_each_concurrent(32, |user| book(&client, "bank.add", user))
+        .await?;
     cluster.begin_archive().await?;
-    stream::iter(&victims).map(Ok).try_for_each_concurrent(32, |user| book(&client, "bank.add", *user)).await?;
+    stream::iter(&victims)
+        .map(Ok)
+        .try_for_each_concurrent(32, |user| book(&client, "bank.add", *user))
+        .await?;
     let file = async |user: usize| {
         let database = Some(database(&format!("user{user}"), "account"));
-        client.admin().export_database(SqlExportRequest { database, ..Default::default() }).await
+        client
+            .admin()
+            .export_database(SqlExportRequest {
+                database,
+                ..Default::default()
+            })
+            .await
     };
-    let before = futures::future::try_join_all(victims.iter().take(4).map(|user| file(*user))).await?;
+    let before =
+        futures::future::try_join_all(victims.iter().take(4).map(|user| file(*user))).await?;
     client.admin().upload_library("bank", BAD).await?;
     stream::iter(victims.iter().chain(&victims))
         .map(Ok)
@@ -67,40 +100,81 @@ async fn a_bad_version_is_undone_in_one_command() -> TestResult {
         async move { book(&client, "bank.add", writer * step + 1).await }
     });
     let history = cirrus.run(&["history", "user0"]).await?.output;
-    let by: Vec<_> = history.lines().skip(1).filter_map(|line| line.split_whitespace().nth(1)).collect();
-    assert!(by.ends_with(&["bank@1.add", "bank@2.add", "bank@2.add"]), "{history}");
-    let planned = cirrus.run(&["restore-user", "--changed-by", "bank@2", "--dry-run"]).await?.output;
+    let by: Vec<_> = history
+        .lines()
+        .skip(1)
+        .filter_map(|line| line.split_whitespace().nth(1))
+        .collect();
     assert!(
-        planned.contains("table bookings loses 2 rows and gets 2") && planned.contains("100 users would change"),
+        by.ends_with(&["bank@1.add", "bank@2.add", "bank@2.add"]),
+        "{history}"
+    );
+    let planned = cirrus
+        .run(&["restore-user", "--changed-by", "bank@2", "--dry-run"])
+        .await?
+        .output;
+    assert!(
+        planned.contains("table bookings loses 2 rows and gets 2")
+            && planned.contains("100 users would change"),
         "{planned}"
     );
     assert_eq!(balance(&client, "user0").await?, 0);
     let began = std::time::Instant::now();
-    let restored = cirrus.run(&["restore-user", "--changed-by", "bank@2"]).await?;
+    let restored = cirrus
+        .run(&["restore-user", "--changed-by", "bank@2"])
+        .await?;
     eprintln!("restoring 100 of {users} users took {:?}", began.elapsed());
-    assert!(restored.output.contains("Restored 100 users"), "{restored:?}");
+    assert!(
+        restored.output.contains("Restored 100 users"),
+        "{restored:?}"
+    );
     let made = others.end().await?;
 
     for user in 0..users {
         let by_others = made.numbers_of(|writer| writer * step + 1 == user).len();
         let bookings = 1 + usize::from(victims.contains(&user)) + by_others;
-        assert_eq!(balance(&client, &format!("user{user}")).await?, (bookings * (user + 1)) as i64, "user{user}");
-        assert_eq!(client.get(format!("{{user{user}}}.bookings")).await?, Some(bookings.to_string().into()));
+        assert_eq!(
+            balance(&client, &format!("user{user}")).await?,
+            (bookings * (user + 1)) as i64,
+            "user{user}"
+        );
+        assert_eq!(
+            client.get(format!("{{user{user}}}.bookings")).await?,
+            Some(bookings.to_string().into())
+        );
     }
-    assert!(!cirrus.succeeds(&["scan", "--keys-only"]).await?.contains("junk"));
-    assert_eq!(futures::future::try_join_all(victims.iter().take(4).map(|user| file(*user))).await?, before);
     assert!(
-        cirrus.run(&["history", "user0"]).await?.output.lines().last().is_some_and(|line| line
-            .split_whitespace()
-            .skip(1)
-            .take(2)
-            .eq(["restore", "-"]))
+        !cirrus
+            .succeeds(&["scan", "--keys-only"])
+            .await?
+            .contains("junk")
+    );
+    assert_eq!(
+        futures::future::try_join_all(victims.iter().take(4).map(|user| file(*user))).await?,
+        before
+    );
+    assert!(
+        cirrus
+            .run(&["history", "user0"])
+            .await?
+            .output
+            .lines()
+            .last()
+            .is_some_and(|line| line.split_whitespace().skip(1).take(2).eq(["restore", "-"]))
     );
     book(&client, "bank.add", 0).await?;
     assert!(
-        cirrus.run(&["restore-user", "--changed-by", "bank@2"]).await?.errors.contains("restored already: 100 users")
+        cirrus
+            .run(&["restore-user", "--changed-by", "bank@2"])
+            .await?
+            .errors
+            .contains("restored already: 100 users")
     );
-    assert_eq!(balance(&client, "user0").await?, 3, "repeating the command must undo no new write");
+    assert_eq!(
+        balance(&client, "user0").await?,
+        3,
+        "repeating the command must undo no new write"
+    );
     cluster.identical_replicas(vec![]).await?;
     Ok(())
 }
@@ -109,59 +183,149 @@ async fn a_bad_version_is_undone_in_one_command() -> TestResult {
 async fn a_user_is_copied_and_restored_and_leaves_no_pages_behind() -> TestResult {
     let (cluster, client) = TestCluster::with_shape(1, 2).await?;
     let cirrus = cluster.command_line();
-    let fill =
-        "CREATE TABLE bookings AS WITH RECURSIVE n(amount) AS (SELECT 1 UNION ALL SELECT amount + 1 FROM n LIMIT 1000)
+    let fill = "CREATE TABLE bookings AS WITH RECURSIVE n(amount) AS (SELECT 1 UNION ALL SELECT amount + 1 FROM n LIMIT 1000)
                 SELECT amount, randomblob(3000) FROM n";
     cirrus.json(&["sql", "exec", "ada/account", fill]).await?;
     client.put("{ada}.name", "Ada").await?;
     cirrus.succeeds(&["fork-user", "ada", "twin"]).await?;
-    assert!(cirrus.fails(&["fork-user", "ada", "twin"]).await?.contains("--replace"));
-    assert!(cirrus.fails(&["fork-user", "nobody", "other"]).await?.contains("has no keys"));
-    assert!(cirrus.fails(&["restore-user", "ada", "--at", "now"]).await?.contains("has no archive"));
+    assert!(
+        cirrus
+            .fails(&["fork-user", "ada", "twin"])
+            .await?
+            .contains("--replace")
+    );
+    assert!(
+        cirrus
+            .fails(&["fork-user", "nobody", "other"])
+            .await?
+            .contains("has no keys")
+    );
+    assert!(
+        cirrus
+            .fails(&["restore-user", "ada", "--at", "now"])
+            .await?
+            .contains("has no archive")
+    );
     assert_eq!(
-        (balance(&client, "twin").await?, client.get("{twin}.name").await?.unwrap_or_default()),
+        (
+            balance(&client, "twin").await?,
+            client.get("{twin}.name").await?.unwrap_or_default()
+        ),
         (500_500, "Ada".into())
     );
 
     cluster.begin_archive().await?;
     let stored = async || {
-        Ok::<u64, anyhow::Error>(verify(&client, vec![1, 2]).await?.iter().map(|shard| shard.replicas[0].bytes).sum())
+        Ok::<u64, anyhow::Error>(
+            verify(&client, vec![1, 2])
+                .await?
+                .iter()
+                .map(|shard| shard.replicas[0].bytes)
+                .sum(),
+        )
     };
     let (earlier, bytes) = (moment().await?.to_string(), stored().await?);
-    cirrus.json(&["sql", "exec", "ada/account", "UPDATE bookings SET amount = 1"]).await?;
-    cirrus.json(&["sql", "exec", "ada/other", "CREATE TABLE other (x)"]).await?;
+    cirrus
+        .json(&[
+            "sql",
+            "exec",
+            "ada/account",
+            "UPDATE bookings SET amount = 1",
+        ])
+        .await?;
+    cirrus
+        .json(&["sql", "exec", "ada/other", "CREATE TABLE other (x)"])
+        .await?;
     cirrus.json(&["sql", "remove", "twin/account"]).await?;
     let version = client.put("{ada}.name", "Eve").await?;
     client.put("odd}key", "").await?;
-    assert!(cirrus.run(&["history", "odd}key"]).await?.output.contains("odd}key"));
-    assert!(cirrus.fails(&["restore-user", "odd}key", "--at", &earlier]).await?.contains("no hash tag can have"));
-    let later = moment().await?.to_string();
-    assert_eq!(cirrus.succeeds(&["get", "{ada}.name", "--at", &earlier]).await?, "Ada\n");
     assert!(
         cirrus
-            .fails(&["sql", "query", "ada/account", "DELETE FROM bookings", "--at", &earlier])
+            .run(&["history", "odd}key"])
+            .await?
+            .output
+            .contains("odd}key")
+    );
+    assert!(
+        cirrus
+            .fails(&["restore-user", "odd}key", "--at", &earlier])
+            .await?
+            .contains("no hash tag can have")
+    );
+    let later = moment().await?.to_string();
+    assert_eq!(
+        cirrus
+            .succeeds(&["get", "{ada}.name", "--at", &earlier])
+            .await?,
+        "Ada\n"
+    );
+    assert!(
+        cirrus
+            .fails(&[
+                "sql",
+                "query",
+                "ada/account",
+                "DELETE FROM bookings",
+                "--at",
+                &earlier
+            ])
             .await?
             .contains("READ")
     );
 
-    cirrus.succeeds(&["restore-user", "ada", "twin", "--at", &earlier]).await?;
-    assert_eq!((balance(&client, "ada").await?, balance(&client, "twin").await?), (500_500, 500_500));
+    cirrus
+        .succeeds(&["restore-user", "ada", "twin", "--at", &earlier])
+        .await?;
+    assert_eq!(
+        (
+            balance(&client, "ada").await?,
+            balance(&client, "twin").await?
+        ),
+        (500_500, 500_500)
+    );
     assert!(
-        client.get_entry("{ada}.name").await?.context("no value")?.version > version,
+        client
+            .get_entry("{ada}.name")
+            .await?
+            .context("no value")?
+            .version
+            > version,
         "a condition on the old version must fail"
     );
-    assert!(cirrus.fails(&["sql", "describe", "ada/other"]).await?.contains("DATABASE_NOT_FOUND"));
+    assert!(
+        cirrus
+            .fails(&["sql", "describe", "ada/other"])
+            .await?
+            .contains("DATABASE_NOT_FOUND")
+    );
     eventually("the replaced pages are deleted", async || {
         let now = stored().await?;
         ensure!(now < bytes + 100_000, "{now} bytes, and {bytes} before");
         Ok(())
     })
     .await?;
-    cirrus.json(&["sql", "exec", "ada/account", "DELETE FROM bookings WHERE amount > 3"]).await?;
+    cirrus
+        .json(&[
+            "sql",
+            "exec",
+            "ada/account",
+            "DELETE FROM bookings WHERE amount > 3",
+        ])
+        .await?;
     let restored = moment().await?.to_string();
-    cirrus.succeeds(&["restore-user", "ada", "--at", &later]).await?;
-    cirrus.succeeds(&["restore-user", "ada", "--at", &restored, "--as", "third"]).await?;
-    assert_eq!((balance(&client, "ada").await?, balance(&client, "third").await?), (1000, 6));
+    cirrus
+        .succeeds(&["restore-user", "ada", "--at", &later])
+        .await?;
+    cirrus
+        .succeeds(&["restore-user", "ada", "--at", &restored, "--as", "third"])
+        .await?;
+    assert_eq!(
+        (
+            balance(&client, "ada").await?,
+            balance(&client, "third").await?
+        ),
+        (1000, 6)
+    );
     Ok(())
 }
 
@@ -193,8 +357,14 @@ async fn a_restore_is_atomic_while_the_user_writes_and_leaders_die() -> TestResu
     }
     let made = writers.end().await?.count() as i64;
     let bookings = balance(&client, "user0").await?;
-    assert!(restored >= 3 && bookings < made, "{restored} restores, {bookings} of {made} bookings");
-    assert_eq!(client.get("{user0}.bookings").await?, Some(bookings.to_string().into()));
+    assert!(
+        restored >= 3 && bookings < made,
+        "{restored} restores, {bookings} of {made} bookings"
+    );
+    assert_eq!(
+        client.get("{user0}.bookings").await?,
+        Some(bookings.to_string().into())
+    );
     cluster.identical_replicas(vec![]).await?;
     Ok(())
 }
@@ -208,19 +378,38 @@ async fn a_restore_that_was_undone_is_made_again() -> TestResult {
         client.admin().upload_library("bank", source).await?;
         book(&client, "bank.add", 0).await?;
     }
-    let (damaged, repair) = (moment().await?.to_string(), ["restore-user", "--changed-by", "bank@2"]);
+    let (damaged, repair) = (
+        moment().await?.to_string(),
+        ["restore-user", "--changed-by", "bank@2"],
+    );
     for _ in 0..2 {
-        assert!(cirrus.run(&repair).await?.output.contains("Restored 1 user"));
+        assert!(
+            cirrus
+                .run(&repair)
+                .await?
+                .output
+                .contains("Restored 1 user")
+        );
         assert_eq!(balance(&client, "user0").await?, 1);
         book(&client, "bank@1.add", 0).await?;
         let repaired = moment().await?.to_string();
         // Undoing the undoing makes the repair count again.
         for at in [&damaged, &repaired] {
-            cirrus.succeeds(&["restore-user", "user0", "--at", at]).await?;
+            cirrus
+                .succeeds(&["restore-user", "user0", "--at", at])
+                .await?;
         }
-        assert!(cirrus.run(&repair).await?.errors.contains("restored already: 1 user"));
+        assert!(
+            cirrus
+                .run(&repair)
+                .await?
+                .errors
+                .contains("restored already: 1 user")
+        );
         assert_eq!(balance(&client, "user0").await?, 2);
-        cirrus.succeeds(&["restore-user", "user0", "--at", &damaged]).await?;
+        cirrus
+            .succeeds(&["restore-user", "user0", "--at", &damaged])
+            .await?;
         assert_eq!(balance(&client, "user0").await?, 0);
     }
     Ok(())

@@ -46,24 +46,39 @@ async fn on_s3_without_conditional_writes() -> TestResult {
     let store = ObjectStore::start().await?;
     let mut environment = store.environment.clone();
     environment.push(("AWS_CONDITIONAL_PUT".to_owned(), "disabled".to_owned()));
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, environment, ..Default::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        environment,
+        ..Default::default()
+    })
+    .await?;
     let cirrus = cluster.command_line();
 
     cirrus.json(&["backup", "create", URL]).await?;
-    assert_eq!(cirrus.json(&["backup", "verify"]).await?["backups"].to_string(), "[1]");
+    assert_eq!(
+        cirrus.json(&["backup", "verify"]).await?["backups"].to_string(),
+        "[1]"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn on_s3_while_nodes_and_the_store_fail() -> TestResult {
     let store = ObjectStore::start().await?;
-    let options = ClusterOptions { shards: 2, environment: store.environment.clone(), ..Default::default() };
+    let options = ClusterOptions {
+        shards: 2,
+        environment: store.environment.clone(),
+        ..Default::default()
+    };
     let mut cluster = TestCluster::start(options.clone()).await?;
     let (client, cirrus) = (cluster.client(true).await?, cluster.command_line());
     set(&client, "archive_interval_ms", 200).await?;
     set(&client, "backup_mib_per_second", 1).await?;
     for number in 0..24 {
-        client.put(format!("large{number}"), "x".repeat(500_000)).await?;
+        client
+            .put(format!("large{number}"), "x".repeat(500_000))
+            .await?;
     }
     let writers = write(&client);
     cirrus.json(&["backup", "create", URL, "--no-wait"]).await?;
@@ -85,31 +100,77 @@ async fn on_s3_while_nodes_and_the_store_fail() -> TestResult {
         Ok(())
     })
     .await?;
-    writers.kill_leaders(&mut cluster, &[0, 2], size(30, 100)).await?;
+    writers
+        .kill_leaders(&mut cluster, &[0, 2], size(30, 100))
+        .await?;
     store.set_up(false);
     wait_for_problem(&client).await?;
-    assert!(cirrus.succeeds(&["status"]).await?.contains("cannot write backups"));
-    assert!(cluster.metric(cluster.leader_of_shard(1).await?, "cirrus_archive_lag_seconds").await? > 0.0);
-    writers.kill_leaders(&mut cluster, &[1], size(15, 50)).await?;
+    assert!(
+        cirrus
+            .succeeds(&["status"])
+            .await?
+            .contains("cannot write backups")
+    );
+    assert!(
+        cluster
+            .metric(
+                cluster.leader_of_shard(1).await?,
+                "cirrus_archive_lag_seconds"
+            )
+            .await?
+            > 0.0
+    );
+    writers
+        .kill_leaders(&mut cluster, &[1], size(15, 50))
+        .await?;
     store.set_up(true);
     writers.end().await?;
     wait_archived(&cluster).await?;
 
     let verified = cirrus.json(&["backup", "verify"]).await?;
-    assert_eq!((verified["backups"].to_string(), verified["gaps"].to_string()), ("[1]".into(), "[]".into()));
+    assert_eq!(
+        (
+            verified["backups"].to_string(),
+            verified["gaps"].to_string()
+        ),
+        ("[1]".into(), "[]".into())
+    );
     let contents = cluster.contents().await?;
     cluster.kill9_all().await?;
-    let new = TestCluster::start(ClusterOptions { nodes: 1, ..options }).await?;
+    let new = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        ..options
+    })
+    .await?;
     new.command_line().json(&["restore", URL]).await?;
-    assert!(new.contents().await? == contents, "the restored cluster differs");
+    assert!(
+        new.contents().await? == contents,
+        "the restored cluster differs"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outage_that_outlasts_the_log_is_reported_and_a_new_backup_follows() -> TestResult {
-    let config = "[replication]\ncatch_up_log_mib = 2\nsnapshot_log_mib = 1\nkeep_log_mib = 1\nsnapshot_log_entries = 50\nkeep_log_entries = 10\n".to_owned();
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, config, ..Default::default() }).await?;
-    let (client, cirrus, url) = (cluster.client(true).await?, cluster.command_line(), cluster.begin_archive().await?);
+    let config = "[replication]\n\
+                  catch_up_log_mib = 2\n\
+                  snapshot_log_mib = 1\n\
+                  keep_log_mib = 1\n\
+                  snapshot_log_entries = 50\n\
+                  keep_log_entries = 10\n"
+        .to_owned();
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        config,
+        ..Default::default()
+    })
+    .await?;
+    let (client, cirrus, url) = (
+        cluster.client(true).await?,
+        cluster.command_line(),
+        cluster.begin_archive().await?,
+    );
     let away = format!("{url}.away");
     std::fs::rename(&url, &away)?;
     client.put("first", "").await?;
@@ -123,18 +184,42 @@ async fn an_outage_that_outlasts_the_log_is_reported_and_a_new_backup_follows() 
         Ok(())
     })
     .await?;
-    assert!(cirrus.fails(&["backup", "create", &url]).await?.contains("check its mount"));
-    assert!(!std::path::Path::new(&url).exists(), "a missing mount must not be filled");
+    assert!(
+        cirrus
+            .fails(&["backup", "create", &url])
+            .await?
+            .contains("check its mount")
+    );
+    assert!(
+        !std::path::Path::new(&url).exists(),
+        "a missing mount must not be filled"
+    );
     std::fs::rename(&away, &url)?;
     eventually_with_backoff("a new backup is made", async || {
-        ensure!(client.admin().backup_status().await?.recent.last().is_some_and(|backup| backup.automatic));
+        ensure!(
+            client
+                .admin()
+                .backup_status()
+                .await?
+                .recent
+                .last()
+                .is_some_and(|backup| backup.automatic)
+        );
         Ok(())
     })
     .await?;
     wait_archived(&cluster).await?;
-    assert_ne!(cirrus.json(&["backup", "verify"]).await?["gaps"].to_string(), "[]");
+    assert_ne!(
+        cirrus.json(&["backup", "verify"]).await?["gaps"].to_string(),
+        "[]"
+    );
     let (new, _) = TestCluster::with_shape(1, 1).await?;
-    assert_eq!(new.command_line().json_error(&["restore", &url, "--at", &during]).await?["reason"], "HISTORY_PURGED");
+    assert_eq!(
+        new.command_line()
+            .json_error(&["restore", &url, "--at", &during])
+            .await?["reason"],
+        "HISTORY_PURGED"
+    );
     new.command_line().json(&["restore", &url]).await?;
     assert_eq!(new.contents().await?, cluster.contents().await?);
     Ok(())
@@ -150,7 +235,15 @@ async fn the_time_before_a_pause_can_still_be_restored() -> TestResult {
     cirrus.json(&["backup", "stop"]).await?;
     eventually("the shards have forgotten the archive", async || {
         let indexes = async || {
-            anyhow::Ok(cluster.status().await?.shards.iter().map(|shard| shard.applied_index).collect::<Vec<_>>())
+            anyhow::Ok(
+                cluster
+                    .status()
+                    .await?
+                    .shards
+                    .iter()
+                    .map(|shard| shard.applied_index)
+                    .collect::<Vec<_>>(),
+            )
         };
         let earlier = indexes().await?;
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -163,8 +256,15 @@ async fn the_time_before_a_pause_can_still_be_restored() -> TestResult {
     cirrus.json(&["backup", "create", &url]).await?;
     cluster.command_line().json(&["backup", "verify"]).await?;
     let (new, restored) = TestCluster::with_shape(1, 1).await?;
-    assert_eq!(new.command_line().json_error(&["restore", &url, "--at", &during]).await?["reason"], "HISTORY_PURGED");
-    new.command_line().json(&["restore", &url, "--at", &before]).await?;
+    assert_eq!(
+        new.command_line()
+            .json_error(&["restore", &url, "--at", &during])
+            .await?["reason"],
+        "HISTORY_PURGED"
+    );
+    new.command_line()
+        .json(&["restore", &url, "--at", &before])
+        .await?;
     assert_eq!(restored.get("key").await?, Some("before".into()));
     Ok(())
 }
@@ -174,7 +274,10 @@ async fn yesterdays_directory_does_not_continue_todays_archive() -> TestResult {
     // The second history is shorter than the first one, or longer by the time that the archive can be reached.
     for writes in [3, 60] {
         let (mut cluster, client) = TestCluster::with_shape(1, 1).await?;
-        let (url, directory) = (cluster.begin_archive().await?, cluster.data_directory(1)?.to_owned());
+        let (url, directory) = (
+            cluster.begin_archive().await?,
+            cluster.data_directory(1)?.to_owned(),
+        );
         let (yesterday, away) = (directory.with_extension("yesterday"), format!("{url}.away"));
         cluster.stop(1).await?;
         copy(&directory, &yesterday)?;
@@ -193,7 +296,13 @@ async fn yesterdays_directory_does_not_continue_todays_archive() -> TestResult {
         }
         std::fs::rename(&away, &url)?;
         within(PATIENCE / 4, "the status warns", async || {
-            ensure!(cluster.command_line().succeeds(&["status"]).await?.contains("has changes that shard 1 never had"));
+            ensure!(
+                cluster
+                    .command_line()
+                    .succeeds(&["status"])
+                    .await?
+                    .contains("has changes that shard 1 never had")
+            );
             Ok(())
         })
         .await?;

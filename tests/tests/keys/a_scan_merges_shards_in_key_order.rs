@@ -23,11 +23,16 @@ fn pairs(pages: &[ScanResponse]) -> Vec<&KeyValuePair> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scans_see_all_shards_in_key_order() -> TestResult {
-    let cluster = TestCluster::start(ClusterOptions { shards: 8, ..ClusterOptions::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        shards: 8,
+        ..ClusterOptions::default()
+    })
+    .await?;
     let status = cluster.status().await?;
     let nodes = cluster.all_nodes()?;
-    let expected: BTreeMap<Bytes, Bytes> =
-        (0..KEYS).map(|number| (key(number).into(), format!("value {number}").into())).collect();
+    let expected: BTreeMap<Bytes, Bytes> = (0..KEYS)
+        .map(|number| (key(number).into(), format!("value {number}").into()))
+        .collect();
     assert_eq!(expected.len(), KEYS as usize);
     futures::stream::iter(0..KEYS)
         .map(|number| {
@@ -39,39 +44,88 @@ async fn scans_see_all_shards_in_key_order() -> TestResult {
         .await?;
     nodes[0].put("scam", "just before").await?;
     nodes[0].put("scan0", "just behind").await?;
-    let shards: std::collections::BTreeSet<u32> =
-        (0..KEYS).map(|number| shard_of(&status, &key(number)).unwrap()).collect();
+    let shards: std::collections::BTreeSet<u32> = (0..KEYS)
+        .map(|number| shard_of(&status, &key(number)).unwrap())
+        .collect();
     assert_eq!(shards.len(), 8, "the keys lie in all shards");
 
-    let all = ScanRequest { prefix: "scan/".into(), ..ScanRequest::default() };
+    let all = ScanRequest {
+        prefix: "scan/".into(),
+        ..ScanRequest::default()
+    };
     for node in &nodes {
         let pages = node.scan(all.clone()).await?;
-        let found: Vec<(Bytes, Bytes)> =
-            pairs(&pages).into_iter().map(|pair| (pair.key.clone(), pair.value.clone())).collect();
+        let found: Vec<(Bytes, Bytes)> = pairs(&pages)
+            .into_iter()
+            .map(|pair| (pair.key.clone(), pair.value.clone()))
+            .collect();
         assert!(found.is_sorted(), "through {}", node.address);
-        assert_eq!(found, expected.clone().into_iter().collect::<Vec<_>>(), "through {}", node.address);
-        assert!(pages.len() >= 4, "{KEYS} keys came in {} pages", pages.len());
+        assert_eq!(
+            found,
+            expected.clone().into_iter().collect::<Vec<_>>(),
+            "through {}",
+            node.address
+        );
+        assert!(
+            pages.len() >= 4,
+            "{KEYS} keys came in {} pages",
+            pages.len()
+        );
         assert!(pages.iter().all(|page| page.pairs.len() <= 1000));
         assert!(pairs(&pages).iter().all(|pair| pair.version > 0));
     }
 
     let (start, end): (Bytes, Bytes) = ("scan/4".into(), "scan/c0".into());
-    let range = ScanRequest { start: start.clone(), end: end.clone(), ..ScanRequest::default() };
+    let range = ScanRequest {
+        start: start.clone(),
+        end: end.clone(),
+        ..ScanRequest::default()
+    };
     let pages = nodes[1].scan(range.clone()).await?;
     let inside: Vec<&Bytes> = expected.range(start..end).map(|(key, _)| key).collect();
-    assert_eq!(pairs(&pages).iter().map(|pair| &pair.key).collect::<Vec<_>>(), inside);
+    assert_eq!(
+        pairs(&pages)
+            .iter()
+            .map(|pair| &pair.key)
+            .collect::<Vec<_>>(),
+        inside
+    );
 
-    let limited = ScanRequest { limit: 1234, keys_only: true, ..range.clone() };
+    let limited = ScanRequest {
+        limit: 1234,
+        keys_only: true,
+        ..range.clone()
+    };
     let pages = nodes[2].scan(limited).await?;
-    assert_eq!(pairs(&pages).iter().map(|pair| &pair.key).collect::<Vec<_>>(), inside[..1234]);
-    assert!(pairs(&pages).iter().all(|pair| pair.value.is_empty()), "keys_only leaves values out");
+    assert_eq!(
+        pairs(&pages)
+            .iter()
+            .map(|pair| &pair.key)
+            .collect::<Vec<_>>(),
+        inside[..1234]
+    );
+    assert!(
+        pairs(&pages).iter().all(|pair| pair.value.is_empty()),
+        "keys_only leaves values out"
+    );
 
-    let narrowed = ScanRequest { prefix: "scan/4".into(), ..range.clone() };
+    let narrowed = ScanRequest {
+        prefix: "scan/4".into(),
+        ..range.clone()
+    };
     let pages = nodes[0].scan(narrowed).await?;
     assert!(!pairs(&pages).is_empty());
-    assert!(pairs(&pages).iter().all(|pair| pair.key.starts_with(b"scan/4")));
+    assert!(
+        pairs(&pages)
+            .iter()
+            .all(|pair| pair.key.starts_with(b"scan/4"))
+    );
 
-    let nothing = ScanRequest { start: "scan/c0".into(), end: "scan/4".into(), ..ScanRequest::default() };
+    let nothing = ScanRequest {
+        start: "scan/c0".into(),
+        end: "scan/4".into(),
+        ..ScanRequest::default()
+    };
     assert!(pairs(&nodes[0].scan(nothing).await?).is_empty());
 
     let client = cluster.client(true).await?;
@@ -97,13 +151,26 @@ async fn a_page_is_bounded_by_bytes_as_well() -> TestResult {
     let cluster = TestCluster::of_any_size().await?;
     let node = cluster.node(1)?;
     for number in 0..20 {
-        node.put(&format!("big/{number:02}"), vec![b'x'; 300_000]).await?;
+        node.put(&format!("big/{number:02}"), vec![b'x'; 300_000])
+            .await?;
     }
-    let pages = node.scan(ScanRequest { prefix: "big/".into(), ..ScanRequest::default() }).await?;
+    let pages = node
+        .scan(ScanRequest {
+            prefix: "big/".into(),
+            ..ScanRequest::default()
+        })
+        .await?;
     assert_eq!(pairs(&pages).len(), 20);
     for page in &pages {
-        let bytes: usize = page.pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-        assert!(bytes <= 1024 * 1024 || page.pairs.len() == 1, "a page of {bytes} bytes");
+        let bytes: usize = page
+            .pairs
+            .iter()
+            .map(|pair| pair.key.len() + pair.value.len())
+            .sum();
+        assert!(
+            bytes <= 1024 * 1024 || page.pairs.len() == 1,
+            "a page of {bytes} bytes"
+        );
     }
     Ok(())
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use cirrus_proto::Reason;
 use cirrus_proto::v1::{
-    CallRequest, CallResponse, KillCallRequest, ListRunningCallsRequest, LuaValue, PutRequest, ReadConsistency,
+    CallRequest, CallResponse, KillCallRequest, ListRunningCallsRequest, LuaValue, PutRequest,
+    ReadConsistency,
 };
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::{NodeClient, reason};
@@ -57,7 +58,11 @@ fn request(function: &str, arguments: &[LuaValue], consistency: ReadConsistency)
     CallRequest {
         procedure: format!("bank.{function}"),
         key: "{a}1".into(),
-        more_keys: if function == "sum" || function == "move" { vec!["{a}2".into()] } else { vec![] },
+        more_keys: if function == "sum" || function == "move" {
+            vec!["{a}2".into()]
+        } else {
+            vec![]
+        },
         values: arguments.to_vec(),
         typed_result: true,
         consistency: consistency.into(),
@@ -78,30 +83,76 @@ async fn and_leaves_the_log_as_it_is() -> TestResult {
     let cluster = TestCluster::three_nodes().await?;
     let nodes = cluster.all_nodes()?;
     let library = nodes[0].upload("bank", LIBRARY).await?;
-    let declared: Vec<_> = library.declarations.iter().map(|one| (&*one.name, one.read_only, one.keys.len())).collect();
-    assert_eq!(declared, [("cheat", true, 0), ("endless", true, 0), ("move", false, 2), ("sum", true, 2)]);
+    let declared: Vec<_> = library
+        .declarations
+        .iter()
+        .map(|one| (&*one.name, one.read_only, one.keys.len()))
+        .collect();
+    assert_eq!(
+        declared,
+        [
+            ("cheat", true, 0),
+            ("endless", true, 0),
+            ("move", false, 2),
+            ("sum", true, 2)
+        ]
+    );
 
     let large = (1_i64 << 53) + 1;
-    let moved = call(&nodes[1], request("move", &[(large + 1).into()], ReadConsistency::Unspecified)).await?;
+    let moved = call(
+        &nodes[1],
+        request("move", &[(large + 1).into()], ReadConsistency::Unspecified),
+    )
+    .await?;
     assert_eq!(moved.value, Some((large + 1).to_string().into()));
     let shard_id = cluster.shard_of("{a}1").await?;
     let leader = cluster.node(cluster.leader_of_shard(shard_id).await?)?;
     let before = last_index(&leader, shard_id).await?;
     for node in &nodes {
-        for consistency in [ReadConsistency::Unspecified, ReadConsistency::Linearizable, ReadConsistency::Lease] {
-            let answer = call(node, CallRequest { trace: true, ..request("sum", &[], consistency) }).await?;
-            assert_eq!((answer.value, answer.library_version), (Some(large.into()), 1));
+        for consistency in [
+            ReadConsistency::Unspecified,
+            ReadConsistency::Linearizable,
+            ReadConsistency::Lease,
+        ] {
+            let answer = call(
+                node,
+                CallRequest {
+                    trace: true,
+                    ..request("sum", &[], consistency)
+                },
+            )
+            .await?;
+            assert_eq!(
+                (answer.value, answer.library_version),
+                (Some(large.into()), 1)
+            );
             assert_eq!(answer.steps.len(), 2, "{:?}", answer.steps);
         }
-        let cheated = call(node, request("cheat", &[], ReadConsistency::Unspecified)).await.unwrap_err();
+        let cheated = call(node, request("cheat", &[], ReadConsistency::Unspecified))
+            .await
+            .unwrap_err();
         assert_eq!(reason(&cheated), Some(Reason::ReadOnly), "{cheated:?}");
-        let not_read = call(node, request("move", &[1.into()], ReadConsistency::Stale)).await.unwrap_err();
+        let not_read = call(node, request("move", &[1.into()], ReadConsistency::Stale))
+            .await
+            .unwrap_err();
         assert_eq!(reason(&not_read), Some(Reason::NotReadOnly), "{not_read:?}");
         // A call is refused before it runs if an argument is invalid.
-        let refused = call(node, request("sum", &[1.into(), LuaValue::default()], ReadConsistency::Stale)).await;
+        let refused = call(
+            node,
+            request(
+                "sum",
+                &[1.into(), LuaValue::default()],
+                ReadConsistency::Stale,
+            ),
+        )
+        .await;
         assert_eq!(reason(&refused.unwrap_err()), Some(Reason::InvalidField));
     }
-    assert_eq!(last_index(&leader, shard_id).await?, before, "reads have entered the log");
+    assert_eq!(
+        last_index(&leader, shard_id).await?,
+        before,
+        "reads have entered the log"
+    );
     assert_eq!(nodes[0].value("{a}1").await?, Some(b"-1".to_vec()));
 
     // After the declaration is removed, the next call through any node may write.
@@ -118,13 +169,21 @@ async fn and_leaves_the_log_as_it_is() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn and_needs_no_majority_where_stale_will_do() -> TestResult {
     let config = "[limits]\ncall_cpu_ms = 60000\n".to_owned();
-    let options = ClusterOptions { shards: 1, config, ..ClusterOptions::default() };
+    let options = ClusterOptions {
+        shards: 1,
+        config,
+        ..ClusterOptions::default()
+    };
     let mut cluster = TestCluster::start(options).await?;
     cluster.node(1)?.upload("bank", LIBRARY).await?;
     cluster.node(1)?.put("{a}1", "3").await?;
     cluster.node(1)?.put("{a}2", "4").await?;
     let leader = cluster.leader_of_shard(1).await?;
-    let survivor = cluster.node_ids().into_iter().find(|&node_id| node_id != leader).unwrap();
+    let survivor = cluster
+        .node_ids()
+        .into_iter()
+        .find(|&node_id| node_id != leader)
+        .unwrap();
     let node = NodeClient::new(&cluster.endpoint(survivor)?, Duration::from_secs(50))?;
     eventually("the survivor-to-be has all", async || {
         let answer = call(&node, request("sum", &[], ReadConsistency::Stale)).await?;
@@ -138,16 +197,42 @@ async fn and_needs_no_majority_where_stale_will_do() -> TestResult {
     let endless = request("endless", &[], ReadConsistency::Stale);
     let called = tokio::spawn(async move { call(&caller, endless).await });
     let running = eventually("the call is listed", async || {
-        let running = node.procedures.clone().list_running_calls(ListRunningCallsRequest {}).await?.into_inner();
+        let running = node
+            .procedures
+            .clone()
+            .list_running_calls(ListRunningCallsRequest {})
+            .await?
+            .into_inner();
         running.calls.into_iter().next().context("no call runs")
     })
     .await?;
-    assert_eq!((running.node_id, running.shard_id, &*running.procedure), (survivor, 1, "bank.endless"));
-    let kill = KillCallRequest { call_id: running.call_id };
-    assert!(cluster.node(leader)?.procedures.clone().kill_call(kill).await?.into_inner().killed);
-    assert_eq!(reason(&called.await?.unwrap_err()), Some(Reason::CallKilled));
+    assert_eq!(
+        (running.node_id, running.shard_id, &*running.procedure),
+        (survivor, 1, "bank.endless")
+    );
+    let kill = KillCallRequest {
+        call_id: running.call_id,
+    };
+    assert!(
+        cluster
+            .node(leader)?
+            .procedures
+            .clone()
+            .kill_call(kill)
+            .await?
+            .into_inner()
+            .killed
+    );
+    assert_eq!(
+        reason(&called.await?.unwrap_err()),
+        Some(Reason::CallKilled)
+    );
 
-    for node_id in cluster.node_ids().into_iter().filter(|&node_id| node_id != survivor) {
+    for node_id in cluster
+        .node_ids()
+        .into_iter()
+        .filter(|&node_id| node_id != survivor)
+    {
         cluster.kill9(node_id).await?;
     }
     let answer = call(&node, request("sum", &[], ReadConsistency::Stale)).await?;
@@ -155,7 +240,10 @@ async fn and_needs_no_majority_where_stale_will_do() -> TestResult {
     let impatient = NodeClient::new(&cluster.endpoint(survivor)?, Duration::from_secs(2))?;
     for consistency in [ReadConsistency::Unspecified, ReadConsistency::Lease] {
         let refused = call(&impatient, request("sum", &[], consistency)).await;
-        assert!(refused.is_err(), "a minority answered {refused:?} as if it were current");
+        assert!(
+            refused.is_err(),
+            "a minority answered {refused:?} as if it were current"
+        );
     }
     Ok(())
 }
@@ -165,12 +253,22 @@ async fn and_only_once_if_it_is_stopped_after_it_found_an_expired_value() -> Tes
     let cluster = TestCluster::three_nodes().await?;
     let node = cluster.node(1)?;
     node.upload("bank", LIBRARY).await?;
-    let short_lived = PutRequest { key: "{a}1".into(), value: "1".into(), ttl_ms: 50, ..PutRequest::default() };
+    let short_lived = PutRequest {
+        key: "{a}1".into(),
+        value: "1".into(),
+        ttl_ms: 50,
+        ..PutRequest::default()
+    };
     node.put_request(short_lived).await?;
     tokio::time::sleep(Duration::from_millis(60)).await;
     // If a call's answer depends on an expired value, the node stores the shard's clock, so that later leaders agree that the value has
     // expired, and then runs the call again. This call is stopped before it has an answer, so it must not run again.
-    let stopped = call(&node, request("endless", &[], ReadConsistency::Linearizable)).await.unwrap_err();
+    let stopped = call(
+        &node,
+        request("endless", &[], ReadConsistency::Linearizable),
+    )
+    .await
+    .unwrap_err();
     assert_eq!(reason(&stopped), Some(Reason::CallTimeout));
     let mut runs = 0.0;
     for node_id in cluster.node_ids() {

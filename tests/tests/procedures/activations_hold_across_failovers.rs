@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
-use cirrus_proto::v1::{ActivateLibraryRequest, CallRequest, RollbackLibraryRequest, UploadLibraryRequest};
+use cirrus_proto::v1::{
+    ActivateLibraryRequest, CallRequest, RollbackLibraryRequest, UploadLibraryRequest,
+};
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::tier::size;
@@ -43,7 +45,12 @@ struct Call {
 }
 
 /// Changes a library's active version repeatedly. No other client changes that library.
-async fn change(client: Client, library: String, done: Arc<AtomicUsize>, stop: Arc<AtomicBool>) -> Result<Vec<Change>> {
+async fn change(
+    client: Client,
+    library: String,
+    done: Arc<AtomicUsize>,
+    stop: Arc<AtomicBool>,
+) -> Result<Vec<Change>> {
     let mut uploaded = 0;
     let mut active = 0;
     let mut changes = Vec::new();
@@ -57,23 +64,55 @@ async fn change(client: Client, library: String, done: Arc<AtomicUsize>, stop: A
             0 | 1 if uploaded < UPLOADS => {
                 let stage_only = round % 4 == 1;
                 let source = source(uploaded + 1).into_bytes().into();
-                let request = UploadLibraryRequest { name, source, stage_only, ..Default::default() };
-                let answer = client.admin().upload_library_with(request).await.context("an upload")?;
+                let request = UploadLibraryRequest {
+                    name,
+                    source,
+                    stage_only,
+                    ..Default::default()
+                };
+                let answer = client
+                    .admin()
+                    .upload_library_with(request)
+                    .await
+                    .context("an upload")?;
                 uploaded += 1;
-                assert_eq!(answer.library.unwrap().version, uploaded, "an upload that is repeated happens once");
+                assert_eq!(
+                    answer.library.unwrap().version,
+                    uploaded,
+                    "an upload that is repeated happens once"
+                );
                 let now = answer.activation.unwrap().active_version;
                 assert_eq!(now, if stage_only { active } else { uploaded });
                 now
             }
             3 => {
-                let request = RollbackLibraryRequest { name, ..Default::default() };
-                let answer = client.admin().rollback_library(request).await.context("a rollback")?;
-                assert_eq!(answer.undone.unwrap().active_version, active, "no activation but this client's");
+                let request = RollbackLibraryRequest {
+                    name,
+                    ..Default::default()
+                };
+                let answer = client
+                    .admin()
+                    .rollback_library(request)
+                    .await
+                    .context("a rollback")?;
+                assert_eq!(
+                    answer.undone.unwrap().active_version,
+                    active,
+                    "no activation but this client's"
+                );
                 answer.activation.unwrap().active_version
             }
             _ => {
-                let version = if round % 4 == 2 { uploaded } else { 1 + round % uploaded };
-                let request = ActivateLibraryRequest { name, version, ..Default::default() };
+                let version = if round % 4 == 2 {
+                    uploaded
+                } else {
+                    1 + round % uploaded
+                };
+                let request = ActivateLibraryRequest {
+                    name,
+                    version,
+                    ..Default::default()
+                };
                 client
                     .admin()
                     .activate_library(request)
@@ -84,7 +123,11 @@ async fn change(client: Client, library: String, done: Arc<AtomicUsize>, stop: A
                     .active_version
             }
         };
-        changes.push(Change { began, ended: Instant::now(), active });
+        changes.push(Change {
+            began,
+            ended: Instant::now(),
+            active,
+        });
         tokio::time::sleep(Duration::from_millis(size(80, 0))).await;
         done.fetch_add(1, Ordering::SeqCst);
     }
@@ -101,15 +144,23 @@ async fn call(
     let mut calls = Vec::new();
     while !stop.load(Ordering::SeqCst) {
         let began = Instant::now();
-        let request =
-            CallRequest { procedure: format!("{library}.run"), key: key.clone().into(), ..Default::default() };
+        let request = CallRequest {
+            procedure: format!("{library}.run"),
+            key: key.clone().into(),
+            ..Default::default()
+        };
         let answer = client.raw().send(request).await.context("a call")?;
         let ended = Instant::now();
         let text = String::from_utf8(answer.result.to_vec())?;
         let (version, sum) = text.split_once(' ').context("version and sum")?;
         let version = version.parse()?;
         assert_eq!(answer.library_version, version);
-        calls.push(Call { began, ended, version, sum: sum.parse()? });
+        calls.push(Call {
+            began,
+            ended,
+            version,
+            sum: sum.parse()?,
+        });
         tokio::time::sleep(Duration::from_millis(size(80, 0))).await;
         done.fetch_add(1, Ordering::SeqCst);
     }
@@ -119,24 +170,45 @@ async fn call(
 /// Whether the version that a call ran may have been active during the call. It may have been activated by the last change that was
 /// acknowledged before the call began, or by a change that ran at the same time as the call.
 fn was_active(changes: &[Change], call: &Call) -> bool {
-    let settled = changes.iter().rposition(|change| change.ended < call.began).unwrap_or(0);
-    changes[settled..].iter().take_while(|change| change.began < call.ended).any(|change| change.active == call.version)
+    let settled = changes
+        .iter()
+        .rposition(|change| change.ended < call.began)
+        .unwrap_or(0);
+    changes[settled..]
+        .iter()
+        .take_while(|change| change.began < call.ended)
+        .any(|change| change.active == call.version)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_runs_what_was_active() -> TestResult {
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions {
+        shards: 2,
+        ..ClusterOptions::default()
+    })
+    .await?;
     let done = Arc::new(AtomicUsize::new(0));
     let stop = Arc::new(AtomicBool::new(false));
     let mut changers = JoinSet::new();
     let mut callers = JoinSet::new();
     for library in 0..LIBRARIES {
         let name = format!("library{library}");
-        let changer = change(cluster.client(true).await?, name.clone(), done.clone(), stop.clone());
+        let changer = change(
+            cluster.client(true).await?,
+            name.clone(),
+            done.clone(),
+            stop.clone(),
+        );
         changers.spawn(async move { (library, changer.await) });
     }
     eventually("each library is there", async || {
-        let count = cluster.client(true).await?.admin().list_libraries().await?.len();
+        let count = cluster
+            .client(true)
+            .await?
+            .admin()
+            .list_libraries()
+            .await?
+            .len();
         ensure!(count == LIBRARIES, "{count} libraries");
         Ok(())
     })
@@ -145,7 +217,13 @@ async fn every_call_runs_what_was_active() -> TestResult {
         for _ in 0..size(4, 8) {
             let name = format!("library{library}");
             let key = format!("key{library}");
-            let caller = call(cluster.client(true).await?, name, key, done.clone(), stop.clone());
+            let caller = call(
+                cluster.client(true).await?,
+                name,
+                key,
+                done.clone(),
+                stop.clone(),
+            );
             callers.spawn(async move { (library, caller.await) });
         }
     }
@@ -175,19 +253,43 @@ async fn every_call_runs_what_was_active() -> TestResult {
     while let Some(caller) = callers.join_next().await {
         let (library, calls) = caller?;
         for call in calls? {
-            assert!(was_active(&changes[library], &call), "{call:?} among {:#?}", changes[library]);
-            assert!(sums[library].insert(call.sum), "the sum {} was given twice", call.sum);
+            assert!(
+                was_active(&changes[library], &call),
+                "{call:?} among {:#?}",
+                changes[library]
+            );
+            assert!(
+                sums[library].insert(call.sum),
+                "the sum {} was given twice",
+                call.sum
+            );
         }
     }
     let made: usize = changes.iter().map(Vec::len).sum();
-    eprintln!("{made} changes of versions, {} calls", sums.iter().map(BTreeSet::len).sum::<usize>());
+    eprintln!(
+        "{made} changes of versions, {} calls",
+        sums.iter().map(BTreeSet::len).sum::<usize>()
+    );
     for library in 0..LIBRARIES {
-        assert_eq!(sums[library], (1..=sums[library].len()).collect(), "every acknowledged call counted once");
+        assert_eq!(
+            sums[library],
+            (1..=sums[library].len()).collect(),
+            "every acknowledged call counted once"
+        );
         let value = cluster.node(1)?.value(&format!("key{library}")).await?;
         assert_eq!(value, Some(sums[library].len().to_string().into_bytes()));
-        let listed = cluster.client(true).await?.admin().list_library_versions(format!("library{library}")).await?;
+        let listed = cluster
+            .client(true)
+            .await?
+            .admin()
+            .list_library_versions(format!("library{library}"))
+            .await?;
         let last = changes[library].last().context("a change")?;
-        assert_eq!(listed.activation.unwrap().active_version, last.active, "what was acknowledged last stays");
+        assert_eq!(
+            listed.activation.unwrap().active_version,
+            last.active,
+            "what was acknowledged last stays"
+        );
     }
     Ok(())
 }
@@ -196,7 +298,11 @@ async fn every_call_runs_what_was_active() -> TestResult {
 fn a_version_that_was_not_active_is_noticed() {
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
-    let change = |began, ended, active| Change { began: at(began), ended: at(ended), active };
+    let change = |began, ended, active| Change {
+        began: at(began),
+        ended: at(ended),
+        active,
+    };
     let changes = [change(0, 10, 1), change(20, 30, 2), change(40, 50, 1)];
     for (began, ended, version, expected) in [
         (12, 18, 1, true),
@@ -207,7 +313,12 @@ fn a_version_that_was_not_active_is_noticed() {
         (32, 60, 2, true),
         (55, 60, 2, false),
     ] {
-        let call = Call { began: at(began), ended: at(ended), version, sum: 1 };
+        let call = Call {
+            began: at(began),
+            ended: at(ended),
+            version,
+            sum: 1,
+        };
         assert_eq!(was_active(&changes, &call), expected, "{call:?}");
     }
 }

@@ -39,36 +39,59 @@ function again(user)
 end"#;
 
 async fn start() -> Result<(TestCluster, Client)> {
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, ..ClusterOptions::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
     let client = cluster.client(true).await?;
     client.admin().upload_library("app", LIBRARY).await?;
     Ok((cluster, client))
 }
 
 async fn call(client: &Client, function: &str, user: &str, arguments: &[&str]) -> Result<()> {
-    client.raw().send(call_request(&format!("app.{function}"), user, arguments)).await?;
+    client
+        .raw()
+        .send(call_request(&format!("app.{function}"), user, arguments))
+        .await?;
     Ok(())
 }
 
 async fn number(client: &Client, key: &str) -> Result<u64> {
-    Ok(std::str::from_utf8(&client.get(key.to_owned()).await?.context("it is missing")?)?.parse()?)
+    Ok(
+        std::str::from_utf8(&client.get(key.to_owned()).await?.context("it is missing")?)?
+            .parse()?,
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_handlers_count_against_the_sender() -> TestResult {
     let (cluster, client) = start().await?;
     for receiver in 0..6 {
-        call(&client, "mail", "eve", &[&format!("victim{receiver}"), "spin"]).await?;
+        call(
+            &client,
+            "mail",
+            "eve",
+            &[&format!("victim{receiver}"), "spin"],
+        )
+        .await?;
     }
     eventually("eve is suspended", async || {
-        let listed = cluster.command_line().succeeds(&["proc", "timers", "--user", "eve"]).await?;
+        let listed = cluster
+            .command_line()
+            .succeeds(&["proc", "timers", "--user", "eve"])
+            .await?;
         ensure!(listed.contains("PROCEDURE_SUSPENDED"), "{listed}");
         Ok(())
     })
     .await?;
     call(&client, "mail", "ada", &["victim0", "hello"]).await?;
     eventually("ada's message has been tried", async || {
-        let listed = cluster.command_line().succeeds(&["proc", "timers", "--user", "ada"]).await?;
+        let listed = cluster
+            .command_line()
+            .succeeds(&["proc", "timers", "--user", "ada"])
+            .await?;
         ensure!(!listed.contains("waiting"), "{listed}");
         Ok(())
     })
@@ -83,8 +106,14 @@ async fn one_users_slow_timers_do_not_run_before_all_others() -> TestResult {
     call(&client, "arm", "eve", &["300", "0.02"]).await?;
     call(&client, "arm", "bob", &["1", "0"]).await?;
     let before = number(&client, "turns").await.unwrap_or(0);
-    let turn = eventually("bob's timer has run", async || number(&client, "{bob}turn").await).await?;
-    assert!(turn < (before + 50).min(300), "it was number {turn}, and was set after {before}");
+    let turn = eventually("bob's timer has run", async || {
+        number(&client, "{bob}turn").await
+    })
+    .await?;
+    assert!(
+        turn < (before + 50).min(300),
+        "it was number {turn}, and was set after {before}"
+    );
     Ok(())
 }
 
@@ -92,7 +121,9 @@ async fn one_users_slow_timers_do_not_run_before_all_others() -> TestResult {
 async fn handlers_keep_to_their_users_quota() -> TestResult {
     let (cluster, client) = start().await?;
     let cirrus = cluster.command_line();
-    cirrus.succeeds(&["quota", "set", "eve", "--requests-per-second", "2"]).await?;
+    cirrus
+        .succeeds(&["quota", "set", "eve", "--requests-per-second", "2"])
+        .await?;
     let began = std::time::Instant::now();
     call(&client, "arm", "eve", &["100", "0"]).await?;
     let turns = eventually("some have run", async || {
@@ -101,8 +132,14 @@ async fn handlers_keep_to_their_users_quota() -> TestResult {
         Ok(turns)
     })
     .await?;
-    assert!(turns <= 2 * began.elapsed().as_secs() + 6, "{turns} ran in {:?}", began.elapsed());
-    cirrus.succeeds(&["quota", "set", "eve", "--requests-per-second", "100000"]).await?;
+    assert!(
+        turns <= 2 * began.elapsed().as_secs() + 6,
+        "{turns} ran in {:?}",
+        began.elapsed()
+    );
+    cirrus
+        .succeeds(&["quota", "set", "eve", "--requests-per-second", "100000"])
+        .await?;
     eventually("all have run", async || {
         ensure!(number(&client, "turns").await? == 100);
         Ok(())
@@ -116,8 +153,16 @@ async fn an_operator_can_drop_a_timer_that_keeps_setting_itself() -> TestResult 
     let (cluster, client) = start().await?;
     call(&client, "again", "eve", &[]).await?;
     let cirrus = cluster.command_line();
-    assert_eq!(cirrus.succeeds(&["proc", "timers", "drop", "--user", "eve", "--name", "again"]).await?, "dropped 1\n");
-    assert_eq!(cirrus.json(&["proc", "timers"]).await?["timers"], serde_json::json!([]));
+    assert_eq!(
+        cirrus
+            .succeeds(&["proc", "timers", "drop", "--user", "eve", "--name", "again"])
+            .await?,
+        "dropped 1\n"
+    );
+    assert_eq!(
+        cirrus.json(&["proc", "timers"]).await?["timers"],
+        serde_json::json!([])
+    );
     Ok(())
 }
 
@@ -125,19 +170,49 @@ async fn an_operator_can_drop_a_timer_that_keeps_setting_itself() -> TestResult 
 async fn a_dry_run_shows_them_and_stores_none() -> TestResult {
     let (cluster, _client) = start().await?;
     let cirrus = cluster.command_line();
-    let shown = cirrus.run(&["proc", "call", "app.mail", "--key", "ada", "bob", "hello", "--dry-run"]).await?.errors;
-    assert!(shown.contains("send message") && shown.contains("app.receive"), "{shown}");
-    let answer = cirrus.json(&["proc", "call", "app.again", "--key", "ada", "--dry-run"]).await?;
+    let shown = cirrus
+        .run(&[
+            "proc",
+            "call",
+            "app.mail",
+            "--key",
+            "ada",
+            "bob",
+            "hello",
+            "--dry-run",
+        ])
+        .await?
+        .errors;
+    assert!(
+        shown.contains("send message") && shown.contains("app.receive"),
+        "{shown}"
+    );
+    let answer = cirrus
+        .json(&["proc", "call", "app.again", "--key", "ada", "--dry-run"])
+        .await?;
     assert_eq!(answer["timers"][0]["name"], "again");
-    assert_eq!(cirrus.json(&["proc", "timers"]).await?["timers"], serde_json::json!([]));
+    assert_eq!(
+        cirrus.json(&["proc", "timers"]).await?["timers"],
+        serde_json::json!([])
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handler_of_messages_cannot_be_scheduled() -> TestResult {
     let (cluster, _client) = start().await?;
-    let refused =
-        cluster.command_line().fails(&["proc", "schedule", "app.receive", "--every", "1s", "--key", "ada"]).await?;
+    let refused = cluster
+        .command_line()
+        .fails(&[
+            "proc",
+            "schedule",
+            "app.receive",
+            "--every",
+            "1s",
+            "--key",
+            "ada",
+        ])
+        .await?;
     assert!(refused.contains("only messages can call it"), "{refused}");
     Ok(())
 }

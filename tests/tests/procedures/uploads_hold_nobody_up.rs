@@ -26,7 +26,10 @@ fn joined_constants() -> String {
 }
 
 /// Returns the longest time that one of the writers waited for an answer while `meanwhile` ran.
-async fn longest_gap(cluster: &TestCluster, meanwhile: impl Future<Output = ()>) -> Result<Duration> {
+async fn longest_gap(
+    cluster: &TestCluster,
+    meanwhile: impl Future<Output = ()>,
+) -> Result<Duration> {
     let stop = Arc::new(AtomicBool::new(false));
     let client = cluster.client(true).await?;
     let writers: Vec<_> = (0..WRITERS)
@@ -36,7 +39,10 @@ async fn longest_gap(cluster: &TestCluster, meanwhile: impl Future<Output = ()>)
                 let mut longest = Duration::ZERO;
                 while !stop.load(Relaxed) {
                     let began = Instant::now();
-                    client.put(format!("writer{writer}"), "value").await.unwrap();
+                    client
+                        .put(format!("writer{writer}"), "value")
+                        .await
+                        .unwrap();
                     longest = longest.max(began.elapsed());
                     tokio::time::sleep(Duration::from_millis(2)).await;
                 }
@@ -71,14 +77,21 @@ async fn of_sources_that_the_compiler_would_take_long_for() -> TestResult {
         while began.elapsed() < Duration::from_secs(10) {
             // Loading the library takes about as much memory as a call may use, so the node may refuse it.
             if let Err(refused) = node.upload("large", source.as_str()).await {
-                assert_eq!(reason(&refused), Some(Reason::LibraryInvalid), "{refused:?}");
+                assert_eq!(
+                    reason(&refused),
+                    Some(Reason::LibraryInvalid),
+                    "{refused:?}"
+                );
             }
             uploads += 1;
         }
     })
     .await?;
     eprintln!("{uploads} uploads: the longest gap is {gap:?}, without them {undisturbed:?}");
-    assert!(gap < Duration::from_secs(1) + 3 * undisturbed, "{gap:?}, without uploads {undisturbed:?}");
+    assert!(
+        gap < Duration::from_secs(1) + 3 * undisturbed,
+        "{gap:?}, without uploads {undisturbed:?}"
+    );
     for (node_id, before) in (1..).zip(before) {
         let grown = resident(node_id)?.saturating_sub(before) / MIB;
         eprintln!("node {node_id} grew by {grown} MiB");

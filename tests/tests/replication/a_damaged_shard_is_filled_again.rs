@@ -21,7 +21,10 @@ fn manifest(directory: &Path) -> anyhow::Result<PathBuf> {
         if path.is_dir() {
             return manifest(&path);
         }
-        if path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("MANIFEST")) {
+        if path
+            .file_name()
+            .is_some_and(|name| name.to_string_lossy().starts_with("MANIFEST"))
+        {
             return Ok(path);
         }
     }
@@ -30,10 +33,18 @@ fn manifest(directory: &Path) -> anyhow::Result<PathBuf> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn its_node_serves_on_and_its_leader_fills_it() -> TestResult {
-    let options = ClusterOptions { shards: 2, config: SHORT_LOG.to_owned(), ..ClusterOptions::default() };
+    let options = ClusterOptions {
+        shards: 2,
+        config: SHORT_LOG.to_owned(),
+        ..ClusterOptions::default()
+    };
     let mut cluster = TestCluster::start(options).await?;
     let status = cluster.status().await?;
-    let keys = [keys_of_shard(&status, 1, "one", 300), keys_of_shard(&status, 2, "two", 300)].concat();
+    let keys = [
+        keys_of_shard(&status, 1, "one", 300),
+        keys_of_shard(&status, 2, "two", 300),
+    ]
+    .concat();
     for key in &keys {
         cluster.node(1)?.put(key, "value").await?;
     }
@@ -54,15 +65,24 @@ async fn its_node_serves_on_and_its_leader_fills_it() -> TestResult {
             ensure!(code == 503, "{code} {reason}");
             let status = cluster.node(3)?.status().await?;
             let (lost, sound) = (shard_status(&status, 1)?, shard_status(&status, 2)?);
-            ensure!(lost.role == "lost" && !lost.problem.is_empty() && sound.role != "none", "{lost:?} {sound:?}");
+            ensure!(
+                lost.role == "lost" && !lost.problem.is_empty() && sound.role != "none",
+                "{lost:?} {sound:?}"
+            );
             Ok(())
         })
         .await?;
         for other in [1, 2] {
             cluster.resume(other)?;
         }
-        cluster.wait_ready().await.with_context(|| damage.to_owned())?;
-        cluster.identical_replicas(vec![]).await.with_context(|| damage.to_owned())?;
+        cluster
+            .wait_ready()
+            .await
+            .with_context(|| damage.to_owned())?;
+        cluster
+            .identical_replicas(vec![])
+            .await
+            .with_context(|| damage.to_owned())?;
     }
     Ok(())
 }
@@ -71,7 +91,11 @@ async fn its_node_serves_on_and_its_leader_fills_it() -> TestResult {
 /// fail while a shard has only one copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_with_one_copy_left_is_not_called_whole() -> TestResult {
-    let options = ClusterOptions { shards: 2, config: SHORT_LOG.to_owned(), ..ClusterOptions::default() };
+    let options = ClusterOptions {
+        shards: 2,
+        config: SHORT_LOG.to_owned(),
+        ..ClusterOptions::default()
+    };
     let mut cluster = TestCluster::start(options).await?;
     let keys = keys_of_shard(&cluster.status().await?, 1, "one", 300);
     for key in &keys {
@@ -85,17 +109,28 @@ async fn a_shard_with_one_copy_left_is_not_called_whole() -> TestResult {
         cluster.start_again(node_id)?;
     }
     eventually("node 3 knows that its copy is the last", async || {
-        let lost = shard_status(&cluster.node(3)?.status().await?, 1)?.lost_voters.clone();
+        let lost = shard_status(&cluster.node(3)?.status().await?, 1)?
+            .lost_voters
+            .clone();
         ensure!(lost == [1, 2], "{lost:?}");
         Ok(())
     })
     .await?;
-    let found = verify(&cluster.client(false).await?, vec![1]).await?.remove(0);
+    let found = verify(&cluster.client(false).await?, vec![1])
+        .await?
+        .remove(0);
     assert_eq!(found.outcome(), VerifyOutcome::Incomplete, "{found:?}");
-    let without: Vec<u64> =
-        found.replicas.iter().filter(|replica| !replica.problem.is_empty()).map(|replica| replica.node_id).collect();
+    let without: Vec<u64> = found
+        .replicas
+        .iter()
+        .filter(|replica| !replica.problem.is_empty())
+        .map(|replica| replica.node_id)
+        .collect();
     assert_eq!(without, [1, 2], "{found:?}");
-    let copy = cluster.node(3)?.get(&keys[0], ReadConsistency::Stale).await?;
+    let copy = cluster
+        .node(3)?
+        .get(&keys[0], ReadConsistency::Stale)
+        .await?;
     assert_eq!(copy.value, "value");
     Ok(())
 }

@@ -23,10 +23,18 @@ const VALUE_BYTES: usize = 1_000_000;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: large data"]
 async fn a_follower_that_was_down_catches_up_under_constant_writes() -> TestResult {
-    let options = ClusterOptions { shards: 1, config: SHORT_LOG.to_owned(), ..ClusterOptions::default() };
+    let options = ClusterOptions {
+        shards: 1,
+        config: SHORT_LOG.to_owned(),
+        ..ClusterOptions::default()
+    };
     let mut cluster = TestCluster::start(options).await?;
     let leader = cluster.leader_of_shard(1).await?;
-    let follower = cluster.node_ids().into_iter().find(|&node_id| node_id != leader).unwrap();
+    let follower = cluster
+        .node_ids()
+        .into_iter()
+        .find(|&node_id| node_id != leader)
+        .unwrap();
     cluster.kill9(follower).await?;
     let client = cluster.client(true).await?;
     futures::stream::iter(0..LARGE_VALUES)
@@ -44,27 +52,42 @@ async fn a_follower_that_was_down_catches_up_under_constant_writes() -> TestResu
     let writers = Writers::start(8, move |writer, number| {
         let client = client.clone();
         async move {
-            client.put(format!("small-{writer}"), number.to_string()).await?;
+            client
+                .put(format!("small-{writer}"), number.to_string())
+                .await?;
             Ok(())
         }
     });
     writers.wait_for(200).await?;
     cluster.restart(follower).await?;
     let (leading, following) = (cluster.node(leader)?, cluster.node(follower)?);
-    eventually("the follower has what the leader had a moment before", async || {
-        let last = shard_status(&leading.status().await?, 1)?.applied_index;
-        let applied = shard_status(&following.status().await?, 1)?.applied_index;
-        ensure!(applied + 5 >= last, "applied {applied} of {last}");
-        Ok(())
-    })
+    eventually(
+        "the follower has what the leader had a moment before",
+        async || {
+            let last = shard_status(&leading.status().await?, 1)?.applied_index;
+            let applied = shard_status(&following.status().await?, 1)?.applied_index;
+            ensure!(applied + 5 >= last, "applied {applied} of {last}");
+            Ok(())
+        },
+    )
     .await?;
-    let installed = cluster.metric(follower, "cirrus_state_installs_total").await?;
-    assert!(installed >= 1.0, "the follower caught up without a snapshot: the log was not purged");
+    let installed = cluster
+        .metric(follower, "cirrus_state_installs_total")
+        .await?;
+    assert!(
+        installed >= 1.0,
+        "the follower caught up without a snapshot: the log was not purged"
+    );
     writers.end().await?;
     cluster.identical_replicas(vec![1]).await?;
     for node_id in cluster.node_ids() {
-        let failures = cluster.metric(node_id, "cirrus_group_failures_total").await?;
-        assert!(failures == 0.0, "{failures} groups of node {node_id} failed");
+        let failures = cluster
+            .metric(node_id, "cirrus_group_failures_total")
+            .await?;
+        assert!(
+            failures == 0.0,
+            "{failures} groups of node {node_id} failed"
+        );
     }
     Ok(())
 }

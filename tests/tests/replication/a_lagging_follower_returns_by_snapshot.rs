@@ -20,11 +20,19 @@ keep_log_entries = 50
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_was_down_past_the_purge_catches_up() -> TestResult {
     let keys: usize = size(600, 3000);
-    let options = ClusterOptions { shards: 1, config: SMALL_LOG.to_owned(), ..ClusterOptions::default() };
+    let options = ClusterOptions {
+        shards: 1,
+        config: SMALL_LOG.to_owned(),
+        ..ClusterOptions::default()
+    };
     let mut cluster = TestCluster::start(options).await?;
     cluster.wait_spread().await?;
     let leader = cluster.leader_of_shard(1).await?;
-    let follower = cluster.node_ids().into_iter().find(|&node_id| node_id != leader).unwrap();
+    let follower = cluster
+        .node_ids()
+        .into_iter()
+        .find(|&node_id| node_id != leader)
+        .unwrap();
     let writer = cluster.node(leader)?;
     writer.put("deleted meanwhile", "x").await?;
     cluster.kill9(follower).await?;
@@ -50,29 +58,54 @@ async fn a_follower_that_was_down_past_the_purge_catches_up() -> TestResult {
     })
     .await?;
     let last_log_index = shard_status(&writer.status().await?, 1)?.last_log_index;
-    assert!(last_log_index > 500, "{keys} writes made only {last_log_index} log entries: too few for a purge");
+    assert!(
+        last_log_index > 500,
+        "{keys} writes made only {last_log_index} log entries: too few for a purge"
+    );
 
     cluster.restart(follower).await?;
     let node = cluster.node(follower)?;
     eventually("the follower has applied everything", async || {
         let applied = shard_status(&node.status().await?, 1)?.applied_index;
-        ensure!(applied >= last_log_index, "applied {applied} of {last_log_index}");
+        ensure!(
+            applied >= last_log_index,
+            "applied {applied} of {last_log_index}"
+        );
         Ok(())
     })
     .await?;
-    let installed = cluster.metric(follower, "cirrus_state_installs_total").await?;
-    assert!(installed >= 1.0, "the follower caught up without a snapshot: the log was not purged");
+    let installed = cluster
+        .metric(follower, "cirrus_state_installs_total")
+        .await?;
+    assert!(
+        installed >= 1.0,
+        "the follower caught up without a snapshot: the log was not purged"
+    );
 
     // A node answers stale reads from its own replica.
     for number in 0..keys {
-        let found = node.get(&format!("key-{number}"), ReadConsistency::Stale).await?;
-        assert!(found.value == value(number), "key-{number} is {found:?} on the follower");
+        let found = node
+            .get(&format!("key-{number}"), ReadConsistency::Stale)
+            .await?;
+        assert!(
+            found.value == value(number),
+            "key-{number} is {found:?} on the follower"
+        );
     }
-    let deleted = node.get("deleted meanwhile", ReadConsistency::Stale).await?;
-    assert!(!deleted.found, "a key that was deleted meanwhile came back on the follower");
+    let deleted = node
+        .get("deleted meanwhile", ReadConsistency::Stale)
+        .await?;
+    assert!(
+        !deleted.found,
+        "a key that was deleted meanwhile came back on the follower"
+    );
 
     // The follower counts as a replica again: while the other follower is down, writes need this one.
-    let other = cluster.node_ids().into_iter().find(|&node_id| node_id != leader && node_id != follower).unwrap();
+    let other = cluster
+        .node_ids()
+        .into_iter()
+        .find(|&node_id| node_id != leader && node_id != follower)
+        .unwrap();
     cluster.kill9(other).await?;
     eventually("writes go on with the returned follower", async || {
         Ok(cluster.node(follower)?.put("after", "the return").await?)

@@ -17,17 +17,28 @@ const DEADLINE: Duration = Duration::from_secs(3);
 /// Whether a node without a majority may answer a request with this error.
 fn refuses_as_it_should(status: &tonic::Status) -> bool {
     match reason(status) {
-        Some(Reason::OutcomeUnknown | Reason::NoLeader | Reason::NotLeader | Reason::DeadlineExceeded) => true,
+        Some(
+            Reason::OutcomeUnknown
+            | Reason::NoLeader
+            | Reason::NotLeader
+            | Reason::DeadlineExceeded,
+        ) => true,
         Some(other) => other.advice() == Advice::RetryElsewhere,
         // The client's own timer may end the request just before the node's answer arrives.
-        None => matches!(status.code(), tonic::Code::Cancelled | tonic::Code::DeadlineExceeded),
+        None => matches!(
+            status.code(),
+            tonic::Code::Cancelled | tonic::Code::DeadlineExceeded
+        ),
     }
 }
 
 async fn assert_refuses(node: &NodeClient, key: &str) -> Result<()> {
     let node = NodeClient::new(&node.address, DEADLINE)?;
     let started = Instant::now();
-    let (put, read) = tokio::join!(node.put(key, "never"), node.get(key, ReadConsistency::Linearizable));
+    let (put, read) = tokio::join!(
+        node.put(key, "never"),
+        node.get(key, ReadConsistency::Linearizable)
+    );
     let took = started.elapsed();
     let put = put.expect_err("a minority acknowledged a write");
     let read = read.expect_err("a minority answered a linearizable read");
@@ -53,7 +64,11 @@ async fn one_survivor_of_three_serves_stale_reads_only() -> TestResult {
         let leader = cluster.leader_of_shard(1).await?;
         let survivor = match leader_survives {
             true => leader,
-            false => cluster.node_ids().into_iter().find(|&node_id| node_id != leader).unwrap(),
+            false => cluster
+                .node_ids()
+                .into_iter()
+                .find(|&node_id| node_id != leader)
+                .unwrap(),
         };
         let node = cluster.node(survivor)?;
         eventually("the survivor-to-be has the value", async || {
@@ -62,7 +77,11 @@ async fn one_survivor_of_three_serves_stale_reads_only() -> TestResult {
             Ok(())
         })
         .await?;
-        let killed: Vec<u64> = cluster.node_ids().into_iter().filter(|&node_id| node_id != survivor).collect();
+        let killed: Vec<u64> = cluster
+            .node_ids()
+            .into_iter()
+            .filter(|&node_id| node_id != survivor)
+            .collect();
         for &node_id in &killed {
             cluster.kill9(node_id).await?;
         }
@@ -76,8 +95,14 @@ async fn one_survivor_of_three_serves_stale_reads_only() -> TestResult {
         }
         cluster.wait_ready().await?;
         // The refused put may have taken effect later. The key must have one of the two values, and accept writes.
-        let value = eventually("the survivor reads again", async || Ok(node.value("kept").await?)).await?;
-        assert!(value == Some(b"value".to_vec()) || value == Some(b"never".to_vec()), "found {value:?}");
+        let value = eventually("the survivor reads again", async || {
+            Ok(node.value("kept").await?)
+        })
+        .await?;
+        assert!(
+            value == Some(b"value".to_vec()) || value == Some(b"never".to_vec()),
+            "found {value:?}"
+        );
         client.put("kept", "value").await?;
     }
     Ok(())
@@ -85,7 +110,10 @@ async fn one_survivor_of_three_serves_stale_reads_only() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_refuses_while_the_others_go_on() -> TestResult {
-    let options = ClusterOptions { network: true, ..ClusterOptions::failover(1) };
+    let options = ClusterOptions {
+        network: true,
+        ..ClusterOptions::failover(1)
+    };
     let cluster = TestCluster::start(options).await?;
     cluster.wait_spread().await?;
     let leader = cluster.leader_of_shard(1).await?;
@@ -99,11 +127,21 @@ async fn a_leader_that_is_cut_off_refuses_while_the_others_go_on() -> TestResult
 
     cluster.network()?.isolate(leader);
     let cut_at = Instant::now();
-    let other = cluster.node_ids().into_iter().find(|&node_id| node_id != leader).unwrap();
+    let other = cluster
+        .node_ids()
+        .into_iter()
+        .find(|&node_id| node_id != leader)
+        .unwrap();
     let majority = cluster.node(other)?;
     // This node's connection to the old leader is cut, so it must find the new leader.
-    eventually("the majority takes writes", async || Ok(majority.put("split", "after").await?)).await?;
-    eprintln!("the majority took a write {:?} after its leader, node {leader}, was cut off", cut_at.elapsed());
+    eventually("the majority takes writes", async || {
+        Ok(majority.put("split", "after").await?)
+    })
+    .await?;
+    eprintln!(
+        "the majority took a write {:?} after its leader, node {leader}, was cut off",
+        cut_at.elapsed()
+    );
 
     assert_refuses(&cut_off, "split").await?;
     let stale = cut_off.get("split", ReadConsistency::Stale).await?;
@@ -111,10 +149,13 @@ async fn a_leader_that_is_cut_off_refuses_while_the_others_go_on() -> TestResult
     assert_eq!(majority.value("split").await?, Some(b"after".to_vec()));
 
     cluster.network()?.heal();
-    Ok(eventually("the node that was cut off serves current reads", async || {
-        let value = cut_off.value("split").await?;
-        ensure!(value == Some(b"after".to_vec()), "it reads {value:?}");
-        Ok(())
-    })
+    Ok(eventually(
+        "the node that was cut off serves current reads",
+        async || {
+            let value = cut_off.value("split").await?;
+            ensure!(value == Some(b"after".to_vec()), "it reads {value:?}");
+            Ok(())
+        },
+    )
     .await?)
 }

@@ -31,14 +31,19 @@ async fn a_read_sent_to_it_while_it_slept_is_not_stale() -> TestResult {
         let next = cluster.next_leader_of_shard(1, leader).await?;
         let new_value = format!("new {round}").into_bytes();
         eventually("the next leader takes a write", async || {
-            Ok(cluster.node(next)?.put("watched", new_value.clone()).await?)
+            Ok(cluster
+                .node(next)?
+                .put("watched", new_value.clone())
+                .await?)
         })
         .await?;
 
         let reads: Vec<_> = (0..20)
             .map(|_| {
                 let sleeper = sleeper.clone();
-                tokio::spawn(async move { sleeper.get("watched", ReadConsistency::Linearizable).await })
+                tokio::spawn(
+                    async move { sleeper.get("watched", ReadConsistency::Linearizable).await },
+                )
             })
             .collect();
         let write = {
@@ -56,14 +61,25 @@ async fn a_read_sent_to_it_while_it_slept_is_not_stale() -> TestResult {
                     answered += 1;
                     assert_eq!(found.value, new_value, "a stale read in round {round}");
                 }
-                Err(status) => eprintln!("round {round}: the woken leader refused a read: {}", status.message()),
+                Err(status) => eprintln!(
+                    "round {round}: the woken leader refused a read: {}",
+                    status.message()
+                ),
             }
         }
-        eprintln!("round {round}: node {leader} slept, node {next} led; {answered} of 20 reads answered, none stale");
+        eprintln!(
+            "round {round}: node {leader} slept, node {next} led; {answered} of 20 reads \
+             answered, none stale"
+        );
         let acknowledged = write.await?.is_ok();
-        let written =
-            eventually("the shard serves reads", async || Ok(cluster.node(next)?.value("written").await?)).await?;
-        assert!(!acknowledged || written.is_some(), "the woken leader acknowledged a write that is lost");
+        let written = eventually("the shard serves reads", async || {
+            Ok(cluster.node(next)?.value("written").await?)
+        })
+        .await?;
+        assert!(
+            !acknowledged || written.is_some(),
+            "the woken leader acknowledged a write that is lost"
+        );
         cluster.wait_ready().await?;
         cluster.client(true).await?.delete("written").await?;
     }
@@ -77,8 +93,16 @@ async fn pauses_under_load_keep_the_history_linearizable() -> TestResult {
     for round in 0..size(2, 3) {
         // Each round has new clients. A client changes its node after a failure, so that earlier ones might all be at the paused node.
         let keys = keys_of_shard(&status, 1, &format!("paused{round}"), 32);
-        let mix = Mix { call: 0, ..Mix::ALL };
-        let workload = Workload { clients: 16, keys: keys.clone(), mix, pause: Duration::from_millis(size(30, 2)) };
+        let mix = Mix {
+            call: 0,
+            ..Mix::ALL
+        };
+        let workload = Workload {
+            clients: 16,
+            keys: keys.clone(),
+            mix,
+            pause: Duration::from_millis(size(30, 2)),
+        };
         let running = workload.start(Access::Nodes(cluster.all_nodes()?));
         running.wait_for_operations(size(200, 1000)).await?;
         let leader = cluster.leader_of_shard(1).await?;

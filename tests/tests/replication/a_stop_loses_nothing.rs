@@ -43,7 +43,10 @@ pub(crate) fn pinned(node: NodeClient, client: u64, ends: Arc<AtomicBool>) -> Jo
             match node.increment(&key, 1, None).await {
                 Ok(_) => *found.acknowledged.entry(key).or_default() += 1,
                 Err(status) if certainly_refused(&status) => {
-                    *found.refused.entry(reason(&status).map_or("no connection", Reason::as_str)).or_default() += 1
+                    *found
+                        .refused
+                        .entry(reason(&status).map_or("no connection", Reason::as_str))
+                        .or_default() += 1
                 }
                 Err(status) => found.unknown.push(format!("{status:?}")),
             }
@@ -80,7 +83,10 @@ async fn clients_of_that_node_alone_know_what_became_of_each_request() -> TestRe
         let exit = cluster.stop(node_id).await?;
         took.push(told.elapsed());
         assert!(exit.success(), "node {node_id} ended with {exit}");
-        assert!(!cluster.log_of(node_id)?.contains("failed to send RaftMsg"), "a normal stop is no error");
+        assert!(
+            !cluster.log_of(node_id)?.contains("failed to send RaftMsg"),
+            "a normal stop is no error"
+        );
         cluster.start_again(node_id)?;
     }
     cluster.wait_ready().await?;
@@ -94,11 +100,22 @@ async fn clients_of_that_node_alone_know_what_became_of_each_request() -> TestRe
     }
     took.sort_unstable();
     let sum: i64 = acknowledged.values().sum();
-    eprintln!("the stops took {took:?}; {sum} requests acknowledged, {refused} refused, {} unknown", unknown.len());
-    assert!(unknown.is_empty(), "{} requests have an unknown outcome, the first: {}", unknown.len(), unknown[0]);
+    eprintln!(
+        "the stops took {took:?}; {sum} requests acknowledged, {refused} refused, {} unknown",
+        unknown.len()
+    );
+    assert!(
+        unknown.is_empty(),
+        "{} requests have an unknown outcome, the first: {}",
+        unknown.len(),
+        unknown[0]
+    );
     for (key, times) in acknowledged {
         let value = cluster.node(1)?.increment(&key, 0, None).await?;
-        assert_eq!(value, times, "{key}: what was acknowledged took effect, and nothing else");
+        assert_eq!(
+            value, times,
+            "{key}: what was acknowledged took effect, and nothing else"
+        );
     }
     Ok(())
 }
@@ -115,7 +132,10 @@ async fn a_rolling_restart_fails_no_request() -> TestResult {
             move |of, number| {
                 let (client, key) = (client.clone(), format!("{name}-{}", number as u64 % KEYS));
                 async move {
-                    client.increment(key, 1).await.with_context(|| format!("increment {number} of client {of}"))?;
+                    client
+                        .increment(key, 1)
+                        .await
+                        .with_context(|| format!("increment {number} of client {of}"))?;
                     Ok(())
                 }
             }
@@ -143,7 +163,11 @@ async fn a_rolling_restart_fails_no_request() -> TestResult {
 fn hopeful(node: &NodeClient, count: u64) -> Vec<JoinHandle<Result<(), tonic::Status>>> {
     let put = |number| {
         let node = node.clone();
-        tokio::spawn(async move { node.put(&format!("hopeful-{number}"), "value").await.map(drop) })
+        tokio::spawn(async move {
+            node.put(&format!("hopeful-{number}"), "value")
+                .await
+                .map(drop)
+        })
     };
     (0..count).map(put).collect()
 }
@@ -152,7 +176,11 @@ fn hopeful(node: &NodeClient, count: u64) -> Vec<JoinHandle<Result<(), tonic::St
 async fn the_last_of_three_nodes_answers_every_request_before_it_stops() -> TestResult {
     let mut cluster = TestCluster::three_nodes().await?;
     let last = cluster.leader_of_shard(1).await?;
-    let others: Vec<u64> = cluster.node_ids().into_iter().filter(|&node_id| node_id != last).collect();
+    let others: Vec<u64> = cluster
+        .node_ids()
+        .into_iter()
+        .filter(|&node_id| node_id != last)
+        .collect();
     let node = cluster.node(last)?;
     node.put("hopeful-0", "value").await?;
     for node_id in others {
@@ -161,8 +189,13 @@ async fn the_last_of_three_nodes_answers_every_request_before_it_stops() -> Test
     let hopeful = hopeful(&node, 2 * KEYS);
     eventually("all writes have arrived", async || {
         let answered = hopeful.iter().filter(|put| put.is_finished()).count();
-        let waiting = cluster.metric(last, r#"cirrus_requests_in_flight{kind="requests"}"#).await? as usize;
-        ensure!(answered + waiting >= hopeful.len(), "{answered} are answered, and {waiting} wait");
+        let waiting = cluster
+            .metric(last, r#"cirrus_requests_in_flight{kind="requests"}"#)
+            .await? as usize;
+        ensure!(
+            answered + waiting >= hopeful.len(),
+            "{answered} are answered, and {waiting} wait"
+        );
         Ok(())
     })
     .await?;
@@ -172,7 +205,10 @@ async fn the_last_of_three_nodes_answers_every_request_before_it_stops() -> Test
     eprintln!("the last node stopped in {took:?}");
     for put in hopeful {
         let refused = put.await?.expect_err("a single node of three took a write");
-        assert!(Failure::from_status(&refused).is_some(), "not answered by the node: {refused:?}");
+        assert!(
+            Failure::from_status(&refused).is_some(),
+            "not answered by the node: {refused:?}"
+        );
     }
     Ok(())
 }
@@ -202,7 +238,10 @@ async fn all_nodes_stop_together_and_lose_nothing() -> TestResult {
         for key in found.acknowledged.keys() {
             sum += cluster.node(1)?.increment(key, 0, None).await?;
         }
-        assert!((0..=1).contains(&(sum - acknowledged)), "{sum} in the cluster, {acknowledged} acknowledged");
+        assert!(
+            (0..=1).contains(&(sum - acknowledged)),
+            "{sum} in the cluster, {acknowledged} acknowledged"
+        );
     }
     Ok(())
 }

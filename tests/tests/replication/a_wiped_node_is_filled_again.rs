@@ -24,14 +24,21 @@ async fn put(client: &Client, number: usize) -> anyhow::Result<()> {
 async fn assert_all_there(client: &Client, numbers: Vec<i64>) -> anyhow::Result<()> {
     for number in numbers {
         let found = client.get(format!("key{number}")).await?;
-        ensure!(found.is_some(), "write {number} was acknowledged and is lost");
+        ensure!(
+            found.is_some(),
+            "write {number} was acknowledged and is lost"
+        );
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_node_in_turn_loses_its_disk_while_clients_write() -> TestResult {
-    let options = ClusterOptions { shards: 2, config: SHORT_LOG.to_owned(), ..ClusterOptions::default() };
+    let options = ClusterOptions {
+        shards: 2,
+        config: SHORT_LOG.to_owned(),
+        ..ClusterOptions::default()
+    };
     let mut cluster = TestCluster::start(options).await?;
     let client = cluster.client(true).await?;
     let writer = client.clone();
@@ -54,12 +61,19 @@ async fn each_node_in_turn_loses_its_disk_while_clients_write() -> TestResult {
         .await?;
         // Once a node is ready, operators may stop another one, so this node must vote again.
         for shard in cluster.node(node_id)?.status().await?.shards {
-            assert!(shard.voters.contains(&node_id), "node {node_id} has no vote in shard {}", shard.shard_id);
+            assert!(
+                shard.voters.contains(&node_id),
+                "node {node_id} has no vote in shard {}",
+                shard.shard_id
+            );
         }
         cluster.wait_ready().await?;
     }
     let made = writers.end().await?;
-    eventually("all replicas are the same", async || cluster.identical_replicas(vec![]).await).await?;
+    eventually("all replicas are the same", async || {
+        cluster.identical_replicas(vec![]).await
+    })
+    .await?;
     assert_all_there(&client, made.numbers_of(|_| true)).await?;
     Ok(())
 }
@@ -69,7 +83,10 @@ async fn two_wiped_nodes_never_make_a_quorum_that_has_forgotten() -> TestResult 
     // With these timeouts, a wrong quorum would have time to form during the pauses below.
     let mut cluster = TestCluster::start(ClusterOptions::failover(1)).await?;
     let is_kept = async |cluster: &TestCluster| {
-        let stale = cluster.node(1)?.get("key", cirrus_proto::v1::ReadConsistency::Stale).await?;
+        let stale = cluster
+            .node(1)?
+            .get("key", cirrus_proto::v1::ReadConsistency::Stale)
+            .await?;
         ensure!(stale.value == "kept", "{stale:?}");
         Ok(())
     };
@@ -92,18 +109,27 @@ async fn two_wiped_nodes_never_make_a_quorum_that_has_forgotten() -> TestResult 
     cluster.start_again(1)?;
     eventually("node 1 serves its copy", async || is_kept(&cluster).await).await?;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    is_kept(&cluster).await.context("the last copy is left alone")?;
+    is_kept(&cluster)
+        .await
+        .context("the last copy is left alone")?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_that_a_shard_needs_is_not_given_up_while_a_disk_is_unmounted() -> TestResult {
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions {
+        shards: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
     // With five nodes, the catalog keeps its majority, and could admit the two empty nodes.
     cluster.add_node(4, &[]).await?;
     cluster.add_node(5, &[]).await?;
     let client = cluster.client(true).await?;
-    let status = eventually("nothing moves", async || check_replicated(&client, &[1, 2, 3, 4, 5]).await).await?;
+    let status = eventually("nothing moves", async || {
+        check_replicated(&client, &[1, 2, 3, 4, 5]).await
+    })
+    .await?;
     client.put("key", "kept").await?;
     let mut disks = Vec::new();
     for &node_id in &status.shards[1].voters[1..] {
@@ -116,7 +142,10 @@ async fn data_that_a_shard_needs_is_not_given_up_while_a_disk_is_unmounted() -> 
         cluster.start_again(*node_id)?;
         eventually("the node is refused", async || {
             let (_, why) = cluster.http_get(*node_id, "/readyz").await?;
-            ensure!(why.contains("no majority in shard 1. Mount its disk"), "{why}");
+            ensure!(
+                why.contains("no majority in shard 1. Mount its disk"),
+                "{why}"
+            );
             Ok(())
         })
         .await?;

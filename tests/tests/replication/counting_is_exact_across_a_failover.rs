@@ -20,7 +20,11 @@ const KILLS: usize = 2;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_counter_ends_at_the_number_of_calls() -> TestResult {
     let calls: usize = size(3000, 10_000);
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions {
+        shards: 2,
+        ..ClusterOptions::default()
+    })
+    .await?;
     let library = cluster.node(2)?.upload("counter", COUNTER_LIBRARY).await?;
     assert_eq!(library.functions, ["incr"]);
 
@@ -61,7 +65,10 @@ async fn the_counter_ends_at_the_number_of_calls() -> TestResult {
         .await?;
         let leader = cluster.leader_of("hits").await?;
         cluster.kill9(leader).await?;
-        eprintln!("killed node {leader}, the leader, after {} calls", finished.load(Ordering::SeqCst));
+        eprintln!(
+            "killed node {leader}, the leader, after {} calls",
+            finished.load(Ordering::SeqCst)
+        );
         cluster.restart(leader).await?;
     }
     let mut sums = BTreeSet::new();
@@ -69,13 +76,25 @@ async fn the_counter_ends_at_the_number_of_calls() -> TestResult {
     while let Some(client) = clients.join_next().await {
         let of_client = client??;
         acknowledged += of_client.len();
-        assert!(of_client.is_sorted(), "a client saw its own sums go back: {of_client:?}");
+        assert!(
+            of_client.is_sorted(),
+            "a client saw its own sums go back: {of_client:?}"
+        );
         sums.extend(of_client);
     }
     assert_eq!(acknowledged, calls);
     for node in cluster.all_nodes()? {
-        assert_eq!(node.value("hits").await?, Some(calls.to_string().into_bytes()), "read through {}", node.address);
+        assert_eq!(
+            node.value("hits").await?,
+            Some(calls.to_string().into_bytes()),
+            "read through {}",
+            node.address
+        );
     }
-    assert_eq!(sums, (1..=calls).collect(), "every call got a sum of its own");
+    assert_eq!(
+        sums,
+        (1..=calls).collect(),
+        "every call got a sum of its own"
+    );
     Ok(())
 }

@@ -30,17 +30,30 @@ enum Fault {
 }
 
 /// Causes a fault at a node, waits while the clients work, and ends the fault.
-async fn strike(cluster: &mut TestCluster, random: &mut StdRng, fault: Fault, node_id: u64) -> Result<()> {
+async fn strike(
+    cluster: &mut TestCluster,
+    random: &mut StdRng,
+    fault: Fault,
+    node_id: u64,
+) -> Result<()> {
     let lasting = Duration::from_millis(random.random_range(300..3000));
     eprintln!("{fault:?} of node {node_id} for {lasting:?}");
-    let others: Vec<u64> = cluster.node_ids().into_iter().filter(|&other| other != node_id).collect();
+    let others: Vec<u64> = cluster
+        .node_ids()
+        .into_iter()
+        .filter(|&other| other != node_id)
+        .collect();
     match fault {
         Fault::Kill => cluster.kill9(node_id).await?,
         Fault::Stop => drop(cluster.stop(node_id).await?),
         Fault::Pause => cluster.pause(node_id)?,
         Fault::Isolate => cluster.network()?.isolate(node_id),
-        Fault::Mute => others.iter().try_for_each(|&other| cluster.network().map(|it| it.cut(node_id, other)))?,
-        Fault::Deafen => others.iter().try_for_each(|&other| cluster.network().map(|it| it.cut(other, node_id)))?,
+        Fault::Mute => others
+            .iter()
+            .try_for_each(|&other| cluster.network().map(|it| it.cut(node_id, other)))?,
+        Fault::Deafen => others
+            .iter()
+            .try_for_each(|&other| cluster.network().map(|it| it.cut(other, node_id)))?,
     }
     tokio::time::sleep(lasting).await;
     match fault {
@@ -55,24 +68,42 @@ async fn strike(cluster: &mut TestCluster, random: &mut StdRng, fault: Fault, no
 #[ignore = "long: forty seconds of random faults"]
 async fn clients_see_one_order_through_all_faults() -> TestResult {
     let mut random = seeded("faults");
-    let options = ClusterOptions { network: true, ..ClusterOptions::failover(2) };
+    let options = ClusterOptions {
+        network: true,
+        ..ClusterOptions::failover(2)
+    };
     let mut cluster = TestCluster::start(options).await?;
     cluster.node(1)?.upload("counter", COUNTER_LIBRARY).await?;
 
     let keys: Vec<String> = (0..40).map(|number| format!("key-{number}")).collect();
-    let workload = Workload { clients: 16, keys: keys.clone(), mix: Mix::ALL, pause: Duration::from_millis(4) };
+    let workload = Workload {
+        clients: 16,
+        keys: keys.clone(),
+        mix: Mix::ALL,
+        pause: Duration::from_millis(4),
+    };
     // Half of the history comes from clients that never retry. The other half comes from the Rust client, which retries with request ids.
     // The two halves use different keys, since each half is checked separately.
     let direct = workload.clone().start(Access::Nodes(cluster.all_nodes()?));
     let retried_keys: Vec<String> = keys.iter().map(|key| format!("retried-{key}")).collect();
-    let retried =
-        Workload { keys: retried_keys.clone(), ..workload }.start(Access::Client(cluster.client(true).await?));
+    let retried = Workload {
+        keys: retried_keys.clone(),
+        ..workload
+    }
+    .start(Access::Client(cluster.client(true).await?));
 
     let started = Instant::now();
     while started.elapsed() < RUN_FOR {
         direct.wait_for_operations(500).await?;
         retried.wait_for_operations(500).await?;
-        let all = [Fault::Kill, Fault::Pause, Fault::Isolate, Fault::Mute, Fault::Deafen, Fault::Stop];
+        let all = [
+            Fault::Kill,
+            Fault::Pause,
+            Fault::Isolate,
+            Fault::Mute,
+            Fault::Deafen,
+            Fault::Stop,
+        ];
         let fault = *all.choose(&mut random).unwrap();
         // Faults hit leaders more often than followers.
         let node_id = match random.random_bool(0.7) {
@@ -95,7 +126,10 @@ async fn clients_see_one_order_through_all_faults() -> TestResult {
     assert_linearizable(&direct.history());
     assert_linearizable(&retried.history());
     let (operations, unknown) = retried.counts();
-    assert!(unknown == 0, "{unknown} of {operations} retried requests ended unknown");
+    assert!(
+        unknown == 0,
+        "{unknown} of {operations} retried requests ended unknown"
+    );
     cluster.identical_replicas(vec![]).await?;
     Ok(())
 }

@@ -25,7 +25,9 @@ async fn and_wake_for_a_request_or_a_silent_leader() -> TestResult {
     cluster.client(true).await?.put("key", "value").await?;
     wait_asleep(&cluster).await?;
     for consistency in [ReadConsistency::Linearizable, ReadConsistency::Lease] {
-        let read = eventually("a read is answered", async || Ok(cluster.node(1)?.get("key", consistency).await?));
+        let read = eventually("a read is answered", async || {
+            Ok(cluster.node(1)?.get("key", consistency).await?)
+        });
         assert!(read.await?.found);
     }
     let leader = cluster.leader_of_shard(1).await?;

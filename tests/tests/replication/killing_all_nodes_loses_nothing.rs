@@ -31,7 +31,9 @@ async fn killing_all_nodes_at_once_loses_nothing_acknowledged() -> TestResult {
         cluster.wait_ready().await?;
         running.wait_for_operations(size(150, 1000)).await?;
         let outage = running.recorder().first_write_after(killed, |_| true);
-        eprintln!("round {round}: all nodes killed and started again; writes resumed after {outage:?}");
+        eprintln!(
+            "round {round}: all nodes killed and started again; writes resumed after {outage:?}"
+        );
     }
     let recorder = running.finish(&keys, &cluster.node(3)?).await?;
     let (operations, unknown) = recorder.counts();
@@ -39,7 +41,10 @@ async fn killing_all_nodes_at_once_loses_nothing_acknowledged() -> TestResult {
     assert_linearizable(&recorder.history());
 
     // The catalog, which stores the library, must have been recovered as well.
-    let sum = cluster.node(1)?.call(COUNTER_PROCEDURE, "after the cut", &["5"]).await?;
+    let sum = cluster
+        .node(1)?
+        .call(COUNTER_PROCEDURE, "after the cut", &["5"])
+        .await?;
     assert_eq!(sum, b"5");
     Ok(())
 }

@@ -38,7 +38,9 @@ async fn writes_resume_and_nothing_acknowledged_is_lost() -> TestResult {
         let killed = running.recorder().elapsed();
         cluster.kill9(leader).await?;
         running.wait_for_operations(size(400, 4000)).await?;
-        let outage = running.wait_for_write_after(killed, |key| key.starts_with("one")).await?;
+        let outage = running
+            .wait_for_write_after(killed, |key| key.starts_with("one"))
+            .await?;
         cluster.restart(leader).await?;
         running.wait_for_operations(size(200, 2000)).await?;
 
@@ -46,10 +48,14 @@ async fn writes_resume_and_nothing_acknowledged_is_lost() -> TestResult {
         let recorder = running.finish(&keys, &cluster.node(leader)?).await?;
         let (operations, unknown) = recorder.counts();
         eprintln!(
-            "round {round}: node {leader} killed, writes resumed after {outage:?}; {operations} operations, {unknown} unknown"
+            "round {round}: node {leader} killed, writes resumed after {outage:?}; {operations} \
+             operations, {unknown} unknown"
         );
         assert_linearizable(&recorder.history());
-        assert!(unknown < operations / 10, "{unknown} of {operations} outcomes are unknown");
+        assert!(
+            unknown < operations / 10,
+            "{unknown} of {operations} outcomes are unknown"
+        );
         cluster.wait_ready().await?;
         cluster.identical_replicas(vec![]).await?;
     }

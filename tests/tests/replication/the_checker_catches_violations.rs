@@ -10,11 +10,29 @@ use proptest::prelude::*;
 
 use Operation::{Add, Cas, Delete, Get, Put};
 
-fn event(client: usize, invoked: u64, operation: Operation, returned: Option<(u64, Outcome)>) -> Event {
-    Event { client, operation, invoked, returned, at: Duration::ZERO, ended: Duration::ZERO }
+fn event(
+    client: usize,
+    invoked: u64,
+    operation: Operation,
+    returned: Option<(u64, Outcome)>,
+) -> Event {
+    Event {
+        client,
+        operation,
+        invoked,
+        returned,
+        at: Duration::ZERO,
+        ended: Duration::ZERO,
+    }
 }
 
-fn done(client: usize, invoked: u64, operation: Operation, returned: u64, outcome: Outcome) -> Event {
+fn done(
+    client: usize,
+    invoked: u64,
+    operation: Operation,
+    returned: u64,
+    outcome: Outcome,
+) -> Event {
     event(client, invoked, operation, Some((returned, outcome)))
 }
 
@@ -29,7 +47,10 @@ fn accepts(events: &[Event]) {
 
 #[track_caller]
 fn rejects(events: &[Event]) {
-    assert!(matches!(verdict(events), Verdict::Violated(_)), "accepted: {events:#?}");
+    assert!(
+        matches!(verdict(events), Verdict::Violated(_)),
+        "accepted: {events:#?}"
+    );
 }
 
 #[test]
@@ -37,12 +58,19 @@ fn concurrent_operations_may_happen_in_either_order() {
     let put = done(1, 1, Put(7), 4, Outcome::Stored);
     accepts(&[put.clone(), done(2, 2, Get, 3, Outcome::Value(None))]);
     accepts(&[put.clone(), done(2, 2, Get, 3, Outcome::Value(Some(7)))]);
-    accepts(&[put, done(2, 2, Get, 5, Outcome::Value(Some(7))), done(3, 3, Delete, 6, Outcome::Deleted(true))]);
+    accepts(&[
+        put,
+        done(2, 2, Get, 5, Outcome::Value(Some(7))),
+        done(3, 3, Delete, 6, Outcome::Deleted(true)),
+    ]);
 }
 
 #[test]
 fn a_stale_read_is_caught() {
-    let writes = [done(1, 1, Put(1), 2, Outcome::Stored), done(1, 3, Put(2), 4, Outcome::Stored)];
+    let writes = [
+        done(1, 1, Put(1), 2, Outcome::Stored),
+        done(1, 3, Put(2), 4, Outcome::Stored),
+    ];
     let read = |value| [&writes[..], &[done(2, 5, Get, 6, Outcome::Value(value))]].concat();
     accepts(&read(Some(2)));
     rejects(&read(Some(1)));
@@ -55,7 +83,11 @@ fn reads_that_go_back_in_time_are_caught() {
     // first saw the new one.
     let put = done(1, 1, Put(1), 10, Outcome::Stored);
     let reads = |first, second| {
-        [put.clone(), done(2, 2, Get, 3, Outcome::Value(first)), done(3, 4, Get, 5, Outcome::Value(second))]
+        [
+            put.clone(),
+            done(2, 2, Get, 3, Outcome::Value(first)),
+            done(3, 4, Get, 5, Outcome::Value(second)),
+        ]
     };
     accepts(&reads(None, Some(1)));
     rejects(&reads(Some(1), None));
@@ -64,7 +96,16 @@ fn reads_that_go_back_in_time_are_caught() {
 #[test]
 fn a_lost_update_is_caught() {
     let swap = |client, invoked, returned| {
-        done(client, invoked, Cas { expected: None, new: client as i64 }, returned, Outcome::Swapped)
+        done(
+            client,
+            invoked,
+            Cas {
+                expected: None,
+                new: client as i64,
+            },
+            returned,
+            Outcome::Swapped,
+        )
     };
     rejects(&[swap(1, 1, 4), swap(2, 2, 3)]);
     rejects(&[
@@ -73,16 +114,28 @@ fn a_lost_update_is_caught() {
         done(3, 6, Get, 7, Outcome::Value(Some(1))),
     ]);
     // An acknowledged put has been lost.
-    rejects(&[done(1, 1, Put(3), 2, Outcome::Stored), done(1, 3, Add(1), 4, Outcome::Sum(1))]);
+    rejects(&[
+        done(1, 1, Put(3), 2, Outcome::Stored),
+        done(1, 3, Add(1), 4, Outcome::Sum(1)),
+    ]);
 }
 
 #[test]
 fn a_resurrected_delete_is_caught() {
-    let deleted = [done(1, 1, Put(1), 2, Outcome::Stored), done(1, 3, Delete, 4, Outcome::Deleted(true))];
+    let deleted = [
+        done(1, 1, Put(1), 2, Outcome::Stored),
+        done(1, 3, Delete, 4, Outcome::Deleted(true)),
+    ];
     let read = |value| [&deleted[..], &[done(2, 5, Get, 6, Outcome::Value(value))]].concat();
     accepts(&read(None));
     rejects(&read(Some(1)));
-    rejects(&[&deleted[..], &[done(1, 5, Delete, 6, Outcome::Deleted(true))]].concat());
+    rejects(
+        &[
+            &deleted[..],
+            &[done(1, 5, Delete, 6, Outcome::Deleted(true))],
+        ]
+        .concat(),
+    );
 }
 
 #[test]
@@ -101,7 +154,13 @@ fn an_unknown_outcome_may_happen_late_or_never_but_only_once_and_not_early() {
         let mut events = vec![base.clone(), unknown.clone()];
         for (index, value) in values.iter().enumerate() {
             let invoked = 10 + 2 * index as u64;
-            events.push(done(3, invoked, Get, invoked + 1, Outcome::Value(Some(*value))));
+            events.push(done(
+                3,
+                invoked,
+                Get,
+                invoked + 1,
+                Outcome::Value(Some(*value)),
+            ));
         }
         events
     };
@@ -111,7 +170,11 @@ fn an_unknown_outcome_may_happen_late_or_never_but_only_once_and_not_early() {
     rejects(&reads(&[10, 15, 20]));
     rejects(&reads(&[15, 10]));
     // The value was read before the addition was sent.
-    rejects(&[base.clone(), done(3, 3, Get, 4, Outcome::Value(Some(15))), event(1, 5, Add(5), None)]);
+    rejects(&[
+        base.clone(),
+        done(3, 3, Get, 4, Outcome::Value(Some(15))),
+        event(1, 5, Add(5), None),
+    ]);
 }
 
 #[test]
@@ -148,7 +211,10 @@ fn real_history(client_count: usize, values: i64, choices: &[(u8, u8, i8)]) -> V
                     0 | 1 => Get,
                     2 => Put(number),
                     3 => Delete,
-                    4 => Cas { expected: (what >= 128).then_some(number), new: number + 1 },
+                    4 => Cas {
+                        expected: (what >= 128).then_some(number),
+                        new: number + 1,
+                    },
                     _ => Add(number),
                 };
                 Client::Invoked(tick, operation)
@@ -162,7 +228,12 @@ fn real_history(client_count: usize, values: i64, choices: &[(u8, u8, i8)]) -> V
                 Client::Effective(invoked, operation, perform(&mut value, operation))
             }
             Client::Effective(invoked, operation, outcome) => {
-                events.push(event(who, invoked, operation, (what >= 25).then_some((tick, outcome))));
+                events.push(event(
+                    who,
+                    invoked,
+                    operation,
+                    (what >= 25).then_some((tick, outcome)),
+                ));
                 Client::Idle
             }
         };
@@ -212,17 +283,28 @@ fn perform(value: &mut Option<i64>, operation: Operation) -> Outcome {
 /// unknown ones. This is slow.
 fn legal_order_exists(events: &[Event], used: u32, value: Option<i64>) -> bool {
     let waiting = |index: &usize| used & (1 << index) == 0;
-    let must: Vec<usize> =
-        (0..events.len()).filter(|index| events[*index].returned.is_some()).filter(waiting).collect();
-    let Some(first_return) = must.iter().filter_map(|&index| events[index].returned.map(|(tick, _)| tick)).min() else {
+    let must: Vec<usize> = (0..events.len())
+        .filter(|index| events[*index].returned.is_some())
+        .filter(waiting)
+        .collect();
+    let Some(first_return) = must
+        .iter()
+        .filter_map(|&index| events[index].returned.map(|(tick, _)| tick))
+        .min()
+    else {
         return true;
     };
-    (0..events.len()).filter(waiting).filter(|&index| events[index].invoked < first_return).any(|index| {
-        let mut after = value;
-        let outcome = perform(&mut after, events[index].operation);
-        events[index].returned.is_none_or(|(_, answer)| answer == outcome)
-            && legal_order_exists(events, used | (1 << index), after)
-    })
+    (0..events.len())
+        .filter(waiting)
+        .filter(|&index| events[index].invoked < first_return)
+        .any(|index| {
+            let mut after = value;
+            let outcome = perform(&mut after, events[index].operation);
+            events[index]
+                .returned
+                .is_none_or(|(_, answer)| answer == outcome)
+                && legal_order_exists(events, used | (1 << index), after)
+        })
 }
 
 proptest! {
@@ -295,12 +377,22 @@ fn ten_thousand_operations_on_one_key_are_checked_in_seconds() {
         .map(|_| {
             let bits = next();
             // A few operations end with an unknown outcome, about as many as several faults leave on one key.
-            let what = if bits.is_multiple_of(4000) { 1 } else { 25 + ((bits >> 8) % 231) as u8 };
+            let what = if bits.is_multiple_of(4000) {
+                1
+            } else {
+                25 + ((bits >> 8) % 231) as u8
+            };
             ((bits >> 24) as u8, what, (bits >> 32) as i8)
         })
         .collect();
     let mut events = real_history(8, 127, &choices);
-    let (answered, total) = (events.iter().filter(|event| event.returned.is_some()).count(), events.len());
+    let (answered, total) = (
+        events
+            .iter()
+            .filter(|event| event.returned.is_some())
+            .count(),
+        events.len(),
+    );
     assert!(total > 10_000, "only {total} operations");
 
     // Other tests share the processors, so only this thread's time counts.
@@ -309,12 +401,23 @@ fn ten_thousand_operations_on_one_key_are_checked_in_seconds() {
     let accepted_in = cpu_time() - started;
 
     // The last read returns a value that was never written. To reject it, the checker must try every order of the operations before it.
-    let read = events.iter_mut().rfind(|event| matches!(event.returned, Some((_, Outcome::Value(_))))).unwrap();
-    read.returned = read.returned.map(|(tick, _)| (tick, Outcome::Value(Some(1_000_000))));
+    let read = events
+        .iter_mut()
+        .rfind(|event| matches!(event.returned, Some((_, Outcome::Value(_)))))
+        .unwrap();
+    read.returned = read
+        .returned
+        .map(|(tick, _)| (tick, Outcome::Value(Some(1_000_000))));
     let started = cpu_time();
     let rejected = verdict(&events);
     let rejected_in = cpu_time() - started;
-    eprintln!("{answered} answered of {total} operations: accepted in {accepted_in:?}, rejected in {rejected_in:?}");
+    eprintln!(
+        "{answered} answered of {total} operations: accepted in {accepted_in:?}, rejected in \
+         {rejected_in:?}"
+    );
     assert!(matches!(rejected, Verdict::Violated(_)), "{rejected:?}");
-    assert!(accepted_in + rejected_in < Duration::from_secs(30), "took {accepted_in:?} and {rejected_in:?}");
+    assert!(
+        accepted_in + rejected_in < Duration::from_secs(30),
+        "took {accepted_in:?} and {rejected_in:?}"
+    );
 }

@@ -31,13 +31,21 @@ fn size_of(directory: &Path) -> Result<u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: large data"]
 async fn large_values_that_replace_each_other_leave_little_log() -> TestResult {
-    let options = ClusterOptions { shards: 1, config: SHORT_LOG.to_owned(), ..ClusterOptions::default() };
+    let options = ClusterOptions {
+        shards: 1,
+        config: SHORT_LOG.to_owned(),
+        ..ClusterOptions::default()
+    };
     let cluster = TestCluster::start(options).await?;
     let client = cluster.client(true).await?;
     futures::stream::iter(0..WRITES)
         .map(|nth| {
             let client = &client;
-            async move { client.put(format!("key-{}", nth % 4), vec![nth as u8; VALUE_BYTES]).await }
+            async move {
+                client
+                    .put(format!("key-{}", nth % 4), vec![nth as u8; VALUE_BYTES])
+                    .await
+            }
         })
         .buffer_unordered(4)
         .try_collect::<Vec<_>>()
@@ -47,15 +55,23 @@ async fn large_values_that_replace_each_other_leave_little_log() -> TestResult {
         let directory = cluster.directory()?.join(format!("node-{node_id}"));
         eventually(&format!("node {node_id} has little log"), async || {
             let bytes = size_of(&directory.join("log"))?;
-            ensure!(bytes <= LOG_BYTES_MAX, "{bytes} bytes after {WRITES} writes of {VALUE_BYTES}");
+            ensure!(
+                bytes <= LOG_BYTES_MAX,
+                "{bytes} bytes after {WRITES} writes of {VALUE_BYTES}"
+            );
             // A snapshot has files on disk only while it is being sent to a follower.
             let snapshots = std::fs::read_dir(directory.join("snapshots/1"))?.count();
             ensure!(snapshots == 0, "{snapshots} snapshots on disk");
             Ok(())
         })
         .await?;
-        let failures = cluster.metric(node_id, "cirrus_group_failures_total").await?;
-        assert!(failures == 0.0, "{failures} groups of node {node_id} failed");
+        let failures = cluster
+            .metric(node_id, "cirrus_group_failures_total")
+            .await?;
+        assert!(
+            failures == 0.0,
+            "{failures} groups of node {node_id} failed"
+        );
     }
     cluster.identical_replicas(vec![1]).await?;
     Ok(())

@@ -32,15 +32,25 @@ const README: Page = Page {
     untyped: &["./scripts/run", "./scripts/test"],
     varying: &[],
 };
-const GETTING_STARTED: Page =
-    Page { name: "docs/getting-started.md", nodes: 3, shards: 8, untyped: &[], varying: &["cirrus status"] };
+const GETTING_STARTED: Page = Page {
+    name: "docs/getting-started.md",
+    nodes: 3,
+    shards: 8,
+    untyped: &[],
+    varying: &["cirrus status"],
+};
 const PROCEDURES: Page = Page {
     name: "docs/procedures.md",
     nodes: 3,
     shards: 8,
     // Runs until it is interrupted.
     untyped: &["cirrus proc logs stock --follow"],
-    varying: &["cirrus proc running", "cirrus proc schedules", "cirrus proc unschedule", "cirrus proc timers"],
+    varying: &[
+        "cirrus proc running",
+        "cirrus proc schedules",
+        "cirrus proc unschedule",
+        "cirrus proc timers",
+    ],
 };
 const LUA_REFERENCE: Page = Page {
     name: "docs/lua-reference.md",
@@ -57,9 +67,27 @@ const SQL: Page = Page {
     untyped: &["scripts/ci/sqllogictest"],
     varying: &[],
 };
-const TRANSACTIONS: Page = Page { name: "docs/transactions.md", nodes: 1, shards: 8, untyped: &[], varying: &[] };
-const SCHEMAS: Page = Page { name: "docs/schemas.md", nodes: 1, shards: 8, untyped: &[], varying: &[] };
-const HTTP: Page = Page { name: "docs/http.md", nodes: 1, shards: 8, untyped: &[], varying: &[] };
+const TRANSACTIONS: Page = Page {
+    name: "docs/transactions.md",
+    nodes: 1,
+    shards: 8,
+    untyped: &[],
+    varying: &[],
+};
+const SCHEMAS: Page = Page {
+    name: "docs/schemas.md",
+    nodes: 1,
+    shards: 8,
+    untyped: &[],
+    varying: &[],
+};
+const HTTP: Page = Page {
+    name: "docs/http.md",
+    nodes: 1,
+    shards: 8,
+    untyped: &[],
+    varying: &[],
+};
 const PYTHON: Page = Page {
     name: "docs/python.md",
     nodes: 0,
@@ -68,8 +96,13 @@ const PYTHON: Page = Page {
     untyped: &["pip install"],
     varying: &[],
 };
-const IMPORT: Page =
-    Page { name: "docs/import.md", nodes: 1, shards: 8, untyped: &[], varying: &["cirrus import tokyo-cabinet"] };
+const IMPORT: Page = Page {
+    name: "docs/import.md",
+    nodes: 1,
+    shards: 8,
+    untyped: &[],
+    varying: &["cirrus import tokyo-cabinet"],
+};
 const FROM_LIGHTCLOUD: Page = Page {
     name: "docs/from-lightcloud.md",
     nodes: 1,
@@ -78,8 +111,17 @@ const FROM_LIGHTCLOUD: Page = Page {
     untyped: &["tcrmgr copy"],
     varying: &["cirrus import tokyo-cabinet"],
 };
-const FROM_TOKYO_TYRANT: Page = Page { name: "docs/from-tokyo-tyrant.md", ..FROM_LIGHTCLOUD };
-const FROM_SPHIVEDB: Page = Page { name: "docs/from-sphivedb.md", nodes: 1, shards: 8, untyped: &[], varying: &[] };
+const FROM_TOKYO_TYRANT: Page = Page {
+    name: "docs/from-tokyo-tyrant.md",
+    ..FROM_LIGHTCLOUD
+};
+const FROM_SPHIVEDB: Page = Page {
+    name: "docs/from-sphivedb.md",
+    nodes: 1,
+    shards: 8,
+    untyped: &[],
+    varying: &[],
+};
 const OPERATIONS: Page = Page {
     name: "docs/operations.md",
     nodes: 0,
@@ -95,10 +137,21 @@ const OPERATIONS: Page = Page {
     varying: &[],
 };
 
-const CLUSTER: Page =
-    Page { name: "docs/cluster.md", nodes: 3, shards: 8, untyped: &[], varying: &["cirrus cluster add"] };
+const CLUSTER: Page = Page {
+    name: "docs/cluster.md",
+    nodes: 3,
+    shards: 8,
+    untyped: &[],
+    varying: &["cirrus cluster add"],
+};
 
-const BACKUPS: Page = Page { name: "docs/backups.md", nodes: 1, shards: 8, untyped: &[], varying: &["cirrus backup"] };
+const BACKUPS: Page = Page {
+    name: "docs/backups.md",
+    nodes: 1,
+    shards: 8,
+    untyped: &[],
+    varying: &["cirrus backup"],
+};
 const HISTORY: Page = Page {
     name: "docs/history.md",
     nodes: 3,
@@ -121,7 +174,15 @@ const CONTAINERS: Page = Page {
     nodes: 0,
     shards: 0,
     // These need Docker or Kubernetes. scripts/ci/check-containers takes the same steps without them.
-    untyped: &["docker", "export", "cirrus get", "curl", "cd", "helm", "kubectl"],
+    untyped: &[
+        "docker",
+        "export",
+        "cirrus get",
+        "curl",
+        "cd",
+        "helm",
+        "kubectl",
+    ],
     varying: &[],
 };
 
@@ -157,7 +218,8 @@ impl Page {
         let mut steps = steps(&text)?;
         steps.retain(|step| match step {
             Step::Run { command, .. } => {
-                !command.starts_with(STARTS_CLUSTER) && !self.untyped.iter().any(|start| command.starts_with(start))
+                !command.starts_with(STARTS_CLUSTER)
+                    && !self.untyped.iter().any(|start| command.starts_with(start))
             }
             Step::Write { .. } => true,
         });
@@ -178,16 +240,30 @@ impl Page {
         cluster.wait_spread().await?;
         let directory = cluster.directory()?.join("reader");
         prepare(&directory)?;
-        let CommandLine { endpoints, environment } = cluster.command_line();
-        let reader = Reader { directory, endpoints, environment };
+        let CommandLine {
+            endpoints,
+            environment,
+        } = cluster.command_line();
+        let reader = Reader {
+            directory,
+            endpoints,
+            environment,
+        };
         let http = cluster.http_address(1)?.to_string();
         for mut step in self.steps()? {
             if let Step::Run { command, .. } = &mut step {
                 // The pages do not show curl's progress, so turn it off.
-                *command = command.replace("curl ", "curl -s ").replace("127.0.0.1:7181", &http);
-                *command = command.replace("old:7100", &reader.endpoints).replace("new:7100", &reader.endpoints);
+                *command = command
+                    .replace("curl ", "curl -s ")
+                    .replace("127.0.0.1:7181", &http);
+                *command = command
+                    .replace("old:7100", &reader.endpoints)
+                    .replace("new:7100", &reader.endpoints);
             }
-            reader.perform(&step, self.varying).await.context(self.name)?;
+            reader
+                .perform(&step, self.varying)
+                .await
+                .context(self.name)?;
         }
         Ok((cluster, reader))
     }
@@ -202,14 +278,19 @@ fn prepare(directory: &Path) -> Result<()> {
     for (name, source) in [
         ("casket.tch", "tokyo_cabinet/hash.tch"),
         ("storage_1.tch", "tokyo_cabinet/hash.tch"),
-        ("data/1/addrbook.103.tch", "tokyo_cabinet/sphivedb/1/addrbook.103.tch"),
+        (
+            "data/1/addrbook.103.tch",
+            "tokyo_cabinet/sphivedb/1/addrbook.103.tch",
+        ),
         ("sphivedbsvr.ini", "pages/sphivedbsvr.ini"),
         ("queue.lua", "pages/queue.lua"),
         ("export.json", "pages/export.json"),
     ] {
-        std::fs::copy(tests.join(source), directory.join(name)).with_context(|| source.to_owned())?;
+        std::fs::copy(tests.join(source), directory.join(name))
+            .with_context(|| source.to_owned())?;
     }
-    Connection::open(directory.join("data/bob/notes.db"))?.execute_batch("CREATE TABLE notes (body)")?;
+    Connection::open(directory.join("data/bob/notes.db"))?
+        .execute_batch("CREATE TABLE notes (body)")?;
     Ok(())
 }
 
@@ -218,8 +299,17 @@ async fn in_the_readme() -> TestResult {
     README.type_all().await?;
     // The procedure that the page shows is the one that its commands upload.
     let page = std::fs::read_to_string(root().join(README.name))?;
-    let shown = page.split_once("-- from docs/examples/bank.lua\n").unwrap().1.split_once("```").unwrap().0;
-    assert!(std::fs::read_to_string(root().join("docs/examples/bank.lua"))?.contains(shown), "{shown}");
+    let shown = page
+        .split_once("-- from docs/examples/bank.lua\n")
+        .unwrap()
+        .1
+        .split_once("```")
+        .unwrap()
+        .0;
+    assert!(
+        std::fs::read_to_string(root().join("docs/examples/bank.lua"))?.contains(shown),
+        "{shown}"
+    );
     Ok(())
 }
 
@@ -252,7 +342,9 @@ async fn about_security() -> TestResult {
 async fn about_procedures() -> TestResult {
     let (_cluster, reader) = PROCEDURES.type_all().await?;
     // At the end of the tutorial, version 2 is active, and its rule applies.
-    let (succeeded, refused) = reader.run("cirrus proc call stock.reserve --key shoes order10 6").await?;
+    let (succeeded, refused) = reader
+        .run("cirrus proc call stock.reserve --key shoes order10 6")
+        .await?;
     assert!(!succeeded && refused.contains("1 to 5 pieces"), "{refused}");
     Ok(())
 }
@@ -309,11 +401,18 @@ fn no_page_is_left_out() -> TestResult {
             continue;
         };
         for start in page.untyped.iter().chain(page.varying) {
-            assert!(commands.iter().any(|command| command.starts_with(start)), "{name} has no command {start}");
+            assert!(
+                commands.iter().any(|command| command.starts_with(start)),
+                "{name} has no command {start}"
+            );
         }
     }
     for page in [OPERATIONS, PYTHON] {
-        assert!(page.steps()?.is_empty(), "type the new commands of {}", page.name);
+        assert!(
+            page.steps()?.is_empty(),
+            "type the new commands of {}",
+            page.name
+        );
     }
     Ok(())
 }

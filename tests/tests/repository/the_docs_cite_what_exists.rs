@@ -16,7 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// The folders at the repository's root. Others on a developer's disk hold data or packages.
-const FOLDERS: [&str; 9] = [".cargo", ".ci", ".config", ".github", "crates", "docs", "proto", "scripts", "tests"];
+const FOLDERS: [&str; 9] = [
+    ".cargo", ".ci", ".config", ".github", "crates", "docs", "proto", "scripts", "tests",
+];
 /// What tools put into these is large, and is missing in a new checkout.
 const GENERATED_FOLDERS: [&str; 2] = ["node_modules", "target"];
 /// Lua and SQL are left out, because the docs name many such files that the reader is to write.
@@ -40,14 +42,17 @@ impl<'a> Citation<'a> {
             return Some(Self::Path(word));
         }
         match word.split_once("::") {
-            Some((file, test)) => (is_sentence(file) || is_sentence(test)).then_some(Self::TestInFile { file, test }),
+            Some((file, test)) => {
+                (is_sentence(file) || is_sentence(test)).then_some(Self::TestInFile { file, test })
+            }
             None => is_sentence(word).then_some(Self::Name(word)),
         }
     }
 }
 
 fn is_in_our_folders(word: &str) -> bool {
-    word.split_once('/').is_some_and(|(folder, _)| FOLDERS.contains(&folder))
+    word.split_once('/')
+        .is_some_and(|(folder, _)| FOLDERS.contains(&folder))
 }
 
 fn is_source_file(word: &str) -> bool {
@@ -91,7 +96,11 @@ impl Repository {
         let relative = path.strip_prefix(root).unwrap().to_str().unwrap();
         self.paths.insert(relative.to_owned());
 
-        if path.is_dir() && !GENERATED_FOLDERS.iter().any(|folder| path.ends_with(folder)) {
+        if path.is_dir()
+            && !GENERATED_FOLDERS
+                .iter()
+                .any(|folder| path.ends_with(folder))
+        {
             for entry in std::fs::read_dir(path).unwrap() {
                 self.add_tree(root, &entry.unwrap().path());
             }
@@ -103,23 +112,35 @@ impl Repository {
     fn add_declarations(&mut self, path: &Path, source: &str) {
         let file = path.file_stem().unwrap().to_str().unwrap();
         let names = source.lines().filter_map(declared_name).map(str::to_owned);
-        self.declarations.entry(file.to_owned()).or_default().extend(names);
+        self.declarations
+            .entry(file.to_owned())
+            .or_default()
+            .extend(names);
     }
 
     fn has(&self, citation: &Citation) -> bool {
         match *citation {
-            Citation::Path(cited) => self.paths.contains(cited) || self.paths.iter().any(|path| ends_like(path, cited)),
-            Citation::Name(name) => self.declarations.iter().any(|(file, names)| file == name || names.contains(name)),
-            Citation::TestInFile { file, test } => {
-                self.declarations.get(file).is_some_and(|names| names.contains(test))
+            Citation::Path(cited) => {
+                self.paths.contains(cited) || self.paths.iter().any(|path| ends_like(path, cited))
             }
+            Citation::Name(name) => self
+                .declarations
+                .iter()
+                .any(|(file, names)| file == name || names.contains(name)),
+            Citation::TestInFile { file, test } => self
+                .declarations
+                .get(file)
+                .is_some_and(|names| names.contains(test)),
         }
     }
 
     /// Returns what a page cites although it does not exist.
     fn dead_citations<'a>(&self, page: &'a str) -> Vec<&'a str> {
         // A decision that was replaced describes the code of its time.
-        if page.lines().any(|line| line.starts_with("Replaced by [decision")) {
+        if page
+            .lines()
+            .any(|line| line.starts_with("Replaced by [decision"))
+        {
             return Vec::new();
         }
         let mut words = words_in_code(page);
@@ -130,7 +151,12 @@ impl Repository {
 
 /// Returns the function or field that a line declares. Fields count, because some settings have names as long as a test's.
 fn declared_name(line: &str) -> Option<&str> {
-    let is_modifier = |word: &&str| matches!(*word, "pub" | "pub(crate)" | "pub(super)" | "const" | "async");
+    let is_modifier = |word: &&str| {
+        matches!(
+            *word,
+            "pub" | "pub(crate)" | "pub(super)" | "const" | "async"
+        )
+    };
     let mut words = line.split_whitespace().skip_while(is_modifier);
     match words.next()? {
         "fn" => words.next()?.split(['(', '<']).next(),
@@ -149,7 +175,9 @@ fn ends_like(path: &str, cited: &str) -> bool {
 
 fn fits(name: &str, pattern: &str) -> bool {
     match pattern.split_once('*') {
-        Some((start, end)) => name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
+        Some((start, end)) => name
+            .strip_prefix(start)
+            .is_some_and(|rest| rest.ends_with(end)),
         None => name == pattern,
     }
 }
@@ -161,7 +189,9 @@ fn words_in_code(page: &str) -> Vec<&str> {
 
     // Examples invent files and functions, so in a block only a path into our folders is a citation.
     let blocks = page.split("```").skip(1).step_by(2);
-    let paths_in_blocks = blocks.flat_map(words).filter(|word| is_in_our_folders(word));
+    let paths_in_blocks = blocks
+        .flat_map(words)
+        .filter(|word| is_in_our_folders(word));
 
     spans.flat_map(words).chain(paths_in_blocks).collect()
 }
@@ -173,14 +203,19 @@ fn words(code: &str) -> impl Iterator<Item = &str> {
 
 /// The changelog is left out, since it speaks of earlier versions.
 fn is_page(path: &str) -> bool {
-    matches!(path, "README.md" | "CONTRIBUTING.md") || (path.starts_with("docs/") && path.ends_with(".md"))
+    matches!(path, "README.md" | "CONTRIBUTING.md")
+        || (path.starts_with("docs/") && path.ends_with(".md"))
 }
 
 #[test]
 fn on_every_page() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let repository = Repository::read(root);
-    let pages: Vec<&String> = repository.paths.iter().filter(|path| is_page(path)).collect();
+    let pages: Vec<&String> = repository
+        .paths
+        .iter()
+        .filter(|path| is_page(path))
+        .collect();
     assert!(pages.len() > 30, "only {} pages were found", pages.len());
 
     let mut problems = Vec::new();
@@ -196,15 +231,20 @@ fn on_every_page() {
 fn small_repository() -> Repository {
     let file = "tests/keys/a_write_is_kept.rs";
     let mut repository = Repository::default();
-    repository.paths.extend(["scripts/run", "tests/keys", file].map(str::to_owned));
-    repository.add_declarations(Path::new(file), "async fn after_a_power_cut() {}\n// fn only_in_a_comment() {}");
+    repository
+        .paths
+        .extend(["scripts/run", "tests/keys", file].map(str::to_owned));
+    repository.add_declarations(
+        Path::new(file),
+        "async fn after_a_power_cut() {}\n// fn only_in_a_comment() {}",
+    );
     repository
 }
 
 #[test]
 fn what_exists_is_accepted() {
-    let page = "`./scripts/run --help`, `tests/keys/`, `keys/a_write_is_kept.rs`, `*_kept.rs`, `a_write_is_kept`, \
-                `after_a_power_cut` and `a_write_is_kept::after_a_power_cut`";
+    let page = "`./scripts/run --help`, `tests/keys/`, `keys/a_write_is_kept.rs`, `*_kept.rs`, \
+                `a_write_is_kept`, `after_a_power_cut` and `a_write_is_kept::after_a_power_cut`";
     assert_eq!(small_repository().dead_citations(page), Vec::<&str>::new());
 }
 
@@ -221,7 +261,10 @@ fn what_does_not_exist_is_reported() {
         "a_write_is_kept::twice",
         "another_file::after_a_power_cut",
     ] {
-        assert_eq!(small_repository().dead_citations(&format!("See `{cited}`.")), [cited]);
+        assert_eq!(
+            small_repository().dead_citations(&format!("See `{cited}`.")),
+            [cited]
+        );
     }
 }
 

@@ -10,7 +10,10 @@ const COMMENT_CHARS_MAX: usize = 140;
 const README_WORDS_MAX: usize = 800;
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .unwrap()
+        .to_owned()
 }
 
 /// Returns all files with this extension in these folders of the repository, with their contents.
@@ -19,7 +22,11 @@ fn files(places: &[&str], extension: &str) -> Vec<(PathBuf, String)> {
     let mut open: Vec<PathBuf> = places.iter().map(|place| root().join(place)).collect();
     while let Some(path) = open.pop() {
         if path.is_dir() {
-            open.extend(std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+            open.extend(
+                std::fs::read_dir(path)
+                    .unwrap()
+                    .map(|entry| entry.unwrap().path()),
+            );
         } else if path.extension().is_some_and(|found| found == extension) {
             let text = std::fs::read_to_string(&path).unwrap();
             found.push((path, text));
@@ -38,11 +45,18 @@ fn comments_fit_a_screen() {
     let mut problems = Vec::new();
     for (path, text) in files(&["crates", "tests"], "rs") {
         for (line, number) in text.lines().zip(1..) {
-            let comment = line.trim_start().strip_prefix("//").unwrap_or_default().trim_start_matches(['/', '!', ' ']);
+            let comment = line
+                .trim_start()
+                .strip_prefix("//")
+                .unwrap_or_default()
+                .trim_start_matches(['/', '!', ' ']);
             // Tables and drawings cannot be wrapped.
             let is_text = !comment.starts_with('|') && !comment.contains(['─', '│']);
             if is_text && !comment.is_empty() && line.chars().count() > COMMENT_CHARS_MAX {
-                problems.push(format!("{}:{number}: a comment wider than {COMMENT_CHARS_MAX}", path.display()));
+                problems.push(format!(
+                    "{}:{number}: a comment wider than {COMMENT_CHARS_MAX}",
+                    path.display()
+                ));
             }
         }
     }
@@ -52,24 +66,38 @@ fn comments_fit_a_screen() {
 /// Returns the name that links use for a heading.
 fn anchor(heading: &str) -> String {
     let kept = heading.to_lowercase();
-    let kept = kept.chars().filter(|char| char.is_alphanumeric() || matches!(char, ' ' | '-' | '_'));
+    let kept = kept
+        .chars()
+        .filter(|char| char.is_alphanumeric() || matches!(char, ' ' | '-' | '_'));
     kept.collect::<String>().trim().replace(' ', "-")
 }
 
 #[test]
 fn links_lead_somewhere() {
     let mut problems = Vec::new();
-    for (path, text) in files(&["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "docs"], "md") {
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link) {
+    for (path, text) in files(
+        &["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "docs"],
+        "md",
+    ) {
+        for link in text
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| rest.split_once(')'))
+            .map(|(link, _)| link)
+        {
             if link.contains("://") {
                 continue;
             }
             let (file, section) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { path.clone() } else { path.parent().unwrap().join(file) };
+            let target = if file.is_empty() {
+                path.clone()
+            } else {
+                path.parent().unwrap().join(file)
+            };
             let leads = match std::fs::read_to_string(&target) {
-                Ok(page) if !section.is_empty() => {
-                    page.lines().any(|line| line.starts_with('#') && anchor(line.trim_start_matches('#')) == section)
-                }
+                Ok(page) if !section.is_empty() => page.lines().any(|line| {
+                    line.starts_with('#') && anchor(line.trim_start_matches('#')) == section
+                }),
                 _ => target.exists(),
             };
             if !leads {
@@ -89,8 +117,11 @@ fn every_page_is_in_the_index() {
         let text = std::fs::read_to_string(docs.join(index)).unwrap();
         for entry in std::fs::read_dir(&docs).unwrap() {
             let name = entry.unwrap().file_name().into_string().unwrap();
-            let is_page = Path::new(&name).extension().is_some_and(|found| found == "md");
-            if is_page && !indexes.contains(&name.as_str()) && !text.contains(&format!("]({name})")) {
+            let is_page = Path::new(&name)
+                .extension()
+                .is_some_and(|found| found == "md");
+            if is_page && !indexes.contains(&name.as_str()) && !text.contains(&format!("]({name})"))
+            {
                 problems.push(format!("docs/{index} does not list {name}"));
             }
         }
@@ -103,18 +134,28 @@ fn the_readme_is_short() {
     let page = std::fs::read_to_string(root().join("README.md")).unwrap();
     let prose = page.split("\n```").step_by(2);
     // The bars of tables and the marks of lists and headings are no words.
-    let words = prose.flat_map(str::split_whitespace).filter(|word| word.chars().any(char::is_alphanumeric)).count();
-    assert!(words <= README_WORDS_MAX, "README.md has {words} words, above {README_WORDS_MAX}");
+    let words = prose
+        .flat_map(str::split_whitespace)
+        .filter(|word| word.chars().any(char::is_alphanumeric))
+        .count();
+    assert!(
+        words <= README_WORDS_MAX,
+        "README.md has {words} words, above {README_WORDS_MAX}"
+    );
 }
 
 #[test]
 fn the_chart_and_the_compose_file_name_this_version() {
     let version = env!("CARGO_PKG_VERSION");
     for (file, text) in [
-        ("chart/Chart.yaml", format!("\nversion: {version}\nappVersion: {version}\n")),
+        (
+            "chart/Chart.yaml",
+            format!("\nversion: {version}\nappVersion: {version}\n"),
+        ),
         ("compose/compose.yaml", format!("/cirrus:{version}}}")),
     ] {
-        let contents = std::fs::read_to_string(root().join("scripts/release/packaging").join(file)).unwrap();
+        let contents =
+            std::fs::read_to_string(root().join("scripts/release/packaging").join(file)).unwrap();
         assert!(contents.contains(&text), "{file} lacks {text:?}");
     }
 }
@@ -122,8 +163,14 @@ fn the_chart_and_the_compose_file_name_this_version() {
 /// Returns the licences that deny.toml allows.
 fn allowed_licences() -> Vec<String> {
     let rules = std::fs::read_to_string(root().join("deny.toml")).unwrap();
-    let list = rules.lines().find_map(|line| line.strip_prefix("allow = [")).unwrap().trim_end_matches(']');
-    list.split(", ").map(|name| name.trim_matches('"').to_owned()).collect()
+    let list = rules
+        .lines()
+        .find_map(|line| line.strip_prefix("allow = ["))
+        .unwrap()
+        .trim_end_matches(']');
+    list.split(", ")
+        .map(|name| name.trim_matches('"').to_owned())
+        .collect()
 }
 
 /// Whether a licence expression is allowed. At least one side of each OR must be allowed, and both sides of each AND. Parentheses only ever
@@ -132,14 +179,19 @@ fn is_allowed(expression: &str, allowed: &[String]) -> bool {
     let one = |name: &str| {
         let name = name.trim_matches(['(', ')', ' ']);
         let without_exception = name.split(" WITH ").next().unwrap();
-        allowed.iter().any(|allowed| allowed == name || allowed == without_exception)
+        allowed
+            .iter()
+            .any(|allowed| allowed == name || allowed == without_exception)
     };
-    expression.split(" AND ").all(|part| part.split(" OR ").flat_map(|part| part.split('/')).any(one))
+    expression
+        .split(" AND ")
+        .all(|part| part.split(" OR ").flat_map(|part| part.split('/')).any(one))
 }
 
 #[test]
 fn every_dependency_has_a_licence_that_is_allowed() {
-    let mut cargo = std::process::Command::new(std::env::var("CARGO").unwrap_or("cargo".to_owned()));
+    let mut cargo =
+        std::process::Command::new(std::env::var("CARGO").unwrap_or("cargo".to_owned()));
     cargo.args([
         "metadata",
         "--format-version=1",
@@ -148,32 +200,71 @@ fn every_dependency_has_a_licence_that_is_allowed() {
         "--filter-platform=x86_64-unknown-linux-gnu",
     ]);
     let output = cargo.current_dir(root()).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     let packages = metadata["packages"].as_array().unwrap();
     assert!(packages.len() > 100, "only {} packages", packages.len());
     let allowed = allowed_licences();
-    let refused =
-        packages.iter().filter(|package| !is_allowed(package["license"].as_str().unwrap_or("none"), &allowed));
-    let problems: Vec<String> = refused.map(|package| format!("{}: {}", package["name"], package["license"])).collect();
+    let refused = packages
+        .iter()
+        .filter(|package| !is_allowed(package["license"].as_str().unwrap_or("none"), &allowed));
+    let problems: Vec<String> = refused
+        .map(|package| format!("{}: {}", package["name"], package["license"]))
+        .collect();
     assert_none(&problems);
-    assert!(is_allowed("(GPL-3.0 OR MIT) AND ISC", &allowed) && !is_allowed("MIT AND GPL-3.0", &allowed));
+    assert!(
+        is_allowed("(GPL-3.0 OR MIT) AND ISC", &allowed)
+            && !is_allowed("MIT AND GPL-3.0", &allowed)
+    );
 }
 
 /// Returns the packages that a build of the workspace compiles, each with its features.
 fn compiled(edges: &str) -> BTreeSet<String> {
-    let mut cargo = std::process::Command::new(std::env::var("CARGO").unwrap_or("cargo".to_owned()));
-    cargo.args(["tree", "--workspace", "--offline", "--locked", "--prefix=none", "--format={p} {f}", "--edges", edges]);
+    let mut cargo =
+        std::process::Command::new(std::env::var("CARGO").unwrap_or("cargo".to_owned()));
+    cargo.args([
+        "tree",
+        "--workspace",
+        "--offline",
+        "--locked",
+        "--prefix=none",
+        "--format={p} {f}",
+        "--edges",
+        edges,
+    ]);
     let output = cargo.current_dir(root()).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap().lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8(output.stdout)
+        .unwrap()
+        .lines()
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .collect()
 }
 
 /// If only tests switch a feature on, its crate and all that use it are compiled twice (docs/decisions/0054).
 #[test]
 fn tests_reuse_what_was_compiled_for_the_binary() {
     let (for_programs, for_tests) = (compiled("normal,build"), compiled("normal,build,dev"));
-    assert!(for_programs.len() > 100, "only {} packages", for_programs.len());
-    let problem = |package| format!("{package} has more features in tests; add them to a normal dependency, too");
-    assert_none(&for_programs.difference(&for_tests).map(problem).collect::<Vec<_>>());
+    assert!(
+        for_programs.len() > 100,
+        "only {} packages",
+        for_programs.len()
+    );
+    let problem = |package| {
+        format!("{package} has more features in tests; add them to a normal dependency, too")
+    };
+    assert_none(
+        &for_programs
+            .difference(&for_tests)
+            .map(problem)
+            .collect::<Vec<_>>(),
+    );
 }

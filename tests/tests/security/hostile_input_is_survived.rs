@@ -20,7 +20,13 @@ const GROWTH_MAX: u64 = 400 * MIB;
 async fn one_node() -> Result<TestCluster> {
     // The caches are small, so that only the input can make the memory grow much.
     let config = "[storage]\nblock_cache_mib = 32\nwrite_buffer_mib = 32\n".to_owned();
-    TestCluster::start(ClusterOptions { nodes: 1, shards: 2, config, ..ClusterOptions::default() }).await
+    TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 2,
+        config,
+        ..ClusterOptions::default()
+    })
+    .await
 }
 
 /// Checks that the node answers other clients promptly, and that its memory has not grown too much.
@@ -28,13 +34,27 @@ async fn assert_well(cluster: &mut TestCluster, before: u64, after_what: &str) -
     ensure!(cluster.is_running(1)?, "the node died of {after_what}");
     let started = Instant::now();
     let node = cluster.node(1)?;
-    node.put("well", after_what).await.with_context(|| format!("a put after {after_what}"))?;
-    assert_eq!(node.value("well").await?, Some(after_what.as_bytes().to_vec()));
+    node.put("well", after_what)
+        .await
+        .with_context(|| format!("a put after {after_what}"))?;
+    assert_eq!(
+        node.value("well").await?,
+        Some(after_what.as_bytes().to_vec())
+    );
     let took = started.elapsed();
     let resident = cluster.resident_bytes(1)?;
-    eprintln!("{after_what}: the node holds {} MiB, a put and a get take {took:?}", resident / MIB);
-    ensure!(took < Duration::from_secs(15), "after {after_what} a put and a get take {took:?}");
-    ensure!(resident < before + GROWTH_MAX, "after {after_what} the node grew from {before} to {resident} bytes");
+    eprintln!(
+        "{after_what}: the node holds {} MiB, a put and a get take {took:?}",
+        resident / MIB
+    );
+    ensure!(
+        took < Duration::from_secs(15),
+        "after {after_what} a put and a get take {took:?}"
+    );
+    ensure!(
+        resident < before + GROWTH_MAX,
+        "after {after_what} the node grew from {before} to {resident} bytes"
+    );
     Ok(())
 }
 
@@ -57,7 +77,9 @@ function escape(key) return tostring(io) .. tostring(os and os.execute) .. tostr
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn procedures_that_misbehave_are_killed() -> TestResult {
-    use Reason::{CallMemory, CallTimeout, ProcedureFailed, ResultTooLarge, ValueTooLarge, WriteSetTooLarge};
+    use Reason::{
+        CallMemory, CallTimeout, ProcedureFailed, ResultTooLarge, ValueTooLarge, WriteSetTooLarge,
+    };
     let mut cluster = one_node().await?;
     let node = cluster.node(1)?;
     node.upload("hostile", HOSTILE_LIBRARY).await?;
@@ -74,40 +96,67 @@ async fn procedures_that_misbehave_are_killed() -> TestResult {
         ("recursion", &[ProcedureFailed, CallMemory, CallTimeout]),
         ("mutual", &[ProcedureFailed, CallMemory, CallTimeout]),
         ("long_result", &[ResultTooLarge]),
-        ("many_writes", &[WriteSetTooLarge, CallTimeout, ProcedureFailed]),
+        (
+            "many_writes",
+            &[WriteSetTooLarge, CallTimeout, ProcedureFailed],
+        ),
         ("big_value", &[ValueTooLarge, ProcedureFailed]),
         ("coroutines", &[CallMemory, CallTimeout, ProcedureFailed]),
     ];
     for (function, reasons) in cases {
         let started = Instant::now();
-        let failed = node.call(&format!("hostile.{function}"), "victim", &[]).await.expect_err(function);
+        let failed = node
+            .call(&format!("hostile.{function}"), "victim", &[])
+            .await
+            .expect_err(function);
         let took = started.elapsed();
-        let failure = Failure::from_status(&failed).with_context(|| format!("{function}: {failed:?}"))?;
+        let failure =
+            Failure::from_status(&failed).with_context(|| format!("{function}: {failed:?}"))?;
         eprintln!("{function}: {failure} ({took:?})");
         assert!(reasons.contains(&failure.reason), "{function}: {failure}");
         assert!(!failure.message.is_empty());
-        assert!(took < Duration::from_secs(15), "{function} held its shard for {took:?}");
-        assert_eq!(node.value("victim").await?, Some(b"before".to_vec()), "{function} left an effect");
+        assert!(
+            took < Duration::from_secs(15),
+            "{function} held its shard for {took:?}"
+        );
+        assert_eq!(
+            node.value("victim").await?,
+            Some(b"before".to_vec()),
+            "{function} left an effect"
+        );
     }
     assert_well(&mut cluster, before, "hostile procedures").await?;
 
     // Makes many calls at the same time, on all shards. Every call must get an answer.
     let calls = (0..24).map(|number| {
         let node = node.clone();
-        async move { node.call("hostile.endless", &format!("key-{number}"), &[]).await }
+        async move {
+            node.call("hostile.endless", &format!("key-{number}"), &[])
+                .await
+        }
     });
     for failed in futures::future::join_all(calls).await {
         let failed = failed.expect_err("an endless loop ended");
         let failure = Failure::from_status(&failed).with_context(|| format!("{failed:?}"))?;
         // The node may refuse later calls before they run.
-        let expected = [CallTimeout, Reason::ProcedureSuspended, Reason::DeadlineExceeded, Reason::MailboxFull];
+        let expected = [
+            CallTimeout,
+            Reason::ProcedureSuspended,
+            Reason::DeadlineExceeded,
+            Reason::MailboxFull,
+        ];
         assert!(expected.contains(&failure.reason), "{failure}");
     }
     assert_well(&mut cluster, before, "24 endless loops at once").await?;
 
     let reached = node.call("hostile.escape", "victim", &[]).await;
-    let reached = reached.map(|result| String::from_utf8_lossy(&result).into_owned()).unwrap_or_default();
-    assert!(!reached.contains("function"), "a procedure reaches the host: {reached}");
+    let reached = reached
+        .map(|result| String::from_utf8_lossy(&result).into_owned())
+        .unwrap_or_default();
+    assert!(
+        !reached.contains("function"),
+        "a procedure reaches the host: {reached}"
+    );
     Ok(())
 }
 
@@ -116,19 +165,44 @@ async fn sources_that_are_no_programs_are_refused() -> TestResult {
     let mut cluster = one_node().await?;
     let node = cluster.node(1)?;
     let before = cluster.resident_bytes(1)?;
-    let deep =
-        |open: &str, close: &str| format!("function f() return {}1{} end", open.repeat(50_000), close.repeat(50_000));
+    let deep = |open: &str, close: &str| {
+        format!(
+            "function f() return {}1{} end",
+            open.repeat(50_000),
+            close.repeat(50_000)
+        )
+    };
     let sources: Vec<(&str, Vec<u8>, &[Reason])> = vec![
         (
             "broken UTF-8",
             b"function f() return \"\xff\xfe\" end \xc3\x28".to_vec(),
             &[Reason::LibraryInvalid, Reason::InvalidField],
         ),
-        ("bytecode", b"\x1bLua\x51\x00\x01\x04\x08".to_vec(), &[Reason::LibraryInvalid, Reason::InvalidField]),
-        ("NUL bytes", vec![0; 1000], &[Reason::LibraryInvalid, Reason::InvalidField]),
-        ("nothing", Vec::new(), &[Reason::LibraryInvalid, Reason::InvalidField]),
-        ("nested brackets", deep("(", ")").into_bytes(), &[Reason::LibraryInvalid]),
-        ("nested tables", deep("{", "}").into_bytes(), &[Reason::LibraryInvalid]),
+        (
+            "bytecode",
+            b"\x1bLua\x51\x00\x01\x04\x08".to_vec(),
+            &[Reason::LibraryInvalid, Reason::InvalidField],
+        ),
+        (
+            "NUL bytes",
+            vec![0; 1000],
+            &[Reason::LibraryInvalid, Reason::InvalidField],
+        ),
+        (
+            "nothing",
+            Vec::new(),
+            &[Reason::LibraryInvalid, Reason::InvalidField],
+        ),
+        (
+            "nested brackets",
+            deep("(", ")").into_bytes(),
+            &[Reason::LibraryInvalid],
+        ),
+        (
+            "nested tables",
+            deep("{", "}").into_bytes(),
+            &[Reason::LibraryInvalid],
+        ),
         (
             "an endless loop at its top level",
             b"while true do end".to_vec(),
@@ -139,21 +213,46 @@ async fn sources_that_are_no_programs_are_refused() -> TestResult {
             b"x = string.rep('x', 2 ^ 30) function f() return 1 end".to_vec(),
             &[Reason::LibraryInvalid, Reason::CallMemory],
         ),
-        ("too much text", vec![b' '; 256 * 1024 + 1], &[Reason::LibraryTooLarge]),
-        ("10 MB of text", vec![b' '; 10_000_000], &[Reason::LibraryTooLarge]),
+        (
+            "too much text",
+            vec![b' '; 256 * 1024 + 1],
+            &[Reason::LibraryTooLarge],
+        ),
+        (
+            "10 MB of text",
+            vec![b' '; 10_000_000],
+            &[Reason::LibraryTooLarge],
+        ),
     ];
     for (what, source, reasons) in sources {
         let started = Instant::now();
         let failed = node.upload("bad", source).await.expect_err(what);
-        let failure = Failure::from_status(&failed).with_context(|| format!("{what}: {failed:?}"))?;
+        let failure =
+            Failure::from_status(&failed).with_context(|| format!("{what}: {failed:?}"))?;
         let message: String = failure.message.chars().take(200).collect();
-        eprintln!("{what}: {} {message} ({:?})", failure.reason.as_str(), started.elapsed());
-        assert!(reasons.contains(&failure.reason), "{what}: {}", failure.reason.as_str());
+        eprintln!(
+            "{what}: {} {message} ({:?})",
+            failure.reason.as_str(),
+            started.elapsed()
+        );
+        assert!(
+            reasons.contains(&failure.reason),
+            "{what}: {}",
+            failure.reason.as_str()
+        );
     }
     for name in ["", "a b", "../../etc", &"n".repeat(65), "a.b"] {
-        let failed = node.upload(name, "function f() return 1 end").await.expect_err(name);
-        let failure = Failure::from_status(&failed).with_context(|| format!("{name:?}: {failed:?}"))?;
-        assert_eq!(failure.reason, Reason::InvalidField, "name {name:?}: {failure}");
+        let failed = node
+            .upload(name, "function f() return 1 end")
+            .await
+            .expect_err(name);
+        let failure =
+            Failure::from_status(&failed).with_context(|| format!("{name:?}: {failed:?}"))?;
+        assert_eq!(
+            failure.reason,
+            Reason::InvalidField,
+            "name {name:?}: {failure}"
+        );
     }
     Ok(assert_well(&mut cluster, before, "sources that are no programs").await?)
 }
@@ -166,25 +265,48 @@ async fn keys_and_values_out_of_bounds_are_refused_by_name() -> TestResult {
     let large = vec![b'x'; 10_000_000];
     let cases = [
         (node.put("", "x").await.map(drop), Reason::KeyEmpty),
-        (node.get("", cirrus_proto::v1::ReadConsistency::Linearizable).await.map(drop), Reason::KeyEmpty),
+        (
+            node.get("", cirrus_proto::v1::ReadConsistency::Linearizable)
+                .await
+                .map(drop),
+            Reason::KeyEmpty,
+        ),
         (node.delete("").await.map(drop), Reason::KeyEmpty),
-        (node.increment("", 1, None).await.map(drop), Reason::KeyEmpty),
-        (node.put(&"k".repeat(4097), "x").await.map(drop), Reason::KeyTooLarge),
-        (node.put("k", vec![b'x'; MIB as usize + 1]).await.map(drop), Reason::ValueTooLarge),
-        (node.put("k", large.clone()).await.map(drop), Reason::ValueTooLarge),
+        (
+            node.increment("", 1, None).await.map(drop),
+            Reason::KeyEmpty,
+        ),
+        (
+            node.put(&"k".repeat(4097), "x").await.map(drop),
+            Reason::KeyTooLarge,
+        ),
+        (
+            node.put("k", vec![b'x'; MIB as usize + 1]).await.map(drop),
+            Reason::ValueTooLarge,
+        ),
+        (
+            node.put("k", large.clone()).await.map(drop),
+            Reason::ValueTooLarge,
+        ),
     ];
     for (index, (answer, expected)) in cases.into_iter().enumerate() {
         let failed = answer.expect_err("it is out of bounds");
-        let failure = Failure::from_status(&failed).with_context(|| format!("case {index}: {failed:?}"))?;
+        let failure =
+            Failure::from_status(&failed).with_context(|| format!("case {index}: {failed:?}"))?;
         assert_eq!(failure.reason, expected, "case {index}: {failure}");
         assert_eq!(failed.code(), tonic::Code::InvalidArgument);
         if expected != Reason::KeyEmpty {
             let (limit, actual) = (&failure.metadata["limit"], &failure.metadata["actual"]);
-            assert!(failure.message.contains(limit.as_str()) && failure.message.contains(actual.as_str()), "{failure}");
+            assert!(
+                failure.message.contains(limit.as_str())
+                    && failure.message.contains(actual.as_str()),
+                "{failure}"
+            );
         }
     }
     // The node accepts a key and a value of exactly the maximum size.
-    node.put(&"k".repeat(4096), vec![b'x'; MIB as usize]).await?;
+    node.put(&"k".repeat(4096), vec![b'x'; MIB as usize])
+        .await?;
 
     let many = (0..16).map(|_| node.put("k", large.clone()));
     for answer in futures::future::join_all(many).await {
@@ -202,23 +324,41 @@ async fn bytes_that_are_no_http2_end_their_connection_only() -> TestResult {
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let with_preface = |rest: &[u8]| [&preface[..], &settings[..], rest].concat();
-    let noise: Vec<u8> = (0..100_000u32).map(|number| (number.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+    let noise: Vec<u8> = (0..100_000u32)
+        .map(|number| (number.wrapping_mul(2_654_435_761) >> 24) as u8)
+        .collect();
     let inputs: Vec<(&str, Vec<u8>)> = vec![
         ("noise", noise.clone()),
         ("HTTP/1.1", b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".to_vec()),
-        ("a TLS hello", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".repeat(20)),
+        (
+            "a TLS hello",
+            b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".repeat(20),
+        ),
         ("noise after the preface", with_preface(&noise)),
-        ("a frame longer than allowed", with_preface(&[0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1])),
-        ("data on a stream that does not exist", with_preface(&[0, 0, 4, 0, 1, 0, 0, 0, 9, 1, 2, 3, 4])),
-        ("headers that cannot be decoded", with_preface(&[0, 0, 4, 1, 5, 0, 0, 0, 1, 0xff, 0xff, 0xff, 0xff])),
+        (
+            "a frame longer than allowed",
+            with_preface(&[0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1]),
+        ),
+        (
+            "data on a stream that does not exist",
+            with_preface(&[0, 0, 4, 0, 1, 0, 0, 0, 9, 1, 2, 3, 4]),
+        ),
+        (
+            "headers that cannot be decoded",
+            with_preface(&[0, 0, 4, 1, 5, 0, 0, 0, 1, 0xff, 0xff, 0xff, 0xff]),
+        ),
     ];
     for (what, input) in inputs {
         let mut stream = TcpStream::connect(&address).await?;
         // The node may close the connection before all input is sent.
         let _ = stream.write_all(&input).await;
         let mut answer = Vec::new();
-        let closed = tokio::time::timeout(Duration::from_secs(20), stream.read_to_end(&mut answer)).await;
-        assert!(closed.is_ok(), "the node keeps a connection open that sent {what}; it answered {answer:?}");
+        let closed =
+            tokio::time::timeout(Duration::from_secs(20), stream.read_to_end(&mut answer)).await;
+        assert!(
+            closed.is_ok(),
+            "the node keeps a connection open that sent {what}; it answered {answer:?}"
+        );
         eprintln!("{what}: closed after {} bytes of answer", answer.len());
     }
     // The client opens and resets streams as fast as possible ("rapid reset"), without reading the answers.
@@ -241,7 +381,11 @@ async fn bytes_that_are_no_http2_end_their_connection_only() -> TestResult {
 async fn five_thousand_idle_connections_disturb_nobody() -> TestResult {
     const CONNECTIONS: u64 = 5_000;
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    assert!(hard > CONNECTIONS + 1_000, "this test needs {} open files, the hard limit is {hard}", CONNECTIONS + 1_000);
+    assert!(
+        hard > CONNECTIONS + 1_000,
+        "this test needs {} open files, the hard limit is {hard}",
+        CONNECTIONS + 1_000
+    );
     // The node inherits this limit on open files from the test.
     setrlimit(Resource::RLIMIT_NOFILE, hard.min(20_000), hard)?;
     let mut cluster = one_node().await?;
@@ -250,10 +394,15 @@ async fn five_thousand_idle_connections_disturb_nobody() -> TestResult {
     let started = Instant::now();
     let mut idle = Vec::new();
     for number in 0..CONNECTIONS {
-        let mut stream = eventually("the node accepts", async || Ok(TcpStream::connect(&address).await?)).await?;
+        let mut stream = eventually("the node accepts", async || {
+            Ok(TcpStream::connect(&address).await?)
+        })
+        .await?;
         // Half of the connections send the HTTP/2 preface, and the others send nothing.
         if number % 2 == 0 {
-            stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await?;
+            stream
+                .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
+                .await?;
         }
         idle.push(stream);
     }

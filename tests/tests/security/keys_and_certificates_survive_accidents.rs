@@ -24,7 +24,14 @@ esac
 "#;
 
 fn keys_in(directory: &Path) -> Result<Vec<String>> {
-    let name = |file: &PathBuf| Some(file.file_name()?.to_str()?.trim_end_matches(".key").to_owned());
+    let name = |file: &PathBuf| {
+        Some(
+            file.file_name()?
+                .to_str()?
+                .trim_end_matches(".key")
+                .to_owned(),
+        )
+    };
     Ok(files_below(directory)?.iter().filter_map(name).collect())
 }
 
@@ -36,7 +43,16 @@ fn with_key_service(directory: &Path) -> Result<(ClusterOptions, PathBuf)> {
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o700))?;
     let config = format!("[encryption]\nkey_command = {program:?}\n");
     // `encrypted` would give the nodes key directories instead.
-    Ok((ClusterOptions { shards: 1, config, faults: true, encrypted: false, ..Default::default() }, service))
+    Ok((
+        ClusterOptions {
+            shards: 1,
+            config,
+            faults: true,
+            encrypted: false,
+            ..Default::default()
+        },
+        service,
+    ))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,11 +71,22 @@ async fn an_erasure_destroys_the_key_of_a_removed_node() -> TestResult {
     cluster.change(&["remove", "4"]).await?;
     cluster.discard(4).await?;
     cirrus.current_keys().await?;
-    assert_eq!(keys_in(&service)?.len(), 4, "a copy of the key ring may still need the removed node's key");
+    assert_eq!(
+        keys_in(&service)?.len(),
+        4,
+        "a copy of the key ring may still need the removed node's key"
+    );
     let erased = cirrus.run(&["erase-user", "ada", "--yes"]).await?;
     let current = cirrus.current_keys().await?;
-    assert_eq!((current.len(), keys_in(&service)?), (3, current), "{erased:?}");
-    assert_eq!(cirrus.succeeds(&["get", "{bob}.value"]).await?.trim(), "kept");
+    assert_eq!(
+        (current.len(), keys_in(&service)?),
+        (3, current),
+        "{erased:?}"
+    );
+    assert_eq!(
+        cirrus.succeeds(&["get", "{bob}.value"]).await?.trim(),
+        "kept"
+    );
     Ok(())
 }
 
@@ -80,31 +107,53 @@ async fn a_key_service_keeps_only_the_current_keys() -> TestResult {
     cluster.wipe(2)?;
     cluster.restart(2).await?;
     cirrus.current_keys().await?;
-    assert!(first.iter().all(|id| service.join(format!("{id}.key")).exists()));
+    assert!(
+        first
+            .iter()
+            .all(|id| service.join(format!("{id}.key")).exists())
+    );
     cirrus.run(&["erase-user", "ada", "--yes"]).await?;
-    assert_eq!(cirrus.current_keys().await?, keys_in(&service)?, "an old key is left");
+    assert_eq!(
+        cirrus.current_keys().await?,
+        keys_in(&service)?,
+        "an old key is left"
+    );
 
     // A node that cannot store its key ring says so, and has its old key and one new key meanwhile.
     cluster.set_fault(3, Fault::SmallFilesFail, true)?;
     let erased = cirrus.run(&["erase-user", "eve", "--yes"]).await?;
-    assert!(erased.code == 1 && erased.output.contains("Node 3 STILL HAS"), "{erased:?}");
-    eventually("node 3 names the problem, and the others have replaced their keys", async || {
-        let status = cirrus.run(&["key", "status", "-o", "json"]).await?;
-        ensure!(status.output.contains("No space"), "{status:?}");
-        let keys = keys_in(&service)?;
-        ensure!(keys.len() == 4, "{keys:?}");
-        Ok(())
-    })
+    assert!(
+        erased.code == 1 && erased.output.contains("Node 3 STILL HAS"),
+        "{erased:?}"
+    );
+    eventually(
+        "node 3 names the problem, and the others have replaced their keys",
+        async || {
+            let status = cirrus.run(&["key", "status", "-o", "json"]).await?;
+            ensure!(status.output.contains("No space"), "{status:?}");
+            let keys = keys_in(&service)?;
+            ensure!(keys.len() == 4, "{keys:?}");
+            Ok(())
+        },
+    )
     .await?;
     cluster.set_fault(3, Fault::SmallFilesFail, false)?;
     assert_eq!(cirrus.current_keys().await?, keys_in(&service)?);
-    assert_eq!(cirrus.succeeds(&["get", "{bob}.value"]).await?.trim(), "kept");
+    assert_eq!(
+        cirrus.succeeds(&["get", "{bob}.value"]).await?.trim(),
+        "kept"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_erasure_names_the_key_of_a_lost_machine() -> TestResult {
-    let mut cluster = TestCluster::start(ClusterOptions { shards: 1, encrypted: true, ..Default::default() }).await?;
+    let mut cluster = TestCluster::start(ClusterOptions {
+        shards: 1,
+        encrypted: true,
+        ..Default::default()
+    })
+    .await?;
     let (cirrus, keys) = (cluster.command_line(), cluster.key_directory(2)?);
     cirrus.current_keys().await?;
     cluster.kill9(2).await?;
@@ -113,7 +162,13 @@ async fn an_erasure_names_the_key_of_a_lost_machine() -> TestResult {
     std::fs::remove_dir_all(&keys)?;
     cluster.restart(2).await?;
     let erased = cirrus.run(&["erase-user", "ada", "--yes"]).await?;
-    assert!(erased.code == 1 && erased.output.contains(&format!("`cirrus key forget {lost}`")), "{erased:?}");
+    assert!(
+        erased.code == 1
+            && erased
+                .output
+                .contains(&format!("`cirrus key forget {lost}`")),
+        "{erased:?}"
+    );
     eventually("the key is forgotten", async || {
         let run = cirrus.run(&["key", "forget", &lost]).await?;
         ensure!(run.code < 2, "{run:?}");
@@ -121,22 +176,38 @@ async fn an_erasure_names_the_key_of_a_lost_machine() -> TestResult {
     })
     .await?;
     let in_use = cirrus.current_keys().await?.remove(0);
-    assert!(cirrus.fails(&["key", "forget", "mistyped"]).await?.contains("is not abandoned"));
+    assert!(
+        cirrus
+            .fails(&["key", "forget", "mistyped"])
+            .await?
+            .contains("is not abandoned")
+    );
     let refused = cluster
         .client(true)
         .await?
         .admin()
-        .forget_cluster_key(ForgetClusterKeyRequest { cluster_key_id: in_use })
+        .forget_cluster_key(ForgetClusterKeyRequest {
+            cluster_key_id: in_use,
+        })
         .await;
-    assert!(format!("{refused:?}").contains("is not abandoned"), "{refused:?}");
+    assert!(
+        format!("{refused:?}").contains("is not abandoned"),
+        "{refused:?}"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kill_while_a_file_is_replaced_loses_nothing() -> TestResult {
     // The node is alone, so no other one could give it the key ring.
-    let options =
-        ClusterOptions { nodes: 1, shards: 1, secure: true, encrypted: true, faults: true, ..Default::default() };
+    let options = ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        secure: true,
+        encrypted: true,
+        faults: true,
+        ..Default::default()
+    };
     let mut cluster = TestCluster::start(options).await?;
     let cirrus = cluster.command_line();
     for user in ["ada", "bob"] {
@@ -157,10 +228,16 @@ async fn a_kill_while_a_file_is_replaced_loses_nothing() -> TestResult {
         cluster.restart(1).await?;
         if command[0] != "cert" {
             cirrus.current_keys().await?;
-            assert!(!keys_in(&cluster.key_directory(1)?)?.contains(&before[0]), "after a kill at {file}");
+            assert!(
+                !keys_in(&cluster.key_directory(1)?)?.contains(&before[0]),
+                "after a kill at {file}"
+            );
         }
         assert_eq!(
-            (cirrus.run(&["get", "ada"]).await?.code, cirrus.succeeds(&["get", "bob"]).await?.trim()),
+            (
+                cirrus.run(&["get", "ada"]).await?.code,
+                cirrus.succeeds(&["get", "bob"]).await?.trim()
+            ),
             (1, "value")
         );
     }
@@ -168,15 +245,23 @@ async fn a_kill_while_a_file_is_replaced_loses_nothing() -> TestResult {
     cirrus.succeeds(&["cert", "rotate"]).await?;
     for _ in 0..2 {
         let status = cirrus.json(&["cert", "rotate", "--finish"]).await?;
-        assert_eq!((&status["authority"], &status["rotating"]), (&2.into(), &false.into()));
+        assert_eq!(
+            (&status["authority"], &status["rotating"]),
+            (&2.into(), &false.into())
+        );
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_clock_neither_ends_nor_extends_a_token() -> TestResult {
-    let cluster =
-        TestCluster::start(ClusterOptions { shards: 1, secure: true, faults: true, ..Default::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        shards: 1,
+        secure: true,
+        faults: true,
+        ..Default::default()
+    })
+    .await?;
     let (cirrus, leader) = (cluster.command_line(), cluster.leader_of_shard(1).await?);
     let earlier = cirrus.token(&["--ttl", "1h"]).await?;
     cluster.set_fault(leader, Fault::ClockIsADayAhead, true)?;
@@ -186,13 +271,24 @@ async fn a_wrong_clock_neither_ends_nor_extends_a_token() -> TestResult {
     })
     .await?;
     let endpoints = cluster.endpoint(leader)?;
-    let brief = CommandLine { endpoints, ..cluster.command_line() }.token(&["--ttl", "1s"]).await?;
+    let brief = CommandLine {
+        endpoints,
+        ..cluster.command_line()
+    }
+    .token(&["--ttl", "1s"])
+    .await?;
     let (earlier, brief) = (
         cluster.command_line_with(&[("CIRRUS_TOKEN", &earlier)])?,
         cluster.command_line_with(&[("CIRRUS_TOKEN", &brief)])?,
     );
     eventually("the brief token expires", async || {
-        ensure!(brief.run(&["put", "key", "value"]).await?.errors.contains("expired"));
+        ensure!(
+            brief
+                .run(&["put", "key", "value"])
+                .await?
+                .errors
+                .contains("expired")
+        );
         Ok(())
     })
     .await?;

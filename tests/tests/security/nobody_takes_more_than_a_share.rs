@@ -9,7 +9,9 @@ use bytes::Bytes;
 use cirrus_client::{Client, ClientConfig, ClientError, Credentials};
 use cirrus_proto::Reason;
 use cirrus_proto::v1::change_access_request::Change;
-use cirrus_proto::v1::{ChangeAccessRequest, CreateTokenRequest, ScanRequest, SetAccount, SqlQueryRequest};
+use cirrus_proto::v1::{
+    ChangeAccessRequest, CreateTokenRequest, ScanRequest, SetAccount, SqlQueryRequest,
+};
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::node_client::call_request;
 use cirrus_tests::outcome::TestResult;
@@ -17,7 +19,8 @@ use cirrus_tests::sql::{database, execute_request, statement};
 use cirrus_tests::wait::eventually;
 use futures::future::{join_all, try_join_all};
 
-const ENDLESS_SQL: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
+const ENDLESS_SQL: &str =
+    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 
 /// Lets all clients put and get for a time. Returns their requests a second, and the 99th percentile of the latency.
 async fn measure(clients: &[Client], time: Duration) -> Result<(f64, Duration)> {
@@ -37,21 +40,46 @@ async fn measure(clients: &[Client], time: Duration) -> Result<(f64, Duration)> 
     });
     let mut times = try_join_all(work).await?.concat();
     times.sort_unstable();
-    Ok((times.len() as f64 / began.elapsed().as_secs_f64(), times[times.len() * 99 / 100]))
+    Ok((
+        times.len() as f64 / began.elapsed().as_secs_f64(),
+        times[times.len() * 99 / 100],
+    ))
 }
 
 /// Makes one of the hog's requests, each for another user.
 async fn take(hog: &Client, kind: usize, large: &Bytes) -> Result<(), ClientError> {
     let user = format!("hog{}", rand::random::<u8>() % 16);
-    let (database, statements) = (Some(database(&user, "main")), vec![statement(ENDLESS_SQL, [])]);
+    let (database, statements) = (
+        Some(database(&user, "main")),
+        vec![statement(ENDLESS_SQL, [])],
+    );
     match kind {
-        0 => hog.raw().send(SqlQueryRequest { database, statements, ..Default::default() }).await.map(drop),
-        1 => hog.raw().send(execute_request(database.unwrap_or_default(), statements)).await.map(drop),
-        2 => hog.raw().send(call_request("hog.endless", &user, &[])).await.map(drop),
+        0 => hog
+            .raw()
+            .send(SqlQueryRequest {
+                database,
+                statements,
+                ..Default::default()
+            })
+            .await
+            .map(drop),
+        1 => hog
+            .raw()
+            .send(execute_request(database.unwrap_or_default(), statements))
+            .await
+            .map(drop),
+        2 => hog
+            .raw()
+            .send(call_request("hog.endless", &user, &[]))
+            .await
+            .map(drop),
         3 => hog.put(user, large.clone()).await.map(drop),
         4 => hog.get(user).await.map(drop),
         _ => {
-            let mut scan = hog.raw().scan(ScanRequest { prefix: "hog".into(), ..Default::default() });
+            let mut scan = hog.raw().scan(ScanRequest {
+                prefix: "hog".into(),
+                ..Default::default()
+            });
             futures::StreamExt::next(&mut scan).await.transpose()?;
             tokio::time::sleep(Duration::from_secs(5)).await;
             Ok(())
@@ -64,16 +92,39 @@ async fn take(hog: &Client, kind: usize, large: &Bytes) -> Result<(), ClientErro
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a flood"]
 async fn a_caller_who_takes_everything_waits_for_the_others() -> TestResult {
-    let setting = |name, default| std::env::var(name).map_or(Ok(default), |text| text.parse::<u64>());
-    let (time, pairs) = (Duration::from_secs(setting("CIRRUS_TEST_SECONDS", 2)?), setting("CIRRUS_TEST_PAIRS", 1)?);
+    let setting =
+        |name, default| std::env::var(name).map_or(Ok(default), |text| text.parse::<u64>());
+    let (time, pairs) = (
+        Duration::from_secs(setting("CIRRUS_TEST_SECONDS", 2)?),
+        setting("CIRRUS_TEST_PAIRS", 1)?,
+    );
     let cluster = TestCluster::secure(3, 4, "").await?;
-    let (admin, token) = (cluster.client(true).await?, cluster.account("hog", &["allow read,write,call"]).await?);
-    let config = cluster.config_as(&Credentials { token: Some(token), ..cluster.anonymous()? })?;
-    let config = ClientConfig { timeout: Duration::from_secs(2), ..config };
-    let connect = |_| eventually("the hog connects", async || Ok(Client::connect(config.clone()).await?));
+    let (admin, token) = (
+        cluster.client(true).await?,
+        cluster.account("hog", &["allow read,write,call"]).await?,
+    );
+    let config = cluster.config_as(&Credentials {
+        token: Some(token),
+        ..cluster.anonymous()?
+    })?;
+    let config = ClientConfig {
+        timeout: Duration::from_secs(2),
+        ..config
+    };
+    let connect = |_| {
+        eventually("the hog connects", async || {
+            Ok(Client::connect(config.clone()).await?)
+        })
+    };
     let hogs = try_join_all((0..4).map(connect)).await?;
-    let (mut others, large) = (Vec::new(), Bytes::from_iter((0..1_000_000).map(|_| rand::random::<u8>())));
-    admin.admin().upload_library("hog", "function endless(key) while true do end end").await?;
+    let (mut others, large) = (
+        Vec::new(),
+        Bytes::from_iter((0..1_000_000).map(|_| rand::random::<u8>())),
+    );
+    admin
+        .admin()
+        .upload_library("hog", "function endless(key) while true do end end")
+        .await?;
     for number in 0..64 {
         let (account, user) = (format!("user{number}"), format!("hog{}", number % 16));
         let change = Some(Change::SetAccount(SetAccount {
@@ -81,18 +132,31 @@ async fn a_caller_who_takes_everything_waits_for_the_others() -> TestResult {
             roles: vec!["hog".into()],
             ..Default::default()
         }));
-        admin.admin().change_access(ChangeAccessRequest { change }).await?;
+        admin
+            .admin()
+            .change_access(ChangeAccessRequest { change })
+            .await?;
         others.push(
             cluster
                 .client_with_token(
-                    &admin.admin().create_token(CreateTokenRequest { account, ..Default::default() }).await?.token,
+                    &admin
+                        .admin()
+                        .create_token(CreateTokenRequest {
+                            account,
+                            ..Default::default()
+                        })
+                        .await?
+                        .token,
                 )
                 .await?,
         );
         if number < 16 {
             admin
                 .raw()
-                .send(execute_request(database(&user, "main"), vec![statement("CREATE TABLE t (a)", [])]))
+                .send(execute_request(
+                    database(&user, "main"),
+                    vec![statement("CREATE TABLE t (a)", [])],
+                ))
                 .await?;
             admin.put(user, large.clone()).await?;
         }
@@ -103,25 +167,39 @@ async fn a_caller_who_takes_everything_waits_for_the_others() -> TestResult {
         let alone = measure(&others, time).await?;
         let hogging = join_all((0..48).map(async |task| {
             loop {
-                let outcome =
-                    take(&hogs[task / 12], task % 6, &large).await.map_or_else(|error| error.reason_name(), |()| "OK");
-                outcomes.lock().iter_mut().for_each(|outcomes| *outcomes.entry(outcome).or_default() += 1);
+                let outcome = take(&hogs[task / 12], task % 6, &large)
+                    .await
+                    .map_or_else(|error| error.reason_name(), |()| "OK");
+                outcomes
+                    .lock()
+                    .iter_mut()
+                    .for_each(|outcomes| *outcomes.entry(outcome).or_default() += 1);
             }
         }));
         let measuring = async {
             let beside = measure(&others, time).await?;
-            let is_held_back = || outcomes.lock().is_ok_and(|outcomes| outcomes.contains_key("SHARE_EXCEEDED"));
+            let is_held_back = || {
+                outcomes
+                    .lock()
+                    .is_ok_and(|outcomes| outcomes.contains_key("SHARE_EXCEEDED"))
+            };
             eventually("the hog is refused", async || {
-                ensure!(is_held_back() || measure(&others, time).await.is_ok() && is_held_back(), "{outcomes:?}");
+                ensure!(
+                    is_held_back() || measure(&others, time).await.is_ok() && is_held_back(),
+                    "{outcomes:?}"
+                );
                 Ok(beside)
             })
             .await
         };
-        let beside =
-            tokio::select! { beside = measuring => beside?, _ = hogging => unreachable!("the hog never stops") };
-        let (share, delay) = (100.0 * beside.0 / alone.0, beside.1.div_duration_f64(alone.1));
+        let beside = tokio::select! { beside = measuring => beside?, _ = hogging => unreachable!("the hog never stops") };
+        let (share, delay) = (
+            100.0 * beside.0 / alone.0,
+            beside.1.div_duration_f64(alone.1),
+        );
         eprintln!(
-            "alone {alone:.0?}, beside the hog {beside:.0?}: {share:.0} %, p99 {delay:.2} times; the hog got {outcomes:?}"
+            "alone {alone:.0?}, beside the hog {beside:.0?}: {share:.0} %, p99 {delay:.2} times; \
+             the hog got {outcomes:?}"
         );
     }
     Ok(())
@@ -131,15 +209,29 @@ async fn a_caller_who_takes_everything_waits_for_the_others() -> TestResult {
 async fn quotas_hold_single_users() -> TestResult {
     let cluster = TestCluster::secure(1, 2, "").await?;
     let (cirrus, node) = (cluster.command_line(), cluster.node(1)?);
-    node.upload("work", "function spin(key) for i = 1, 1e4 do end return 1 end").await?;
-    for (user, flag, limit) in
-        [("large", "--bytes", "100KB"), ("busy", "--requests-per-second", "2"), ("slow", "--cpu-percent", "1")]
-    {
-        cirrus.succeeds(&["quota", "set", user, flag, limit]).await?;
+    node.upload(
+        "work",
+        "function spin(key) for i = 1, 1e4 do end return 1 end",
+    )
+    .await?;
+    for (user, flag, limit) in [
+        ("large", "--bytes", "100KB"),
+        ("busy", "--requests-per-second", "2"),
+        ("slow", "--cpu-percent", "1"),
+    ] {
+        cirrus
+            .succeeds(&["quota", "set", user, flag, limit])
+            .await?;
     }
-    let refusal = async |attempt: &dyn Fn() -> futures::future::LocalBoxFuture<'static, Result<(), tonic::Status>>| {
+    let refusal = async |attempt: &dyn Fn() -> futures::future::LocalBoxFuture<
+        'static,
+        Result<(), tonic::Status>,
+    >| {
         eventually("the quota refuses a request", async || {
-            let refused = attempt().await.err().and_then(|status| cirrus_proto::Failure::from_status(&status));
+            let refused = attempt()
+                .await
+                .err()
+                .and_then(|status| cirrus_proto::Failure::from_status(&status));
             refused.ok_or_else(|| anyhow::anyhow!("it was accepted"))
         })
         .await
@@ -154,30 +246,58 @@ async fn quotas_hold_single_users() -> TestResult {
             Box::pin(async move {
                 match user {
                     "slow" => node.call("work.spin", "{slow}", &[]).await.map(drop),
-                    _ => node.put(&format!("{{{user}}}.{}", rand::random::<u32>()), vec![0; 30_000]).await.map(drop),
+                    _ => node
+                        .put(
+                            &format!("{{{user}}}.{}", rand::random::<u32>()),
+                            vec![0; 30_000],
+                        )
+                        .await
+                        .map(drop),
                 }
             })
         })
         .await?;
         assert!(
-            failure.reason == reason && failure.message.contains(user) && failure.message.contains(named),
+            failure.reason == reason
+                && failure.message.contains(user)
+                && failure.message.contains(named),
             "{failure}"
         );
         node.put("{other}.key", vec![0; 200_000]).await?;
     }
-    let scan = async |_| node.scan(ScanRequest { prefix: "{busy}".into(), ..Default::default() }).await;
-    assert!(join_all((0..50).map(scan)).await.iter().any(Result::is_err), "scans get around the quota");
+    let scan = async |_| {
+        node.scan(ScanRequest {
+            prefix: "{busy}".into(),
+            ..Default::default()
+        })
+        .await
+    };
+    assert!(
+        join_all((0..50).map(scan)).await.iter().any(Result::is_err),
+        "scans get around the quota"
+    );
     let usage = cirrus.json(&["usage", "large"]).await?;
     assert!(
-        usage["users"][0]["stored_bytes"].as_u64().is_some_and(|bytes| (90_000..150_000).contains(&bytes)),
+        usage["users"][0]["stored_bytes"]
+            .as_u64()
+            .is_some_and(|bytes| (90_000..150_000).contains(&bytes)),
         "{usage}"
     );
     // A user who is full can make room.
-    for page in node.scan(ScanRequest { prefix: "{large}".into(), ..Default::default() }).await? {
+    for page in node
+        .scan(ScanRequest {
+            prefix: "{large}".into(),
+            ..Default::default()
+        })
+        .await?
+    {
         for pair in page.pairs {
             assert!(node.delete(str::from_utf8(&pair.key)?).await?);
         }
     }
-    eventually("the user may write again", async || Ok(node.put("{large}.new", "value").await?)).await?;
+    eventually("the user may write again", async || {
+        Ok(node.put("{large}.new", "value").await?)
+    })
+    .await?;
     Ok(())
 }

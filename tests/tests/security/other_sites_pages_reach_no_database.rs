@@ -21,12 +21,20 @@ const REQUEST: &str = r#"{"method":"execute","params":[{"dbfile":0,"user":"u","d
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unless_it_is_the_nodes_own() -> TestResult {
     let config = "http_hosts = [\"db.example\"]\n".to_owned();
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, config, ..Default::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        config,
+        ..Default::default()
+    })
+    .await?;
     let address = cluster.http_address(1)?;
     let post = async |headers: &str| {
         let length = REQUEST.len();
         // Browsers send this content type without a preflight request.
-        let head = format!("POST / HTTP/1.1\r\n{headers}Content-Type: text/plain\r\nContent-Length: {length}\r\n");
+        let head = format!(
+            "POST / HTTP/1.1\r\n{headers}Content-Type: text/plain\r\nContent-Length: {length}\r\n"
+        );
         send_http(address, format!("{head}Connection: close\r\n\r\n{REQUEST}")).await
     };
     let foreign = [
@@ -45,7 +53,8 @@ async fn unless_it_is_the_nodes_own() -> TestResult {
         assert_eq!(code, 200, "{headers}: {answer}");
     }
     for path in ["/metrics", "/livez", "/readyz"] {
-        let request = format!("GET {path} HTTP/1.1\r\nHost: whatever.example\r\nConnection: close\r\n\r\n");
+        let request =
+            format!("GET {path} HTTP/1.1\r\nHost: whatever.example\r\nConnection: close\r\n\r\n");
         assert_eq!(send_http(address, request).await?.0, 200, "{path}");
     }
     Ok(())
@@ -54,15 +63,30 @@ async fn unless_it_is_the_nodes_own() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn not_even_on_the_grpc_port() -> TestResult {
     let config = "http_origins = ['https://app.example']\n".to_owned();
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, config, ..Default::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        config,
+        ..Default::default()
+    })
+    .await?;
     let node = cluster.node(1)?;
     let put = async |header: &'static str, value: &'static str| {
-        let mut request = tonic::Request::new(PutRequest { key: "k".into(), value: "v".into(), ..Default::default() });
-        request.metadata_mut().insert(header, value.parse().unwrap());
+        let mut request = tonic::Request::new(PutRequest {
+            key: "k".into(),
+            value: "v".into(),
+            ..Default::default()
+        });
+        request
+            .metadata_mut()
+            .insert(header, value.parse().unwrap());
         node.key_value.clone().put(request).await
     };
 
-    for (header, value) in [("origin", "https://evil.example"), ("sec-fetch-site", "cross-site")] {
+    for (header, value) in [
+        ("origin", "https://evil.example"),
+        ("sec-fetch-site", "cross-site"),
+    ] {
         let refusal = put(header, value).await.unwrap_err();
         assert_eq!(reason(&refusal), Some(Reason::OriginNotAllowed), "{header}");
     }
@@ -107,11 +131,19 @@ async fn serve_page(listener: TcpListener, page: String) -> Result<u32> {
         let head = String::from_utf8_lossy(&request[..length]).into_owned();
         let length = page.len();
         let answer = format!(
-            "HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{page}"
+            "HTTP/1.1 200 OK\r\n\
+             Content-Type: text/html\r\n\
+             Content-Length: {length}\r\n\
+             Connection: close\r\n\r\n\
+             {page}"
         );
         stream.write_all(answer.as_bytes()).await?;
         if let Some(reached) = head.strip_prefix("GET /done?") {
-            return Ok(reached.split(' ').next().context("a request line")?.parse()?);
+            return Ok(reached
+                .split(' ')
+                .next()
+                .context("a request line")?
+                .parse()?);
         }
     }
 }
@@ -119,9 +151,18 @@ async fn serve_page(listener: TcpListener, page: String) -> Result<u32> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the program chromium"]
 async fn as_a_browser_shows() -> TestResult {
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, ..Default::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        ..Default::default()
+    })
+    .await?;
     let node = cluster.node(1)?;
-    node.upload("counters", "function incr(key, amount) return kv.incr(key, amount) end").await?;
+    node.upload(
+        "counters",
+        "function incr(key, amount) return kv.incr(key, amount) end",
+    )
+    .await?;
     node.put("victim", "7").await?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let site = listener.local_addr()?;
@@ -140,15 +181,27 @@ async fn as_a_browser_shows() -> TestResult {
         // Chromium does not start as root without this.
         browser.arg("--no-sandbox");
     }
-    browser.arg(format!("--user-data-dir={}", profile.display())).arg(format!("http://{site}/"));
-    let _browser = browser.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true).spawn()?;
-    let reached = tokio::time::timeout(Duration::from_secs(60), serve_page(listener, page)).await??;
+    browser
+        .arg(format!("--user-data-dir={}", profile.display()))
+        .arg(format!("http://{site}/"));
+    let _browser = browser
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .kill_on_drop(true)
+        .spawn()?;
+    let reached =
+        tokio::time::timeout(Duration::from_secs(60), serve_page(listener, page)).await??;
 
     // The browser stops only PUT and DELETE. The node itself must refuse the other four requests, and the form.
     assert_eq!(reached, 4);
     assert_eq!(node.value("victim").await?, Some(b"7".to_vec()));
     let (_, metrics) = cluster.http_get(1, "/metrics").await?;
-    let refused = metrics.lines().find(|line| line.contains("rpc=\"sphivedb\"") && line.contains("PERMISSION_DENIED"));
-    assert!(refused.is_some_and(|line| line.ends_with(" 2")), "{refused:?}");
+    let refused = metrics
+        .lines()
+        .find(|line| line.contains("rpc=\"sphivedb\"") && line.contains("PERMISSION_DENIED"));
+    assert!(
+        refused.is_some_and(|line| line.ends_with(" 2")),
+        "{refused:?}"
+    );
     Ok(())
 }

@@ -13,7 +13,8 @@ use cirrus_tests::sql::{database, single_integer, statement};
 use cirrus_tests::wait::{PATIENCE, eventually};
 use tokio::time::{sleep, timeout};
 
-const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
+const ENDLESS: &str =
+    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 /// If the query has not begun by then, the test tries again.
 const LEAVES_AFTER: Duration = Duration::from_millis(200);
 /// A node that has used this much processor time since a request was sent is running its statement.
@@ -28,7 +29,9 @@ async fn check_killed(cluster: &TestCluster, kind: &str) -> Result<()> {
         metrics.push_str(&text);
     }
     let label = format!("request={kind:?}");
-    let was_killed = metrics.lines().any(|line| line.contains(&label) && line.contains("SQL_KILLED"));
+    let was_killed = metrics
+        .lines()
+        .any(|line| line.contains(&label) && line.contains("SQL_KILLED"));
     ensure!(was_killed, "no {kind} was killed");
     Ok(())
 }
@@ -36,14 +39,28 @@ async fn check_killed(cluster: &TestCluster, kind: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn and_the_next_one_is_served() -> TestResult {
     let config = "[sql]\ncpu_ms = 600000\n".to_owned();
-    let cluster = TestCluster::start(ClusterOptions { shards: 1, config, ..ClusterOptions::default() }).await?;
-    cluster.client(true).await?.database("ada", "book").execute("CREATE TABLE t (a)", ()).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        shards: 1,
+        config,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    cluster
+        .client(true)
+        .await?
+        .database("ada", "book")
+        .execute("CREATE TABLE t (a)", ())
+        .await?;
     let follower = cluster.leader_of("ada").await? % 3 + 1;
     let node = NodeClient::new(&cluster.endpoint(follower)?, PATIENCE)?;
     let book = database("ada", "book");
 
     eventually("an abandoned query is killed", async || {
-        let outcome = timeout(LEAVES_AFTER, node.query_sql(&book, ENDLESS, ReadConsistency::Lease)).await;
+        let outcome = timeout(
+            LEAVES_AFTER,
+            node.query_sql(&book, ENDLESS, ReadConsistency::Lease),
+        )
+        .await;
         ensure!(outcome.is_err(), "{outcome:?}");
         check_killed(&cluster, "query").await
     })
@@ -55,14 +72,24 @@ async fn and_the_next_one_is_served() -> TestResult {
         consistency: ReadConsistency::Lease.into(),
     };
     eventually("an abandoned stream is killed", async || {
-        let first = async { node.sql.clone().query_stream(request.clone()).await?.into_inner().message().await };
+        let first = async {
+            node.sql
+                .clone()
+                .query_stream(request.clone())
+                .await?
+                .into_inner()
+                .message()
+                .await
+        };
         let outcome = timeout(LEAVES_AFTER, first).await;
         ensure!(outcome.is_err(), "{outcome:?}");
         check_killed(&cluster, "stream").await
     })
     .await?;
 
-    let next = node.query_sql(&book, "SELECT count(*) FROM t", ReadConsistency::Lease).await?;
+    let next = node
+        .query_sql(&book, "SELECT count(*) FROM t", ReadConsistency::Lease)
+        .await?;
     assert_eq!(single_integer(&next)?, 0);
     Ok(())
 }
@@ -71,7 +98,10 @@ async fn and_the_next_one_is_served() -> TestResult {
 async fn abandon(cluster: &TestCluster, request: impl Future<Output: Debug>) -> Result<()> {
     let cpu_before = cluster.cpu_time(1)?;
     let is_running = eventually("the statement runs", async || {
-        ensure!(cluster.cpu_time(1)? >= cpu_before + RUNS_FOR, "the node has done little");
+        ensure!(
+            cluster.cpu_time(1)? >= cpu_before + RUNS_FOR,
+            "the node has done little"
+        );
         Ok(())
     });
     tokio::select! {
@@ -83,7 +113,10 @@ async fn abandon(cluster: &TestCluster, request: impl Future<Output: Debug>) -> 
         let cpu_before = cluster.cpu_time(1)?;
         sleep(IDLE_SAMPLE).await;
         let cpu = cluster.cpu_time(1)? - cpu_before;
-        ensure!(cpu < IDLE_SAMPLE / 10, "it has worked for {cpu:?} of {IDLE_SAMPLE:?}");
+        ensure!(
+            cpu < IDLE_SAMPLE / 10,
+            "it has worked for {cpu:?} of {IDLE_SAMPLE:?}"
+        );
         Ok(())
     })
     .await
@@ -92,8 +125,19 @@ async fn abandon(cluster: &TestCluster, request: impl Future<Output: Debug>) -> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn and_so_do_a_connections_statement_and_a_summary_over_all_users() -> TestResult {
     let config = "[sql]\ncpu_ms = 600000\n".to_owned();
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 1, config, ..Default::default() }).await?;
-    cluster.client(true).await?.database("ada", "book").execute("CREATE TABLE t (a)", ()).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 1,
+        config,
+        ..Default::default()
+    })
+    .await?;
+    cluster
+        .client(true)
+        .await?
+        .database("ada", "book")
+        .execute("CREATE TABLE t (a)", ())
+        .await?;
     let node = NodeClient::new(&cluster.endpoint(1)?, PATIENCE)?;
 
     let request = SqlRunRequest {

@@ -48,7 +48,10 @@ const KINDS: [Kind; 4] = [
     },
     Kind {
         name: "at a random place of a table that is its own index, and of an index",
-        tables: &["CREATE TABLE t (key TEXT PRIMARY KEY, body TEXT) WITHOUT ROWID", "CREATE INDEX by_body ON t (body)"],
+        tables: &[
+            "CREATE TABLE t (key TEXT PRIMARY KEY, body TEXT) WITHOUT ROWID",
+            "CREATE INDEX by_body ON t (body)",
+        ],
         key: "hex(randomblob(16))",
     },
 ];
@@ -57,8 +60,8 @@ const KINDS: [Kind; 4] = [
 fn insert(kind: &Kind, rows: usize) -> String {
     let (key, half) = (kind.key, ROW_BYTES / 2);
     format!(
-        "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < {rows}) \
-         INSERT INTO t SELECT {key}, hex(randomblob({half})) FROM c"
+        "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < {rows}) INSERT \
+         INTO t SELECT {key}, hex(randomblob({half})) FROM c"
     )
 }
 
@@ -69,9 +72,20 @@ async fn fill(cluster: &TestCluster, one: &SqlDatabase, kind: &Kind) -> Result<u
     node.execute_sql(one, tables.collect(), None).await?;
     loop {
         // A change of about a thousand pages would replace the whole database, and the sweep of its old pages would be measured too.
-        node.execute_sql(one, vec![statement(&insert(kind, 100), [])], None).await?;
-        let request = SqlDescribeRequest { database: Some(one.clone()), ..Default::default() };
-        let info = node.sql.clone().describe(request).await?.into_inner().info.context("a description without info")?;
+        node.execute_sql(one, vec![statement(&insert(kind, 100), [])], None)
+            .await?;
+        let request = SqlDescribeRequest {
+            database: Some(one.clone()),
+            ..Default::default()
+        };
+        let info = node
+            .sql
+            .clone()
+            .describe(request)
+            .await?
+            .into_inner()
+            .info
+            .context("a description without info")?;
         if info.size_bytes >= DATABASE_BYTES {
             return Ok(info.size_bytes);
         }
@@ -85,7 +99,11 @@ async fn settled(cluster: &TestCluster, shard_id: u32) -> Result<()> {
         for node in cluster.all_nodes()? {
             let status = node.status().await?;
             let shard = shard_status(&status, shard_id)?;
-            ensure!(shard.lag_entries.values().all(|lag| *lag == 0), "not on all disks: {:?}", shard.lag_entries);
+            ensure!(
+                shard.lag_entries.values().all(|lag| *lag == 0),
+                "not on all disks: {:?}",
+                shard.lag_entries
+            );
             stands.extend([shard.last_log_index, shard.applied_index]);
         }
         ensure!(stands.iter().all(|index| *index == stands[0]), "{stands:?}");
@@ -98,7 +116,11 @@ async fn settled(cluster: &TestCluster, shard_id: u32) -> Result<()> {
 async fn appended(cluster: &TestCluster) -> Result<Vec<f64>> {
     let mut bytes = Vec::new();
     for node_id in cluster.node_ids() {
-        bytes.push(cluster.metric(node_id, "cirrus_log_append_bytes_total").await?);
+        bytes.push(
+            cluster
+                .metric(node_id, "cirrus_log_append_bytes_total")
+                .await?,
+        );
     }
     Ok(bytes)
 }
@@ -106,23 +128,36 @@ async fn appended(cluster: &TestCluster) -> Result<Vec<f64>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: large data"]
 async fn in_a_database_of_ten_megabytes() -> TestResult {
-    let cluster = TestCluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        shards: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
     for kind in &KINDS {
         let one = database(kind.name, "filled");
         let size = fill(&cluster, &one, kind).await?;
         let rows = "SELECT count(*) FROM t";
-        let before = single_integer(&cluster.node(2)?.query_sql(&one, rows, ReadConsistency::Unspecified).await?)?;
+        let before = single_integer(
+            &cluster
+                .node(2)?
+                .query_sql(&one, rows, ReadConsistency::Unspecified)
+                .await?,
+        )?;
         settled(&cluster, 1).await?;
         let mut largest: f64 = 0.0;
         let mut sum = 0.0;
         for number in 0..INSERTS {
             let before = appended(&cluster).await?;
             let node = cluster.node(number as u64 % 3 + 1)?;
-            node.execute_sql(&one, vec![statement(&insert(kind, 1), [])], None).await?;
+            node.execute_sql(&one, vec![statement(&insert(kind, 1), [])], None)
+                .await?;
             // As soon as a quorum has an entry on disk, a follower may apply it, even before writing it to its own log.
             let after = eventually("every node has appended the row", async || {
                 let after = appended(&cluster).await?;
-                let is_there = after.iter().zip(&before).all(|(after, before)| after - before > ROW_BYTES as f64);
+                let is_there = after
+                    .iter()
+                    .zip(&before)
+                    .all(|(after, before)| after - before > ROW_BYTES as f64);
                 ensure!(is_there, "{before:?} bytes before, {after:?} after");
                 Ok(after)
             })
@@ -130,15 +165,25 @@ async fn in_a_database_of_ten_megabytes() -> TestResult {
             settled(&cluster, 1).await?;
             for (node_id, (after, before)) in (1..).zip(after.into_iter().zip(before)) {
                 let bytes = after - before;
-                assert!(bytes < PROMISED_BYTES, "{}: node {node_id} appended {bytes} bytes", kind.name);
+                assert!(
+                    bytes < PROMISED_BYTES,
+                    "{}: node {node_id} appended {bytes} bytes",
+                    kind.name
+                );
                 largest = largest.max(bytes);
                 sum += bytes;
             }
         }
-        let after = single_integer(&cluster.node(2)?.query_sql(&one, rows, ReadConsistency::Unspecified).await?)?;
+        let after = single_integer(
+            &cluster
+                .node(2)?
+                .query_sql(&one, rows, ReadConsistency::Unspecified)
+                .await?,
+        )?;
         assert_eq!(after, before + INSERTS as i64);
         eprintln!(
-            "a row of {ROW_BYTES} bytes {}, of {size} bytes: {:.0} bytes a node on average, {largest} at most",
+            "a row of {ROW_BYTES} bytes {}, of {size} bytes: {:.0} bytes a node on average, \
+             {largest} at most",
             kind.name,
             sum / (INSERTS * 3) as f64
         );

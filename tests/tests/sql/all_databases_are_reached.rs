@@ -10,21 +10,37 @@ const UNIQUE: &str = "CREATE TABLE t (n); CREATE UNIQUE INDEX i ON t (n)";
 
 /// Gives each user a database with one row.
 async fn start(users: i64) -> Result<(TestCluster, CommandLine)> {
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, shards: 2, ..Default::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 2,
+        ..Default::default()
+    })
+    .await?;
     let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
-    cirrus.succeeds(&["sql", "schema", "set", "d", "CREATE TABLE t (n)"]).await?;
+    cirrus
+        .succeeds(&["sql", "schema", "set", "d", "CREATE TABLE t (n)"])
+        .await?;
     for n in 1..=users {
-        client.database(format!("u{n}"), "d").execute("INSERT INTO t VALUES (?)", [n]).await?;
+        client
+            .database(format!("u{n}"), "d")
+            .execute("INSERT INTO t VALUES (?)", [n])
+            .await?;
     }
     Ok((cluster, cirrus))
 }
 
 /// Returns the exit status and the output of `cirrus sql`.
 async fn sql(cirrus: &CommandLine, words: &str, texts: &[&str]) -> Result<(i32, Value)> {
-    let arguments: Vec<&str> =
-        ["-o", "json", "sql"].into_iter().chain(words.split(' ')).chain(texts.iter().copied()).collect();
+    let arguments: Vec<&str> = ["-o", "json", "sql"]
+        .into_iter()
+        .chain(words.split(' '))
+        .chain(texts.iter().copied())
+        .collect();
     let run = cirrus.run(&arguments).await?;
-    Ok((run.code, serde_json::from_str(&run.output).unwrap_or(Value::String(run.errors))))
+    Ok((
+        run.code,
+        serde_json::from_str(&run.output).unwrap_or(Value::String(run.errors)),
+    ))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -32,54 +48,120 @@ async fn a_rollout_is_tried_pauses_after_its_canary_and_stops_at_a_failure() -> 
     let (mut cluster, cirrus) = start(40).await?;
     let (code, canary) = sql(&cirrus, "schema set d --canary 30", &[UNIQUE]).await?;
     assert_eq!((code, &canary["rollout"]["state"]), (0, &json!("paused")));
-    let (_, old) =
-        sql(&cirrus, "query --all-users d", &["SELECT count(*) FROM sqlite_schema HAVING count(*) = 1"]).await?;
-    let old = old["results"][0]["rows"].as_array().cloned().unwrap_or_default();
-    assert!((20..40).contains(&old.len()) && canary["rollout"]["upgraded"] == 40 - old.len(), "{canary}");
+    let (_, old) = sql(
+        &cirrus,
+        "query --all-users d",
+        &["SELECT count(*) FROM sqlite_schema HAVING count(*) = 1"],
+    )
+    .await?;
+    let old = old["results"][0]["rows"]
+        .as_array()
+        .cloned()
+        .unwrap_or_default();
+    assert!(
+        (20..40).contains(&old.len()) && canary["rollout"]["upgraded"] == 40 - old.len(),
+        "{canary}"
+    );
     let bad = format!("{}/d", old[0][0].as_str().unwrap_or_default());
-    cirrus.json(&["sql", "exec", &bad, "INSERT INTO t SELECT n FROM t"]).await?;
+    cirrus
+        .json(&["sql", "exec", &bad, "INSERT INTO t SELECT n FROM t"])
+        .await?;
     let (code, tried) = sql(&cirrus, "schema set d --dry-run", &[UNIQUE]).await?;
-    assert_eq!((code, &tried["databases"], &tried["failed"]), (1, &json!(old.len()), &json!(1)));
+    assert_eq!(
+        (code, &tried["databases"], &tried["failed"]),
+        (1, &json!(old.len()), &json!(1))
+    );
 
     cluster.kill9_all().await?;
     cluster.start_all().await?;
     let (code, stopped) = sql(&cirrus, "schema rollout promote d", &[]).await?;
     assert_eq!(
-        (code, &stopped["state"], &sql(&cirrus, "schema status d", &[]).await?.1["failed"]),
+        (
+            code,
+            &stopped["state"],
+            &sql(&cirrus, "schema status d", &[]).await?.1["failed"]
+        ),
         (1, &json!("stopped"), &json!(1))
     );
     cirrus.json(&["sql", "exec", &bad, "DELETE FROM t"]).await?;
-    assert_eq!(sql(&cirrus, "schema rollout resume d", &[]).await?.1["state"], "done");
-    assert_eq!(sql(&cirrus, "schema status d", &[]).await?.1["versions"], json!([{ "version": 2, "databases": 40 }]));
+    assert_eq!(
+        sql(&cirrus, "schema rollout resume d", &[]).await?.1["state"],
+        "done"
+    );
+    assert_eq!(
+        sql(&cirrus, "schema status d", &[]).await?.1["versions"],
+        json!([{ "version": 2, "databases": 40 }])
+    );
 
-    sql(&cirrus, "schema set d --rate 1 --no-wait", &["CREATE TABLE t (n, m)"]).await?;
-    assert_eq!(sql(&cirrus, "schema rollout pause d", &[]).await?.1["state"], "paused");
-    assert!(cirrus.fails(&["sql", "exec", "new/d", "SELECT m FROM t"]).await?.contains("no such column"));
+    sql(
+        &cirrus,
+        "schema set d --rate 1 --no-wait",
+        &["CREATE TABLE t (n, m)"],
+    )
+    .await?;
+    assert_eq!(
+        sql(&cirrus, "schema rollout pause d", &[]).await?.1["state"],
+        "paused"
+    );
+    assert!(
+        cirrus
+            .fails(&["sql", "exec", "new/d", "SELECT m FROM t"])
+            .await?
+            .contains("no such column")
+    );
     sql(&cirrus, "schema rollout finish d", &[]).await?;
-    cirrus.json(&["sql", "exec", "new/d", "SELECT m FROM t"]).await?;
+    cirrus
+        .json(&["sql", "exec", "new/d", "SELECT m FROM t"])
+        .await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_query_reads_each_database_once_and_names_those_in_which_it_fails() -> TestResult {
     let (_cluster, cirrus) = start(600).await?;
-    cirrus.json(&["sql", "exec", "u1/other", "CREATE TABLE t AS SELECT 1 AS n"]).await?;
-    let (_, found) = sql(&cirrus, "query --all-users d --json --param 7", &["SELECT n FROM t WHERE n = ?"]).await?;
+    cirrus
+        .json(&["sql", "exec", "u1/other", "CREATE TABLE t AS SELECT 1 AS n"])
+        .await?;
+    let (_, found) = sql(
+        &cirrus,
+        "query --all-users d --json --param 7",
+        &["SELECT n FROM t WHERE n = ?"],
+    )
+    .await?;
     assert_eq!(found["results"][0]["rows"], json!([["u7", 7]]));
-    let sum = ["SELECT n FROM t", "SELECT count(DISTINCT user), sum(n) FROM results"];
-    assert_eq!(sql(&cirrus, "query --all-users d", &sum).await?.1["results"][0]["rows"], json!([[600, 180_300]]));
-    cirrus.json(&["sql", "exec", "u300/d", "DROP TABLE t"]).await?;
+    let sum = [
+        "SELECT n FROM t",
+        "SELECT count(DISTINCT user), sum(n) FROM results",
+    ];
+    assert_eq!(
+        sql(&cirrus, "query --all-users d", &sum).await?.1["results"][0]["rows"],
+        json!([[600, 180_300]])
+    );
+    cirrus
+        .json(&["sql", "exec", "u300/d", "DROP TABLE t"])
+        .await?;
     let (code, error) = sql(&cirrus, "query --all-users d", &sum).await?;
-    assert!(code == 2 && error.to_string().contains("user u300: no such table"), "{error}");
+    assert!(
+        code == 2 && error.to_string().contains("user u300: no such table"),
+        "{error}"
+    );
     let (code, rest) = sql(&cirrus, "query --all-users d --skip-failures", &sum).await?;
-    assert_eq!((code, &rest["results"][0]["rows"]), (1, &json!([[599, 180_000]])));
+    assert_eq!(
+        (code, &rest["results"][0]["rows"]),
+        (1, &json!([[599, 180_000]]))
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_transaction_does_not_hold_up_a_rollout() -> TestResult {
     let (cluster, cirrus) = start(5).await?;
-    let mut transaction = cluster.client(true).await?.database("u1", "d").begin().await?;
+    let mut transaction = cluster
+        .client(true)
+        .await?
+        .database("u1", "d")
+        .begin()
+        .await?;
     let keeps_open = async { while transaction.execute("SELECT ?", [1]).await.is_ok() {} };
     tokio::select! {
         () = keeps_open => panic!("the transaction has ended first"),
@@ -94,9 +176,26 @@ async fn a_read_shows_the_random_values_that_a_migration_stores() -> TestResult 
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("1-ids.sql");
     std::fs::write(&file, "UPDATE t SET n = hex(randomblob(8))")?;
-    cirrus.json(&["sql", "schema", "set", "d", UNIQUE, "--migration", &file.to_string_lossy()]).await?;
-    let read = cirrus.json(&["sql", "query", "u1/d", "SELECT n FROM t"]).await?;
-    let stored = cirrus.json(&["sql", "exec", "u1/d", "SELECT n FROM t"]).await?;
-    assert!(read["results"][0]["rows"][0][0].is_string() && read["results"][0]["rows"] == stored["results"][0]["rows"]);
+    cirrus
+        .json(&[
+            "sql",
+            "schema",
+            "set",
+            "d",
+            UNIQUE,
+            "--migration",
+            &file.to_string_lossy(),
+        ])
+        .await?;
+    let read = cirrus
+        .json(&["sql", "query", "u1/d", "SELECT n FROM t"])
+        .await?;
+    let stored = cirrus
+        .json(&["sql", "exec", "u1/d", "SELECT n FROM t"])
+        .await?;
+    assert!(
+        read["results"][0]["rows"][0][0].is_string()
+            && read["results"][0]["rows"] == stored["results"][0]["rows"]
+    );
     Ok(())
 }

@@ -9,14 +9,20 @@ use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::sql::database;
 
-const LIMITS: &str = "[limits]\nwrite_set_bytes = 524288\nvalue_bytes = 65536\nlibrary_bytes = 65536\n";
-const FILL: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 10000) INSERT INTO t SELECT randomblob(150), 0 FROM n";
+const LIMITS: &str =
+    "[limits]\nwrite_set_bytes = 524288\nvalue_bytes = 65536\nlibrary_bytes = 65536\n";
+const FILL: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 10000) \
+                    INSERT INTO t SELECT randomblob(150), 0 FROM n";
 const INSERT: &str = "INSERT INTO t VALUES (1, 1)";
 
 async fn start() -> Result<(TestCluster, Client)> {
-    let cluster =
-        TestCluster::start(ClusterOptions { nodes: 1, shards: 2, config: LIMITS.to_owned(), ..Default::default() })
-            .await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        nodes: 1,
+        shards: 2,
+        config: LIMITS.to_owned(),
+        ..Default::default()
+    })
+    .await?;
     let client = cluster.client(true).await?;
     put(&client, "").await?;
     Ok((cluster, client))
@@ -42,14 +48,23 @@ async fn every_kind_of_request_gets_through_a_large_upgrade() -> TestResult {
         .admin()
         .upload_library(
             "c",
-            format!("function add(user) sql.exec({{user = user, dbname = 'd'}}, '{INSERT}') return 1 end"),
+            format!(
+                "function add(user) sql.exec({{user = user, dbname = 'd'}}, '{INSERT}') return 1 \
+                 end"
+            ),
         )
         .await?;
     let large = client.database("foo", "d");
     large.execute(FILL, ()).await?;
     for kind in 0..6 {
         let version = put(&client, &format!("CREATE INDEX i{kind} ON t (a)")).await?;
-        let batch = |key| client.batch(Batch::new().increment(key, 1).sql(&large, Statement::new(INSERT, ())));
+        let batch = |key| {
+            client.batch(
+                Batch::new()
+                    .increment(key, 1)
+                    .sql(&large, Statement::new(INSERT, ())),
+            )
+        };
         match kind {
             0 => large.execute(INSERT, ()).await.map(drop),
             1 => large.connect().execute(INSERT, ()).await.map(drop),
@@ -58,38 +73,74 @@ async fn every_kind_of_request_gets_through_a_large_upgrade() -> TestResult {
             4 => batch("bar").await.map(drop),
             _ => large.query("SELECT 1", ()).await.map(drop),
         }?;
-        assert_eq!(client.admin().schema_status("d").await?.versions[0].version, version, "{kind}");
+        assert_eq!(
+            client.admin().schema_status("d").await?.versions[0].version,
+            version,
+            "{kind}"
+        );
     }
     assert_eq!(count(&large).await?, 10_005);
-    assert_eq!(large.query("PRAGMA integrity_check", ()).await?[0].get_at::<String>(0)?, "ok");
+    assert_eq!(
+        large.query("PRAGMA integrity_check", ()).await?[0].get_at::<String>(0)?,
+        "ok"
+    );
     large.execute("DELETE FROM t", ()).await?;
     large.execute("VACUUM", ()).await?;
     assert_eq!(
-        client.admin().describe_database(database("foo", "d")).await?.info.map(|info| info.size_bytes),
+        client
+            .admin()
+            .describe_database(database("foo", "d"))
+            .await?
+            .info
+            .map(|info| info.size_bytes),
         Some(3 << 10)
     );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_database_whose_upgrade_fails_is_listed_stays_readable_and_can_be_repaired() -> TestResult {
+async fn a_database_whose_upgrade_fails_is_listed_stays_readable_and_can_be_repaired() -> TestResult
+{
     let (_cluster, client) = start().await?;
     let [large, small] = ["foo", "bar"].map(|user| client.database(user, "d"));
     large.connect().execute(FILL, ()).await?;
-    small.execute("INSERT INTO t VALUES (1, 0), (2, 0)", ()).await?;
+    small
+        .execute("INSERT INTO t VALUES (1, 0), (2, 0)", ())
+        .await?;
     put(&client, "CREATE UNIQUE INDEX i ON t (b)").await?;
     for (one, rows) in [(large, 10_000), (small, 2)] {
-        for refused in [one.connect().execute(INSERT, ()).await, one.execute(INSERT, ()).await] {
-            assert_eq!(refused.err().and_then(|error| error.reason()), Some(Reason::SchemaUpgradeFailed));
+        for refused in [
+            one.connect().execute(INSERT, ()).await,
+            one.execute(INSERT, ()).await,
+        ] {
+            assert_eq!(
+                refused.err().and_then(|error| error.reason()),
+                Some(Reason::SchemaUpgradeFailed)
+            );
         }
-        assert_eq!((count(&one).await?, client.admin().schema_status("d").await?.failed), (rows, 1));
+        assert_eq!(
+            (
+                count(&one).await?,
+                client.admin().schema_status("d").await?.failed
+            ),
+            (rows, 1)
+        );
         assert_eq!(
             one.execute("SELECT b FROM t", ()).await?.rows,
             one.begin().await?.query("SELECT b FROM t", ()).await?
         );
-        one.connect().for_repair().execute("DELETE FROM t WHERE rowid > 1", ()).await?;
+        one.connect()
+            .for_repair()
+            .execute("DELETE FROM t WHERE rowid > 1", ())
+            .await?;
         one.execute(INSERT, ()).await?;
-        assert_eq!((count(&one).await?, client.admin().schema_status("d").await?.failed), (2, 0));
+        assert_eq!(
+            (
+                count(&one).await?,
+                client.admin().schema_status("d").await?.failed
+            ),
+            (2, 0)
+        );
     }
     Ok(())
 }
@@ -97,15 +148,26 @@ async fn a_database_whose_upgrade_fails_is_listed_stays_readable_and_can_be_repa
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_above_the_quota_is_refused_before_it_is_written() -> TestResult {
     let cluster = TestCluster::secure(1, 1, LIMITS).await?;
-    cluster.command_line().succeeds(&["quota", "set", "ada", "--bytes", "1MB"]).await?;
+    cluster
+        .command_line()
+        .succeeds(&["quota", "set", "ada", "--bytes", "1MB"])
+        .await?;
     let database = cluster.client(true).await?.database("ada", "d");
     database.execute("CREATE TABLE t (a)", ()).await?;
 
     // The stored text does not occur in the statement.
     let insert = "INSERT INTO t VALUES (replace(hex(zeroblob(100000)), '00', upper('refused')))";
-    let refused = database.execute(&format!("{insert}, (randomblob(700000))"), ()).await;
-    assert_eq!(refused.err().and_then(|error| error.reason()), Some(Reason::StorageQuotaExceeded));
-    for bytes in files_below(cluster.directory()?)?.iter().filter_map(|file| std::fs::read(file).ok()) {
+    let refused = database
+        .execute(&format!("{insert}, (randomblob(700000))"), ())
+        .await;
+    assert_eq!(
+        refused.err().and_then(|error| error.reason()),
+        Some(Reason::StorageQuotaExceeded)
+    );
+    for bytes in files_below(cluster.directory()?)?
+        .iter()
+        .filter_map(|file| std::fs::read(file).ok())
+    {
         assert!(!String::from_utf8_lossy(&bytes).contains("REFUSEDREFUSED"));
     }
 

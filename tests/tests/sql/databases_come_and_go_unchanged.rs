@@ -10,7 +10,9 @@ use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::command_line::{CommandLine, finish};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::random_database::RandomDatabase;
-use cirrus_tests::sql::{blob, database, execute_request, integer, null, real, rows, statement, text};
+use cirrus_tests::sql::{
+    blob, database, execute_request, integer, null, real, rows, statement, text,
+};
 use cirrus_tests::tier::{seeded, size};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
@@ -34,11 +36,17 @@ fn answers(connection: &Connection, questions: &[String]) -> Result<Answers> {
     let answer = |sql: &String| -> Result<Vec<Vec<SqlCell>>> {
         let mut statement = connection.prepare(sql)?;
         let columns = statement.column_count();
-        let found =
-            statement.query_map([], |row| (0..columns).map(|column| row.get_ref(column).map(cell)).collect())?;
+        let found = statement.query_map([], |row| {
+            (0..columns)
+                .map(|column| row.get_ref(column).map(cell))
+                .collect()
+        })?;
         Ok(found.collect::<rusqlite::Result<_>>()?)
     };
-    questions.iter().map(|sql| answer(sql).context(sql.clone())).collect()
+    questions
+        .iter()
+        .map(|sql| answer(sql).context(sql.clone()))
+        .collect()
 }
 
 fn path_text(path: &Path) -> Result<&str> {
@@ -48,9 +56,18 @@ fn path_text(path: &Path) -> Result<&str> {
 /// Returns the contents of a folder's files.
 fn files(folder: &Path) -> Result<BTreeMap<OsString, Vec<u8>>> {
     // Closing a file would release this process's locks on it, so another process reads it.
-    let contents = |path: PathBuf| std::process::Command::new("cat").arg(path).output().map(|output| output.stdout);
+    let contents = |path: PathBuf| {
+        std::process::Command::new("cat")
+            .arg(path)
+            .output()
+            .map(|output| output.stdout)
+    };
     std::fs::read_dir(folder)?
-        .map(|entry| entry.and_then(|entry| Ok((entry.file_name(), contents(entry.path())?))).map_err(Into::into))
+        .map(|entry| {
+            entry
+                .and_then(|entry| Ok((entry.file_name(), contents(entry.path())?)))
+                .map_err(Into::into)
+        })
         .collect()
 }
 
@@ -64,9 +81,18 @@ impl Original {
     fn compare(&self, how: &str, got: Result<Answers>) -> Result<()> {
         let what = format!("database {}, {how}", self.name);
         let got = got.context(what.clone())?;
-        ensure!(got.len() == self.answers.len(), "{what}: {} answers", got.len());
+        ensure!(
+            got.len() == self.answers.len(),
+            "{what}: {} answers",
+            got.len()
+        );
         for ((question, want), got) in self.questions.iter().zip(&self.answers).zip(got) {
-            ensure!(got.len() == want.len(), "{what}: {question}: {} rows instead of {}", got.len(), want.len());
+            ensure!(
+                got.len() == want.len(),
+                "{what}: {question}: {} rows instead of {}",
+                got.len(),
+                want.len()
+            );
             for (got, want) in got.iter().zip(want) {
                 // As text, 0.0 differs from -0.0.
                 let (got, want) = (format!("{got:?}"), format!("{want:?}"));
@@ -87,31 +113,56 @@ async fn random_databases_answer_as_in_plain_sqlite() -> TestResult {
     let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
     let folder = tempfile::tempdir()?;
     let file = |name: &str| folder.path().join(name);
-    let has_shell = std::process::Command::new("sqlite3").arg("-version").output().is_ok();
+    let has_shell = std::process::Command::new("sqlite3")
+        .arg("-version")
+        .output()
+        .is_ok();
     if !has_shell {
         eprintln!("skipped: loading the dumps with sqlite3, which is not installed");
     }
     let mut originals = Vec::new();
     for number in 0..size(6, 200) {
-        let RandomDatabase { statements, questions, .. } = RandomDatabase::new(seeded(number));
+        let RandomDatabase {
+            statements,
+            questions,
+            ..
+        } = RandomDatabase::new(seeded(number));
         let (name, path) = (format!("d{number}"), file(&format!("{number}.db")));
         // The connection stays open, so in WAL mode the rows are only in the log.
         let plain = Connection::open(&path)?;
         for sql in statements {
             plain.execute_batch(&sql).context(sql)?;
         }
-        let original = Original { answers: answers(&plain, &questions)?, questions, name: name.clone() };
+        let original = Original {
+            answers: answers(&plain, &questions)?,
+            questions,
+            name: name.clone(),
+        };
 
-        let (imported, exported) = (format!("imported/{name}"), file(&format!("{number}.exported")));
-        cirrus.succeeds(&["sql", "import", &imported, path_text(&path)?]).await?;
-        cirrus.succeeds(&["sql", "export", &imported, path_text(&exported)?]).await?;
+        let (imported, exported) = (
+            format!("imported/{name}"),
+            file(&format!("{number}.exported")),
+        );
+        cirrus
+            .succeeds(&["sql", "import", &imported, path_text(&path)?])
+            .await?;
+        cirrus
+            .succeeds(&["sql", "export", &imported, path_text(&exported)?])
+            .await?;
         original.compare_file("imported and exported", &exported)?;
 
-        let dump = cirrus.run_with_input(&["sql", "shell", &imported], ".dump").await?;
+        let dump = cirrus
+            .run_with_input(&["sql", "shell", &imported], ".dump")
+            .await?;
         assert_eq!((dump.code, &*dump.errors), (0, ""), "{name}");
         let loaded = Connection::open_in_memory()?;
-        loaded.execute_batch(&dump.output).with_context(|| dump.output.clone())?;
-        original.compare("dumped and loaded by SQLite", answers(&loaded, &original.questions))?;
+        loaded
+            .execute_batch(&dump.output)
+            .with_context(|| dump.output.clone())?;
+        original.compare(
+            "dumped and loaded by SQLite",
+            answers(&loaded, &original.questions),
+        )?;
         if has_shell {
             let path = file(&format!("{number}.loaded"));
             let mut shell = tokio::process::Command::new("sqlite3");
@@ -120,28 +171,48 @@ async fn random_databases_answer_as_in_plain_sqlite() -> TestResult {
             assert_eq!((run.code, &*run.errors), (0, ""), "{}", dump.output);
             original.compare_file("dumped and loaded by sqlite3", &path)?;
         }
-        let run = cirrus.run_with_input(&["sql", "shell", &format!("loaded/{name}")], &dump.output).await?;
+        let run = cirrus
+            .run_with_input(&["sql", "shell", &format!("loaded/{name}")], &dump.output)
+            .await?;
         assert_eq!(run.code, 0, "{name}: {run:?}");
         originals.push(original);
     }
 
-    let everything = cirrus.succeeds(&["export"]).await?.replace("\"user\":\"imported\"", "\"user\":\"moved\"");
+    let everything = cirrus
+        .succeeds(&["export"])
+        .await?
+        .replace("\"user\":\"imported\"", "\"user\":\"moved\"");
     std::fs::write(file("everything.json"), everything)?;
-    let run = cirrus.run(&["import", "json", path_text(&file("everything.json"))?]).await?;
+    let run = cirrus
+        .run(&["import", "json", path_text(&file("everything.json"))?])
+        .await?;
     assert_eq!(run.code, 0, "{run:?}");
     for original in originals {
         for user in ["imported", "loaded", "moved"] {
-            let questions = original.questions.iter().map(|sql| statement(sql, [])).collect::<Vec<_>>();
-            let answer = client.raw().send(execute_request(database(user, &original.name), questions)).await;
-            original
-                .compare(user, answer.map(|answer| answer.results.iter().map(rows).collect()).map_err(Into::into))?;
+            let questions = original
+                .questions
+                .iter()
+                .map(|sql| statement(sql, []))
+                .collect::<Vec<_>>();
+            let answer = client
+                .raw()
+                .send(execute_request(database(user, &original.name), questions))
+                .await;
+            original.compare(
+                user,
+                answer
+                    .map(|answer| answer.results.iter().map(rows).collect())
+                    .map_err(Into::into),
+            )?;
         }
     }
     Ok(())
 }
 
 async fn count(cirrus: &CommandLine, database: &str) -> Result<serde_json::Value> {
-    Ok(cirrus.json(&["sql", "query", database, "SELECT count(*), sum(n) FROM t"]).await?["results"][0]["rows"][0]
+    Ok(cirrus
+        .json(&["sql", "query", database, "SELECT count(*), sum(n) FROM t"])
+        .await?["results"][0]["rows"][0]
         .take())
 }
 
@@ -164,32 +235,67 @@ async fn an_import_has_what_was_committed_and_changes_no_file() -> TestResult {
         ))?;
         writers.push(writer);
     }
-    for (name, contents) in files(&live)?.into_iter().filter(|(name, _)| name != "wal.db-shm") {
+    for (name, contents) in files(&live)?
+        .into_iter()
+        .filter(|(name, _)| name != "wal.db-shm")
+    {
         std::fs::write(crashed.join(name), contents)?;
     }
     std::os::unix::fs::symlink(crashed.join("wal.db"), root.path().join("link"))?;
     let before = (files(&live)?, files(&crashed)?);
     assert!(before.1.contains_key(&OsString::from("delete.db-journal")));
 
-    for (database, file) in
-        [("a/live", "live/wal.db"), ("a/wal", "crashed/wal.db"), ("a/journal", "crashed/delete.db"), ("a/link", "link")]
-    {
-        cirrus.succeeds(&["sql", "import", database, path_text(&root.path().join(file))?]).await?;
+    for (database, file) in [
+        ("a/live", "live/wal.db"),
+        ("a/wal", "crashed/wal.db"),
+        ("a/journal", "crashed/delete.db"),
+        ("a/link", "link"),
+    ] {
+        cirrus
+            .succeeds(&[
+                "sql",
+                "import",
+                database,
+                path_text(&root.path().join(file))?,
+            ])
+            .await?;
         assert_eq!(count(&cirrus, database).await?, json!([100, 100]), "{file}");
     }
     for dry_run in [&["--dry-run"][..], &[]] {
-        let import = ["import", "databases", path_text(&crashed)?, "--pattern", "{user}.db", "--dbname", "db"];
+        let import = [
+            "import",
+            "databases",
+            path_text(&crashed)?,
+            "--pattern",
+            "{user}.db",
+            "--dbname",
+            "db",
+        ];
         let run = cirrus.run(&[&import[..], dry_run].concat()).await?;
         assert_eq!(run.code, 0, "{run:?}");
     }
     for database in ["wal/db", "delete/db"] {
-        assert_eq!(count(&cirrus, database).await?, json!([100, 100]), "{database}");
+        assert_eq!(
+            count(&cirrus, database).await?,
+            json!([100, 100]),
+            "{database}"
+        );
     }
-    assert!(before == (files(&live)?, files(&crashed)?), "an import has changed its files");
+    assert!(
+        before == (files(&live)?, files(&crashed)?),
+        "an import has changed its files"
+    );
 
     // SQLite would apply an old log to the new file.
     std::fs::remove_file(crashed.join("wal.db"))?;
-    let error = cirrus.fails(&["sql", "export", "a/wal", path_text(&crashed.join("wal.db"))?]).await?;
+    let error = cirrus
+        .fails(&[
+            "sql",
+            "export",
+            "a/wal",
+            path_text(&crashed.join("wal.db"))?,
+        ])
+        .await?;
     assert!(error.contains("wal.db-wal"), "{error}");
     Ok(())
 }
@@ -200,27 +306,64 @@ async fn an_import_skips_nothing_and_repeats_nothing() -> TestResult {
     let (cirrus, root) = (cluster.command_line(), tempfile::tempdir()?);
     let [migration, users, elsewhere, cut] =
         ["1-cents.sql", "users", "elsewhere", "cut.db"].map(|name| root.path().join(name));
-    let (schema, file) = (["sql", "schema", "set", "db", "CREATE TABLE t (n)"], elsewhere.join("db.db"));
+    let (schema, file) = (
+        ["sql", "schema", "set", "db", "CREATE TABLE t (n)"],
+        elsewhere.join("db.db"),
+    );
     std::fs::create_dir(&users)?;
     std::fs::create_dir(&elsewhere)?;
     std::fs::write(&migration, "UPDATE t SET n = 100 * n;")?;
     cirrus.succeeds(&schema).await?;
-    cirrus.json(&["sql", "exec", "ada/db", "INSERT INTO t VALUES (1)"]).await?;
-    cirrus.succeeds(&[&schema[..], &["--migration", path_text(&migration)?]].concat()).await?;
-    cirrus.json(&["sql", "exec", "ada/db", "UPDATE t SET n = n"]).await?;
-    let exported = cirrus.succeeds(&["sql", "export", "ada/db", path_text(&file)?]).await?;
+    cirrus
+        .json(&["sql", "exec", "ada/db", "INSERT INTO t VALUES (1)"])
+        .await?;
+    cirrus
+        .succeeds(&[&schema[..], &["--migration", path_text(&migration)?]].concat())
+        .await?;
+    cirrus
+        .json(&["sql", "exec", "ada/db", "UPDATE t SET n = n"])
+        .await?;
+    let exported = cirrus
+        .succeeds(&["sql", "export", "ada/db", path_text(&file)?])
+        .await?;
     assert!(exported.contains("--last-migration 1"), "{exported}");
 
     std::os::unix::fs::symlink(&elsewhere, users.join("bob"))?;
     std::os::unix::fs::symlink(&users, elsewhere.join("back"))?;
-    cirrus.succeeds(&["import", "databases", path_text(&users)?, "--last-migration", "1"]).await?;
-    cirrus.succeeds(&["sql", "import", "eve/db", path_text(&file)?, "--last-migration", "1"]).await?;
+    cirrus
+        .succeeds(&[
+            "import",
+            "databases",
+            path_text(&users)?,
+            "--last-migration",
+            "1",
+        ])
+        .await?;
+    cirrus
+        .succeeds(&[
+            "sql",
+            "import",
+            "eve/db",
+            path_text(&file)?,
+            "--last-migration",
+            "1",
+        ])
+        .await?;
     for database in ["bob/db", "eve/db"] {
-        assert_eq!(count(&cirrus, database).await?, count(&cirrus, "ada/db").await?, "{database}");
+        assert_eq!(
+            count(&cirrus, database).await?,
+            count(&cirrus, "ada/db").await?,
+            "{database}"
+        );
     }
 
     let whole = std::fs::read(&file)?;
     std::fs::write(&cut, &whole[..whole.len() - 1])?;
-    assert!(cirrus.fails(&["sql", "import", "cut/db", path_text(&cut)?]).await?.contains("not whole pages"));
+    assert!(
+        cirrus
+            .fails(&["sql", "import", "cut/db", path_text(&cut)?])
+            .await?
+            .contains("not whole pages")
+    );
     Ok(())
 }

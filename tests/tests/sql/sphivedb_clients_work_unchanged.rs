@@ -25,7 +25,10 @@ create table addrbook ( id int, addr varchar(64) );
 
 async fn cirrus(cluster: &TestCluster, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new(cirrus_binary()?);
-    command.args(arguments).env("CIRRUS_ENDPOINTS", cluster.endpoints().join(",")).stdin(Stdio::null());
+    command
+        .args(arguments)
+        .env("CIRRUS_ENDPOINTS", cluster.endpoints().join(","))
+        .stdin(Stdio::null());
     let output = command.output().await?;
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "cirrus {arguments:?}: {errors}");
@@ -53,7 +56,11 @@ fn packed(json: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn and_get_the_documented_answers() -> TestResult {
     let config = "[sql]\nhttp_body_bytes = 20000\n".to_owned();
-    let cluster = TestCluster::start(ClusterOptions { config, ..ClusterOptions::default() }).await?;
+    let cluster = TestCluster::start(ClusterOptions {
+        config,
+        ..ClusterOptions::default()
+    })
+    .await?;
     let answer = async |node_id: u64, body: &str| -> Result<String> {
         let (code, answer) = cluster.http_post(node_id, "/sphivedb", body).await?;
         ensure!(code == 200, "{code}: {answer}");
@@ -61,9 +68,15 @@ async fn and_get_the_documented_answers() -> TestResult {
     };
 
     // Without a configuration no database can be used.
-    let early =
-        answer(1, r#"{"method":"remove","params":[{"dbfile":0,"user":"u","dbname":"addrbook"}],"id":1}"#).await?;
-    assert!(early.contains(r#""code":-32603"#) && early.contains(r#""data":{"code":-1"#), "{early}");
+    let early = answer(
+        1,
+        r#"{"method":"remove","params":[{"dbfile":0,"user":"u","dbname":"addrbook"}],"id":1}"#,
+    )
+    .await?;
+    assert!(
+        early.contains(r#""code":-32603"#) && early.contains(r#""data":{"code":-1"#),
+        "{early}"
+    );
 
     let file = cluster.directory()?.join("sphivedbsvr.ini");
     std::fs::write(&file, CONFIGURATION)?;
@@ -72,7 +85,10 @@ async fn and_get_the_documented_answers() -> TestResult {
     assert_eq!(imported, "addrbook version 1 is stored\ndbfiles 0 to 9\n");
     // Importing the same configuration again changes nothing.
     let imported = cirrus(&cluster, &["sql", "schema", "import", file]).await?;
-    assert_eq!(imported, "addrbook version 1 says the same already\ndbfiles 0 to 9\n");
+    assert_eq!(
+        imported,
+        "addrbook version 1 says the same already\ndbfiles 0 to 9\n"
+    );
 
     // The requests and answers of the documentation's example. Consecutive requests go to different nodes.
     let exchange = [
@@ -98,7 +114,11 @@ async fn and_get_the_documented_answers() -> TestResult {
         ),
     ];
     for (number, (request, expected)) in (0..).zip(exchange) {
-        assert_eq!(answer(number % 3 + 1, request).await?, packed(expected), "{request}");
+        assert_eq!(
+            answer(number % 3 + 1, request).await?,
+            packed(expected),
+            "{request}"
+        );
     }
 
     // There is at least one request for each error code. A request that fails midway changes nothing.
@@ -107,10 +127,22 @@ async fn and_get_the_documented_answers() -> TestResult {
         (r#"{"id":1}"#, -32600),
         (r#"{"method":"execute"}"#, -32600),
         (r#"{"method":"sing","params":[{}]}"#, -32601),
-        (r#"{"method":"execute","params":[{"user":"u","dbname":"addrbook","sql":["select 1"]}]}"#, -32602),
-        (r#"{"method":"execute","params":[{"dbfile":0,"user":"u","dbname":"addrbook"}]}"#, -32602),
-        (r#"{"method":"execute","params":[{"dbfile":10,"user":"u","dbname":"addrbook","sql":["select 1"]}]}"#, -32603),
-        (r#"{"method":"execute","params":[{"dbfile":0,"user":"u","dbname":"nothing","sql":["select 1"]}]}"#, -32603),
+        (
+            r#"{"method":"execute","params":[{"user":"u","dbname":"addrbook","sql":["select 1"]}]}"#,
+            -32602,
+        ),
+        (
+            r#"{"method":"execute","params":[{"dbfile":0,"user":"u","dbname":"addrbook"}]}"#,
+            -32602,
+        ),
+        (
+            r#"{"method":"execute","params":[{"dbfile":10,"user":"u","dbname":"addrbook","sql":["select 1"]}]}"#,
+            -32603,
+        ),
+        (
+            r#"{"method":"execute","params":[{"dbfile":0,"user":"u","dbname":"nothing","sql":["select 1"]}]}"#,
+            -32603,
+        ),
         (
             r#"{"method":"execute","params":[{"dbfile":0,"user":"foobar","dbname":"addrbook",
               "sql":["insert into addrbook values (1, 'a')","insert into nothing values (1)"]}]}"#,
@@ -119,7 +151,10 @@ async fn and_get_the_documented_answers() -> TestResult {
     ];
     for (request, code) in errors {
         let answer = answer(2, request).await?;
-        assert!(answer.contains(&format!(r#"{{"code":{code},"#)), "{request}: {answer}");
+        assert!(
+            answer.contains(&format!(r#"{{"code":{code},"#)),
+            "{request}: {answer}"
+        );
     }
 
     // The answers to a batch are in the order of its calls.
@@ -135,17 +170,45 @@ async fn and_get_the_documented_answers() -> TestResult {
         call(3, "select count(*) from addrbook")
     );
     let batch = answer(3, &batch).await?;
-    assert!(batch.starts_with(r#"[{"result":[{"name":["affected""#), "{batch}");
+    assert!(
+        batch.starts_with(r#"[{"result":[{"name":["affected""#),
+        "{batch}"
+    );
     assert!(batch.contains(r#""row":[["1"]]}],"id":3}]"#), "{batch}");
 
     // gRPC clients and the command line use the same database.
-    let (node, same) = (cluster.node(1)?, SqlDatabase { dbfile: 3, ..database("b", "addrbook") });
-    let found = node.query_sql(&same, "SELECT addr FROM addrbook", ReadConsistency::Unspecified).await?;
+    let (node, same) = (
+        cluster.node(1)?,
+        SqlDatabase {
+            dbfile: 3,
+            ..database("b", "addrbook")
+        },
+    );
+    let found = node
+        .query_sql(
+            &same,
+            "SELECT addr FROM addrbook",
+            ReadConsistency::Unspecified,
+        )
+        .await?;
     assert_eq!(rows(&found), [[text("x")]]);
-    let shown = cirrus(&cluster, &["sql", "query", "b/addrbook", "--dbfile", "3", "SELECT * FROM addrbook"]).await?;
+    let shown = cirrus(
+        &cluster,
+        &[
+            "sql",
+            "query",
+            "b/addrbook",
+            "--dbfile",
+            "3",
+            "SELECT * FROM addrbook",
+        ],
+    )
+    .await?;
     assert_eq!(shown, "id  addr\n1   x\n");
 
-    let (code, _) = cluster.http_post(1, "/sphivedb", &"x".repeat(30_000)).await?;
+    let (code, _) = cluster
+        .http_post(1, "/sphivedb", &"x".repeat(30_000))
+        .await?;
     assert_eq!(code, 413);
     let (code, _) = cluster.http_get(1, "/sphivedb").await?;
     assert_eq!(code, 405);

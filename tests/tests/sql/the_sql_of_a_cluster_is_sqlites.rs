@@ -15,12 +15,23 @@ use tokio::process::Command;
 /// Runs the tool, and returns its exit code and standard output.
 async fn run(cluster: &TestCluster, paths: &[&Path]) -> Result<(i32, String)> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sqllogictest"));
-    command.args(paths).args(["--endpoints", &cluster.endpoints().join(",")]);
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    command
+        .args(paths)
+        .args(["--endpoints", &cluster.endpoints().join(",")]);
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
     let ended = command.spawn()?.wait_with_output();
-    let output = tokio::time::timeout(Duration::from_secs(120), ended).await.context("it takes over 120 s")??;
+    let output = tokio::time::timeout(Duration::from_secs(120), ended)
+        .await
+        .context("it takes over 120 s")??;
     let errors = String::from_utf8_lossy(&output.stderr);
-    Ok((output.status.code().context("it was killed")?, String::from_utf8(output.stdout)? + &errors))
+    Ok((
+        output.status.code().context("it was killed")?,
+        String::from_utf8(output.stdout)? + &errors,
+    ))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -29,7 +40,8 @@ async fn and_what_differs_is_shown() -> TestResult {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("sql_logic");
     let (code, output) = run(&cluster, &[&folder]).await?;
     assert_eq!(code, 0, "{output}");
-    let totals = "5 files, 128 records: 0 different, 0 alike and not as the file says, 0 not compared; 0 files failed";
+    let totals = "5 files, 128 records: 0 different, 0 alike and not as the file says, 0 not \
+                  compared; 0 files failed";
     assert!(output.contains(totals), "{output}");
 
     let write = |name: &str, text: &str| -> Result<PathBuf> {
@@ -38,15 +50,41 @@ async fn and_what_differs_is_shown() -> TestResult {
         Ok(path)
     };
     // Two random numbers of 128 bits always differ, so the tool must report a difference.
-    let random = "statement ok\nCREATE TABLE t (x)\n\nquery TI nosort\nSELECT hex(randomblob(16)), 5\n----\nx\n5\n";
-    let otherwise = "query I nosort\nSELECT 1\n----\n2\n\nstatement ok\nATTACH 'x' AS y\n\nstatement ok\nVACUUM\n\n\
-        statement ok\nPRAGMA writable_schema = 1\n\nstatement ok\nCREATE TABLE a (x); CREATE TABLE b (x)\n\n\
-        query I\nSELECT count(*) FROM a, b\n----\n0\n\nstatement ok\nCREATE TEMP TABLE c (x)\n\n\
-        statement ok\nINSERT INTO c SELECT 1\n";
-    let (random, otherwise) = (write("random.test", random)?, write("otherwise.test", otherwise)?);
+    let random = "statement ok\n\
+                  CREATE TABLE t (x)\n\n\
+                  query TI nosort\n\
+                  SELECT hex(randomblob(16)), 5\n\
+                  ----\n\
+                  x\n\
+                  5\n";
+    let otherwise = "query I nosort\n\
+                     SELECT 1\n\
+                     ----\n\
+                     2\n\n\
+                     statement ok\n\
+                     ATTACH 'x' AS y\n\n\
+                     statement ok\n\
+                     VACUUM\n\n\
+                     statement ok\n\
+                     PRAGMA writable_schema = 1\n\n\
+                     statement ok\n\
+                     CREATE TABLE a (x); CREATE TABLE b (x)\n\n\
+                     query I\n\
+                     SELECT count(*) FROM a, b\n\
+                     ----\n\
+                     0\n\n\
+                     statement ok\n\
+                     CREATE TEMP TABLE c (x)\n\n\
+                     statement ok\n\
+                     INSERT INTO c SELECT 1\n";
+    let (random, otherwise) = (
+        write("random.test", random)?,
+        write("otherwise.test", otherwise)?,
+    );
     let (code, output) = run(&cluster, &[&random, &otherwise]).await?;
     assert_eq!(code, 1, "{output}");
-    let totals = "2 files, 10 records: 1 different, 1 alike and not as the file says, 2 not compared; 0 files failed";
+    let totals = "2 files, 10 records: 1 different, 1 alike and not as the file says, 2 not \
+                  compared; 0 files failed";
     for expected in [
         totals,
         "random.test:4: SELECT hex(randomblob(16)), 5\n  cirrus: 1 rows, 2 columns: [Text(\"",
@@ -55,17 +93,32 @@ async fn and_what_differs_is_shown() -> TestResult {
         "AS y\nSQL_NOT_ALLOWED: ",
         "PRAGMA writable_schema = 1\nSQL_NOT_ALLOWED: ",
     ] {
-        assert!(output.contains(expected), "{expected:?} is missing in\n{output}");
+        assert!(
+            output.contains(expected),
+            "{expected:?} is missing in\n{output}"
+        );
     }
 
     // An invalid file causes an error instead of being skipped.
     let broken = write("broken.test", "query I nosort\n")?;
     let (code, output) = run(&cluster, &[&broken]).await?;
-    assert!(code == 2 && output.contains("FAILED: parse error at"), "{code}: {output}");
+    assert!(
+        code == 2 && output.contains("FAILED: parse error at"),
+        "{code}: {output}"
+    );
     let (code, output) = run(&cluster, &[&folder.join("nowhere")]).await?;
     assert!(code == 2 && output.contains("nowhere"), "{code}: {output}");
 
-    let left = cluster.node(1)?.sql.clone().list(SqlListRequest::default()).await?.into_inner();
-    assert!(left.databases.is_empty(), "the databases are left: {left:?}");
+    let left = cluster
+        .node(1)?
+        .sql
+        .clone()
+        .list(SqlListRequest::default())
+        .await?
+        .into_inner();
+    assert!(
+        left.databases.is_empty(),
+        "the databases are left: {left:?}"
+    );
     Ok(())
 }

@@ -58,7 +58,10 @@ pub(crate) struct Entered {
 
 impl Entered {
     pub(crate) fn new() -> Entered {
-        let map = || DefaultStack::new(STACK_BYTES).expect("there is address space for the stack of Lua and SQLite");
+        let map = || {
+            DefaultStack::new(STACK_BYTES)
+                .expect("there is address space for the stack of Lua and SQLite")
+        };
         let stack = STACK.take().unwrap_or_else(map);
         BASE.set(stack.base().get());
         Entered { stack: Some(stack) }
@@ -66,7 +69,9 @@ impl Entered {
 
     #[inline]
     pub(crate) fn stack(&mut self) -> &mut DefaultStack {
-        self.stack.as_mut().expect("only abandoning takes the stack")
+        self.stack
+            .as_mut()
+            .expect("only abandoning takes the stack")
     }
 
     /// Leaves the stack as it is for good, since there may still be pointers into its frames. The next run maps another one.

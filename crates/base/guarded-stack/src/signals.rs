@@ -10,8 +10,14 @@ use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, raise, si
 use crate::supervision::{abort_if_supervised, safepoint};
 use crate::worker::{Cause, STALL_SIGNAL};
 
-const FAULTS: [Signal; 6] =
-    [Signal::SIGSEGV, Signal::SIGBUS, Signal::SIGILL, Signal::SIGFPE, Signal::SIGABRT, Signal::SIGTRAP];
+const FAULTS: [Signal; 6] = [
+    Signal::SIGSEGV,
+    Signal::SIGBUS,
+    Signal::SIGILL,
+    Signal::SIGFPE,
+    Signal::SIGABRT,
+    Signal::SIGTRAP,
+];
 
 /// Rust's own handler, which says so if a thread's stack has overflowed.
 static PREVIOUS_SEGV_HANDLER: OnceLock<SigHandler> = OnceLock::new();
@@ -43,13 +49,16 @@ extern "C" fn on_stall(_: c_int) {
 
 extern "C" fn on_fault(number: c_int, info: *mut siginfo_t, context: *mut c_void) {
     let signal = Signal::try_from(number).expect("the handler is installed for known signals");
-    abort_if_supervised(Cause::Fault { signal: signal.as_str() });
+    abort_if_supervised(Cause::Fault {
+        signal: signal.as_str(),
+    });
 
     if signal == Signal::SIGSEGV
         && let Some(SigHandler::SigAction(previous)) = PREVIOUS_SEGV_HANDLER.get()
     {
         previous(number, info, context);
     }
-    set_handler(signal, SigHandler::SigDfl).expect("a signal that had a handler can have the default one");
+    set_handler(signal, SigHandler::SigDfl)
+        .expect("a signal that had a handler can have the default one");
     raise(signal).expect("a thread can signal itself");
 }

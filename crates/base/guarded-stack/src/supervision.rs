@@ -69,14 +69,20 @@ fn run_coroutine(report: &(dyn Fn(Cause) + Sync), work: &mut dyn FnMut()) -> Res
     let mut entered = Entered::new();
     let body = |yielder: &Yielder<(), Cause>, ()| {
         WORKER.with(|worker| {
-            let supervision = Supervision { worker, yielder, report };
+            let supervision = Supervision {
+                worker,
+                yielder,
+                report,
+            };
             supervision.begin();
             work();
         });
     };
     // SAFETY: the coroutine does not run after this function has returned, so it does not outlive what it borrows.
     let mut coroutine = unsafe { Coroutine::with_stack_unchecked(entered.stack(), body) };
-    let CoroutineResult::Yield(cause) = coroutine.resume(()) else { return Ok(()) };
+    let CoroutineResult::Yield(cause) = coroutine.resume(()) else {
+        return Ok(());
+    };
 
     // Dropping the coroutine would resume it, to unwind it.
     mem::forget(coroutine);
@@ -102,7 +108,10 @@ impl Supervision<'_> {
 
     fn abort(&self, cause: Cause) -> ! {
         self.end();
-        self.worker.await_report(&Trap { cause, report: self.report });
+        self.worker.await_report(&Trap {
+            cause,
+            report: self.report,
+        });
         self.yielder.suspend(cause);
         unreachable!("aborted work is never resumed")
     }

@@ -39,7 +39,9 @@ pub fn start_watchdog() -> io::Result<()> {
         return Ok(());
     }
 
-    let watchdog = std::thread::Builder::new().name("watchdog".to_owned()).spawn(watch)?;
+    let watchdog = std::thread::Builder::new()
+        .name("watchdog".to_owned())
+        .spawn(watch)?;
     WATCHDOG.get_or_init(|| watchdog.thread().clone()).unpark();
     Ok(signals::install()?)
 }
@@ -75,10 +77,22 @@ impl Sample {
         let cpu_time = worker.cpu_time()?;
 
         let Some(earlier) = earlier.filter(|earlier| earlier.epoch == epoch) else {
-            return Some(Sample { epoch, cpu_time, used: Duration::ZERO, marked_at: None });
+            return Some(Sample {
+                epoch,
+                cpu_time,
+                used: Duration::ZERO,
+                marked_at: None,
+            });
         };
-        let used = earlier.used + cpu_time.saturating_sub(earlier.cpu_time).min(SAMPLE_CPU_MAX);
-        Some(Sample { cpu_time, used, ..*earlier })
+        let used = earlier.used
+            + cpu_time
+                .saturating_sub(earlier.cpu_time)
+                .min(SAMPLE_CPU_MAX);
+        Some(Sample {
+            cpu_time,
+            used,
+            ..*earlier
+        })
     }
 
     fn stop_if_stalled(&mut self, worker: &Worker) {

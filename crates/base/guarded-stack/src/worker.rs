@@ -73,7 +73,8 @@ impl Worker {
     pub(crate) fn register() -> Arc<Worker> {
         let mut cpu_clock = 0;
         // SAFETY: the thread exists, and the pointer is valid.
-        let status = unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &raw mut cpu_clock) };
+        let status =
+            unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &raw mut cpu_clock) };
         assert_eq!(status, 0, "every thread has a CPU clock");
 
         let worker = Arc::new(Worker {
@@ -129,12 +130,20 @@ impl Worker {
     /// Makes the thread run a safepoint, wherever it is.
     pub(crate) fn interrupt(&self) {
         // SAFETY: the call takes only numbers. It fails if the thread has ended, and then there is nothing to interrupt.
-        unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), self.thread_id, STALL_SIGNAL as libc::c_int) };
+        unsafe {
+            libc::syscall(
+                libc::SYS_tgkill,
+                libc::getpid(),
+                self.thread_id,
+                STALL_SIGNAL as libc::c_int,
+            )
+        };
     }
 
     /// On the worker's thread: waits until the watchdog has made the report. Takes no lock, and allocates nothing.
     pub(crate) fn await_report(&self, trap: &Trap<'_>) {
-        self.trap.store(ptr::from_ref(trap).cast_mut().cast(), Ordering::Release);
+        self.trap
+            .store(ptr::from_ref(trap).cast_mut().cast(), Ordering::Release);
         if let Some(watchdog) = WATCHDOG.get() {
             watchdog.unpark();
         }
@@ -152,7 +161,9 @@ impl Worker {
     pub(crate) fn report_if_trapped(&self) {
         let trap = self.trap.load(Ordering::Acquire).cast::<Trap<'_>>();
         // SAFETY: the worker stays in `await_report`, which borrows the trap, until the pointer is null again.
-        let Some(trap) = (unsafe { trap.as_ref() }) else { return };
+        let Some(trap) = (unsafe { trap.as_ref() }) else {
+            return;
+        };
         (trap.report)(trap.cause);
         self.trap.store(ptr::null_mut(), Ordering::Release);
     }

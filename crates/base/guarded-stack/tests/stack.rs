@@ -10,12 +10,19 @@ const DEEP_BYTES: usize = 32 << 20;
 
 fn resident_bytes() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"))
+        .unwrap();
     1024 * line.trim_end_matches("kB").trim().parse::<usize>().unwrap()
 }
 
 fn resident_bytes_at_depth() -> usize {
-    if used_bytes() >= DEEP_BYTES { resident_bytes() } else { black_box(resident_bytes_at_depth()) }
+    if used_bytes() >= DEEP_BYTES {
+        resident_bytes()
+    } else {
+        black_box(resident_bytes_at_depth())
+    }
 }
 
 #[test]
@@ -40,7 +47,8 @@ fn a_nested_run_stays_on_the_stack() {
 
 #[test]
 fn a_panic_reaches_the_caller_and_leaves_the_stack_usable() {
-    let outcome = std::panic::catch_unwind(|| run(|| std::panic::resume_unwind(Box::new("planted"))));
+    let outcome =
+        std::panic::catch_unwind(|| run(|| std::panic::resume_unwind(Box::new("planted"))));
     assert!(outcome.is_err());
     assert_eq!(used_bytes(), 0);
     assert!(run(used_bytes) > 0);

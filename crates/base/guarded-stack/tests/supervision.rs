@@ -7,7 +7,9 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use cirrus_guarded_stack::{Cause, SafepointAllocator, expect_brief_run, start_time_limit, start_watchdog, supervise};
+use cirrus_guarded_stack::{
+    Cause, SafepointAllocator, expect_brief_run, start_time_limit, start_watchdog, supervise,
+};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::time::{ClockId, clock_gettime};
 
@@ -35,14 +37,24 @@ fn write_to_unmapped_memory() {
 
 fn recurse(depth: u64) -> u64 {
     let frame = black_box([depth; 256]);
-    if depth == u64::MAX { 0 } else { recurse(depth + 1) + black_box(&frame)[0] }
+    if depth == u64::MAX {
+        0
+    } else {
+        recurse(depth + 1) + black_box(&frame)[0]
+    }
 }
 
 #[test]
 fn a_thread_survives_one_fault_after_another() {
     assert_eq!(cause_of(write_to_unmapped_memory), Some(SEGMENTATION_FAULT));
-    assert_eq!(cause_of(|| std::process::abort()), Some(Cause::Fault { signal: "SIGABRT" }));
-    assert_eq!(cause_of(|| assert_eq!(recurse(0), 0)), Some(SEGMENTATION_FAULT));
+    assert_eq!(
+        cause_of(|| std::process::abort()),
+        Some(Cause::Fault { signal: "SIGABRT" })
+    );
+    assert_eq!(
+        cause_of(|| assert_eq!(recurse(0), 0)),
+        Some(SEGMENTATION_FAULT)
+    );
 }
 
 #[test]
@@ -94,6 +106,10 @@ fn a_fault_elsewhere_ends_the_process() {
         return;
     }
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-    let output = child.arg("a_fault_elsewhere_ends_the_process").env("IS_CHILD", "1").output().unwrap();
+    let output = child
+        .arg("a_fault_elsewhere_ends_the_process")
+        .env("IS_CHILD", "1")
+        .output()
+        .unwrap();
     assert_eq!(output.status.signal(), Some(nix::libc::SIGSEGV));
 }

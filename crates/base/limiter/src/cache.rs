@@ -52,7 +52,10 @@ struct Rank {
 
 impl Owner {
     fn rank(&self) -> Option<Rank> {
-        self.sequences.first().map(|oldest| Rank { weight: self.weight, oldest: *oldest })
+        self.sequences.first().map(|oldest| Rank {
+            weight: self.weight,
+            oldest: *oldest,
+        })
     }
 }
 
@@ -92,7 +95,16 @@ impl<V, const CAPACITY: usize> FairCache<V, CAPACITY> {
         let sequence = self.next_sequence;
         self.next_sequence += 1;
         self.weight += weight;
-        self.entries.insert(key, Entry { value, tenant, weight, sequence, added_at_ms: now_ms });
+        self.entries.insert(
+            key,
+            Entry {
+                value,
+                tenant,
+                weight,
+                sequence,
+                added_at_ms: now_ms,
+            },
+        );
         self.keys_by_age.insert(sequence, key);
         self.change_owner(tenant, |owner| {
             owner.weight += weight;
@@ -102,7 +114,9 @@ impl<V, const CAPACITY: usize> FairCache<V, CAPACITY> {
 
     /// Removes an entry, if it exists.
     pub fn remove(&mut self, key: u64) {
-        let Some(entry) = self.entries.remove(&key) else { return };
+        let Some(entry) = self.entries.remove(&key) else {
+            return;
+        };
         self.weight -= entry.weight;
         self.keys_by_age.remove(&entry.sequence);
         self.change_owner(entry.tenant, |owner| {
@@ -113,8 +127,12 @@ impl<V, const CAPACITY: usize> FairCache<V, CAPACITY> {
 
     /// Removes the entries whose values meet a condition.
     pub fn remove_if(&mut self, condition: impl Fn(&V) -> bool) {
-        let keys: Vec<u64> =
-            self.entries.iter().filter(|(_, entry)| condition(&entry.value)).map(|(key, _)| *key).collect();
+        let keys: Vec<u64> = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| condition(&entry.value))
+            .map(|(key, _)| *key)
+            .collect();
         for key in keys {
             self.remove(key);
         }
@@ -122,7 +140,8 @@ impl<V, const CAPACITY: usize> FairCache<V, CAPACITY> {
 
     fn victim(&self, now_ms: u64) -> Option<u64> {
         let (_, oldest) = self.keys_by_age.first_key_value()?;
-        let is_abandoned = now_ms.saturating_sub(self.entries[oldest].added_at_ms) >= ABANDONED_AFTER_MS;
+        let is_abandoned =
+            now_ms.saturating_sub(self.entries[oldest].added_at_ms) >= ABANDONED_AFTER_MS;
         let heaviest = self.ranks.last()?;
         if is_abandoned || heaviest.weight <= CAPACITY / PARTS {
             return Some(*oldest);

@@ -25,15 +25,24 @@ pub(crate) struct Held {
 impl Held {
     /// Leaves out one of the tenant's permits.
     pub(crate) fn without(self, weight: usize) -> Held {
-        Held { account: self.account.map(|held| held - weight), user: self.user.map(|held| held - weight) }
+        Held {
+            account: self.account.map(|held| held - weight),
+            user: self.user.map(|held| held - weight),
+        }
     }
 }
 
 impl Holdings {
     pub(crate) fn of(&self, tenant: Tenant) -> Held {
-        let weight_of =
-            |id: Id| self.table.find(id.get(), |holding| holding.id == id).map_or(0, |holding| holding.weight);
-        Held { account: tenant.account.map(weight_of), user: tenant.user.map(weight_of) }
+        let weight_of = |id: Id| {
+            self.table
+                .find(id.get(), |holding| holding.id == id)
+                .map_or(0, |holding| holding.weight)
+        };
+        Held {
+            account: tenant.account.map(weight_of),
+            user: tenant.user.map(weight_of),
+        }
     }
 
     pub(crate) fn add(&mut self, tenant: Tenant, weight: usize) {
@@ -55,7 +64,11 @@ impl Holdings {
     }
 
     fn add_to(&mut self, id: Id, weight: usize) {
-        let entry = self.table.entry(id.get(), |holding| holding.id == id, |holding| holding.id.get());
+        let entry = self.table.entry(
+            id.get(),
+            |holding| holding.id == id,
+            |holding| holding.id.get(),
+        );
         let holding = entry.or_insert(Holding { id, weight: 0 }).into_mut();
         holding.weight += weight;
     }

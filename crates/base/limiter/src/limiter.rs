@@ -56,12 +56,24 @@ impl Limiter {
 
     /// Creates a limiter whose use is shown by the metric `cirrus_requests_in_flight`.
     pub fn with_metric(what: &'static str, capacity: usize) -> Limiter {
-        Limiter::with_gauge(what, capacity, metrics::gauge!("cirrus_requests_in_flight", "kind" => what))
+        Limiter::with_gauge(
+            what,
+            capacity,
+            metrics::gauge!("cirrus_requests_in_flight", "kind" => what),
+        )
     }
 
     fn with_gauge(what: &'static str, capacity: usize, gauge: Gauge) -> Limiter {
-        let shared = Shared { what, capacity, in_use: AtomicUsize::new(0), holdings: Mutex::default(), gauge };
-        Limiter { shared: Arc::new(shared) }
+        let shared = Shared {
+            what,
+            capacity,
+            in_use: AtomicUsize::new(0),
+            holdings: Mutex::default(),
+            gauge,
+        };
+        Limiter {
+            shared: Arc::new(shared),
+        }
     }
 
     /// Takes one permit.
@@ -82,21 +94,31 @@ impl Limiter {
     pub fn try_acquire_many(&self, tenant: Tenant, weight: usize) -> Result<Permit, Failure> {
         let weight = weight.max(1);
         self.shared.take(tenant, weight)?;
-        Ok(Permit { shared: Arc::clone(&self.shared), tenant, weight })
+        Ok(Permit {
+            shared: Arc::clone(&self.shared),
+            tenant,
+            weight,
+        })
     }
 
     /// Frees the place of work that holds a permit, while it waits for its client. It still counts towards its tenant's share. Afterwards
     /// it gets its place back, even beyond the limit.
     pub fn step_aside(&self) -> SteppedAside {
         self.shared.in_use.fetch_sub(1, Ordering::Relaxed);
-        SteppedAside { shared: Arc::clone(&self.shared) }
+        SteppedAside {
+            shared: Arc::clone(&self.shared),
+        }
     }
 
     /// Takes a permit for work that must not be refused, such as the node's own.
     pub fn acquire_beyond_limit(&self) -> Permit {
         self.shared.in_use.fetch_add(1, Ordering::Relaxed);
         self.shared.gauge.increment(1.0);
-        Permit { shared: Arc::clone(&self.shared), tenant: Tenant::NONE, weight: 1 }
+        Permit {
+            shared: Arc::clone(&self.shared),
+            tenant: Tenant::NONE,
+            weight: 1,
+        }
     }
 
     /// Returns the weight of all permits.
@@ -121,9 +143,13 @@ impl Permit {
         let growth = weight - self.weight;
         let mut holdings = shared.holdings.lock();
         let in_use = shared.in_use.load(Ordering::Relaxed) + growth;
-        let free = shared.capacity.checked_sub(in_use).ok_or_else(|| shared.full(in_use))?;
+        let free = shared
+            .capacity
+            .checked_sub(in_use)
+            .ok_or_else(|| shared.full(in_use))?;
         let others = holdings.of(self.tenant).without(self.weight);
-        shares::check(others, free, shared.capacity).map_err(|exceeded| shared.share_exceeded(&exceeded, weight))?;
+        shares::check(others, free, shared.capacity)
+            .map_err(|exceeded| shared.share_exceeded(&exceeded, weight))?;
 
         shared.take_capacity(growth)?;
         holdings.add(self.tenant, growth);
@@ -146,12 +172,21 @@ impl Reservation {
     /// # Errors
     /// Like [`Limiter::try_acquire`]. The reservation then stays as it was.
     #[inline]
-    pub fn try_resize(&mut self, limiter: &Limiter, tenant: Tenant, weight: usize) -> Result<(), Failure> {
+    pub fn try_resize(
+        &mut self,
+        limiter: &Limiter,
+        tenant: Tenant,
+        weight: usize,
+    ) -> Result<(), Failure> {
         if weight == 0 {
             self.permit = None;
             return Ok(());
         }
-        let Some(permit) = self.permit.as_mut().filter(|permit| permit.tenant == tenant) else {
+        let Some(permit) = self
+            .permit
+            .as_mut()
+            .filter(|permit| permit.tenant == tenant)
+        else {
             self.permit = Some(limiter.try_acquire_many(tenant, weight)?);
             return Ok(());
         };
@@ -177,7 +212,10 @@ impl Shared {
         // The share is checked first, so that a refused tenant takes nobody's room, even for a moment.
         let mut holdings = self.holdings.lock();
         let in_use = self.in_use.load(Ordering::Relaxed);
-        let free = self.capacity.checked_sub(in_use + 1).ok_or_else(|| self.full(in_use + weight))?;
+        let free = self
+            .capacity
+            .checked_sub(in_use + 1)
+            .ok_or_else(|| self.full(in_use + weight))?;
         shares::check(holdings.of(tenant), free, self.capacity)
             .map_err(|exceeded| self.share_exceeded(&exceeded, weight))?;
 
@@ -208,17 +246,29 @@ impl Shared {
 
     #[cold]
     fn full(&self, actual: usize) -> Failure {
-        let message = format!("the node has {} {} under way, its limit", self.capacity, self.what);
+        let message = format!(
+            "the node has {} {} under way, its limit",
+            self.capacity, self.what
+        );
         let failure = Failure::new(Reason::TooManyRequests, message);
-        failure.with("limit", self.capacity).with("actual", actual).retry_after(RETRY_DELAY)
+        failure
+            .with("limit", self.capacity)
+            .with("actual", actual)
+            .retry_after(RETRY_DELAY)
     }
 
     #[cold]
     fn share_exceeded(&self, exceeded: &Exceeded, weight: usize) -> Failure {
         let Exceeded { who, held } = *exceeded;
-        let message = format!("{who} has {held} {} under way, its share of this node", self.what);
+        let message = format!(
+            "{who} has {held} {} under way, its share of this node",
+            self.what
+        );
         let failure = Failure::new(Reason::ShareExceeded, message);
-        failure.with("limit", held).with("actual", held + weight).retry_after(RETRY_DELAY)
+        failure
+            .with("limit", held)
+            .with("actual", held + weight)
+            .retry_after(RETRY_DELAY)
     }
 }
 

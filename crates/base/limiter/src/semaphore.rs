@@ -24,7 +24,11 @@ pub struct FairPermit {
 impl FairSemaphore {
     /// Creates a semaphore with this many permits.
     pub fn new(count: usize) -> Self {
-        FairSemaphore { all: Arc::new(Semaphore::new(count)), reserved: count / 2, users: Mutex::default() }
+        FairSemaphore {
+            all: Arc::new(Semaphore::new(count)),
+            reserved: count / 2,
+            users: Mutex::default(),
+        }
     }
 
     /// Waits for a permit. A future that is no longer polled keeps the one that it is given.
@@ -34,10 +38,23 @@ impl FairSemaphore {
     pub async fn acquire(&self, user: &[u8]) -> Result<FairPermit, Failure> {
         let mut right = None;
         if self.all.available_permits() <= self.reserved {
-            right = Some(self.right_of(user).acquire_owned().await.map_err(Failure::internal)?);
+            right = Some(
+                self.right_of(user)
+                    .acquire_owned()
+                    .await
+                    .map_err(Failure::internal)?,
+            );
         }
-        let permit = self.all.clone().acquire_owned().await.map_err(Failure::internal)?;
-        Ok(FairPermit { _permit: permit, _right: right })
+        let permit = self
+            .all
+            .clone()
+            .acquire_owned()
+            .await
+            .map_err(Failure::internal)?;
+        Ok(FairPermit {
+            _permit: permit,
+            _right: right,
+        })
     }
 
     fn right_of(&self, user: &[u8]) -> Arc<Semaphore> {
@@ -60,7 +77,9 @@ mod tests {
     #[test]
     fn one_user_does_not_take_all_permits() {
         let permits = FairSemaphore::new(4);
-        let ada: Vec<_> = (0..10).filter_map(|_| permits.acquire(b"ada").now_or_never()).collect();
+        let ada: Vec<_> = (0..10)
+            .filter_map(|_| permits.acquire(b"ada").now_or_never())
+            .collect();
         assert_eq!(ada.len(), 3);
         assert!(permits.acquire(b"bob").now_or_never().is_some());
     }

@@ -18,14 +18,22 @@ pub(crate) struct Exceeded {
 /// Decides whether a tenant gets one more permit, after which `free` would be left.
 pub(crate) fn check(held: Held, free: usize, capacity: usize) -> Result<(), Exceeded> {
     let reserve = capacity / CAPACITY_PER_RESERVE;
-    let share = if free < reserve { 0 } else { free.saturating_mul(HELD_PER_FREE) };
+    let share = if free < reserve {
+        0
+    } else {
+        free.saturating_mul(HELD_PER_FREE)
+    };
 
     match (held.account, held.user) {
         (None, None) => Ok(()),
         (None, Some(user)) => at_most("the user", user, share),
         (Some(account), None) => at_most("the caller's account", account, share),
         (Some(account), Some(0)) => {
-            let share = if free < reserve / 2 { 0 } else { free.saturating_mul(HELD_PER_FREE_FOR_NEW_USER) };
+            let share = if free < reserve / 2 {
+                0
+            } else {
+                free.saturating_mul(HELD_PER_FREE_FOR_NEW_USER)
+            };
             at_most("the caller's account", account, share)
         }
         (Some(account), Some(user)) => {
@@ -37,5 +45,9 @@ pub(crate) fn check(held: Held, free: usize, capacity: usize) -> Result<(), Exce
 }
 
 fn at_most(who: &'static str, held: usize, share: usize) -> Result<(), Exceeded> {
-    if held > share { Err(Exceeded { who, held }) } else { Ok(()) }
+    if held > share {
+        Err(Exceeded { who, held })
+    } else {
+        Ok(())
+    }
 }

@@ -19,9 +19,15 @@ pub struct Tenant {
 
 impl Tenant {
     /// Nobody in particular, as in a cluster without accounts. Only the limiter's capacity applies.
-    pub const NONE: Tenant = Tenant { account: None, user: None };
+    pub const NONE: Tenant = Tenant {
+        account: None,
+        user: None,
+    };
     /// All who use open methods without logging in. Together they have the share of one account.
-    pub const UNAUTHENTICATED: Tenant = Tenant { account: Some(Id::MIN), user: None };
+    pub const UNAUTHENTICATED: Tenant = Tenant {
+        account: Some(Id::MIN),
+        user: None,
+    };
 
     /// Returns the caller's account, and its user if the token reaches only one. Deriving more tokens gains no further share.
     #[inline]
@@ -30,25 +36,39 @@ impl Tenant {
             return Tenant::NONE;
         };
         let user = (!caller.only_user.is_empty()).then(|| id_of((account, &caller.only_user)));
-        Tenant { account: Id::new(account), user }
+        Tenant {
+            account: Id::new(account),
+            user,
+        }
     }
 
     /// Returns the user whose data is worked on, whoever asks. The empty name gives [`Tenant::NONE`].
     #[inline]
     pub fn of_user(name: &[u8]) -> Tenant {
-        Tenant { account: None, user: (!name.is_empty()).then(|| id_of(name)) }
+        Tenant {
+            account: None,
+            user: (!name.is_empty()).then(|| id_of(name)),
+        }
     }
 
     /// Returns the caller's account, with the user whose data it works on. Anonymous callers count as one account.
     pub fn of_caller_for_user(caller: Option<&Caller>, user: &[u8]) -> Tenant {
-        let account = caller.and_then(Caller::share_id).map_or(Tenant::UNAUTHENTICATED.account, Id::new);
-        Tenant { account, ..Tenant::of_user(user) }
+        let account = caller
+            .and_then(Caller::share_id)
+            .map_or(Tenant::UNAUTHENTICATED.account, Id::new);
+        Tenant {
+            account,
+            ..Tenant::of_user(user)
+        }
     }
 
     /// Restores a tenant from its [`Tenant::account_id`] and its [`Tenant::user_id`].
     #[inline]
     pub fn from_ids(account_id: u64, user_id: u64) -> Tenant {
-        Tenant { account: Id::new(account_id), user: Id::new(user_id) }
+        Tenant {
+            account: Id::new(account_id),
+            user: Id::new(user_id),
+        }
     }
 
     /// Returns 0 if there is no account.

@@ -15,7 +15,10 @@ fn account(number: usize) -> Tenant {
 }
 
 fn user_of_shop(number: usize) -> Tenant {
-    Tenant::of_caller(&Caller { only_user: format!("user{number}").into(), ..Caller::account("shop") })
+    Tenant::of_caller(&Caller {
+        only_user: format!("user{number}").into(),
+        ..Caller::account("shop")
+    })
 }
 
 fn take_all(limiter: &Limiter, tenant: Tenant) -> Vec<Permit> {
@@ -26,15 +29,23 @@ fn take_all(limiter: &Limiter, tenant: Tenant) -> Vec<Permit> {
 fn a_tenant_gets_three_quarters_and_leaves_the_reserve() {
     for tenant in [user, account] {
         let limiter = Limiter::new("scans", 64);
-        let taken: Vec<_> = (0..11).map(|number| take_all(&limiter, tenant(number))).collect();
-        assert_eq!(taken.iter().map(Vec::len).collect::<Vec<_>>(), [48, 8, 1, 1, 1, 1, 1, 1, 1, 1, 0]);
+        let taken: Vec<_> = (0..11)
+            .map(|number| take_all(&limiter, tenant(number)))
+            .collect();
+        assert_eq!(
+            taken.iter().map(Vec::len).collect::<Vec<_>>(),
+            [48, 8, 1, 1, 1, 1, 1, 1, 1, 1, 0]
+        );
     }
 }
 
 #[test]
 fn tiny_capacities_are_shared() {
     for (capacity, share) in [(0, 0), (1, 1), (2, 1), (4, 3)] {
-        assert_eq!(take_all(&Limiter::new("scans", capacity), user(1)).len(), share);
+        assert_eq!(
+            take_all(&Limiter::new("scans", capacity), user(1)).len(),
+            share
+        );
     }
 }
 
@@ -42,7 +53,9 @@ fn tiny_capacities_are_shared() {
 fn greedy_users_leave_permits_for_their_accounts_other_users() {
     for (capacity, greedy) in [(4, 2), (16, 8), (256, 50)] {
         let limiter = Limiter::new("watchers", capacity);
-        let taken: Vec<_> = (1..=greedy).map(|number| take_all(&limiter, user_of_shop(number))).collect();
+        let taken: Vec<_> = (1..=greedy)
+            .map(|number| take_all(&limiter, user_of_shop(number)))
+            .collect();
         assert!(taken[0].len() <= capacity / 4);
         assert!(limiter.try_acquire(user_of_shop(0)).is_ok(), "{capacity}");
     }
@@ -51,7 +64,9 @@ fn greedy_users_leave_permits_for_their_accounts_other_users() {
 #[test]
 fn an_account_leaves_permits_for_the_others_however_many_users_it_invents() {
     let limiter = Limiter::new("scans", 100);
-    let _taken: Vec<_> = (0..1000).map(|number| take_all(&limiter, user_of_shop(number))).collect();
+    let _taken: Vec<_> = (0..1000)
+        .map(|number| take_all(&limiter, user_of_shop(number)))
+        .collect();
     assert!(limiter.try_acquire(account(1)).is_ok());
 }
 
@@ -72,7 +87,10 @@ fn a_refusal_names_the_limit_and_takes_no_room() {
 fn a_heavy_permit_uses_up_only_its_own_share() {
     let limiter = Limiter::new("KiB", 1000);
     let _heavy = limiter.try_acquire_many(user_of_shop(1), 300).unwrap();
-    assert_eq!(limiter.try_acquire(user_of_shop(1)).err().unwrap().reason, Reason::ShareExceeded);
+    assert_eq!(
+        limiter.try_acquire(user_of_shop(1)).err().unwrap().reason,
+        Reason::ShareExceeded
+    );
     assert!(limiter.try_acquire_many(user_of_shop(2), 300).is_ok());
 }
 

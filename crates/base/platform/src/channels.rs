@@ -33,7 +33,10 @@ impl Service<Uri> for Dial {
     }
 
     fn call(&mut self, address: Uri) -> Self::Future {
-        let address = address.authority().map(ToString::to_string).unwrap_or_default();
+        let address = address
+            .authority()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         let connector = self.0.clone();
         async move { connector.connect(&address).await.map(TokioIo::new) }.boxed()
     }

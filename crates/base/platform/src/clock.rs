@@ -24,13 +24,18 @@ impl SystemClock {
 impl Default for SystemClock {
     fn default() -> Self {
         SystemClock::new(|| {
-            SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_millis() as u64)
+            SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .map_or(0, |elapsed| elapsed.as_millis() as u64)
         })
     }
 }
 
 impl fmt::Debug for SystemClock {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_tuple("SystemClock").field(&self.now_ms()).finish()
+        formatter
+            .debug_tuple("SystemClock")
+            .field(&self.now_ms())
+            .finish()
     }
 }

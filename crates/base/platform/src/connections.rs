@@ -15,7 +15,9 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// Opens a connection to an address. If a node's id is given, only that node may answer.
-pub type DialFn = Arc<dyn Fn(String, Option<u64>) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> + Send + Sync>;
+pub type DialFn = Arc<
+    dyn Fn(String, Option<u64>) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> + Send + Sync,
+>;
 
 /// Opens connections: over plain TCP by default, or with a function that adds TLS or simulates the network.
 #[derive(Clone, Default)]
@@ -26,20 +28,30 @@ pub struct Connector {
 
 impl std::fmt::Debug for Connector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if self.is_plain_tcp() { "TCP" } else { "TLS or simulated connections" })
+        f.write_str(if self.is_plain_tcp() {
+            "TCP"
+        } else {
+            "TLS or simulated connections"
+        })
     }
 }
 
 impl Connector {
     /// Creates a connector that opens connections with a function.
     pub fn new(dial: DialFn) -> Self {
-        Connector { dial: Some(dial), node_id: None }
+        Connector {
+            dial: Some(dial),
+            node_id: None,
+        }
     }
 
     /// Returns a connector that expects this node's certificate, if it uses TLS.
     #[must_use]
     pub fn to_node(&self, node_id: u64) -> Self {
-        Connector { dial: self.dial.clone(), node_id: Some(node_id) }
+        Connector {
+            dial: self.dial.clone(),
+            node_id: Some(node_id),
+        }
     }
 
     /// Whether this is the default connector.
@@ -85,7 +97,11 @@ impl AsyncRead for Socket {
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         match &mut *self {
             Socket::Tcp(stream) => Pin::new(stream).poll_write(context, bytes),
             Socket::Other(stream) => Pin::new(stream).poll_write(context, bytes),

@@ -19,7 +19,9 @@ pub struct FaultyDisk {
 impl FaultyDisk {
     /// Creates a disk. An fsync begins once `before_sync` has returned, and fails if it returns an error.
     pub fn new(before_sync: impl Fn() -> io::Result<()> + Send + Sync + 'static) -> Self {
-        FaultyDisk { before_sync: Arc::new(before_sync) }
+        FaultyDisk {
+            before_sync: Arc::new(before_sync),
+        }
     }
 }
 
@@ -50,7 +52,10 @@ impl DiskFile for FaultyFile {
 
 impl Disk for FaultyDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(FaultyFile { file: SystemDisk.open(path, mode)?, before_sync: self.before_sync.clone() }))
+        Ok(Arc::new(FaultyFile {
+            file: SystemDisk.open(path, mode)?,
+            before_sync: self.before_sync.clone(),
+        }))
     }
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         SystemDisk.read(path)

@@ -36,6 +36,10 @@ pub struct Machine {
 impl Machine {
     /// Returns the machine on which this process runs.
     pub fn system() -> Self {
-        Machine { disk: Arc::new(SystemDisk), connector: Connector::default(), clock: SystemClock::default() }
+        Machine {
+            disk: Arc::new(SystemDisk),
+            connector: Connector::default(),
+            clock: SystemClock::default(),
+        }
     }
 }

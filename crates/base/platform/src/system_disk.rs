@@ -57,7 +57,10 @@ impl Disk for SystemDisk {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
-            entries.push(Entry { name: entry.file_name().to_string_lossy().into_owned(), kind });
+            entries.push(Entry {
+                name: entry.file_name().to_string_lossy().into_owned(),
+                kind,
+            });
         }
         entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
@@ -95,7 +98,10 @@ impl Disk for SystemDisk {
     fn usage(&self, path: &Path) -> io::Result<DiskUsage> {
         let disk = statvfs(path)?;
         let size = disk.fragment_size();
-        Ok(DiskUsage { total: size * disk.blocks(), free: size * disk.blocks_available() })
+        Ok(DiskUsage {
+            total: size * disk.blocks(),
+            free: size * disk.blocks_available(),
+        })
     }
 }
 
@@ -129,22 +135,40 @@ mod tests {
     fn files_and_directories_are_what_they_are() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("a/b");
-        SystemDisk.create_directory(directory.parent().unwrap()).unwrap();
+        SystemDisk
+            .create_directory(directory.parent().unwrap())
+            .unwrap();
         SystemDisk.create_directory(&directory).unwrap();
         let path = directory.join("file");
         let file = SystemDisk.open(&path, OpenMode::New).unwrap();
         file.write_all_at(b"text", 2).unwrap();
         file.sync_all().unwrap();
-        assert_eq!((file.bytes().unwrap(), SystemDisk.read(&path).unwrap()), (6, b"\0\0text".to_vec()));
+        assert_eq!(
+            (file.bytes().unwrap(), SystemDisk.read(&path).unwrap()),
+            (6, b"\0\0text".to_vec())
+        );
         let problem = SystemDisk.open(&path, OpenMode::New).err().unwrap();
         assert_eq!(problem.kind(), io::ErrorKind::AlreadyExists);
         std::os::unix::fs::symlink(&path, directory.join("link")).unwrap();
-        let entry = |name: &str, kind| Entry { name: name.to_owned(), kind };
+        let entry = |name: &str, kind| Entry {
+            name: name.to_owned(),
+            kind,
+        };
         let expected = [entry("file", Kind::File(6)), entry("link", Kind::Other)];
         assert_eq!(SystemDisk.list(&directory).unwrap(), expected);
-        assert_eq!(SystemDisk.open(&path, OpenMode::Empty).unwrap().bytes().unwrap(), 0);
+        assert_eq!(
+            SystemDisk
+                .open(&path, OpenMode::Empty)
+                .unwrap()
+                .bytes()
+                .unwrap(),
+            0
+        );
         std::os::unix::fs::symlink(&directory, root.path().join("mounted")).unwrap();
-        assert!(SystemDisk.is_directory(&directory) && SystemDisk.is_directory(&root.path().join("mounted")));
+        assert!(
+            SystemDisk.is_directory(&directory)
+                && SystemDisk.is_directory(&root.path().join("mounted"))
+        );
         assert!(!SystemDisk.is_directory(&path) && !SystemDisk.exists(&root.path().join("c")));
         assert!(SystemDisk.usage(&directory).unwrap().total > 0);
     }
@@ -154,7 +178,10 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("LOCK");
         let held = SystemDisk.lock(&path).unwrap();
-        assert_eq!(SystemDisk.lock(&path).err().unwrap().kind(), io::ErrorKind::WouldBlock);
+        assert_eq!(
+            SystemDisk.lock(&path).err().unwrap().kind(),
+            io::ErrorKind::WouldBlock
+        );
         drop(held);
         SystemDisk.lock(&path).unwrap();
     }

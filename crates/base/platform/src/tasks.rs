@@ -28,17 +28,27 @@ impl Cadence {
     /// Pauses for this long before each round, also before the first one, and after a failed one.
     pub const fn every_ms(period_ms: u64) -> Cadence {
         let period = Duration::from_millis(period_ms);
-        Cadence { period, backoff: period, starts_at_once: false }
+        Cadence {
+            period,
+            backoff: period,
+            starts_at_once: false,
+        }
     }
 
     /// Pauses for this long after a failed round instead.
     pub const fn backoff_ms(self, backoff_ms: u64) -> Cadence {
-        Cadence { backoff: Duration::from_millis(backoff_ms), ..self }
+        Cadence {
+            backoff: Duration::from_millis(backoff_ms),
+            ..self
+        }
     }
 
     /// Runs the first round without a pause.
     pub const fn at_once(self) -> Cadence {
-        Cadence { starts_at_once: true, ..self }
+        Cadence {
+            starts_at_once: true,
+            ..self
+        }
     }
 
     /// Returns the usual pause.
@@ -76,9 +86,13 @@ pub trait Task: Send + 'static {
     /// Is told after each round whether it has failed, and whether the round before it ended differently. By default, logs a failure when
     /// it first occurs: a fault as an error, and one that passes by itself, such as an election, only for debugging.
     fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
-        let Some(failure) = failure.filter(|_| has_changed) else { return };
+        let Some(failure) = failure.filter(|_| has_changed) else {
+            return;
+        };
         match failure.advice() {
-            Advice::Report | Advice::FixRequest => tracing::error!(%failure, "{} failed", Self::NAME),
+            Advice::Report | Advice::FixRequest => {
+                tracing::error!(%failure, "{} failed", Self::NAME)
+            }
             _ => tracing::debug!(%failure, "{} is put off", Self::NAME),
         }
     }
@@ -96,11 +110,15 @@ impl Tasks {
 
     /// Runs work that has no rounds, such as the consumer of a queue. A panic ends only this work, and is logged with its name.
     pub fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-        self.0.lock().spawn(AssertUnwindSafe(work).catch_unwind().map(move |ended| {
-            if ended.is_err() {
-                tracing::error!("{name} has panicked, and is not done any more: restart the node");
-            }
-        }));
+        self.0
+            .lock()
+            .spawn(AssertUnwindSafe(work).catch_unwind().map(move |ended| {
+                if ended.is_err() {
+                    tracing::error!(
+                        "{name} has panicked, and is not done any more: restart the node"
+                    );
+                }
+            }));
     }
 
     /// Stops all tasks, each at its next `await`.
@@ -110,14 +128,21 @@ impl Tasks {
 }
 
 async fn repeat<T: Task>(mut task: T) {
-    let Cadence { period, backoff, starts_at_once } = T::CADENCE;
+    let Cadence {
+        period,
+        backoff,
+        starts_at_once,
+    } = T::CADENCE;
     if !starts_at_once {
         task.wait(Instant::now() + period).await;
     }
     let mut last_problem = None;
     loop {
         let outcome = task.run().await;
-        let problem = outcome.as_ref().err().map(|failure| failure.message.clone());
+        let problem = outcome
+            .as_ref()
+            .err()
+            .map(|failure| failure.message.clone());
         task.report(outcome.as_ref().err(), problem != last_problem);
         last_problem = problem;
         match outcome {
@@ -172,13 +197,24 @@ mod tests {
         }
 
         fn report(&mut self, _: Option<&Failure>, has_changed: bool) {
-            self.rounds.lock().push((self.began.elapsed().as_millis(), has_changed));
+            self.rounds
+                .lock()
+                .push((self.began.elapsed().as_millis(), has_changed));
         }
     }
 
     /// Returns the rounds of a task that is woken at one time, and stopped at another.
-    async fn rounds(outcomes: Vec<Result<Next, Failure>>, woken_at_ms: u64, stopped_at_ms: u64) -> Vec<(u128, bool)> {
-        let (tasks, wake, rounds, began) = (Tasks::default(), Arc::new(Notify::new()), Arc::default(), Instant::now());
+    async fn rounds(
+        outcomes: Vec<Result<Next, Failure>>,
+        woken_at_ms: u64,
+        stopped_at_ms: u64,
+    ) -> Vec<(u128, bool)> {
+        let (tasks, wake, rounds, began) = (
+            Tasks::default(),
+            Arc::new(Notify::new()),
+            Arc::default(),
+            Instant::now(),
+        );
         tasks.start(Scripted {
             outcomes: outcomes.into_iter(),
             wake: wake.clone(),
@@ -196,13 +232,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_task_runs_when_it_is_due_or_woken_until_it_is_stopped() {
         let outcomes = vec![Ok(Next::Period), Ok(Next::After(Duration::from_millis(7)))];
-        assert_eq!(rounds(outcomes, 150, 300).await, [(100, false), (150, false), (157, false), (257, false)]);
+        assert_eq!(
+            rounds(outcomes, 150, 300).await,
+            [(100, false), (150, false), (157, false), (257, false)]
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_failing_task_backs_off_cannot_be_woken_and_reports_only_changes() {
         let failed = |text| Err(Failure::internal(text));
         let outcomes = vec![failed("a"), failed("a"), failed("b"), Ok(Next::Done)];
-        assert_eq!(rounds(outcomes, 500, 9000).await, [(100, true), (1100, false), (2100, true), (3100, true)]);
+        assert_eq!(
+            rounds(outcomes, 500, 9000).await,
+            [(100, true), (1100, false), (2100, true), (3100, true)]
+        );
     }
 }

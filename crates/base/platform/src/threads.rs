@@ -34,7 +34,9 @@ pub async fn simulated_delay() {
 }
 
 /// Runs `work` on a thread for blocking work. It runs to its end, even if the result is dropped.
-pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
     spawn_boxed(Box::new(work))
 }
 
@@ -73,7 +75,9 @@ pub fn cpu_time() -> Duration {
     if are_simulated() {
         return Duration::ZERO;
     }
-    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).expect("every thread has a CPU clock").into()
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)
+        .expect("every thread has a CPU clock")
+        .into()
 }
 
 #[cfg(test)]
@@ -83,8 +87,18 @@ mod tests {
     #[tokio::test]
     async fn a_simulation_has_one_thread() {
         let here = std::thread::current().id();
-        assert_ne!(spawn_blocking(|| std::thread::current().id()).await.unwrap(), here);
+        assert_ne!(
+            spawn_blocking(|| std::thread::current().id())
+                .await
+                .unwrap(),
+            here
+        );
         simulate(|| Duration::ZERO);
-        assert_eq!(spawn_blocking(|| std::thread::current().id()).await.unwrap(), here);
+        assert_eq!(
+            spawn_blocking(|| std::thread::current().id())
+                .await
+                .unwrap(),
+            here
+        );
     }
 }

@@ -15,37 +15,70 @@ const LINK_MESSAGE: &str = "cirrus.internal.v1.LinkMessage";
 /// Generates Rust code: a `static` for each message with repeated fields, and an implementation of `Shaped` for each message that an rpc
 /// takes or returns.
 pub(crate) fn generate(pool: &DescriptorPool) -> Result<String, Box<dyn std::error::Error>> {
-    let methods = || pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
-    let link_message = pool.get_message_by_name(LINK_MESSAGE).ok_or("there is no LinkMessage")?;
-    let taken = || methods().map(|method| method.input()).chain([link_message.clone()]);
-    let requests: BTreeSet<String> = taken().map(|message| message.full_name().to_owned()).collect();
-    let answers = methods().map(|method| method.output().full_name().to_owned()).collect();
+    let methods = || {
+        pool.services()
+            .flat_map(|service| service.methods().collect::<Vec<_>>())
+    };
+    let link_message = pool
+        .get_message_by_name(LINK_MESSAGE)
+        .ok_or("there is no LinkMessage")?;
+    let taken = || {
+        methods()
+            .map(|method| method.input())
+            .chain([link_message.clone()])
+    };
+    let requests: BTreeSet<String> = taken()
+        .map(|message| message.full_name().to_owned())
+        .collect();
+    let answers = methods()
+        .map(|method| method.output().full_name().to_owned())
+        .collect();
     let sent = within(taken().collect());
     let shaped: BTreeSet<String> = with_elements(pool).intersection(&sent).cloned().collect();
     let mut code = String::new();
-    for message in pool.all_messages().filter(|message| shaped.contains(message.full_name())) {
-        writeln!(code, "static {}: Shape = Shape {{ fields: &[", constant(&message))?;
-        for field in message.fields().filter(|field| leads_to_elements(field, &shaped)) {
+    for message in pool
+        .all_messages()
+        .filter(|message| shaped.contains(message.full_name()))
+    {
+        writeln!(
+            code,
+            "static {}: Shape = Shape {{ fields: &[",
+            constant(&message)
+        )?;
+        for field in message
+            .fields()
+            .filter(|field| leads_to_elements(field, &shaped))
+        {
             let inner = match field.kind() {
-                Kind::Message(inner) if shaped.contains(inner.full_name()) => format!("Some(&{})", constant(&inner)),
+                Kind::Message(inner) if shaped.contains(inner.full_name()) => {
+                    format!("Some(&{})", constant(&inner))
+                }
                 _ => "None".to_owned(),
             };
             let element_bytes = element_bytes(&field)?;
             let (name, number) = (field.name(), field.number());
             let operations = field.is_list() && OF_OPERATIONS.contains(&message.full_name());
-            writeln!(code, "Field {{ name: {name:?}, number: {number}, element_bytes: {element_bytes},")?;
+            writeln!(
+                code,
+                "Field {{ name: {name:?}, number: {number}, element_bytes: {element_bytes},"
+            )?;
             writeln!(code, "operations: {operations}, inner: {inner} }},")?;
         }
         writeln!(code, "] }};")?;
     }
     for name in requests.union(&answers) {
-        let message = pool.get_message_by_name(name).ok_or_else(|| format!("{name} is not there"))?;
+        let message = pool
+            .get_message_by_name(name)
+            .ok_or_else(|| format!("{name} is not there"))?;
         let shape = match requests.contains(name) && shaped.contains(name) {
             true => format!("Some(&{})", constant(&message)),
             false => "None".to_owned(),
         };
         let path = rust_path(&message)?;
-        writeln!(code, "impl Shaped for {path} {{ const REQUEST: Option<&'static Shape> = {shape}; }}")?;
+        writeln!(
+            code,
+            "impl Shaped for {path} {{ const REQUEST: Option<&'static Shape> = {shape}; }}"
+        )?;
     }
     Ok(code)
 }
@@ -56,7 +89,10 @@ fn with_elements(pool: &DescriptorPool) -> BTreeSet<String> {
     loop {
         let before = found.len();
         for message in pool.all_messages() {
-            if message.fields().any(|field| leads_to_elements(&field, &found)) {
+            if message
+                .fields()
+                .any(|field| leads_to_elements(&field, &found))
+            {
                 found.insert(message.full_name().to_owned());
             }
         }
@@ -71,7 +107,11 @@ fn within(mut messages: Vec<MessageDescriptor>) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     while let Some(message) = messages.pop() {
         if found.insert(message.full_name().to_owned()) {
-            messages.extend(message.fields().filter_map(|field| field.kind().as_message().cloned()));
+            messages.extend(
+                message
+                    .fields()
+                    .filter_map(|field| field.kind().as_message().cloned()),
+            );
         }
     }
     found
@@ -81,7 +121,9 @@ fn within(mut messages: Vec<MessageDescriptor>) -> BTreeSet<String> {
 /// memory as in the encoded message.
 fn leads_to_elements(field: &FieldDescriptor, found: &BTreeSet<String>) -> bool {
     match field.kind() {
-        Kind::Message(inner) => field.is_list() || field.is_map() || found.contains(inner.full_name()),
+        Kind::Message(inner) => {
+            field.is_list() || field.is_map() || found.contains(inner.full_name())
+        }
         Kind::String | Kind::Bytes => field.is_list(),
         _ => false,
     }
@@ -102,6 +144,13 @@ fn constant(message: &MessageDescriptor) -> String {
 }
 
 fn rust_path(message: &MessageDescriptor) -> Result<String, Box<dyn std::error::Error>> {
-    let package = message.package_name().strip_prefix("cirrus.").ok_or("a package outside cirrus")?;
-    Ok(format!("crate::{}::{}", package.replace('.', "::"), message.name()))
+    let package = message
+        .package_name()
+        .strip_prefix("cirrus.")
+        .ok_or("a package outside cirrus")?;
+    Ok(format!(
+        "crate::{}::{}",
+        package.replace('.', "::"),
+        message.name()
+    ))
 }

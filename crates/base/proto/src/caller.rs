@@ -20,12 +20,20 @@ pub enum Principal<'a> {
 impl Caller {
     /// Returns the holder of an account.
     pub fn account(name: &str) -> Caller {
-        Caller { kind: CallerKind::Account.into(), name: Bytes::copy_from_slice(name.as_bytes()), ..Caller::default() }
+        Caller {
+            kind: CallerKind::Account.into(),
+            name: Bytes::copy_from_slice(name.as_bytes()),
+            ..Caller::default()
+        }
     }
 
     /// Returns a member of the cluster.
     pub fn node(node_id: u64) -> Caller {
-        Caller { kind: CallerKind::Node.into(), name: node_id.to_string().into(), ..Caller::default() }
+        Caller {
+            kind: CallerKind::Node.into(),
+            name: node_id.to_string().into(),
+            ..Caller::default()
+        }
     }
 
     /// Whether the caller has shown no credentials.
@@ -55,35 +63,53 @@ impl Caller {
 impl Command {
     /// Returns a command that a node sends for itself. No rights are checked.
     pub fn own(kind: command::Kind) -> Command {
-        Command { kind: Some(kind), caller: None }
+        Command {
+            kind: Some(kind),
+            caller: None,
+        }
     }
 
     /// Returns a client's command.
     pub fn of(caller: &Caller, kind: command::Kind) -> Command {
-        Command { kind: Some(kind), caller: Some(caller.clone()) }
+        Command {
+            kind: Some(kind),
+            caller: Some(caller.clone()),
+        }
     }
 
     /// Returns on whose behalf the command runs. Between nodes, the cluster's own commands are those without a caller.
     #[inline]
     pub fn principal(&self) -> Principal<'_> {
-        self.caller.as_ref().map_or(Principal::Cluster, Principal::Client)
+        self.caller
+            .as_ref()
+            .map_or(Principal::Cluster, Principal::Client)
     }
 }
 
 impl Query {
     /// Returns a query that a node sends for itself. No rights are checked.
     pub fn own(kind: query::Kind, consistency: impl Into<i32>) -> Query {
-        Query { kind: Some(kind), consistency: consistency.into(), caller: None, reports_reads: false }
+        Query {
+            kind: Some(kind),
+            consistency: consistency.into(),
+            caller: None,
+            reports_reads: false,
+        }
     }
 
     /// Returns a client's query.
     pub fn of(caller: &Caller, kind: query::Kind, consistency: impl Into<i32>) -> Query {
-        Query { caller: Some(caller.clone()), ..Query::own(kind, consistency) }
+        Query {
+            caller: Some(caller.clone()),
+            ..Query::own(kind, consistency)
+        }
     }
 
     /// Returns on whose behalf the query runs. Between nodes, the cluster's own queries are those without a caller.
     #[inline]
     pub fn principal(&self) -> Principal<'_> {
-        self.caller.as_ref().map_or(Principal::Cluster, Principal::Client)
+        self.caller
+            .as_ref()
+            .map_or(Principal::Cluster, Principal::Client)
     }
 }

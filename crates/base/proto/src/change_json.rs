@@ -8,7 +8,9 @@ use crate::v1::{Cause, Change, ChangedDatabase, ChangedKey, RequestId};
 impl Cause {
     /// Returns the name for people and JSON, such as "put" or "sql_import".
     pub fn name(self) -> String {
-        self.as_str_name().trim_start_matches("CAUSE_").to_lowercase()
+        self.as_str_name()
+            .trim_start_matches("CAUSE_")
+            .to_lowercase()
     }
 }
 
@@ -20,11 +22,22 @@ impl RequestId {
 
     /// Reads the format of [`RequestId::to_text`].
     pub fn from_text(text: &str) -> Option<RequestId> {
-        let (client, sequence) = text.split_once('/').filter(|(client, _)| !client.is_empty())?;
+        let (client, sequence) = text
+            .split_once('/')
+            .filter(|(client, _)| !client.is_empty())?;
         let digit = |byte: &u8| char::from(*byte).to_digit(16);
-        let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok();
-        let client_id = client.as_bytes().chunks(2).map(byte).collect::<Option<_>>()?;
-        Some(RequestId { client_id, sequence: sequence.parse().ok()?, ..RequestId::default() })
+        let byte =
+            |pair: &[u8]| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok();
+        let client_id = client
+            .as_bytes()
+            .chunks(2)
+            .map(byte)
+            .collect::<Option<_>>()?;
+        Some(RequestId {
+            client_id,
+            sequence: sequence.parse().ok()?,
+            ..RequestId::default()
+        })
     }
 }
 
@@ -42,7 +55,10 @@ impl Change {
 
 /// Converts a change to the JSON object that docs/history.md describes.
 pub fn change_to_json(change: &Change) -> Value {
-    let (address, is_call) = (change.address.unwrap_or_default(), !change.procedure.is_empty());
+    let (address, is_call) = (
+        change.address.unwrap_or_default(),
+        !change.procedure.is_empty(),
+    );
     json!({
         "at_ms": change.at_ms,
         "shard": address.shard_id,
@@ -64,7 +80,11 @@ fn key_to_json(changed: &ChangedKey) -> Value {
         Some(pair) if !changed.removed => pair_to_json(pair, false),
         pair => {
             let mut object = Map::new();
-            insert_bytes(&mut object, "key", pair.as_ref().map_or(&[], |pair| &pair.key));
+            insert_bytes(
+                &mut object,
+                "key",
+                pair.as_ref().map_or(&[], |pair| &pair.key),
+            );
             object.into()
         }
     };
@@ -87,7 +107,11 @@ mod tests {
 
     #[test]
     fn a_request_id_reads_as_hexadecimal_and_a_number() {
-        let id = RequestId { client_id: vec![0x0a, 0xff].into(), sequence: 7, ..RequestId::default() };
+        let id = RequestId {
+            client_id: vec![0x0a, 0xff].into(),
+            sequence: 7,
+            ..RequestId::default()
+        };
         assert_eq!(id.to_text(), "0aff/7");
         assert_eq!(RequestId::from_text("0aFF/7"), Some(id));
         for wrong in ["0aff", "/7", "0af/7", "+a/7", "ä/7", "0a/x"] {

@@ -20,7 +20,10 @@ pub fn is_sealed(stored: &[u8]) -> bool {
 
 /// Returns the error for a sealed value on a node that does not encrypt.
 pub fn no_cipher() -> Failure {
-    Failure::new(Reason::ChangeRefused, "the data is encrypted, and this node has no key ring: see docs/security.md")
+    Failure::new(
+        Reason::ChangeRefused,
+        "the data is encrypted, and this node has no key ring: see docs/security.md",
+    )
 }
 
 /// Opens and seals the values of a node that encrypts.

@@ -14,6 +14,9 @@ mod tests {
 
     #[test]
     fn one_is_no_plural() {
-        assert_eq!([counted(0, "page"), counted(1, "page"), counted(2, "page")], ["0 pages", "1 page", "2 pages"]);
+        assert_eq!(
+            [counted(0, "page"), counted(1, "page"), counted(2, "page")],
+            ["0 pages", "1 page", "2 pages"]
+        );
     }
 }

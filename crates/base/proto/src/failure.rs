@@ -29,7 +29,12 @@ pub struct Failure {
 impl Failure {
     /// Creates a failure without details.
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
-        Failure { reason, message: message.into(), metadata: BTreeMap::new(), retry_after: None }
+        Failure {
+            reason,
+            message: message.into(),
+            metadata: BTreeMap::new(),
+            retry_after: None,
+        }
     }
 
     /// Creates the failure for a field that is missing or malformed.
@@ -39,18 +44,24 @@ impl Failure {
 
     /// Creates the failure for a size above its limit: "value is 2097152 bytes, above the limit of 1048576".
     pub fn too_large(reason: Reason, field: &str, actual: usize, limit: usize) -> Self {
-        Failure::new(reason, format!("{field} is {actual} bytes, above the limit of {limit}"))
-            .with("field", field)
-            .with("actual", actual)
-            .with("limit", limit)
+        Failure::new(
+            reason,
+            format!("{field} is {actual} bytes, above the limit of {limit}"),
+        )
+        .with("field", field)
+        .with("actual", actual)
+        .with("limit", limit)
     }
 
     /// Creates the failure for a batch or transaction with too many operations.
     pub fn too_many_operations(actual: usize, limit: usize) -> Self {
-        Failure::new(Reason::TooManyOperations, format!("{actual} operations, above the limit of {limit}"))
-            .with("field", "operations")
-            .with("actual", actual)
-            .with("limit", limit)
+        Failure::new(
+            Reason::TooManyOperations,
+            format!("{actual} operations, above the limit of {limit}"),
+        )
+        .with("field", "operations")
+        .with("actual", actual)
+        .with("limit", limit)
     }
 
     /// Creates the failure for a write whose condition did not hold. `found_version` is the version of the key's value, or 0 if there is
@@ -60,7 +71,11 @@ impl Failure {
             0 => "the key has no value".to_owned(),
             version => format!("the key has a value of version {version}"),
         };
-        Failure::new(Reason::ConditionFailed, format!("{found}; nothing was written")).with("version", found_version)
+        Failure::new(
+            Reason::ConditionFailed,
+            format!("{found}; nothing was written"),
+        )
+        .with("version", found_version)
     }
 
     /// Creates the failure for an error in the node itself.
@@ -70,14 +85,17 @@ impl Failure {
 
     /// Creates the failure of a request that needs several shards before the cluster allows that.
     pub fn cross_shard() -> Self {
-        let text =
-            "the request uses keys of several shards, which needs feature level 3: finish the upgrade to version 0.3";
+        let text = "the request uses keys of several shards, which needs feature level 3: finish \
+                    the upgrade to version 0.3";
         Failure::new(Reason::CrossShard, text)
     }
 
     /// Creates the failure of a new node, which cannot tell yet whether a request may use several shards.
     pub fn unknown_feature_level() -> Self {
-        Failure::new(Reason::NotReady, "the node has not read the cluster's feature level yet")
+        Failure::new(
+            Reason::NotReady,
+            "the node has not read the cluster's feature level yet",
+        )
     }
 
     /// Adds a detail for programs.
@@ -98,7 +116,9 @@ impl Failure {
     /// code's name as `code`.
     pub fn code(&self) -> Code {
         let chosen = match (self.reason, self.metadata.get("code")) {
-            (Reason::ProcedureFailed, Some(name)) => PROCEDURE_CODES.iter().find(|code| code_name(**code) == name),
+            (Reason::ProcedureFailed, Some(name)) => PROCEDURE_CODES
+                .iter()
+                .find(|code| code_name(**code) == name),
             _ => None,
         };
         chosen.copied().unwrap_or_else(|| self.reason.code())
@@ -116,7 +136,10 @@ impl Failure {
 
     /// If a shard refused a request because of the time in its request id, returns the shard's clock, in Unix milliseconds.
     pub fn refused_by_clock_ms(&self) -> Option<u64> {
-        let clock_ms = self.metadata.get("clock_ms").filter(|_| self.reason == Reason::RequestIdExpired)?;
+        let clock_ms = self
+            .metadata
+            .get("clock_ms")
+            .filter(|_| self.reason == Reason::RequestIdExpired)?;
         clock_ms.parse().ok()
     }
 
@@ -158,7 +181,8 @@ impl From<Failure> for Status {
         if let Some(field) = failure.metadata.get("field") {
             details.add_bad_request_violation(field.clone(), failure.message.clone());
         }
-        let metadata: std::collections::HashMap<String, String> = failure.metadata.into_iter().collect();
+        let metadata: std::collections::HashMap<String, String> =
+            failure.metadata.into_iter().collect();
         details.set_error_info(failure.reason.as_str(), ERROR_DOMAIN, metadata);
         Status::with_error_details(code, failure.message, details)
     }
@@ -171,7 +195,9 @@ impl From<Failure> for crate::v1::Failure {
             code: failure.code().into(),
             message: failure.message,
             reason: failure.reason.as_str().to_owned(),
-            retry_after_ms: failure.retry_after.map_or(0, |delay| delay.as_millis() as u64),
+            retry_after_ms: failure
+                .retry_after
+                .map_or(0, |delay| delay.as_millis() as u64),
             metadata: failure.metadata.into_iter().collect(),
         }
     }
@@ -184,7 +210,8 @@ impl From<crate::v1::Failure> for Failure {
             reason: Reason::parse(&answer.reason).unwrap_or(Reason::Internal),
             message: answer.message,
             metadata: answer.metadata.into_iter().collect(),
-            retry_after: (answer.retry_after_ms > 0).then(|| Duration::from_millis(answer.retry_after_ms)),
+            retry_after: (answer.retry_after_ms > 0)
+                .then(|| Duration::from_millis(answer.retry_after_ms)),
         }
     }
 }
@@ -195,11 +222,15 @@ mod tests {
 
     #[test]
     fn a_failure_survives_the_wire() {
-        let failure = Failure::too_large(Reason::ValueTooLarge, "value", 10, 5).retry_after(Duration::from_millis(20));
+        let failure = Failure::too_large(Reason::ValueTooLarge, "value", 10, 5)
+            .retry_after(Duration::from_millis(20));
         let status = Status::from(failure.clone());
         assert_eq!(status.code(), tonic::Code::InvalidArgument);
         assert_eq!(Failure::from_status(&status), Some(failure.clone()));
-        assert_eq!(Failure::from(crate::v1::Failure::from(failure.clone())), failure);
+        assert_eq!(
+            Failure::from(crate::v1::Failure::from(failure.clone())),
+            failure
+        );
     }
 
     #[test]
@@ -209,16 +240,30 @@ mod tests {
         assert_eq!(status.code(), Code::NotFound);
         assert_eq!(Failure::from_status(&status), Some(chosen));
         for other in ["UNAVAILABLE", "OK", "", "not_found"] {
-            assert_eq!(Failure::new(Reason::ProcedureFailed, "x").with("code", other).code(), Code::Aborted);
+            assert_eq!(
+                Failure::new(Reason::ProcedureFailed, "x")
+                    .with("code", other)
+                    .code(),
+                Code::Aborted
+            );
         }
-        assert_eq!(Failure::new(Reason::KeyEmpty, "x").with("code", "NOT_FOUND").code(), Code::InvalidArgument);
+        assert_eq!(
+            Failure::new(Reason::KeyEmpty, "x")
+                .with("code", "NOT_FOUND")
+                .code(),
+            Code::InvalidArgument
+        );
     }
 
     #[test]
     fn a_procedures_own_reason_stands_before_the_message() {
-        let failure = Failure::new(Reason::ProcedureFailed, "none left").with("procedure_reason", "SOLD_OUT");
+        let failure =
+            Failure::new(Reason::ProcedureFailed, "none left").with("procedure_reason", "SOLD_OUT");
         assert_eq!(failure.to_string(), "PROCEDURE_FAILED: SOLD_OUT: none left");
-        assert_eq!(Failure::new(Reason::ProcedureFailed, "l:1: x").to_string(), "PROCEDURE_FAILED: l:1: x");
+        assert_eq!(
+            Failure::new(Reason::ProcedureFailed, "l:1: x").to_string(),
+            "PROCEDURE_FAILED: l:1: x"
+        );
     }
 
     #[test]

@@ -62,7 +62,8 @@ pub mod internal {
 }
 
 /// The public API's descriptors, for server reflection.
-pub const PUBLIC_FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/cirrus_v1.bin"));
+pub const PUBLIC_FILE_DESCRIPTOR_SET: &[u8] =
+    include_bytes!(concat!(env!("OUT_DIR"), "/cirrus_v1.bin"));
 
 /// Metadata key that marks a request as forwarded. Such a request is not forwarded again.
 pub const FORWARDED_METADATA: &str = "cirrus-forwarded";

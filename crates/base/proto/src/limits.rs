@@ -73,7 +73,12 @@ impl Limits {
     /// LIBRARY_TOO_LARGE.
     pub fn check_source(&self, field: &str, source: &[u8]) -> Result<(), Failure> {
         if source.len() > self.library_bytes {
-            return Err(Failure::too_large(Reason::LibraryTooLarge, field, source.len(), self.library_bytes));
+            return Err(Failure::too_large(
+                Reason::LibraryTooLarge,
+                field,
+                source.len(),
+                self.library_bytes,
+            ));
         }
         Ok(())
     }
@@ -190,7 +195,9 @@ impl SqlLimits {
             cpu_ms: self.cpu_ms.saturating_mul(factor),
             upgrade_cpu_ms: self.upgrade_cpu_ms.saturating_mul(factor),
             import_cpu_ms: self.import_cpu_ms.saturating_mul(factor.div_ceil(16)),
-            memory_bytes: self.memory_bytes.saturating_add(3 * (size_bytes >> 22 << 22)),
+            memory_bytes: self
+                .memory_bytes
+                .saturating_add(3 * (size_bytes >> 22 << 22)),
             ..*self
         }
     }

@@ -23,7 +23,9 @@ pub fn scan_merged<'c, E>(
     base(&mut |key, value| {
         let mut flow = ControlFlow::Continue(());
         let mut replaced = false;
-        while let Some((changed_key, change)) = changes.next_if(|(changed_key, _)| *changed_key <= key) {
+        while let Some((changed_key, change)) =
+            changes.next_if(|(changed_key, _)| *changed_key <= key)
+        {
             replaced = changed_key == key;
             if let Some(new_value) = change {
                 flow = visit(changed_key, new_value);

@@ -7,7 +7,8 @@ pub const NAME_CHARACTERS_MAX: usize = 64;
 
 /// Whether a library or a schedule may have this name, which can contain letters, digits, `_` and `-`.
 pub fn is_name(name: &str) -> bool {
-    let allowed = |character: char| character.is_ascii_alphanumeric() || character == '_' || character == '-';
+    let allowed =
+        |character: char| character.is_ascii_alphanumeric() || character == '_' || character == '-';
     !name.is_empty() && name.len() <= NAME_CHARACTERS_MAX && name.chars().all(allowed)
 }
 
@@ -18,7 +19,10 @@ pub fn is_name(name: &str) -> bool {
 pub fn check_name(field: &str, name: &str) -> Result<(), Failure> {
     match is_name(name) {
         true => Ok(()),
-        false => Err(Failure::invalid_field(field, "must be 1 to 64 letters, digits, '_' or '-'")),
+        false => Err(Failure::invalid_field(
+            field,
+            "must be 1 to 64 letters, digits, '_' or '-'",
+        )),
     }
 }
 
@@ -49,7 +53,11 @@ impl<'a> ProcedureName<'a> {
         if library.is_empty() || function.is_empty() {
             return Err(malformed());
         }
-        Ok(ProcedureName { library, version, function })
+        Ok(ProcedureName {
+            library,
+            version,
+            function,
+        })
     }
 
     /// Returns the INVALID_FIELD failure for a string that is not a procedure's name.
@@ -68,17 +76,36 @@ mod tests {
 
     #[test]
     fn a_version_is_optional_and_from_one() {
-        let name = |library, version, function| Ok(ProcedureName { library, version, function });
+        let name = |library, version, function| {
+            Ok(ProcedureName {
+                library,
+                version,
+                function,
+            })
+        };
         for (text, expected) in [
             ("a.b", name("a", None, "b")),
             ("a@1.b", name("a", Some(1), "b")),
-            ("a-b@18446744073709551615.c.d", name("a-b", Some(u64::MAX), "c.d")),
+            (
+                "a-b@18446744073709551615.c.d",
+                name("a-b", Some(u64::MAX), "c.d"),
+            ),
         ] {
             assert_eq!(ProcedureName::parse(text), expected, "{text}");
         }
-        for text in
-            ["", "a", ".b", "a.", "a@.b", "a@0.b", "a@-1.b", "a@+1.b", "a@x.b", "@1.b", "a@18446744073709551616.b"]
-        {
+        for text in [
+            "",
+            "a",
+            ".b",
+            "a.",
+            "a@.b",
+            "a@0.b",
+            "a@-1.b",
+            "a@+1.b",
+            "a@x.b",
+            "@1.b",
+            "a@18446744073709551616.b",
+        ] {
             assert!(ProcedureName::parse(text).is_err(), "{text}");
         }
     }

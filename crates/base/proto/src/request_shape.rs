@@ -60,7 +60,12 @@ pub(crate) fn check(shape: &'static Shape, message: &[u8]) -> Result<(), Failure
         return Ok(());
     }
     let operations_max = OPERATIONS_MAX.load(Ordering::Relaxed);
-    let mut tally = Tally { operations_max, operations: 0, element_bytes: 0, crossed_by: None };
+    let mut tally = Tally {
+        operations_max,
+        operations: 0,
+        element_bytes: 0,
+        crossed_by: None,
+    };
     // Ignore malformed messages: the decoder will stop at the same place and report the error.
     let _ = tally.walk(shape, message, 0);
     tally.judge()
@@ -86,13 +91,24 @@ struct Tally {
 struct Malformed;
 
 impl Tally {
-    fn walk(&mut self, shape: &'static Shape, mut message: &[u8], depth: u32) -> Result<(), Malformed> {
+    fn walk(
+        &mut self,
+        shape: &'static Shape,
+        mut message: &[u8],
+        depth: u32,
+    ) -> Result<(), Malformed> {
         while let Some((number, element)) = next_element(&mut message)? {
-            let Some(field) = shape.fields.iter().find(|field| field.number == number) else { continue };
+            let Some(field) = shape.fields.iter().find(|field| field.number == number) else {
+                continue;
+            };
             if field.element_bytes > 0 {
                 self.count(field, depth);
                 // Nobody is charged for a request that is refused here, so it must be cheap.
-                if self.operations > self.operations_max.saturating_mul(OPERATIONS_COUNTED_FACTOR) {
+                if self.operations
+                    > self
+                        .operations_max
+                        .saturating_mul(OPERATIONS_COUNTED_FACTOR)
+                {
                     break;
                 }
             }
@@ -127,16 +143,26 @@ impl Tally {
     fn judge(&self) -> Result<(), Failure> {
         if self.operations > self.operations_max {
             let mut failure = Failure::too_many_operations(self.operations, self.operations_max);
-            if self.operations > self.operations_max.saturating_mul(OPERATIONS_COUNTED_FACTOR) {
+            if self.operations
+                > self
+                    .operations_max
+                    .saturating_mul(OPERATIONS_COUNTED_FACTOR)
+            {
                 failure.message.push_str(" (the rest was not counted)");
             }
             return Err(failure);
         }
-        let Some(field) = self.crossed_by else { return Ok(()) };
+        let Some(field) = self.crossed_by else {
+            return Ok(());
+        };
         let (actual, limit) = (self.element_bytes, ELEMENT_BYTES_MAX);
-        let problem =
-            format!("the request's elements take {actual} bytes or more in memory, above the limit of {limit}");
-        Err(Failure::invalid_field(field, problem).with("actual", actual).with("limit", limit))
+        let problem = format!(
+            "the request's elements take {actual} bytes or more in memory, above the limit of \
+             {limit}"
+        );
+        Err(Failure::invalid_field(field, problem)
+            .with("actual", actual)
+            .with("limit", limit))
     }
 }
 
@@ -154,7 +180,8 @@ fn next_element<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, M
             _ => {
                 let (number, wire_type) = decode_key(message).map_err(|_| Malformed)?;
                 if wire_type != WireType::LengthDelimited {
-                    skip_field(wire_type, number, message, DecodeContext::default()).map_err(|_| Malformed)?;
+                    skip_field(wire_type, number, message, DecodeContext::default())
+                        .map_err(|_| Malformed)?;
                     continue;
                 }
                 let length = decode_varint(message).map_err(|_| Malformed)?;
@@ -176,9 +203,9 @@ mod tests {
     use super::*;
     use crate::Reason;
     use crate::v1::{
-        BatchRequest, CallRequest, GetRequest, LuaList, LuaValue, PipelineRequest, PutRequest, SqlCell,
-        SqlExecuteRequest, SqlStatement, TransactOperation, TransactRequest, WriteOperation, lua_value,
-        pipeline_request, write_operation,
+        BatchRequest, CallRequest, GetRequest, LuaList, LuaValue, PipelineRequest, PutRequest,
+        SqlCell, SqlExecuteRequest, SqlStatement, TransactOperation, TransactRequest,
+        WriteOperation, lua_value, pipeline_request, write_operation,
     };
 
     fn checked<M: Shaped + prost::Message>(message: &M) -> Result<(), Failure> {
@@ -188,43 +215,99 @@ mod tests {
     #[test]
     fn what_has_no_elements_is_not_looked_at() {
         assert!(GetRequest::REQUEST.is_none() && PutRequest::REQUEST.is_none());
-        assert!(crate::v1::BatchResponse::REQUEST.is_none(), "an answer is as large as its limits let it be");
+        assert!(
+            crate::v1::BatchResponse::REQUEST.is_none(),
+            "an answer is as large as its limits let it be"
+        );
     }
 
     #[test]
     fn operations_are_counted_before_they_are_decoded() {
         let limit = Limits::DEFAULT.operations;
-        let batch = |count| BatchRequest { operations: vec![WriteOperation::default(); count], request_id: None };
+        let batch = |count| BatchRequest {
+            operations: vec![WriteOperation::default(); count],
+            request_id: None,
+        };
         assert_eq!(checked(&batch(limit)), Ok(()));
-        assert_eq!(checked(&batch(8_000_000)).unwrap_err().metadata["actual"], (16 * limit + 1).to_string());
+        assert_eq!(
+            checked(&batch(8_000_000)).unwrap_err().metadata["actual"],
+            (16 * limit + 1).to_string()
+        );
         let failure = checked(&batch(8000)).unwrap_err();
         assert_eq!(failure.reason, Reason::TooManyOperations);
-        assert_eq!(failure.message, format!("8000 operations, above the limit of {limit}"));
+        assert_eq!(
+            failure.message,
+            format!("8000 operations, above the limit of {limit}")
+        );
         assert_eq!(failure.metadata["field"], "operations");
         let half = vec![TransactOperation::default(); limit / 2 + 1];
-        let transact = TransactRequest { success: half.clone(), failure: half, ..Default::default() };
-        assert_eq!(checked(&transact).unwrap_err().metadata["actual"], (limit + 2).to_string());
+        let transact = TransactRequest {
+            success: half.clone(),
+            failure: half,
+            ..Default::default()
+        };
+        assert_eq!(
+            checked(&transact).unwrap_err().metadata["actual"],
+            (limit + 2).to_string()
+        );
     }
 
     #[test]
     fn elements_are_counted_at_any_depth() {
-        let cells = |count| SqlStatement { parameters: vec![SqlCell::default(); count], ..Default::default() };
-        let execute = |count| SqlExecuteRequest { statements: vec![cells(count); 2], ..Default::default() };
-        assert_eq!(checked(&execute(100_000)), Ok(()), "many rows in one statement are no offence");
+        let cells = |count| SqlStatement {
+            parameters: vec![SqlCell::default(); count],
+            ..Default::default()
+        };
+        let execute = |count| SqlExecuteRequest {
+            statements: vec![cells(count); 2],
+            ..Default::default()
+        };
+        assert_eq!(
+            checked(&execute(100_000)),
+            Ok(()),
+            "many rows in one statement are no offence"
+        );
         let failure = checked(&execute(1_000_000)).unwrap_err();
-        assert_eq!((failure.reason, failure.metadata["field"].as_str()), (Reason::InvalidField, "parameters"));
-        assert!(failure.message.contains(&failure.metadata["limit"]), "{failure}");
+        assert_eq!(
+            (failure.reason, failure.metadata["field"].as_str()),
+            (Reason::InvalidField, "parameters")
+        );
+        assert!(
+            failure.message.contains(&failure.metadata["limit"]),
+            "{failure}"
+        );
 
-        let operation = WriteOperation { operation: Some(write_operation::Operation::Sql(execute(1_000_000))) };
-        let batch = BatchRequest { operations: vec![operation], request_id: None };
+        let operation = WriteOperation {
+            operation: Some(write_operation::Operation::Sql(execute(1_000_000))),
+        };
+        let batch = BatchRequest {
+            operations: vec![operation],
+            request_id: None,
+        };
         assert_eq!(checked(&batch).unwrap_err().metadata["field"], "parameters");
         let request = Some(pipeline_request::Request::Batch(batch));
         assert!(checked(&PipelineRequest { id: 1, request }).is_err());
 
-        let list = LuaList { values: vec![LuaValue::default(); 2_000_000] };
-        let list = LuaValue { kind: Some(lua_value::Kind::List(list)) };
-        assert!(checked(&CallRequest { values: vec![list], ..Default::default() }).is_err());
-        assert!(checked(&CallRequest { args: vec![Default::default(); 2_000_000], ..Default::default() }).is_err());
+        let list = LuaList {
+            values: vec![LuaValue::default(); 2_000_000],
+        };
+        let list = LuaValue {
+            kind: Some(lua_value::Kind::List(list)),
+        };
+        assert!(
+            checked(&CallRequest {
+                values: vec![list],
+                ..Default::default()
+            })
+            .is_err()
+        );
+        assert!(
+            checked(&CallRequest {
+                args: vec![Default::default(); 2_000_000],
+                ..Default::default()
+            })
+            .is_err()
+        );
     }
 
     #[test]
@@ -237,9 +320,23 @@ mod tests {
             ([&group[..], &operations].concat(), true),
             ([&operations[..], &[0x0a, 0x7f]].concat(), true),
             (vec![0xff; 5_000], false),
-            ([&[0x0a, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01][..], &operations].concat(), false),
+            (
+                [
+                    &[
+                        0x0a, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01,
+                    ][..],
+                    &operations,
+                ]
+                .concat(),
+                false,
+            ),
         ] {
-            assert_eq!(check(shape, &message).is_err(), refused, "{:?}", &message[..12]);
+            assert_eq!(
+                check(shape, &message).is_err(),
+                refused,
+                "{:?}",
+                &message[..12]
+            );
         }
     }
 }

@@ -8,7 +8,9 @@ pub const SLOT_COUNT: u16 = 16384;
 /// Returns the part of the key that determines its slot: the text inside the first `{…}`, or the whole key if there are no braces or
 /// nothing is inside them.
 pub fn routing_key(key: &[u8]) -> &[u8] {
-    let Some(open) = key.iter().position(|&byte| byte == b'{') else { return key };
+    let Some(open) = key.iter().position(|&byte| byte == b'{') else {
+        return key;
+    };
     let inside = &key[open + 1..];
     match inside.iter().position(|&byte| byte == b'}') {
         None | Some(0) => key,
@@ -45,7 +47,9 @@ pub fn slots_of_shard(shard_id: u32, shard_count: u32) -> (u16, u16) {
 
 /// Calculates CRC-16/XMODEM: polynomial 0x1021, initial value 0.
 fn crc16(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0, |crc, &byte| (crc << 8) ^ CRC16_TABLE[usize::from((crc >> 8) as u8 ^ byte)])
+    bytes.iter().fold(0, |crc, &byte| {
+        (crc << 8) ^ CRC16_TABLE[usize::from((crc >> 8) as u8 ^ byte)]
+    })
 }
 
 const CRC16_TABLE: [u16; 256] = {
@@ -55,7 +59,11 @@ const CRC16_TABLE: [u16; 256] = {
         let mut crc = (index as u16) << 8;
         let mut bit = 0;
         while bit < 8 {
-            crc = if crc & 0x8000 != 0 { (crc << 1) ^ 0x1021 } else { crc << 1 };
+            crc = if crc & 0x8000 != 0 {
+                (crc << 1) ^ 0x1021
+            } else {
+                crc << 1
+            };
             bit += 1;
         }
         table[index] = crc;
@@ -84,7 +92,12 @@ mod tests {
             (b"foo{bar", b"foo{bar"),
         ];
         for (key, expected) in cases {
-            assert_eq!(routing_key(key), *expected, "{}", String::from_utf8_lossy(key));
+            assert_eq!(
+                routing_key(key),
+                *expected,
+                "{}",
+                String::from_utf8_lossy(key)
+            );
         }
         assert_eq!(slot(b"foo"), 12182, "the slot that Redis gives");
     }

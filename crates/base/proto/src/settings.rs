@@ -23,8 +23,12 @@ pub struct Definition {
 const BYTES_MAX: u64 = 8 << 20;
 
 /// Number of replicas of each data shard.
-pub const REPLICATION_FACTOR: Definition =
-    Definition { name: "replication_factor", range: 3..=7, default: Some(3), meaning: "replicas of each shard" };
+pub const REPLICATION_FACTOR: Definition = Definition {
+    name: "replication_factor",
+    range: 3..=7,
+    default: Some(3),
+    meaning: "replicas of each shard",
+};
 /// How long a node may be silent before it counts as dead.
 pub const REPLACE_AFTER_SECONDS: Definition = Definition {
     name: "replace_after_seconds",
@@ -33,8 +37,12 @@ pub const REPLACE_AFTER_SECONDS: Definition = Definition {
     meaning: "silence after which other nodes get a node's replicas",
 };
 /// Maximum number of running moves.
-pub const MOVES_MAX: Definition =
-    Definition { name: "moves_max", range: 1..=64, default: Some(2), meaning: "replicas that move at the same time" };
+pub const MOVES_MAX: Definition = Definition {
+    name: "moves_max",
+    range: 1..=64,
+    default: Some(2),
+    meaning: "replicas that move at the same time",
+};
 /// Each node's budget for sending snapshots.
 pub const TRANSFER_MIB_PER_SECOND: Definition = Definition {
     name: "transfer_mib_per_second",
@@ -47,9 +55,13 @@ pub const SHARDS_PER_NODE: usize = 8;
 
 /// Returns a warning for somebody who asks for more shards than [`SHARDS_PER_NODE`].
 pub fn too_many_shards(shards: u32, nodes: usize) -> Option<String> {
-    let (most, nodes) = (nodes.max(1) * SHARDS_PER_NODE, crate::counted(nodes.max(1), "node"));
-    (shards as usize > most)
-        .then(|| format!("{shards} shards are slower than {most} on {nodes}, and shards cannot be merged"))
+    let (most, nodes) = (
+        nodes.max(1) * SHARDS_PER_NODE,
+        crate::counted(nodes.max(1), "node"),
+    );
+    (shards as usize > most).then(|| {
+        format!("{shards} shards are slower than {most} on {nodes}, and shards cannot be merged")
+    })
 }
 
 /// The size above which a shard is split, while there are few. See [`StoredLayout::split_mib`].
@@ -120,11 +132,16 @@ pub static ALL: [Definition; 11] = [
 /// # Errors
 /// INVALID_FIELD, with the names of all settings.
 pub fn find(name: &str) -> Result<&'static Definition, Failure> {
-    ALL.iter().find(|setting| setting.name == name).ok_or_else(|| {
-        let names = ALL.each_ref().map(|setting| setting.name).join(", ");
-        let name = format!("{name:.64}");
-        Failure::invalid_field("name", format!("there is no setting {name:?}; the settings are {names}"))
-    })
+    ALL.iter()
+        .find(|setting| setting.name == name)
+        .ok_or_else(|| {
+            let names = ALL.each_ref().map(|setting| setting.name).join(", ");
+            let name = format!("{name:.64}");
+            Failure::invalid_field(
+                "name",
+                format!("there is no setting {name:?}; the settings are {names}"),
+            )
+        })
 }
 
 /// Checks a setting's name and value.
@@ -135,9 +152,10 @@ pub fn check(name: &str, value: u64) -> Result<(), Failure> {
     let Definition { name, range, .. } = find(name)?;
     match range.contains(&value) {
         true => Ok(()),
-        false => {
-            Err(Failure::invalid_field(name, format!("must be {} to {}, not {value}", range.start(), range.end())))
-        }
+        false => Err(Failure::invalid_field(
+            name,
+            format!("must be {} to {}, not {value}", range.start(), range.end()),
+        )),
     }
 }
 
@@ -149,29 +167,42 @@ impl StoredLayout {
 
     /// Returns the current value of a setting that has a default.
     pub fn setting(&self, setting: &Definition) -> u64 {
-        self.set_value(setting.name).or(setting.default).unwrap_or(*setting.range.start())
+        self.set_value(setting.name)
+            .or(setting.default)
+            .unwrap_or(*setting.range.start())
     }
 
     /// Returns the number of nodes that are not leaving. Dead nodes count, since only an operator may accept fewer replicas.
     pub fn staying_nodes(&self) -> usize {
-        self.nodes.values().filter(|node| !node.state().is_leaving()).count()
+        self.nodes
+            .values()
+            .filter(|node| !node.state().is_leaving())
+            .count()
     }
 
     /// Returns the number of replicas that each data shard should have. It is 0 at the first feature level, which has no layout.
     pub fn replicas_wanted(&self) -> usize {
-        self.staying_nodes().min(self.setting(&REPLICATION_FACTOR) as usize)
+        self.staying_nodes()
+            .min(self.setting(&REPLICATION_FACTOR) as usize)
     }
 
     /// Returns the size above which a shard splits, in MiB; 0 if none does. It grows by `split_mib` with every [`SHARDS_PER_NODE`] data
     /// shards for each node, so that more data makes larger shards rather than many.
     pub fn split_mib(&self) -> u64 {
-        let (data_shards, nodes) = (self.shards.len().saturating_sub(1), self.staying_nodes().max(1));
-        self.setting(&SPLIT_MIB) * (1 + data_shards.saturating_sub(1) / (nodes * SHARDS_PER_NODE)) as u64
+        let (data_shards, nodes) = (
+            self.shards.len().saturating_sub(1),
+            self.staying_nodes().max(1),
+        );
+        self.setting(&SPLIT_MIB)
+            * (1 + data_shards.saturating_sub(1) / (nodes * SHARDS_PER_NODE)) as u64
     }
 
     /// Returns a node's limits: those that are set for the cluster, and otherwise the node's `own`.
     pub fn limits(&self, own: Limits) -> Limits {
-        let or = |setting: Definition, own| self.set_value(setting.name).map_or(own, |value| value as usize);
+        let or = |setting: Definition, own| {
+            self.set_value(setting.name)
+                .map_or(own, |value| value as usize)
+        };
         Limits {
             value_bytes: or(VALUE_BYTES, own.value_bytes),
             write_set_bytes: or(WRITE_SET_BYTES, own.write_set_bytes),
@@ -188,11 +219,23 @@ mod tests {
     #[test]
     fn shards_grow_larger_once_each_node_has_eight() {
         let split_mib = |data_shards: u32| {
-            let shards = (0..=data_shards).map(|shard_id| (shard_id, Default::default())).collect();
-            StoredLayout { shards, nodes: (1..=3).map(|id| (id, Default::default())).collect(), ..Default::default() }
-                .split_mib()
+            let shards = (0..=data_shards)
+                .map(|shard_id| (shard_id, Default::default()))
+                .collect();
+            StoredLayout {
+                shards,
+                nodes: (1..=3).map(|id| (id, Default::default())).collect(),
+                ..Default::default()
+            }
+            .split_mib()
         };
-        assert_eq!([1, 24, 25, 48, 49].map(split_mib), [2048, 2048, 4096, 4096, 6144]);
-        assert_eq!([24, 25].map(|shards| too_many_shards(shards, 3).is_some()), [false, true]);
+        assert_eq!(
+            [1, 24, 25, 48, 49].map(split_mib),
+            [2048, 2048, 4096, 4096, 6144]
+        );
+        assert_eq!(
+            [24, 25].map(|shards| too_many_shards(shards, 3).is_some()),
+            [false, true]
+        );
     }
 }

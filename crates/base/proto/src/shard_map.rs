@@ -26,14 +26,20 @@ impl ShardMap {
     /// Returns the map of a new cluster.
     pub fn even(shard_count: u32) -> ShardMap {
         let shard_count = shard_count.clamp(1, SHARDS_MAX);
-        ShardMap::indexed((1..=shard_count).map(|shard_id| SlotRange::at_founding(shard_id, shard_count)).collect())
+        ShardMap::indexed(
+            (1..=shard_count)
+                .map(|shard_id| SlotRange::at_founding(shard_id, shard_count))
+                .collect(),
+        )
     }
 
     /// Returns the map in which shard 1, 2, and so on have these slots; `None` unless each slot occurs once.
     pub fn of_ranges(ranges: Vec<SlotRange>) -> Option<ShardMap> {
         let map = ShardMap::indexed(ranges);
         let follows = |next, (_, shard_id): &(u32, u32)| {
-            let range = map.slots_of(*shard_id).filter(|range| range.first == next && SlotRange::ALL.covers(*range))?;
+            let range = map
+                .slots_of(*shard_id)
+                .filter(|range| range.first == next && SlotRange::ALL.covers(*range))?;
             Some(range.last + 1)
         };
         (map.ends.iter().try_fold(0, follows)? > SlotRange::ALL.last).then_some(map)
@@ -62,7 +68,9 @@ impl ShardMap {
 
     /// Returns the shard that has a slot, and all its slots. Numbers beyond the last slot count as that one.
     pub fn find(&self, slot: u32) -> (u32, SlotRange) {
-        let (_, shard_id) = self.ends[self.ends.partition_point(|(last, _)| *last < slot.min(SlotRange::ALL.last))];
+        let (_, shard_id) = self.ends[self
+            .ends
+            .partition_point(|(last, _)| *last < slot.min(SlotRange::ALL.last))];
         (shard_id, self.ranges[shard_id as usize - 1])
     }
 
@@ -76,17 +84,31 @@ impl ShardMap {
     /// # Errors
     /// INVALID_FIELD if the shard does not exist or has only one slot, or if the map is full.
     pub fn split(&mut self, shard_id: u32) -> Result<Split, Failure> {
-        let (count, invalid) = (self.shard_count(), |problem| Failure::invalid_field("shard_id", problem));
-        let slots = self.slots_of(shard_id).ok_or_else(|| invalid(format!("must be 1 to {count}, not {shard_id}")))?;
-        let [lower, upper] = slots.halves().ok_or_else(|| invalid(format!("shard {shard_id} has only one slot")))?;
+        let (count, invalid) = (self.shard_count(), |problem| {
+            Failure::invalid_field("shard_id", problem)
+        });
+        let slots = self
+            .slots_of(shard_id)
+            .ok_or_else(|| invalid(format!("must be 1 to {count}, not {shard_id}")))?;
+        let [lower, upper] = slots
+            .halves()
+            .ok_or_else(|| invalid(format!("shard {shard_id} has only one slot")))?;
         if count >= SHARDS_MAX {
-            return Err(invalid(format!("the cluster has {count} shards, which is the limit")));
+            return Err(invalid(format!(
+                "the cluster has {count} shards, which is the limit"
+            )));
         }
         self.ranges[shard_id as usize - 1] = lower;
         self.ranges.push(upper);
         let at = self.ends.partition_point(|(last, _)| *last < upper.last);
-        self.ends.splice(at..=at, [(lower.last, shard_id), (upper.last, count + 1)]);
-        Ok(Split { shard_id, new_shard_id: count + 1, slots: Some(upper), ..Split::default() })
+        self.ends
+            .splice(at..=at, [(lower.last, shard_id), (upper.last, count + 1)]);
+        Ok(Split {
+            shard_id,
+            new_shard_id: count + 1,
+            slots: Some(upper),
+            ..Split::default()
+        })
     }
 }
 
@@ -103,7 +125,10 @@ impl StoredLayout {
         for split in self.planned_splits.iter().take(planned) {
             let next = map.split(split.shard_id)?;
             if (next.new_shard_id, next.slots) != (split.new_shard_id, split.slots) {
-                return Err(Failure::invalid_field("layout", "a planned split does not follow from the earlier ones"));
+                return Err(Failure::invalid_field(
+                    "layout",
+                    "a planned split does not follow from the earlier ones",
+                ));
             }
         }
         Ok(map)
@@ -111,7 +136,10 @@ impl StoredLayout {
 
     /// Returns the shards whose splits have begun or are complete, in the order of the new shards' ids.
     pub fn begun_splits(&self) -> impl Iterator<Item = u32> {
-        self.splits.iter().copied().chain(self.running_split().map(|split| split.shard_id))
+        self.splits
+            .iter()
+            .copied()
+            .chain(self.running_split().map(|split| split.shard_id))
     }
 
     /// Returns the split that has begun, and is not known to be complete.
@@ -132,18 +160,32 @@ mod tests {
         while map.split(2).is_ok() {}
         assert!(map.split(2).unwrap_err().message.contains("only one slot"));
         assert!(map.split(0).is_err() && map.split(u32::MAX).is_err());
-        let made = (0..5000).filter(|number| map.split(number * 7919 % map.shard_count() + 1).is_ok()).count();
+        let made = (0..5000)
+            .filter(|number| map.split(number * 7919 % map.shard_count() + 1).is_ok())
+            .count();
         assert_eq!(map.shard_count(), SHARDS_MAX, "after {made} splits");
         assert_eq!(ShardMap::of_ranges(map.ranges.clone()).as_ref(), Some(&map));
         for slot in 0..=SlotRange::ALL.last {
-            assert!(map.find(slot).1.covers(SlotRange { first: slot, last: slot }));
+            assert!(map.find(slot).1.covers(SlotRange {
+                first: slot,
+                last: slot
+            }));
         }
     }
 
     #[test]
     fn ranges_with_gaps_or_overlaps_are_no_map() {
-        for ranges in [&[][..], &[(0, 9)], &[(0, 9), (11, 16383)], &[(0, 9), (9, 16383)], &[(0, u32::MAX)]] {
-            let ranges = ranges.iter().map(|&(first, last)| SlotRange { first, last }).collect();
+        for ranges in [
+            &[][..],
+            &[(0, 9)],
+            &[(0, 9), (11, 16383)],
+            &[(0, 9), (9, 16383)],
+            &[(0, u32::MAX)],
+        ] {
+            let ranges = ranges
+                .iter()
+                .map(|&(first, last)| SlotRange { first, last })
+                .collect();
             assert_eq!(ShardMap::of_ranges(ranges), None);
         }
     }

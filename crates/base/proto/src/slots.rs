@@ -9,12 +9,18 @@ use crate::{Failure, Reason, SHARD_COUNT_METADATA};
 
 impl SlotRange {
     /// All slots.
-    pub const ALL: SlotRange = SlotRange { first: 0, last: SLOT_COUNT as u32 - 1 };
+    pub const ALL: SlotRange = SlotRange {
+        first: 0,
+        last: SLOT_COUNT as u32 - 1,
+    };
 
     /// Returns the one slot of a key.
     pub fn of_key(key: &[u8]) -> SlotRange {
         let slot = slot(key).into();
-        SlotRange { first: slot, last: slot }
+        SlotRange {
+            first: slot,
+            last: slot,
+        }
     }
 
     /// Returns the one slot of a user's databases.
@@ -25,7 +31,10 @@ impl SlotRange {
     /// Returns the slots with which a data shard begins in a new cluster of `shard_count` shards.
     pub fn at_founding(shard_id: u32, shard_count: u32) -> SlotRange {
         let (first, last) = slots_of_shard(shard_id, shard_count);
-        SlotRange { first: first.into(), last: last.into() }
+        SlotRange {
+            first: first.into(),
+            last: last.into(),
+        }
     }
 
     /// Whether `other` is a valid range, and lies within this one.
@@ -41,7 +50,18 @@ impl SlotRange {
     /// Returns the lower and the upper half; `None` for a single slot.
     pub fn halves(self) -> Option<[SlotRange; 2]> {
         let middle = self.first.midpoint(self.last);
-        (self.first < self.last).then(|| [SlotRange { last: middle, ..self }, SlotRange { first: middle + 1, ..self }])
+        (self.first < self.last).then(|| {
+            [
+                SlotRange {
+                    last: middle,
+                    ..self
+                },
+                SlotRange {
+                    first: middle + 1,
+                    ..self
+                },
+            ]
+        })
     }
 }
 
@@ -54,7 +74,10 @@ impl fmt::Display for SlotRange {
 impl OwnSlots {
     /// Returns the slots.
     pub fn range(self) -> SlotRange {
-        SlotRange { first: self.first, last: self.last }
+        SlotRange {
+            first: self.first,
+            last: self.last,
+        }
     }
 
     /// Checks that the shard has all `needed` slots.
@@ -65,7 +88,10 @@ impl OwnSlots {
         if needed.into_iter().all(|needed| self.range().covers(needed)) {
             return Ok(());
         }
-        let text = format!("the shard was split, and has only slots {} now; nothing happened", self.range());
+        let text = format!(
+            "the shard was split, and has only slots {} now; nothing happened",
+            self.range()
+        );
         Err(Failure::new(Reason::NoLeader, text).with(SHARD_COUNT_METADATA, self.shard_count))
     }
 }
@@ -73,6 +99,10 @@ impl OwnSlots {
 impl Failure {
     /// If a shard refused a request because it was split, returns the number of shards that a current shard map has at least.
     pub fn shard_count_after_split(&self) -> Option<u32> {
-        self.metadata.get(SHARD_COUNT_METADATA).filter(|_| self.reason == Reason::NoLeader)?.parse().ok()
+        self.metadata
+            .get(SHARD_COUNT_METADATA)
+            .filter(|_| self.reason == Reason::NoLeader)?
+            .parse()
+            .ok()
     }
 }

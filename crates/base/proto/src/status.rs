@@ -6,7 +6,9 @@ use crate::v1::{NodeDetails, NodeState, NodeStatus, StatusRequest, StatusRespons
 
 impl From<StatusScope> for StatusRequest {
     fn from(scope: StatusScope) -> Self {
-        StatusRequest { scope: scope.into() }
+        StatusRequest {
+            scope: scope.into(),
+        }
     }
 }
 
@@ -24,7 +26,10 @@ impl NodeState {
 
     /// Whether an operator has asked to move all replicas off the node.
     pub fn is_leaving(self) -> bool {
-        matches!(self, NodeState::Draining | NodeState::Drained | NodeState::Removing)
+        matches!(
+            self,
+            NodeState::Draining | NodeState::Drained | NodeState::Removing
+        )
     }
 }
 
@@ -36,12 +41,14 @@ impl StatusResponse {
 
     /// Returns the details of the answering node. Version 0.1 reports none, so they are then taken from other fields.
     pub fn own_details(&self) -> NodeDetails {
-        self.node(self.answering_node_id).and_then(|node| node.details.clone()).unwrap_or_else(|| NodeDetails {
-            version: self.version.clone(),
-            feature_level_max: self.feature_level,
-            not_ready: self.not_ready.clone(),
-            ..NodeDetails::default()
-        })
+        self.node(self.answering_node_id)
+            .and_then(|node| node.details.clone())
+            .unwrap_or_else(|| NodeDetails {
+                version: self.version.clone(),
+                feature_level_max: self.feature_level,
+                not_ready: self.not_ready.clone(),
+                ..NodeDetails::default()
+            })
     }
 }
 
@@ -70,7 +77,10 @@ pub fn to_json(status: &StatusResponse) -> Value {
         })
     });
     let shards = status.shards.iter().map(|shard| {
-        let slots = shard.slots.iter().map(|range| json!({ "first": range.first, "last": range.last }));
+        let slots = shard
+            .slots
+            .iter()
+            .map(|range| json!({ "first": range.first, "last": range.last }));
         let hot_users = shard
             .hot_users
             .iter()

@@ -17,9 +17,12 @@ pub fn was_never_sent(status: &Status) -> bool {
             return was_going_away || error.reason() == Some(h2::Reason::REFUSED_STREAM);
         }
         // hyper reports this for requests that were still queued when the connection closed.
-        let still_here = error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled);
-        let refused =
-            error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
+        let still_here = error
+            .downcast_ref::<hyper::Error>()
+            .is_some_and(hyper::Error::is_canceled);
+        let refused = error
+            .downcast_ref::<io::Error>()
+            .is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
         if still_here || refused || error.is::<tonic::ConnectError>() {
             return true;
         }
@@ -36,11 +39,17 @@ mod tests {
 
     #[test]
     fn only_a_request_that_nobody_took_on_was_never_sent() {
-        let of = |error: Box<dyn std::error::Error + Send + Sync>| was_never_sent(&Status::from_error(error));
+        let of = |error: Box<dyn std::error::Error + Send + Sync>| {
+            was_never_sent(&Status::from_error(error))
+        };
         assert!(of(Box::new(h2::Error::from(h2::Reason::REFUSED_STREAM))));
-        assert!(of(Box::new(io::Error::from(io::ErrorKind::ConnectionRefused))));
+        assert!(of(Box::new(io::Error::from(
+            io::ErrorKind::ConnectionRefused
+        ))));
         assert!(!of(Box::new(h2::Error::from(h2::Reason::INTERNAL_ERROR))));
-        assert!(!of(Box::new(io::Error::from(io::ErrorKind::ConnectionReset))));
+        assert!(!of(Box::new(io::Error::from(
+            io::ErrorKind::ConnectionReset
+        ))));
         assert!(!was_never_sent(&Status::unavailable("a proxy's")));
     }
 
@@ -48,9 +57,13 @@ mod tests {
     async fn without_a_connection_nothing_was_sent() {
         // Nothing listens at the first address. The second one is reserved for documentation, so packets never arrive there.
         for address in ["http://127.0.0.1:1", "http://192.0.2.1:7100"] {
-            let endpoint = tonic::transport::Endpoint::from_static(address).connect_timeout(Duration::from_millis(50));
+            let endpoint = tonic::transport::Endpoint::from_static(address)
+                .connect_timeout(Duration::from_millis(50));
             let mut client = crate::v1::cluster_client::ClusterClient::new(endpoint.connect_lazy());
-            let status = client.status(crate::v1::StatusRequest::default()).await.expect_err("nobody answers");
+            let status = client
+                .status(crate::v1::StatusRequest::default())
+                .await
+                .expect_err("nobody answers");
             assert!(was_never_sent(&status), "{address}: {status:?}");
         }
     }

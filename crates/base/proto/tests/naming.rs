@@ -7,7 +7,9 @@
 
 use std::path::{Path, PathBuf};
 
-use protox::prost_reflect::{DescriptorPool, EnumDescriptor, FileDescriptor, MessageDescriptor, ServiceDescriptor};
+use protox::prost_reflect::{
+    DescriptorPool, EnumDescriptor, FileDescriptor, MessageDescriptor, ServiceDescriptor,
+};
 
 /// The package with the rpcs that clients call.
 const PUBLIC_PACKAGE: &str = "cirrus.v1";
@@ -57,7 +59,10 @@ fn broken_rules_are_noticed() {
         "the value 0, RED, is not COLOUR_UNSPECIFIED",
         "value COLOUR_blue is not UPPER_SNAKE_CASE",
     ] {
-        assert!(complaints.contains(expected), "no complaint that {expected} in\n{complaints}");
+        assert!(
+            complaints.contains(expected),
+            "no complaint that {expected} in\n{complaints}"
+        );
     }
     // Protobuf generates the names of a map's entry messages, so they are not checked.
     assert!(!complaints.contains("MapFieldEntry"), "{complaints}");
@@ -72,7 +77,10 @@ fn proto_files(root: &Path) -> Vec<PathBuf> {
             let path = entry.unwrap().path();
             if path.is_dir() {
                 folders.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "proto") {
+            } else if path
+                .extension()
+                .is_some_and(|extension| extension == "proto")
+            {
                 files.push(path.strip_prefix(root).unwrap().to_owned());
             }
         }
@@ -85,13 +93,23 @@ fn complaints(root: &Path, files: &[PathBuf]) -> Vec<String> {
     let compiled = protox::compile(files, [root]).unwrap();
     let pool = DescriptorPool::from_file_descriptor_set(compiled).unwrap();
     let mut complaints = Vec::new();
-    for file in pool.files().filter(|file| files.iter().any(|path| path.to_str() == Some(file.name()))) {
+    for file in pool
+        .files()
+        .filter(|file| files.iter().any(|path| path.to_str() == Some(file.name())))
+    {
         let mut of_file = Vec::new();
         check_file(&file, &mut of_file);
-        file.services().for_each(|service| check_service(&service, &mut of_file));
-        file.messages().for_each(|message| check_message(&message, &mut of_file));
-        file.enums().for_each(|enumeration| check_enum(&enumeration, &mut of_file));
-        complaints.extend(of_file.into_iter().map(|complaint| format!("{}: {complaint}", file.name())));
+        file.services()
+            .for_each(|service| check_service(&service, &mut of_file));
+        file.messages()
+            .for_each(|message| check_message(&message, &mut of_file));
+        file.enums()
+            .for_each(|enumeration| check_enum(&enumeration, &mut of_file));
+        complaints.extend(
+            of_file
+                .into_iter()
+                .map(|complaint| format!("{}: {complaint}", file.name())),
+        );
     }
     complaints
 }
@@ -99,31 +117,59 @@ fn complaints(root: &Path, files: &[PathBuf]) -> Vec<String> {
 fn check_file(file: &FileDescriptor, complaints: &mut Vec<String>) {
     let path = Path::new(file.name());
     let package = file.package_name();
-    let folder = path.parent().and_then(Path::to_str).unwrap_or_default().replace('/', ".");
-    require(path.file_stem().and_then(|stem| stem.to_str()).is_some_and(is_lower_snake_case), complaints, || {
-        "the file's name is not lower_snake_case".to_owned()
+    let folder = path
+        .parent()
+        .and_then(Path::to_str)
+        .unwrap_or_default()
+        .replace('/', ".");
+    require(
+        path.file_stem()
+            .and_then(|stem| stem.to_str())
+            .is_some_and(is_lower_snake_case),
+        complaints,
+        || "the file's name is not lower_snake_case".to_owned(),
+    );
+    require(package == folder, complaints, || {
+        format!("package {package} is not that of its directory, {folder}")
     });
-    require(package == folder, complaints, || format!("package {package} is not that of its directory, {folder}"));
-    let version = package.rsplit('.').next().and_then(|last| last.strip_prefix('v'));
-    let is_version = version.is_some_and(|number| number.parse::<u32>().is_ok_and(|number| number > 0));
-    require(is_version, complaints, || format!("package {package} does not end in a version"));
+    let version = package
+        .rsplit('.')
+        .next()
+        .and_then(|last| last.strip_prefix('v'));
+    let is_version =
+        version.is_some_and(|number| number.parse::<u32>().is_ok_and(|number| number > 0));
+    require(is_version, complaints, || {
+        format!("package {package} does not end in a version")
+    });
 }
 
 fn check_service(service: &ServiceDescriptor, complaints: &mut Vec<String>) {
     let name = service.name();
-    require(is_pascal_case(name), complaints, || format!("service {name} is not PascalCase"));
+    require(is_pascal_case(name), complaints, || {
+        format!("service {name} is not PascalCase")
+    });
     for rpc in service.methods() {
         let name = rpc.name();
-        require(is_pascal_case(name), complaints, || format!("rpc {name} is not PascalCase"));
+        require(is_pascal_case(name), complaints, || {
+            format!("rpc {name} is not PascalCase")
+        });
         if service.parent_file().package_name() == PUBLIC_PACKAGE {
-            for (message, expected) in
-                [(rpc.input(), format!("{name}Request")), (rpc.output(), format!("{name}Response"))]
-            {
+            for (message, expected) in [
+                (rpc.input(), format!("{name}Request")),
+                (rpc.output(), format!("{name}Response")),
+            ] {
                 // buf allows both forms: the request of `List` in `Sql` may be `ListRequest` or `SqlListRequest`.
                 let with_service = format!("{}{expected}", service.name());
-                require(message.name() == expected || message.name() == with_service, complaints, || {
-                    format!("rpc {name} has {}, not {expected} or {with_service}", message.name())
-                });
+                require(
+                    message.name() == expected || message.name() == with_service,
+                    complaints,
+                    || {
+                        format!(
+                            "rpc {name} has {}, not {expected} or {with_service}",
+                            message.name()
+                        )
+                    },
+                );
             }
         }
     }
@@ -134,23 +180,35 @@ fn check_message(message: &MessageDescriptor, complaints: &mut Vec<String>) {
         return;
     }
     let name = message.name();
-    require(is_pascal_case(name), complaints, || format!("message {name} is not PascalCase"));
+    require(is_pascal_case(name), complaints, || {
+        format!("message {name} is not PascalCase")
+    });
     for field in message.fields() {
         let field = field.name();
-        require(is_lower_snake_case(field), complaints, || format!("{name}: field {field} is not lower_snake_case"));
+        require(is_lower_snake_case(field), complaints, || {
+            format!("{name}: field {field} is not lower_snake_case")
+        });
     }
     // An optional field creates a oneof with a generated name.
     for oneof in message.oneofs().filter(|oneof| !oneof.is_synthetic()) {
         let oneof = oneof.name();
-        require(is_lower_snake_case(oneof), complaints, || format!("{name}: oneof {oneof} is not lower_snake_case"));
+        require(is_lower_snake_case(oneof), complaints, || {
+            format!("{name}: oneof {oneof} is not lower_snake_case")
+        });
     }
-    message.child_messages().for_each(|child| check_message(&child, complaints));
-    message.child_enums().for_each(|child| check_enum(&child, complaints));
+    message
+        .child_messages()
+        .for_each(|child| check_message(&child, complaints));
+    message
+        .child_enums()
+        .for_each(|child| check_enum(&child, complaints));
 }
 
 fn check_enum(enumeration: &EnumDescriptor, complaints: &mut Vec<String>) {
     let name = enumeration.name();
-    require(is_pascal_case(name), complaints, || format!("enum {name} is not PascalCase"));
+    require(is_pascal_case(name), complaints, || {
+        format!("enum {name} is not PascalCase")
+    });
     let prefix = upper_snake_case(name) + "_";
     for value in enumeration.values() {
         let value_name = value.name();
@@ -161,9 +219,11 @@ fn check_enum(enumeration: &EnumDescriptor, complaints: &mut Vec<String>) {
             format!("{name}: value {value_name} does not begin with {prefix}")
         });
         let unspecified = format!("{prefix}UNSPECIFIED");
-        require(value.number() != 0 || value_name == unspecified, complaints, || {
-            format!("{name}: the value 0, {value_name}, is not {unspecified}")
-        });
+        require(
+            value.number() != 0 || value_name == unspecified,
+            complaints,
+            || format!("{name}: the value 0, {value_name}, is not {unspecified}"),
+        );
     }
 }
 
@@ -174,7 +234,8 @@ fn require(holds: bool, complaints: &mut Vec<String>, complaint: impl FnOnce() -
 }
 
 fn is_pascal_case(name: &str) -> bool {
-    name.starts_with(|first: char| first.is_ascii_uppercase()) && name.chars().all(|char| char.is_ascii_alphanumeric())
+    name.starts_with(|first: char| first.is_ascii_uppercase())
+        && name.chars().all(|char| char.is_ascii_alphanumeric())
 }
 
 fn is_lower_snake_case(name: &str) -> bool {
@@ -188,7 +249,9 @@ fn is_upper_snake_case(name: &str) -> bool {
 /// Whether the name consists of words of letters and digits, separated by single underscores. It must begin with a letter.
 fn is_snake_case(name: &str, is_letter: impl Fn(char) -> bool) -> bool {
     name.starts_with(&is_letter)
-        && name.split('_').all(|word| !word.is_empty() && word.chars().all(|c| is_letter(c) || c.is_ascii_digit()))
+        && name.split('_').all(|word| {
+            !word.is_empty() && word.chars().all(|c| is_letter(c) || c.is_ascii_digit())
+        })
 }
 
 /// Converts "ReadConsistency" to "READ_CONSISTENCY".

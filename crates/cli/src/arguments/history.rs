@@ -178,7 +178,9 @@ pub(super) fn url(text: &str) -> Result<String, String> {
         true => text.into(),
         false => std::path::absolute(text).map_err(|error| error.to_string())?,
     };
-    let absolute = absolute.to_str().ok_or("the working directory's name is not UTF-8")?;
+    let absolute = absolute
+        .to_str()
+        .ok_or("the working directory's name is not UTF-8")?;
     cirrus_archive::normal_url(absolute).map_err(|failure| failure.message)
 }
 
@@ -193,6 +195,7 @@ pub(super) fn retention(text: &str) -> Result<Retention, String> {
 }
 
 fn request_id(text: &str) -> Result<RequestId, String> {
-    RequestId::from_text(text)
-        .ok_or_else(|| "must be a client's id in hexadecimal, a slash and a number, as in 0a1b/7".to_owned())
+    RequestId::from_text(text).ok_or_else(|| {
+        "must be a client's id in hexadecimal, a slash and a number, as in 0a1b/7".to_owned()
+    })
 }

@@ -20,7 +20,12 @@ pub(crate) enum KubernetesCommand {
         /// The StatefulSet.
         name: String,
         /// The addresses of the pods that create the cluster.
-        #[arg(long, required = true, value_delimiter = ',', value_name = "HOST:PORT,…")]
+        #[arg(
+            long,
+            required = true,
+            value_delimiter = ',',
+            value_name = "HOST:PORT,…"
+        )]
         founders: Vec<String>,
         #[command(flatten)]
         backups: BackupOptions,

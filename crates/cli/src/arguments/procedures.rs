@@ -357,7 +357,9 @@ pub(crate) struct Author {
 
 impl Author {
     pub(crate) fn name(self) -> String {
-        self.author.or_else(|| std::env::var("USER").ok()).unwrap_or_default()
+        self.author
+            .or_else(|| std::env::var("USER").ok())
+            .unwrap_or_default()
     }
 }
 
@@ -374,11 +376,19 @@ impl FromStr for LibraryName {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let Some((name, version)) = text.split_once('@') else {
-            return Ok(LibraryName { name: text.to_owned(), version: 0 });
+            return Ok(LibraryName {
+                name: text.to_owned(),
+                version: 0,
+            });
         };
         match version.parse() {
-            Ok(version) if version > 0 => Ok(LibraryName { name: name.to_owned(), version }),
-            _ => Err(format!("{version:?} is no version: versions are numbers from 1")),
+            Ok(version) if version > 0 => Ok(LibraryName {
+                name: name.to_owned(),
+                version,
+            }),
+            _ => Err(format!(
+                "{version:?} is no version: versions are numbers from 1"
+            )),
         }
     }
 }
@@ -408,23 +418,53 @@ mod tests {
 
     #[test]
     fn a_version_stands_behind_the_librarys_name() {
-        let Command::Proc(ProcedureCommand::Activate { library, canary, .. }) =
-            Cli::try_parse_from(["cirrus", "proc", "activate", "counters@3", "--canary", "5"]).unwrap().command
+        let Command::Proc(ProcedureCommand::Activate {
+            library, canary, ..
+        }) = Cli::try_parse_from(["cirrus", "proc", "activate", "counters@3", "--canary", "5"])
+            .unwrap()
+            .command
         else {
             panic!()
         };
-        assert_eq!(library, PinnedLibrary(LibraryName { name: "counters".to_owned(), version: 3 }));
+        assert_eq!(
+            library,
+            PinnedLibrary(LibraryName {
+                name: "counters".to_owned(),
+                version: 3
+            })
+        );
         assert_eq!(canary, Some(5));
-        for line in ["upload --shipped lightcloud", "upload a.lua", "lint a.lua b.lua", "types"] {
-            let words = ["cirrus", "proc"].into_iter().chain(line.split_whitespace());
+        for line in [
+            "upload --shipped lightcloud",
+            "upload a.lua",
+            "lint a.lua b.lua",
+            "types",
+        ] {
+            let words = ["cirrus", "proc"]
+                .into_iter()
+                .chain(line.split_whitespace());
             assert!(Cli::try_parse_from(words).is_ok(), "{line}");
         }
-        for line in ["upload", "upload a.lua --shipped lightcloud", "upload --shipped other", "lint"] {
-            let words = ["cirrus", "proc"].into_iter().chain(line.split_whitespace());
+        for line in [
+            "upload",
+            "upload a.lua --shipped lightcloud",
+            "upload --shipped other",
+            "lint",
+        ] {
+            let words = ["cirrus", "proc"]
+                .into_iter()
+                .chain(line.split_whitespace());
             assert!(Cli::try_parse_from(words).is_err(), "{line}");
         }
-        for line in ["activate counters", "activate counters@0", "activate c@1 --canary 100", "show c@x"] {
-            let words = ["cirrus", "proc"].into_iter().chain(line.split_whitespace());
+        for line in [
+            "activate counters",
+            "activate counters@0",
+            "activate c@1 --canary 100",
+            "show c@x",
+        ] {
+            let words = ["cirrus", "proc"]
+                .into_iter()
+                .chain(line.split_whitespace());
             assert!(Cli::try_parse_from(words).is_err(), "{line}");
         }
     }
@@ -434,19 +474,34 @@ mod tests {
         for (line, expected) in [
             ("limit l", (None, None, false)),
             ("limit l --cpu-percent 250", (None, Some(250), false)),
-            ("limit l --concurrency 0 --cpu-percent 5", (Some(0), Some(5), false)),
+            (
+                "limit l --concurrency 0 --cpu-percent 5",
+                (Some(0), Some(5), false),
+            ),
             ("limit l --none", (None, None, true)),
         ] {
-            let words = ["cirrus", "proc"].into_iter().chain(line.split_whitespace());
-            let Command::Proc(ProcedureCommand::Limit { concurrency, cpu_percent, none, .. }) =
-                Cli::try_parse_from(words).unwrap().command
+            let words = ["cirrus", "proc"]
+                .into_iter()
+                .chain(line.split_whitespace());
+            let Command::Proc(ProcedureCommand::Limit {
+                concurrency,
+                cpu_percent,
+                none,
+                ..
+            }) = Cli::try_parse_from(words).unwrap().command
             else {
                 panic!("{line}")
             };
             assert_eq!((concurrency, cpu_percent, none), expected, "{line}");
         }
-        for line in ["limit", "limit l --concurrency 1025", "limit l --none --concurrency 1"] {
-            let words = ["cirrus", "proc"].into_iter().chain(line.split_whitespace());
+        for line in [
+            "limit",
+            "limit l --concurrency 1025",
+            "limit l --none --concurrency 1",
+        ] {
+            let words = ["cirrus", "proc"]
+                .into_iter()
+                .chain(line.split_whitespace());
             assert!(Cli::try_parse_from(words).is_err(), "{line}");
         }
     }

@@ -117,8 +117,7 @@ pub(crate) enum RoleCommand {
     Library { library: String, roles: Vec<String> },
 }
 
-const RULES: &str =
-    "A rule is: allow|deny ACTION[,ACTION…] [prefix=P] [user=U] [dbname=D] [procedure=LIBRARY[.FUNCTION]]
+const RULES: &str = "A rule is: allow|deny ACTION[,ACTION…] [prefix=P] [user=U] [dbname=D] [procedure=LIBRARY[.FUNCTION]]
 Actions on data: read, write, call. Administration: upload, schema, cluster, backup, access, audit. Or: all.
 read and write include SQL, unless you add 'deny sql' or 'deny ddl'. Redis's scripts need 'allow call procedure=redis.eval'.
 user=$self stands for the caller's name. Deny beats allow, and no rule means no.";
@@ -257,7 +256,9 @@ pub(crate) enum KeyCommand {
 
 /// The API reads 0 as its default, which is not what somebody who types it wants.
 fn parse_ttl(text: &str) -> Result<u64, String> {
-    Some(parse_duration(text)?).filter(|ms| *ms > 0).ok_or_else(|| "must be above 0".to_owned())
+    Some(parse_duration(text)?)
+        .filter(|ms| *ms > 0)
+        .ok_or_else(|| "must be above 0".to_owned())
 }
 
 fn parse_user(text: &str) -> Result<String, String> {
@@ -281,9 +282,18 @@ fn parse_size(text: &str) -> Result<u64, String> {
         ("gib", 1 << 30),
         ("tib", 1 << 40),
     ];
-    let (number, unit) = text.split_at(text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len()));
-    let unit = UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit.trim()));
-    let bytes = number.parse::<u64>().ok().zip(unit).and_then(|(number, (_, unit))| number.checked_mul(*unit));
+    let (number, unit) = text.split_at(
+        text.find(|letter: char| !letter.is_ascii_digit())
+            .unwrap_or(text.len()),
+    );
+    let unit = UNITS
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(unit.trim()));
+    let bytes = number
+        .parse::<u64>()
+        .ok()
+        .zip(unit)
+        .and_then(|(number, (_, unit))| number.checked_mul(*unit));
     bytes
         .filter(|bytes| *bytes > 0)
         .ok_or_else(|| "write a whole number above 0 and a unit, such as 500MB or 2GiB".to_owned())

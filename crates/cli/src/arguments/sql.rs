@@ -113,7 +113,11 @@ pub(crate) struct QueryArguments {
 
 impl QueryArguments {
     pub(crate) fn database(&self) -> Result<SqlDatabase, String> {
-        Ok(DatabaseArguments { name: self.name.parse()?, dbfile: self.dbfile }.into())
+        Ok(DatabaseArguments {
+            name: self.name.parse()?,
+            dbfile: self.dbfile,
+        }
+        .into())
     }
 }
 
@@ -238,8 +242,15 @@ pub(crate) struct DatabaseArguments {
 
 impl From<DatabaseArguments> for SqlDatabase {
     fn from(arguments: DatabaseArguments) -> Self {
-        let DatabaseArguments { name: DatabaseName { user, dbname }, dbfile } = arguments;
-        SqlDatabase { dbfile, user: user.into(), dbname }
+        let DatabaseArguments {
+            name: DatabaseName { user, dbname },
+            dbfile,
+        } = arguments;
+        SqlDatabase {
+            dbfile,
+            user: user.into(),
+            dbname,
+        }
     }
 }
 
@@ -254,9 +265,10 @@ impl FromStr for DatabaseName {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.rsplit_once('/') {
-            Some((user, dbname)) if !user.is_empty() && !dbname.is_empty() => {
-                Ok(DatabaseName { user: user.to_owned(), dbname: dbname.to_owned() })
-            }
+            Some((user, dbname)) if !user.is_empty() && !dbname.is_empty() => Ok(DatabaseName {
+                user: user.to_owned(),
+                dbname: dbname.to_owned(),
+            }),
             _ => Err(format!("{text:?} is not USER/DBNAME, as in alice/addrbook")),
         }
     }

@@ -19,13 +19,22 @@ pub(super) fn run(format: Format, directory: &Path) -> Outcome {
         // Reading a shard may take minutes, so each line is printed at once.
         if format == Format::Table && printed.is_ok() {
             let verdict = if outcome.is_ok() { "ok" } else { "DAMAGED" };
-            printed = output::line(format!("{part:<10} {verdict:<8} {}", output::on_one_line(text)));
+            printed = output::line(format!(
+                "{part:<10} {verdict:<8} {}",
+                output::on_one_line(text)
+            ));
         }
     })?;
     printed?;
     match format {
         Format::Table => output::line(format!("\n{advice}"))?,
-        Format::Json => output::json(&json!({ "is_sound": is_sound, "findings": findings, "advice": advice }))?,
+        Format::Json => {
+            output::json(&json!({ "is_sound": is_sound, "findings": findings, "advice": advice }))?
+        }
     }
-    Ok(if is_sound { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_sound {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }

@@ -8,7 +8,8 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use cirrus_client::json::{pair_to_json, to_json};
 use cirrus_client::v1::{
-    KeyValuePair, MissedTicks, ScanRequest, SqlDatabase, SqlDatabaseInfo, SqlExportRequest, SqlListRequest, ValueType,
+    KeyValuePair, MissedTicks, ScanRequest, SqlDatabase, SqlDatabaseInfo, SqlExportRequest,
+    SqlListRequest, ValueType,
 };
 use cirrus_client::{Client, ClientError, Reason};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -34,10 +35,23 @@ struct Export {
 
 pub(super) async fn run(global: &Global) -> Outcome {
     let is_piped = !io::IsTerminal::is_terminal(&io::stdout());
-    let spinner = if is_piped { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
-    let mut export = Export { client: global.client().await?, out: BufWriter::new(io::stdout()), lines: 0, spinner };
+    let spinner = if is_piped {
+        ProgressBar::new_spinner()
+    } else {
+        ProgressBar::hidden()
+    };
+    let mut export = Export {
+        client: global.client().await?,
+        out: BufWriter::new(io::stdout()),
+        lines: 0,
+        spinner,
+    };
     let cluster_id = export.client.admin().status().await?.cluster_id;
-    export.write(&Line::Begin { format: FORMAT, cluster_id, at_ms: now_ms() })?;
+    export.write(&Line::Begin {
+        format: FORMAT,
+        cluster_id,
+        at_ms: now_ms(),
+    })?;
     export.schemas().await?;
     export.libraries().await?;
     export.keys().await?;
@@ -78,7 +92,10 @@ impl Export {
             })?;
         }
         if let Some(range) = listed.sphivedb_dbfiles {
-            self.write(&Line::Sphivedb { first_dbfile: range.first, last_dbfile: range.last })?;
+            self.write(&Line::Sphivedb {
+                first_dbfile: range.first,
+                last_dbfile: range.last,
+            })?;
         }
         Ok(())
     }
@@ -86,8 +103,15 @@ impl Export {
     async fn libraries(&mut self) -> Result<(), CommandError> {
         let (mut versions, mut states) = (Vec::new(), Vec::new());
         for library in self.client.admin().list_libraries().await? {
-            let listed = self.client.admin().list_library_versions(library.name.clone()).await?;
-            let (activation, limits) = (listed.activation.unwrap_or_default(), listed.limits.unwrap_or_default());
+            let listed = self
+                .client
+                .admin()
+                .list_library_versions(library.name.clone())
+                .await?;
+            let (activation, limits) = (
+                listed.activation.unwrap_or_default(),
+                listed.limits.unwrap_or_default(),
+            );
             versions.extend(listed.versions);
             states.push(Line::Library {
                 name: library.name,
@@ -101,11 +125,27 @@ impl Export {
         // A version was uploaded after those that it requires.
         versions.sort_by_key(|library| (library.uploaded_at_ms, library.version));
         for library in versions {
-            let source = Text(self.client.admin().get_library(library.name.clone(), library.version).await?.source);
-            let unnamed = library.requires.into_iter().filter(|required| required.written == required.name);
-            let pins = unnamed.map(|required| Pin { name: required.name, version: required.version }).collect();
-            let version =
-                library.version.try_into().map_err(|_| CommandError::local("a library's version is too high"))?;
+            let source = Text(
+                self.client
+                    .admin()
+                    .get_library(library.name.clone(), library.version)
+                    .await?
+                    .source,
+            );
+            let unnamed = library
+                .requires
+                .into_iter()
+                .filter(|required| required.written == required.name);
+            let pins = unnamed
+                .map(|required| Pin {
+                    name: required.name,
+                    version: required.version,
+                })
+                .collect();
+            let version = library
+                .version
+                .try_into()
+                .map_err(|_| CommandError::local("a library's version is too high"))?;
             self.write(&Line::LibraryVersion {
                 name: library.name,
                 version,
@@ -134,8 +174,9 @@ impl Export {
         let (client, mut request) = (self.client.clone(), SqlListRequest::default());
         loop {
             let page = client.admin().list_databases(request.clone()).await?;
-            let mut lines =
-                stream::iter(page.databases).map(|info| database(&client, info)).buffered(DATABASES_AT_ONCE);
+            let mut lines = stream::iter(page.databases)
+                .map(|info| database(&client, info))
+                .buffered(DATABASES_AT_ONCE);
             while let Some(line) = lines.try_next().await? {
                 line.iter().try_for_each(|line| self.write(line))?;
             }
@@ -147,14 +188,24 @@ impl Export {
     }
 
     async fn schedules(&mut self) -> Result<(), CommandError> {
-        for schedule in
-            self.client.admin().list_schedules().await?.schedules.into_iter().flat_map(|status| status.schedule)
+        for schedule in self
+            .client
+            .admin()
+            .list_schedules()
+            .await?
+            .schedules
+            .into_iter()
+            .flat_map(|status| status.schedule)
         {
             self.write(&Line::Schedule {
                 catch_up: schedule.missed_ticks() == MissedTicks::CatchUp,
                 name: schedule.name,
                 procedure: schedule.procedure,
-                keys: [schedule.key].into_iter().chain(schedule.more_keys).map(Text).collect(),
+                keys: [schedule.key]
+                    .into_iter()
+                    .chain(schedule.more_keys)
+                    .map(Text)
+                    .collect(),
                 args: schedule.args.into_iter().map(Text).collect(),
                 values: schedule.values.iter().map(to_json).collect(),
                 every_ms: schedule.every_ms,
@@ -173,10 +224,18 @@ async fn key(client: &Client, pair: KeyValuePair) -> Result<serde_json::Value, C
     }
     let ask = async |command| Ok(collection_dump::execute(client, &pair.key, command, true).await?);
     let commands = collection_dump::dump(&pair.key, pair.value_type().name(), ask).await;
-    let commands =
-        commands.map_err(|error| CommandError::local(format!("key {}: {error}", output::cell(&pair.key))))?;
-    let commands = commands.into_iter().map(|words| words.into_iter().map(Text).collect()).collect();
-    Ok(serde_json::json!(Line::Collection { key: Text(pair.key), expires_at_ms: pair.expires_at_ms, commands }))
+    let commands = commands.map_err(|error| {
+        CommandError::local(format!("key {}: {error}", output::cell(&pair.key)))
+    })?;
+    let commands = commands
+        .into_iter()
+        .map(|words| words.into_iter().map(Text).collect())
+        .collect();
+    Ok(serde_json::json!(Line::Collection {
+        key: Text(pair.key),
+        expires_at_ms: pair.expires_at_ms,
+        commands
+    }))
 }
 
 /// Returns `None` if the database was removed after it was listed.
@@ -191,9 +250,8 @@ async fn database(client: &Client, info: SqlDatabaseInfo) -> Result<Option<Line>
             file_base64: BASE64_STANDARD.encode(file),
         })),
         Err(error) if error.reason() == Some(Reason::DatabaseNotFound) => Ok(None),
-        Err(error) => {
-            Err(CommandError::from(error).map_message(|text| format!("{}: {text}", output::database_name(&database))))
-        }
+        Err(error) => Err(CommandError::from(error)
+            .map_message(|text| format!("{}: {text}", output::database_name(&database)))),
     }
 }
 
@@ -205,10 +263,21 @@ async fn last_migration(client: &Client, database: &SqlDatabase) -> Result<u64, 
     };
 
     // A list opens no database, so it also works in quarantine. But older nodes cannot list a single user.
-    let SqlDatabase { dbfile, user, dbname } = database.clone();
-    let request = SqlListRequest { dbfile: Some(dbfile), user, dbname: Some(dbname), ..Default::default() };
+    let SqlDatabase {
+        dbfile,
+        user,
+        dbname,
+    } = database.clone();
+    let request = SqlListRequest {
+        dbfile: Some(dbfile),
+        user,
+        dbname: Some(dbname),
+        ..Default::default()
+    };
     let listed = client.admin().list_databases(request).await?.databases;
-    let info = listed.iter().find(|info| info.database.as_ref() == Some(database));
+    let info = listed
+        .iter()
+        .find(|info| info.database.as_ref() == Some(database));
     info.map(|info| info.migration).ok_or(refusal)
 }
 
@@ -223,7 +292,10 @@ pub(super) async fn file_and_migration(
         None => last_migration(client, database).await?,
     };
     loop {
-        let request = SqlExportRequest { database: Some(database.clone()), ..Default::default() };
+        let request = SqlExportRequest {
+            database: Some(database.clone()),
+            ..Default::default()
+        };
         let file = client.admin().export_database(request).await?;
         // If the database was upgraded meanwhile, the number may not belong to the file, and an import would repeat a migration.
         let now = last_migration(client, database).await?;

@@ -12,7 +12,11 @@ use crate::output;
 
 pub(super) async fn run(global: &Global, address: &str, live: bool) -> Outcome {
     let path = if live { "livez" } else { "readyz" };
-    let answer = ask(&format!("http://{}/{path}", reachable(address)), Duration::from_millis(global.timeout_ms)).await;
+    let answer = ask(
+        &format!("http://{}/{path}", reachable(address)),
+        Duration::from_millis(global.timeout_ms),
+    )
+    .await;
     // Docker knows only the exit codes 0 and 1, so a node that does not answer is no error.
     let (is_healthy, reason) =
         answer.unwrap_or_else(|error| (false, format!("no answer: {:#}", anyhow::anyhow!(error))));
@@ -20,12 +24,20 @@ pub(super) async fn run(global: &Global, address: &str, live: bool) -> Outcome {
         Format::Json => output::json(&json!({ "healthy": is_healthy, "reason": reason.trim() }))?,
         Format::Table => output::line(output::on_one_line(reason.trim()))?,
     }
-    Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_healthy {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 async fn ask(url: &str, timeout: Duration) -> reqwest::Result<(bool, String)> {
     cirrus_tls::install_provider();
-    let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(timeout).build()?;
+    let client = reqwest::Client::builder()
+        .no_proxy()
+        .tls_certs_only([])
+        .timeout(timeout)
+        .build()?;
     let answer = client.get(url).send().await?;
     Ok((answer.status().is_success(), answer.text().await?))
 }

@@ -28,8 +28,8 @@ pub(super) fn completions(shell: Shell) -> Outcome {
 
 /// Writes a manual page for each command, such as `cirrus-proc-call.1`.
 pub(super) fn pages(directory: &Path) -> Outcome {
-    let written =
-        std::fs::create_dir_all(directory).and_then(|()| clap_mangen::generate_to(help::with_examples(), directory));
+    let written = std::fs::create_dir_all(directory)
+        .and_then(|()| clap_mangen::generate_to(help::with_examples(), directory));
     written.map_err(|error| CommandError::local(output::at(directory, error)))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -45,7 +45,10 @@ pub(crate) fn run(cli: Cli) -> Outcome {
         Command::RestoreUser(args) => on_one_thread(history::users::restore(&global, args)),
         Command::ForkUser(args) => on_one_thread(history::users::fork(&global, args)),
         Command::Doctor { directory } => doctor::run(global.output, &directory),
-        Command::Recover { lost, accept_data_loss } => on_one_thread(recover::run(&global, lost, accept_data_loss)),
+        Command::Recover {
+            lost,
+            accept_data_loss,
+        } => on_one_thread(recover::run(&global, lost, accept_data_loss)),
         Command::Watch(args) => on_one_thread(history::watch::run(&global, args)),
         Command::Export => on_one_thread(export::run(&global)),
         Command::Get(args) => on_one_thread(keys::get::run(&global, args)),
@@ -76,5 +79,8 @@ pub(crate) fn run(cli: Cli) -> Outcome {
 
 /// Runs a command for which one thread is enough. Without further threads, it starts faster.
 fn on_one_thread(command: impl Future<Output = Outcome>) -> Outcome {
-    Builder::new_current_thread().enable_all().build()?.block_on(command)
+    Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(command)
 }

@@ -47,7 +47,8 @@ fn config(args: &ServeArgs) -> Result<ServerConfig, CommandError> {
         worker_threads: args.worker_threads,
         scheduling: args.scheduling.map(Into::into),
     };
-    ServerConfig::load(args.config.as_deref(), &flags).map_err(|error| CommandError::local(error.to_string()))
+    ServerConfig::load(args.config.as_deref(), &flags)
+        .map_err(|error| CommandError::local(error.to_string()))
 }
 
 /// Gives a new cluster of one node its certificates, and says how to connect. Prints no secret, since logs are kept in other places.
@@ -57,26 +58,31 @@ fn create_certificates(config: &ServerConfig) -> Result<(), CommandError> {
         return Ok(());
     }
     if !config.join.is_empty() {
-        return Err(CommandError::local("--auto-tls is for one node, but `join` is set: use `cirrus cert init`"));
+        return Err(CommandError::local(
+            "--auto-tls is for one node, but `join` is set: use `cirrus cert init`",
+        ));
     }
-    let (authority, admin) = (first_certificates::new_authority(None)?, config.data_dir.join(ADMIN_DIRECTORY));
-    first_certificates::write_administrator(&authority, UNATTENDED_LIFETIME_MS, &Files::at(&admin)).map_err(
-        |error| {
+    let (authority, admin) = (
+        first_certificates::new_authority(None)?,
+        config.data_dir.join(ADMIN_DIRECTORY),
+    );
+    first_certificates::write_administrator(&authority, UNATTENDED_LIFETIME_MS, &Files::at(&admin))
+        .map_err(|error| {
             let directory = config.data_dir.display();
             CommandError::local(format!(
-                "{error}. The node's user (65532 in the image) must be able to write to {directory}"
+                "{error}. The node's user (65532 in the image) must be able to write to \
+                 {directory}"
             ))
-        },
-    )?;
+        })?;
     first_certificates::write_node(&authority, config.node_id.unwrap_or(1), &files)?;
     let admin = std::path::absolute(admin)?;
     Ok(output::line(format!(
-        "This is a new cluster of one node. It only accepts clients with TLS and credentials. The administrator's are in {admin}.\n\
-         If the node runs in a container named NAME, use the command line in there:\n\n  \
-         docker exec NAME cirrus put greeting hello\n\n\
-         or copy the credentials, and connect to its port:\n\n  \
-         docker cp NAME:{admin} cirrus-admin\n  \
-         CIRRUS_CREDENTIALS=cirrus-admin cirrus get greeting\n\n\
+        "This is a new cluster of one node. It only accepts clients with TLS and credentials. \
+         The administrator's are in {admin}.\n\
+         If the node runs in a container named NAME, use the command line in there:\n\n  docker \
+         exec NAME cirrus put greeting hello\n\n\
+         or copy the credentials, and connect to its port:\n\n  docker cp NAME:{admin} \
+         cirrus-admin\n  CIRRUS_CREDENTIALS=cirrus-admin cirrus get greeting\n\n\
          This is only printed once.",
         admin = admin.display()
     ))?)
@@ -91,7 +97,10 @@ fn runtime(config: &ServerConfig) -> std::io::Result<Runtime> {
     };
     match threads {
         1 => idle_polling::runtime(Duration::from_micros(config.idle_poll_us)),
-        threads => Builder::new_multi_thread().worker_threads(threads).enable_all().build(),
+        threads => Builder::new_multi_thread()
+            .worker_threads(threads)
+            .enable_all()
+            .build(),
     }
 }
 
@@ -108,7 +117,9 @@ async fn serve(config: ServerConfig, exit_with_parent: bool) -> Outcome {
         }
     };
     let console: cirrus_server::ConsoleFiles = include!(concat!(env!("OUT_DIR"), "/console.rs"));
-    cirrus_server::run(config, console, stop).await.map_err(|error| CommandError::local(error.to_string()))?;
+    cirrus_server::run(config, console, stop)
+        .await
+        .map_err(|error| CommandError::local(error.to_string()))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -117,12 +128,14 @@ async fn serve(config: ServerConfig, exit_with_parent: bool) -> Outcome {
 /// never returns would keep the runtime from shutting down.
 fn parent_end() -> std::io::Result<oneshot::Receiver<()>> {
     let (gone, parent) = oneshot::channel();
-    std::thread::Builder::new().name("parent-watch".to_owned()).spawn(move || {
-        let mut rest = [0; 64];
-        let mut stdin = std::io::stdin();
-        while stdin.read(&mut rest).is_ok_and(|count| count > 0) {}
-        // The receiver is gone if the process is already stopping.
-        let _ = gone.send(());
-    })?;
+    std::thread::Builder::new()
+        .name("parent-watch".to_owned())
+        .spawn(move || {
+            let mut rest = [0; 64];
+            let mut stdin = std::io::stdin();
+            while stdin.read(&mut rest).is_ok_and(|count| count > 0) {}
+            // The receiver is gone if the process is already stopping.
+            let _ = gone.send(());
+        })?;
     Ok(parent)
 }

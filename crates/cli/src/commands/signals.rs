@@ -13,7 +13,10 @@ pub(crate) struct StopSignals {
 impl StopSignals {
     /// Starts to listen. From now on, these signals no longer end the process by themselves.
     pub(crate) fn listen() -> io::Result<Self> {
-        Ok(StopSignals { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
+        Ok(StopSignals {
+            interrupt: signal(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+        })
     }
 
     /// Waits for the next signal.

@@ -20,9 +20,18 @@ pub(crate) async fn run(global: &Global, watch: bool, check: bool) -> Outcome {
     loop {
         let answer = ask(global, &client).await;
         if watch && global.output == Format::Table {
-            output::bytes(if io::stdout().is_terminal() { CLEAR_SCREEN } else { b"\n" }, false)?;
+            output::bytes(
+                if io::stdout().is_terminal() {
+                    CLEAR_SCREEN
+                } else {
+                    b"\n"
+                },
+                false,
+            )?;
         }
-        let is_well = answer.as_ref().is_ok_and(|status| status.warnings.is_empty() && status.not_ready.is_empty());
+        let is_well = answer
+            .as_ref()
+            .is_ok_and(|status| status.warnings.is_empty() && status.not_ready.is_empty());
         match (answer, global.output) {
             (Ok(status), Format::Json) => output::json(&to_json(&status))?,
             (Ok(status), Format::Table) => print(&status)?,
@@ -30,7 +39,11 @@ pub(crate) async fn run(global: &Global, watch: bool, check: bool) -> Outcome {
             (Err(error), _) => return Err(error.into()),
         }
         if !watch {
-            return Ok(if check && !is_well { ExitCode::FAILURE } else { ExitCode::SUCCESS });
+            return Ok(if check && !is_well {
+                ExitCode::FAILURE
+            } else {
+                ExitCode::SUCCESS
+            });
         }
         tokio::time::sleep(WATCH_INTERVAL).await;
     }
@@ -38,8 +51,17 @@ pub(crate) async fn run(global: &Global, watch: bool, check: bool) -> Outcome {
 
 /// Asks the given nodes in order, and returns the first answer. People name a node to learn how that node sees the cluster.
 async fn ask(global: &Global, client: &Client) -> Result<StatusResponse, ClientError> {
-    for endpoint in global.target()?.endpoints.iter().chain(&client.raw().addresses()) {
-        if let Ok(status) = client.admin().status_in(endpoint, StatusScope::Cluster).await {
+    for endpoint in global
+        .target()?
+        .endpoints
+        .iter()
+        .chain(&client.raw().addresses())
+    {
+        if let Ok(status) = client
+            .admin()
+            .status_in(endpoint, StatusScope::Cluster)
+            .await
+        {
             return Ok(status);
         }
     }
@@ -48,7 +70,10 @@ async fn ask(global: &Global, client: &Client) -> Result<StatusResponse, ClientE
 
 fn print(status: &StatusResponse) -> io::Result<()> {
     if status.cluster_id.is_empty() {
-        output::line(format!("node {} does not belong to a cluster yet", status.answering_node_id))?;
+        output::line(format!(
+            "node {} does not belong to a cluster yet",
+            status.answering_node_id
+        ))?;
     } else {
         output::line(format!(
             "cluster {}, feature level {}, as node {} (version {}) sees it\n",
@@ -73,8 +98,9 @@ fn print(status: &StatusResponse) -> io::Result<()> {
     nodes.add_rows(status.nodes.iter().map(node_row));
     output::print_table(&nodes)?;
     output::line("")?;
-    let mut shards =
-        output::table(["SHARD", "SLOTS", "LEADER", "TERM", "VOTERS", "LEARNERS", "ROLE", "APPLIED", "LAST", "DATA"]);
+    let mut shards = output::table([
+        "SHARD", "SLOTS", "LEADER", "TERM", "VOTERS", "LEARNERS", "ROLE", "APPLIED", "LAST", "DATA",
+    ]);
     for shard in &status.shards {
         shards.add_row(shard_row(shard));
     }
@@ -86,21 +112,46 @@ fn print(status: &StatusResponse) -> io::Result<()> {
         output::line("")?;
         output::print_table(&locks)?;
     }
-    let label = if output::is_coloured(&io::stdout()) { "\x1b[1;33mwarning:\x1b[0m" } else { "warning:" };
+    let label = if output::is_coloured(&io::stdout()) {
+        "\x1b[1;33mwarning:\x1b[0m"
+    } else {
+        "warning:"
+    };
     if !status.warnings.is_empty() {
         output::line("")?;
     } else if !status.not_ready.is_empty() {
         // A node of version 0.1 reports no warnings.
-        output::line(format!("\n{label} node {} is not ready: {}", status.answering_node_id, status.not_ready))?;
+        output::line(format!(
+            "\n{label} node {} is not ready: {}",
+            status.answering_node_id, status.not_ready
+        ))?;
     }
-    status.warnings.iter().try_for_each(|warning| output::line(format!("{label} {}", output::on_one_line(warning))))
+    status
+        .warnings
+        .iter()
+        .try_for_each(|warning| output::line(format!("{label} {}", output::on_one_line(warning))))
 }
 
 fn node_row(node: &NodeStatus) -> [String; 13] {
     let details = node.details.clone().unwrap_or_default();
-    let if_known = |text: String| if node.details.is_some() { text } else { String::new() };
-    let count = |count: u32| if count > 0 { count.to_string() } else { if_known("0".to_owned()) };
-    let free = match (details.disk_total_bytes, details.disk_full_in_seconds / 86_400) {
+    let if_known = |text: String| {
+        if node.details.is_some() {
+            text
+        } else {
+            String::new()
+        }
+    };
+    let count = |count: u32| {
+        if count > 0 {
+            count.to_string()
+        } else {
+            if_known("0".to_owned())
+        }
+    };
+    let free = match (
+        details.disk_total_bytes,
+        details.disk_full_in_seconds / 86_400,
+    ) {
         (0, _) => String::new(),
         (_, days @ 1..=365) => format!("{} ({days} d)", size(details.disk_free_bytes)),
         _ => size(details.disk_free_bytes),
@@ -120,35 +171,69 @@ fn node_row(node: &NodeStatus) -> [String; 13] {
         free,
         if_known(format!("{:+} ms", node.clock_ahead_ms)),
     ]
-    .map(|cell| if cell.is_empty() { "-".to_owned() } else { output::on_one_line(&cell) })
+    .map(|cell| {
+        if cell.is_empty() {
+            "-".to_owned()
+        } else {
+            output::on_one_line(&cell)
+        }
+    })
 }
 
 fn shard_row(shard: &ShardStatus) -> [String; 10] {
     let slots: Vec<_> = shard.slots.iter().map(ToString::to_string).collect();
     [
         shard.shard_id.to_string(),
-        if slots.is_empty() { "catalog".to_owned() } else { slots.join(",") },
-        if shard.leader_node_id == 0 { "none".to_owned() } else { shard.leader_node_id.to_string() },
+        if slots.is_empty() {
+            "catalog".to_owned()
+        } else {
+            slots.join(",")
+        },
+        if shard.leader_node_id == 0 {
+            "none".to_owned()
+        } else {
+            shard.leader_node_id.to_string()
+        },
         shard.term.to_string(),
         node_ids(&shard.voters),
         node_ids(&shard.learners),
-        if shard.role == "none" { "-" } else { &shard.role }.to_owned(),
+        if shard.role == "none" {
+            "-"
+        } else {
+            &shard.role
+        }
+        .to_owned(),
         shard.applied_index.to_string(),
         shard.last_log_index.to_string(),
-        size(shard.state_disk_bytes.saturating_add(shard.state_memory_bytes)),
+        size(
+            shard
+                .state_disk_bytes
+                .saturating_add(shard.state_memory_bytes),
+        ),
     ]
 }
 
 /// Returns `None` if the shard has neither locks nor hot users.
 fn contention_row(shard: &ShardStatus) -> Option<[String; 4]> {
-    let hot: Vec<_> =
-        shard.hot_users.iter().map(|hot| format!("{} ({})", hot.user.escape_ascii(), hot.waits)).collect();
+    let hot: Vec<_> = shard
+        .hot_users
+        .iter()
+        .map(|hot| format!("{} ({})", hot.user.escape_ascii(), hot.waits))
+        .collect();
     (shard.locks > 0 || !hot.is_empty()).then(|| {
         [
             shard.shard_id.to_string(),
             shard.locks.to_string(),
-            if shard.locks == 0 { "-".to_owned() } else { format!("{} ms", shard.oldest_lock_ms) },
-            if hot.is_empty() { "-".to_owned() } else { hot.join(", ") },
+            if shard.locks == 0 {
+                "-".to_owned()
+            } else {
+                format!("{} ms", shard.oldest_lock_ms)
+            },
+            if hot.is_empty() {
+                "-".to_owned()
+            } else {
+                hot.join(", ")
+            },
         ]
     })
 }

@@ -25,18 +25,35 @@ pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
         UpgradeCommand::Check => {
             let nodes = Nodes::ask(&client).await?;
             let problems = nodes.problems();
-            let way_back = match (nodes.feature_level() < feature_level::MAX, nodes.preserves_downgrade()) {
-                (true, true) => " Keep --preserve-downgrade at every start, until you run `cirrus upgrade finalize`.",
+            let way_back = match (
+                nodes.feature_level() < feature_level::MAX,
+                nodes.preserves_downgrade(),
+            ) {
+                (true, true) => {
+                    " Keep --preserve-downgrade at every start, until you run `cirrus upgrade \
+                     finalize`."
+                }
                 (true, false) => {
-                    " Add --preserve-downgrade, or the old version cannot return once the last node is upgraded."
+                    " Add --preserve-downgrade, or the old version cannot return once the last \
+                     node is upgraded."
                 }
                 (false, _) => "",
             };
             let (text, code) = match problems.is_empty() {
-                true => (format!("You can restart one node with version {VERSION} now.{way_back}"), ExitCode::SUCCESS),
-                false => (format!("Do not restart a node now:\n- {}", problems.join("\n- ")), ExitCode::FAILURE),
+                true => (
+                    format!("You can restart one node with version {VERSION} now.{way_back}"),
+                    ExitCode::SUCCESS,
+                ),
+                false => (
+                    format!("Do not restart a node now:\n- {}", problems.join("\n- ")),
+                    ExitCode::FAILURE,
+                ),
             };
-            (json!({ "version": VERSION, "problems": problems }), text, code)
+            (
+                json!({ "version": VERSION, "problems": problems }),
+                text,
+                code,
+            )
         }
         UpgradeCommand::Status => {
             let nodes = Nodes::ask(&client).await?;
@@ -45,10 +62,16 @@ pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
         UpgradeCommand::Finalize => {
             // A node of the previous version would not understand the request.
             if let Some(step) = Nodes::ask(&client).await?.missing_upgrade() {
-                return Err(CommandError::local(format!("the upgrade cannot be finalized yet. {step}")));
+                return Err(CommandError::local(format!(
+                    "the upgrade cannot be finalized yet. {step}"
+                )));
             }
             let level = client.admin().finalize_upgrade().await?.feature_level;
-            (json!({ "feature_level": level }), format!("The cluster is at feature level {level}."), ExitCode::SUCCESS)
+            (
+                json!({ "feature_level": level }),
+                format!("The cluster is at feature level {level}."),
+                ExitCode::SUCCESS,
+            )
         }
     };
     match global.output {
@@ -61,12 +84,18 @@ pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
 /// Returns why this program cannot run in a cluster with this feature level, if it cannot.
 pub(super) fn unsupported_level(level: u32) -> Option<String> {
     let (earlier, supported) = (feature_level::MAX - 1, feature_level::MAX);
-    (!(earlier..=supported).contains(&level))
-        .then(|| format!("the cluster is at feature level {level}; this version needs {earlier} or {supported}"))
+    (!(earlier..=supported).contains(&level)).then(|| {
+        format!(
+            "the cluster is at feature level {level}; this version needs {earlier} or {supported}"
+        )
+    })
 }
 
 /// Returns what `cirrus upgrade check` has against a restart of this node, as far as waiting can change it.
-pub(super) async fn obstacles_to_stopping(client: &Client, node_id: u64) -> Result<Vec<String>, CommandError> {
+pub(super) async fn obstacles_to_stopping(
+    client: &Client,
+    node_id: u64,
+) -> Result<Vec<String>, CommandError> {
     Ok(Nodes::ask(client).await?.problems_of_nodes(Some(node_id)))
 }
 
@@ -80,9 +109,19 @@ impl Nodes {
             )));
         }
         let asked = status.nodes.into_iter().map(async |node| {
-            let answer = client.admin().status_in(&node.address, StatusScope::Node).await.ok();
+            let answer = client
+                .admin()
+                .status_in(&node.address, StatusScope::Node)
+                .await
+                .ok();
             let answer = answer.filter(|answer| answer.answering_node_id == node.node_id);
-            (NodeStatus { details: answer.as_ref().map(StatusResponse::own_details), ..node }, answer)
+            (
+                NodeStatus {
+                    details: answer.as_ref().map(StatusResponse::own_details),
+                    ..node
+                },
+                answer,
+            )
         });
         Ok(Nodes(join_all(asked).await))
     }
@@ -92,18 +131,27 @@ impl Nodes {
     }
 
     fn feature_level(&self) -> u32 {
-        self.answers().map(|answer| answer.feature_level).max().unwrap_or(0)
+        self.answers()
+            .map(|answer| answer.feature_level)
+            .max()
+            .unwrap_or(0)
     }
 
     fn preserves_downgrade(&self) -> bool {
-        self.0.iter().flat_map(|(node, _)| &node.details).any(|details| details.preserve_downgrade)
+        self.0
+            .iter()
+            .flat_map(|(node, _)| &node.details)
+            .any(|details| details.preserve_downgrade)
     }
 
     /// Returns the reasons not to restart a node with this program now.
     fn problems(&self) -> Vec<String> {
         let mut problems = Vec::from_iter(unsupported_level(self.feature_level()));
         problems.extend(self.problems_of_nodes(None));
-        let mut led = self.answers().flat_map(|answer| &answer.shards).filter(|shard| shard.role == "leader");
+        let mut led = self
+            .answers()
+            .flat_map(|answer| &answer.shards)
+            .filter(|shard| shard.role == "leader");
         if let Some(shard) = led.find(|shard| shard.voters.len() < 3) {
             problems.push(format!(
                 "shard {} has fewer than three voters, and would stop until the node is back",
@@ -116,11 +164,15 @@ impl Nodes {
     /// Returns what is wrong with the nodes, except for one that is about to stop.
     fn problems_of_nodes(&self, stopping_id: Option<u64>) -> Vec<String> {
         let mut problems = Vec::new();
-        let counts = |node: &NodeStatus| node.state() != NodeState::Drained && Some(node.node_id) != stopping_id;
+        let counts = |node: &NodeStatus| {
+            node.state() != NodeState::Drained && Some(node.node_id) != stopping_id
+        };
         for (node, answer) in self.0.iter().filter(|(node, _)| counts(node)) {
             let problem = match answer {
                 None => "does not answer".to_owned(),
-                Some(answer) if !answer.not_ready.is_empty() => format!("is not ready: {}", answer.not_ready),
+                Some(answer) if !answer.not_ready.is_empty() => {
+                    format!("is not ready: {}", answer.not_ready)
+                }
                 Some(_) if node.disk_low => "has a disk that is nearly full".to_owned(),
                 Some(answer) if self.lags(answer) => "is still catching up".to_owned(),
                 Some(answer) => match self.unreached_by(answer) {
@@ -136,39 +188,64 @@ impl Nodes {
     /// Returns a running node to which the answering one has no link. Without a third node, these two could not form a majority.
     fn unreached_by(&self, answer: &StatusResponse) -> Option<u64> {
         let mut running = self.answers().map(|other| other.answering_node_id);
-        running.find(|id| answer.node(*id).is_some_and(|node| !node.reachable && node.state() != NodeState::Drained))
+        running.find(|id| {
+            answer
+                .node(*id)
+                .is_some_and(|node| !node.reachable && node.state() != NodeState::Drained)
+        })
     }
 
     fn lags(&self, answer: &StatusResponse) -> bool {
-        let mut voting = answer.shards.iter().filter(|shard| shard.voters.contains(&answer.answering_node_id));
+        let mut voting = answer
+            .shards
+            .iter()
+            .filter(|shard| shard.voters.contains(&answer.answering_node_id));
         voting.any(|own| {
-            let mut others = self.answers().filter_map(|other| other.shards.get(own.shard_id as usize));
-            others.any(|other| other.applied_index.saturating_sub(own.applied_index) > LAG_ENTRIES_MAX)
+            let mut others = self
+                .answers()
+                .filter_map(|other| other.shards.get(own.shard_id as usize));
+            others.any(|other| {
+                other.applied_index.saturating_sub(own.applied_index) > LAG_ENTRIES_MAX
+            })
         })
     }
 
     /// Names the next node that keeps the feature level from rising.
     fn missing_upgrade(&self) -> Option<String> {
         let lacking = |(node, _): &(NodeStatus, _)| match &node.details {
-            None => {
-                Some((0, format!("Node {} does not answer: start it, or an empty node with its id.", node.node_id)))
-            }
+            None => Some((
+                0,
+                format!(
+                    "Node {} does not answer: start it, or an empty node with its id.",
+                    node.node_id
+                ),
+            )),
             Some(details) if details.feature_level_max < feature_level::MAX => Some((
                 1,
-                format!("Run `cirrus upgrade check`, and restart node {} with version {VERSION}.", node.node_id),
+                format!(
+                    "Run `cirrus upgrade check`, and restart node {} with version {VERSION}.",
+                    node.node_id
+                ),
             )),
             Some(_) => None,
         };
-        self.0.iter().filter_map(lacking).min_by_key(|(rank, _)| *rank).map(|(_, step)| step)
+        self.0
+            .iter()
+            .filter_map(lacking)
+            .min_by_key(|(rank, _)| *rank)
+            .map(|(_, step)| step)
     }
 
     fn next_step(&self) -> String {
         let details = || self.0.iter().flat_map(|(node, _)| &node.details);
         let step = match self.feature_level() >= feature_level::MAX {
-            true if details().any(|details| details.version != VERSION) => "Not all nodes run this program's version.",
+            true if details().any(|details| details.version != VERSION) => {
+                "Not all nodes run this program's version."
+            }
             true => "The upgrade is complete.",
             false if self.preserves_downgrade() => {
-                "The old version can still return. To give that up and switch on the new features: `cirrus upgrade finalize`."
+                "The old version can still return. To give that up and switch on the new features: \
+                 `cirrus upgrade finalize`."
             }
             false => "The level rises within seconds.",
         };
@@ -182,13 +259,23 @@ impl Nodes {
                 node.node_id.to_string(),
                 details.version.clone(),
                 details.feature_level_max.to_string(),
-                if details.preserve_downgrade { "yes" } else { "no" }.to_owned(),
+                if details.preserve_downgrade {
+                    "yes"
+                } else {
+                    "no"
+                }
+                .to_owned(),
             ],
         };
         let table = output::table_text(
-            output::table(["NODE", "VERSION", "HIGHEST LEVEL", "PRESERVES DOWNGRADE"]).add_rows(self.0.iter().map(row)),
+            output::table(["NODE", "VERSION", "HIGHEST LEVEL", "PRESERVES DOWNGRADE"])
+                .add_rows(self.0.iter().map(row)),
         );
-        format!("{table}\nThe cluster is at feature level {}. {}", self.feature_level(), self.next_step())
+        format!(
+            "{table}\nThe cluster is at feature level {}. {}",
+            self.feature_level(),
+            self.next_step()
+        )
     }
 
     fn object(&self) -> Value {
@@ -211,7 +298,11 @@ mod tests {
     /// If node 1 leads all shards, as it may during a rolling restart, the others are ready without a link between them.
     #[test]
     fn no_restart_is_allowed_while_two_nodes_do_not_reach_each_other() {
-        let node = |from, node_id| NodeStatus { node_id, reachable: (from, node_id) != (2, 3), ..Default::default() };
+        let node = |from, node_id| NodeStatus {
+            node_id,
+            reachable: (from, node_id) != (2, 3),
+            ..Default::default()
+        };
         let answer = |from| StatusResponse {
             answering_node_id: from,
             feature_level: feature_level::MAX,

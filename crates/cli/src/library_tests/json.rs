@@ -65,7 +65,10 @@ fn call(call: &TestCall) -> Value {
         object.insert("operation".to_owned(), Value::from(step.operation.as_str()));
         insert_bytes(&mut object, "key", &step.key);
         object.insert("at_us".to_owned(), Value::from(step.at.as_micros() as u64));
-        object.insert("took_us".to_owned(), Value::from(step.took.as_micros() as u64));
+        object.insert(
+            "took_us".to_owned(),
+            Value::from(step.took.as_micros() as u64),
+        );
         object.insert("text".to_owned(), Value::from(step.text.as_str()));
         Value::from(object)
     });
@@ -74,7 +77,11 @@ fn call(call: &TestCall) -> Value {
         let mut object = Map::new();
         insert_bytes(&mut object, "key", &write.key);
         object.insert("deleted".to_owned(), Value::from(write.value.is_none()));
-        insert_bytes(&mut object, "value", write.value.as_deref().unwrap_or_default());
+        insert_bytes(
+            &mut object,
+            "value",
+            write.value.as_deref().unwrap_or_default(),
+        );
         object.insert("expires_at_ms".to_owned(), Value::from(write.expires_at_ms));
         Value::from(object)
     });

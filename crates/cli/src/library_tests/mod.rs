@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cirrus_evaluator::databases::databases_in_memory;
-use cirrus_lua_tools::testing::{MakeDatabases, TestFailure, TestFile, TestReport, TestSettings, run_tests};
+use cirrus_lua_tools::testing::{
+    MakeDatabases, TestFailure, TestFile, TestReport, TestSettings, run_tests,
+};
 use cirrus_lua_tools::{LibrarySources, Linker};
 use serde_json::Value;
 
@@ -61,13 +63,26 @@ pub(crate) fn run<'s>(
     say: &mut dyn FnMut(String) -> std::io::Result<()>,
 ) -> Result<TestRun, CommandError> {
     let began = Instant::now();
-    let mut run = TestRun { seed: options.seed, files: Vec::new(), took: Duration::ZERO };
+    let mut run = TestRun {
+        seed: options.seed,
+        files: Vec::new(),
+        took: Duration::ZERO,
+    };
     for path in files {
         let source = std::fs::read(path).map_err(|error| CommandError::local(at(path, error)))?;
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let name = path
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
         let schemas = schema_directory::beside(path)?;
-        let make_databases: MakeDatabases = Arc::new(move || databases_in_memory(Arc::clone(&schemas)));
-        let settings = TestSettings { seed: options.seed, databases: Some(make_databases), ..TestSettings::default() };
+        let make_databases: MakeDatabases =
+            Arc::new(move || databases_in_memory(Arc::clone(&schemas)));
+        let settings = TestSettings {
+            seed: options.seed,
+            databases: Some(make_databases),
+            ..TestSettings::default()
+        };
         let linker = Linker::new(sources(path), &settings.limits);
         let mut file = FileReport {
             path: path.clone(),
@@ -79,14 +94,20 @@ pub(crate) fn run<'s>(
         let file_began = Instant::now();
         let mut told = Ok(());
         let ran = run_tests(
-            TestFile { name: &name, source: &source },
+            TestFile {
+                name: &name,
+                source: &source,
+            },
             &linker,
             &settings,
             &|test| test.contains(options.filter),
             &mut |report| {
-                let title =
-                    (file.tests.is_empty() && options.progress == Progress::Every).then(|| path.display().to_string());
-                for text in title.into_iter().chain(text::progress(&file, &report, options)) {
+                let title = (file.tests.is_empty() && options.progress == Progress::Every)
+                    .then(|| path.display().to_string());
+                for text in title
+                    .into_iter()
+                    .chain(text::progress(&file, &report, options))
+                {
                     if told.is_ok() {
                         told = say(text);
                     }
@@ -115,7 +136,11 @@ impl TestRun {
 
     /// Returns the number of tests that failed and files that could not be run.
     pub(crate) fn failed(&self) -> usize {
-        let files = self.files.iter().filter(|file| file.failure.is_some()).count();
+        let files = self
+            .files
+            .iter()
+            .filter(|file| file.failure.is_some())
+            .count();
         self.tests().filter(|test| test.failure.is_some()).count() + files
     }
 

@@ -16,13 +16,27 @@ const RED: &str = "1;31";
 const FAINT: &str = "2";
 
 fn painted(text: &str, colour: &str, coloured: bool) -> String {
-    if coloured { format!("\x1b[{colour}m{text}\x1b[0m") } else { text.to_owned() }
+    if coloured {
+        format!("\x1b[{colour}m{text}\x1b[0m")
+    } else {
+        text.to_owned()
+    }
 }
 
 /// Formats the outcome of a test that has just ended. Returns `None` if `options` hide it.
-pub(super) fn progress(file: &FileReport, test: &TestReport, options: TestOptions<'_>) -> Option<String> {
-    let TestOptions { progress, coloured, show_output, .. } = options;
-    if progress == Progress::None || (progress == Progress::FailuresOnly && test.failure.is_none()) {
+pub(super) fn progress(
+    file: &FileReport,
+    test: &TestReport,
+    options: TestOptions<'_>,
+) -> Option<String> {
+    let TestOptions {
+        progress,
+        coloured,
+        show_output,
+        ..
+    } = options;
+    if progress == Progress::None || (progress == Progress::FailuresOnly && test.failure.is_none())
+    {
         return None;
     }
     let took = painted(&milliseconds(test.took), FAINT, coloured);
@@ -50,7 +64,10 @@ pub(super) fn progress(file: &FileReport, test: &TestReport, options: TestOption
 
 pub(super) fn file_failure(file: &FileReport, failure: &TestFailure, coloured: bool) -> String {
     let failed = painted("FAIL", RED, coloured);
-    let mut text = format!("{}\n  {failed}  the file cannot be run", file.path.display());
+    let mut text = format!(
+        "{}\n  {failed}  the file cannot be run",
+        file.path.display()
+    );
     push_failure(&mut text, file, failure);
     text
 }
@@ -72,12 +89,24 @@ fn push_failure(text: &mut String, file: &FileReport, failure: &TestFailure) {
         push!(text, "    {line}");
     }
     if let (Some(expected), Some(actual)) = (&failure.expected, &failure.actual) {
-        push!(text, "  expected  {}", expected.replace('\n', "\n            "));
-        push!(text, "  actual    {}", actual.replace('\n', "\n            "));
+        push!(
+            text,
+            "  expected  {}",
+            expected.replace('\n', "\n            ")
+        );
+        push!(
+            text,
+            "  actual    {}",
+            actual.replace('\n', "\n            ")
+        );
     }
     let name = file.path.file_name().unwrap_or_default().to_string_lossy();
     let is_shown = |line: Option<u32>, source: &str| line == failure.line && source == name;
-    for frame in failure.stack.iter().filter(|frame| !is_shown(Some(frame.line), &frame.source)) {
+    for frame in failure
+        .stack
+        .iter()
+        .filter(|frame| !is_shown(Some(frame.line), &frame.source))
+    {
         match &frame.function {
             Some(function) => push!(text, "  at {}:{} in {function}", frame.source, frame.line),
             None => push!(text, "  at {}:{}", frame.source, frame.line),
@@ -87,7 +116,11 @@ fn push_failure(text: &mut String, file: &FileReport, failure: &TestFailure) {
 
 /// Returns the source line at which the test failed.
 pub(super) fn source_line<'f>(file: &'f FileReport, failure: &TestFailure) -> Option<&'f str> {
-    let line = file.source.lines().nth(failure.line?.checked_sub(1)? as usize)?.trim();
+    let line = file
+        .source
+        .lines()
+        .nth(failure.line?.checked_sub(1)? as usize)?
+        .trim();
     Some(line).filter(|line| !line.is_empty())
 }
 
@@ -103,7 +136,13 @@ fn push_call(text: &mut String, call: &TestCall) {
         for step in call.steps.iter().take(STEPS_SHOWN) {
             let at = format!("  {}", step.at.as_micros());
             let took = step.took.as_micros().to_string();
-            table.add_row([at, took, step.operation.clone(), cell(&step.key), cell(step.text.as_bytes())]);
+            table.add_row([
+                at,
+                took,
+                step.operation.clone(),
+                cell(&step.key),
+                cell(step.text.as_bytes()),
+            ]);
         }
         push!(text, "{}", output::table_text(&table));
         if call.steps.len() > STEPS_SHOWN {
@@ -114,9 +153,16 @@ fn push_call(text: &mut String, call: &TestCall) {
         let key = cell(&write.key);
         match &write.value {
             None => push!(text, "  removed {key}"),
-            Some(value) if write.expires_at_ms == 0 => push!(text, "  wrote {key} = {}", cell(value)),
+            Some(value) if write.expires_at_ms == 0 => {
+                push!(text, "  wrote {key} = {}", cell(value))
+            }
             Some(value) => {
-                push!(text, "  wrote {key} = {}, expires {}", cell(value), output::time(write.expires_at_ms));
+                push!(
+                    text,
+                    "  wrote {key} = {}, expires {}",
+                    cell(value),
+                    output::time(write.expires_at_ms)
+                );
             }
         }
     }
@@ -134,14 +180,35 @@ fn push_output(text: &mut String, test: &TestReport) {
 
 pub(super) fn summary(run: &TestRun, coloured: bool) -> String {
     let mut table = output::table(["FILE", "PASSED", "FAILED", "MS"]);
-    for file in run.files.iter().filter(|file| !file.tests.is_empty() || file.failure.is_some()) {
-        let failed = file.tests.iter().filter(|test| test.failure.is_some()).count();
+    for file in run
+        .files
+        .iter()
+        .filter(|file| !file.tests.is_empty() || file.failure.is_some())
+    {
+        let failed = file
+            .tests
+            .iter()
+            .filter(|test| test.failure.is_some())
+            .count();
         let passed = file.tests.len() - failed;
-        let failed = if file.failure.is_some() { "cannot run".to_owned() } else { failed.to_string() };
-        table.add_row([file.path.display().to_string(), passed.to_string(), failed, file.took.as_millis().to_string()]);
+        let failed = if file.failure.is_some() {
+            "cannot run".to_owned()
+        } else {
+            failed.to_string()
+        };
+        table.add_row([
+            file.path.display().to_string(),
+            passed.to_string(),
+            failed,
+            file.took.as_millis().to_string(),
+        ]);
     }
     let colour = if run.failed() == 0 { GREEN } else { RED };
-    format!("\n{}\n{}", output::table_text(&table), painted(&run.total(), colour, coloured))
+    format!(
+        "\n{}\n{}",
+        output::table_text(&table),
+        painted(&run.total(), colour, coloured)
+    )
 }
 
 fn milliseconds(duration: Duration) -> String {

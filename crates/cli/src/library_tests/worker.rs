@@ -29,7 +29,12 @@ pub(crate) fn run() -> ! {
 }
 
 fn end(outcome: anyhow::Result<()>) -> ! {
-    send(Kind::End(outcome.err().map(|error| format!("{error:#}")).unwrap_or_default()));
+    send(Kind::End(
+        outcome
+            .err()
+            .map(|error| format!("{error:#}"))
+            .unwrap_or_default(),
+    ));
     std::process::exit(0)
 }
 
@@ -41,8 +46,13 @@ fn watch() -> anyhow::Result<()> {
     let node = parent_id();
     while parent_id() == node {
         let status = std::fs::read_to_string("/proc/self/status").context("/proc/self/status")?;
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"));
-        let resident_kib: u64 = resident.context("/proc/self/status lacks VmRSS")?.trim().parse()?;
+        let resident = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"));
+        let resident_kib: u64 = resident
+            .context("/proc/self/status lacks VmRSS")?
+            .trim()
+            .parse()?;
         anyhow::ensure!(
             resident_kib <= MEMORY_MAX_MIB * 1024,
             "the tests used more than {MEMORY_MAX_MIB} MiB of memory"
@@ -56,17 +66,32 @@ fn test() -> anyhow::Result<()> {
     let (job, mut schemas) = (receive::<TestJob>()?, BTreeMap::new());
     let request = job.request.context("the job has no request")?;
     for stored in job.schemas {
-        let schema = schema_directory::declare(stored.clone()).with_context(|| format!("schema {}", stored.dbname))?;
+        let schema = schema_directory::declare(stored.clone())
+            .with_context(|| format!("schema {}", stored.dbname))?;
         schemas.insert(stored.dbname, schema);
     }
     let schemas = Arc::new(schemas);
     let make_databases: MakeDatabases = Arc::new(move || databases_in_memory(schemas.clone()));
-    let settings = TestSettings { databases: Some(make_databases), ..TestSettings::default() };
+    let settings = TestSettings {
+        databases: Some(make_databases),
+        ..TestSettings::default()
+    };
     let (name, sources) = (format!("{}_test.lua", request.name), NodeSources(&request));
-    let (file, linker) = (TestFile { name: &name, source: &request.tests }, Linker::new(&sources, &settings.limits));
+    let (file, linker) = (
+        TestFile {
+            name: &name,
+            source: &request.tests,
+        },
+        Linker::new(&sources, &settings.limits),
+    );
     let ran = run_tests(file, &linker, &settings, &|_| true, &mut |report| {
-        let verdict =
-            report.failure.map_or(TestResult { passed: true, ..Default::default() }, |failure| failed(*failure));
+        let verdict = report.failure.map_or(
+            TestResult {
+                passed: true,
+                ..Default::default()
+            },
+            |failure| failed(*failure),
+        );
         send(Kind::Result(TestResult {
             name: report.name,
             took_us: report.took.as_micros() as u64,
@@ -80,8 +105,22 @@ fn test() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn failed(TestFailure { message, line, expected, actual, .. }: TestFailure) -> TestResult {
-    TestResult { message, line: line.unwrap_or(0), expected, actual, ..TestResult::default() }
+fn failed(
+    TestFailure {
+        message,
+        line,
+        expected,
+        actual,
+        ..
+    }: TestFailure,
+) -> TestResult {
+    TestResult {
+        message,
+        line: line.unwrap_or(0),
+        expected,
+        actual,
+        ..TestResult::default()
+    }
 }
 
 /// The library in the request, and the others from the node.
@@ -92,12 +131,23 @@ impl LibrarySources for NodeSources<'_> {
         if name == self.0.name && version.is_none() {
             return Ok(self.0.source.clone());
         }
-        send(Kind::GetLibrary(GetLibraryRequest { name: name.to_owned(), version: version.unwrap_or(0) }));
+        send(Kind::GetLibrary(GetLibraryRequest {
+            name: name.to_owned(),
+            version: version.unwrap_or(0),
+        }));
         match receive().map_err(Failure::internal)? {
-            GetLibraryResponse { library: Some(_), source } => Ok(source),
+            GetLibraryResponse {
+                library: Some(_),
+                source,
+            } => Ok(source),
             _ => {
-                let version = version.map(|version| format!("@{version}")).unwrap_or_default();
-                Err(Failure::new(Reason::LibraryNotFound, format!("there is no library {name}{version}")))
+                let version = version
+                    .map(|version| format!("@{version}"))
+                    .unwrap_or_default();
+                Err(Failure::new(
+                    Reason::LibraryNotFound,
+                    format!("there is no library {name}{version}"),
+                ))
             }
         }
     }
@@ -113,9 +163,16 @@ fn receive<M: Message + Default>() -> anyhow::Result<M> {
 
 /// Ends the process if the node no longer reads, since nobody else could be told.
 fn send(kind: Kind) {
-    let (encoded, mut output) = (TestWorkerMessage { kind: Some(kind) }.encode_to_vec(), io::stdout().lock());
+    let (encoded, mut output) = (
+        TestWorkerMessage { kind: Some(kind) }.encode_to_vec(),
+        io::stdout().lock(),
+    );
     let framed = [&(encoded.len() as u32).to_be_bytes()[..], &encoded].concat();
-    if output.write_all(&framed).and_then(|()| output.flush()).is_err() {
+    if output
+        .write_all(&framed)
+        .and_then(|()| output.flush())
+        .is_err()
+    {
         std::process::exit(1);
     }
 }

@@ -3,8 +3,8 @@
 use cirrus_client::v1::live_query::Query;
 use cirrus_client::v1::write_condition::Kind;
 use cirrus_client::v1::{
-    CallRequest, DeleteRequest, GetRequest, IncrementRequest, PutRequest, ScanRequest, SqlDatabase, SqlExecuteRequest,
-    SqlQueryRequest, WriteCondition,
+    CallRequest, DeleteRequest, GetRequest, IncrementRequest, PutRequest, ScanRequest, SqlDatabase,
+    SqlExecuteRequest, SqlQueryRequest, WriteCondition,
 };
 use cirrus_client::{Client, ClientConfig, Credentials, Failure};
 use pyo3::IntoPyObjectExt as _;
@@ -39,9 +39,16 @@ pub(crate) fn connect(
     let environment = Credentials::from_environment();
     let directory = directory.or(environment.directory.clone());
     let credentials = if token.is_some() || password.is_some() {
-        Credentials { directory, token, password }
+        Credentials {
+            directory,
+            token,
+            password,
+        }
     } else {
-        Credentials { directory, ..environment }
+        Credentials {
+            directory,
+            ..environment
+        }
     };
     let timeout = seconds(timeout, "timeout")?;
     let defaults = ClientConfig::new(endpoints);
@@ -53,12 +60,16 @@ pub(crate) fn connect(
         ..defaults
     };
     let connecting = async move { Client::connect(config.with_credentials(&credentials)?).await };
-    Ok(Request::new(connecting, |py, client| Connection::new(client).into_py_any(py)))
+    Ok(Request::new(connecting, |py, client| {
+        Connection::new(client).into_py_any(py)
+    }))
 }
 
 impl Connection {
     fn new(client: Client) -> Self {
-        Connection { client: OfProcess::new(client) }
+        Connection {
+            client: OfProcess::new(client),
+        }
     }
 
     fn client(&self) -> PyResult<Client> {
@@ -67,13 +78,21 @@ impl Connection {
 }
 
 /// Returns the condition of a write, if there is one. Fails if the arguments set more than one condition.
-fn condition(if_absent: bool, if_present: bool, if_version: Option<u64>) -> PyResult<Option<WriteCondition>> {
+fn condition(
+    if_absent: bool,
+    if_present: bool,
+    if_version: Option<u64>,
+) -> PyResult<Option<WriteCondition>> {
     let kind = match (if_absent, if_present, if_version) {
         (false, false, None) => return Ok(None),
         (true, false, None) => Kind::IfAbsent(true),
         (false, true, None) => Kind::IfPresent(true),
         (false, false, Some(version)) => Kind::IfVersion(version),
-        _ => return Err(PyTypeError::new_err("only one of if_absent, if_present and if_version may be given")),
+        _ => {
+            return Err(PyTypeError::new_err(
+                "only one of if_absent, if_present and if_version may be given",
+            ));
+        }
     };
     Ok(Some(WriteCondition { kind: Some(kind) }))
 }
@@ -81,7 +100,9 @@ fn condition(if_absent: bool, if_present: bool, if_version: Option<u64>) -> PyRe
 #[pymethods]
 impl Connection {
     fn with_timeout(&self, timeout: f64) -> PyResult<Self> {
-        Ok(Connection::new(self.client()?.with_timeout(seconds(timeout, "timeout")?)))
+        Ok(Connection::new(
+            self.client()?.with_timeout(seconds(timeout, "timeout")?),
+        ))
     }
 
     fn set_token(&self, token: &str) -> PyResult<()> {
@@ -94,14 +115,27 @@ impl Connection {
     /// Returns None if the key has no value. Otherwise returns a tuple: value, version, expiry in Unix seconds or None, and flags.
     fn get(&self, key: Raw, consistency_name: Option<&str>) -> PyResult<Request> {
         let client = self.client()?;
-        let request = GetRequest { key: key.0, consistency: consistency(consistency_name)? };
-        Ok(Request::new(async move { client.raw().send(request).await }, |py, answer| {
-            if !answer.found {
-                return Ok(py.None());
-            }
-            let expires_at = (answer.expires_at_ms > 0).then(|| answer.expires_at_ms as f64 / 1000.0);
-            (PyBytes::new(py, &answer.value), answer.version, expires_at, answer.flags).into_py_any(py)
-        }))
+        let request = GetRequest {
+            key: key.0,
+            consistency: consistency(consistency_name)?,
+        };
+        Ok(Request::new(
+            async move { client.raw().send(request).await },
+            |py, answer| {
+                if !answer.found {
+                    return Ok(py.None());
+                }
+                let expires_at =
+                    (answer.expires_at_ms > 0).then(|| answer.expires_at_ms as f64 / 1000.0);
+                (
+                    PyBytes::new(py, &answer.value),
+                    answer.version,
+                    expires_at,
+                    answer.flags,
+                )
+                    .into_py_any(py)
+            },
+        ))
     }
 
     /// Returns the new version.
@@ -119,10 +153,21 @@ impl Connection {
         let client = self.client()?;
         let condition = condition(if_absent, if_present, if_version)?;
         let ttl_ms = ttl_ms(ttl)?;
-        let request = PutRequest { key: key.0, value: value.0, ttl_ms, flags, condition, request_id: None };
+        let request = PutRequest {
+            key: key.0,
+            value: value.0,
+            ttl_ms,
+            flags,
+            condition,
+            request_id: None,
+        };
         let work = async move {
             let answer = client.raw().send(request).await?;
-            if answer.applied { Ok(answer.version) } else { Err(Failure::condition_failed(answer.version).into()) }
+            if answer.applied {
+                Ok(answer.version)
+            } else {
+                Err(Failure::condition_failed(answer.version).into())
+            }
         };
         Ok(Request::new(work, |py, version| version.into_py_any(py)))
     }
@@ -131,7 +176,11 @@ impl Connection {
     fn delete(&self, key: Raw, if_version: Option<u64>) -> PyResult<Request> {
         let client = self.client()?;
         let condition = condition(false, false, if_version)?;
-        let request = DeleteRequest { key: key.0, condition, request_id: None };
+        let request = DeleteRequest {
+            key: key.0,
+            condition,
+            request_id: None,
+        };
         let work = async move {
             let answer = client.raw().send(request).await?;
             match (answer.deleted, if_version) {
@@ -146,9 +195,16 @@ impl Connection {
     fn incr(&self, key: Raw, delta: &Bound<'_, PyInt>, ttl: Option<f64>) -> PyResult<Request> {
         let client = self.client()?;
         let delta = whole(delta, "delta")?;
-        let request = IncrementRequest { key: key.0, delta, ttl_ms: ttl_ms(ttl)?, request_id: None };
+        let request = IncrementRequest {
+            key: key.0,
+            delta,
+            ttl_ms: ttl_ms(ttl)?,
+            request_id: None,
+        };
         let work = async move { client.raw().send(request).await };
-        Ok(Request::new(work, |py, answer| answer.value.into_py_any(py)))
+        Ok(Request::new(work, |py, answer| {
+            answer.value.into_py_any(py)
+        }))
     }
 
     fn scan(
@@ -161,7 +217,9 @@ impl Connection {
         consistency_name: Option<&str>,
     ) -> PyResult<Pages> {
         if limit == Some(0) {
-            return Err(PyValueError::new_err("limit must be at least 1, or None for all"));
+            return Err(PyValueError::new_err(
+                "limit must be at least 1, or None for all",
+            ));
         }
         let request = ScanRequest {
             start: start.0,
@@ -185,19 +243,26 @@ impl Connection {
         consistency_name: Option<&str>,
     ) -> PyResult<Request> {
         let client = self.client()?;
-        let request =
-            CallRequest { consistency: consistency(consistency_name)?, ..call_request(procedure, keys, arguments)? };
+        let request = CallRequest {
+            consistency: consistency(consistency_name)?,
+            ..call_request(procedure, keys, arguments)?
+        };
         let work = async move { client.raw().send(request).await };
-        Ok(Request::new(work, move |py, answer| from_lua(py, answer.value.unwrap_or_default(), as_bytes)))
+        Ok(Request::new(work, move |py, answer| {
+            from_lua(py, answer.value.unwrap_or_default(), as_bytes)
+        }))
     }
 
     /// Returns the changes and their first position, once no change can be missed.
     fn watch(&self, prefix: Raw, position: String) -> PyResult<Request> {
         let client = self.client()?;
-        Ok(Request::new(async move { client.watch_from(prefix.0, &position).await }, |py, watch| {
-            let position = watch.position().to_owned();
-            (Changes::new(watch), position).into_py_any(py)
-        }))
+        Ok(Request::new(
+            async move { client.watch_from(prefix.0, &position).await },
+            |py, watch| {
+                let position = watch.position().to_owned();
+                (Changes::new(watch), position).into_py_any(py)
+            },
+        ))
     }
 
     fn live_call(
@@ -207,34 +272,80 @@ impl Connection {
         arguments: &Bound<'_, PyTuple>,
         as_bytes: bool,
     ) -> PyResult<Results> {
-        Ok(Results::new(self.client()?.raw().live(Query::Call(call_request(procedure, keys, arguments)?)), as_bytes))
+        Ok(Results::new(
+            self.client()?
+                .raw()
+                .live(Query::Call(call_request(procedure, keys, arguments)?)),
+            as_bytes,
+        ))
     }
 
-    fn live_query(&self, user: Raw, dbname: String, dbfile: u32, statement: Statement) -> PyResult<Results> {
-        let database = Some(SqlDatabase { dbfile, user: user.0, dbname });
-        let request = SqlQueryRequest { database, statements: vec![statement.0], consistency: 0 };
-        Ok(Results::new(self.client()?.raw().live(Query::Sql(request)), false))
+    fn live_query(
+        &self,
+        user: Raw,
+        dbname: String,
+        dbfile: u32,
+        statement: Statement,
+    ) -> PyResult<Results> {
+        let database = Some(SqlDatabase {
+            dbfile,
+            user: user.0,
+            dbname,
+        });
+        let request = SqlQueryRequest {
+            database,
+            statements: vec![statement.0],
+            consistency: 0,
+        };
+        Ok(Results::new(
+            self.client()?.raw().live(Query::Sql(request)),
+            false,
+        ))
     }
 
     /// Returns the library's new version.
     fn upload(&self, name: String, source: Raw) -> PyResult<Request> {
         let client = self.client()?;
         let work = async move { client.admin().upload_library(name, source.0).await };
-        Ok(Request::new(work, |py, library| library.version.into_py_any(py)))
+        Ok(Request::new(work, |py, library| {
+            library.version.into_py_any(py)
+        }))
     }
 
     /// Runs statements as one transaction. Returns the arguments of `cirrus.Rows` for each statement.
-    fn execute(&self, user: Raw, dbname: String, dbfile: u32, statements: Vec<Statement>) -> PyResult<Request> {
+    fn execute(
+        &self,
+        user: Raw,
+        dbname: String,
+        dbfile: u32,
+        statements: Vec<Statement>,
+    ) -> PyResult<Request> {
         let client = self.client()?;
-        let database = Some(SqlDatabase { dbfile, user: user.0, dbname });
-        let statements = statements.into_iter().map(|statement| statement.0).collect();
-        let request = SqlExecuteRequest { database, statements, request_id: None };
+        let database = Some(SqlDatabase {
+            dbfile,
+            user: user.0,
+            dbname,
+        });
+        let statements = statements
+            .into_iter()
+            .map(|statement| statement.0)
+            .collect();
+        let request = SqlExecuteRequest {
+            database,
+            statements,
+            request_id: None,
+        };
         let work = async move { client.raw().send(request).await };
         Ok(Request::new(work, |py, answer| results(py, answer.results)))
     }
 
     fn sql_connection(&self, user: Raw, dbname: String, dbfile: u32) -> PyResult<SqlConnection> {
-        Ok(SqlConnection::new(self.client()?.database(user.0, dbname).in_dbfile(dbfile).connect()))
+        Ok(SqlConnection::new(
+            self.client()?
+                .database(user.0, dbname)
+                .in_dbfile(dbfile)
+                .connect(),
+        ))
     }
 
     /// Like `execute`, but for one read-only statement.
@@ -247,18 +358,41 @@ impl Connection {
         consistency_name: Option<&str>,
     ) -> PyResult<Request> {
         let client = self.client()?;
-        let database = Some(SqlDatabase { dbfile, user: user.0, dbname });
-        let request =
-            SqlQueryRequest { database, statements: vec![statement.0], consistency: consistency(consistency_name)? };
+        let database = Some(SqlDatabase {
+            dbfile,
+            user: user.0,
+            dbname,
+        });
+        let request = SqlQueryRequest {
+            database,
+            statements: vec![statement.0],
+            consistency: consistency(consistency_name)?,
+        };
         let work = async move { client.raw().send(request).await };
         Ok(Request::new(work, |py, answer| results(py, answer.results)))
     }
 }
 
-fn call_request(procedure: String, keys: Vec<Raw>, arguments: &Bound<'_, PyTuple>) -> PyResult<CallRequest> {
+fn call_request(
+    procedure: String,
+    keys: Vec<Raw>,
+    arguments: &Bound<'_, PyTuple>,
+) -> PyResult<CallRequest> {
     let mut keys = keys.into_iter().map(|key| key.0);
-    let key = keys.next().ok_or_else(|| PyValueError::new_err("a call needs at least one key"))?;
-    let values = arguments.iter().zip(0..).map(|(value, at)| to_lua(&value, &format!("argument {at}"), 0));
+    let key = keys
+        .next()
+        .ok_or_else(|| PyValueError::new_err("a call needs at least one key"))?;
+    let values = arguments
+        .iter()
+        .zip(0..)
+        .map(|(value, at)| to_lua(&value, &format!("argument {at}"), 0));
     let (more_keys, values) = (keys.collect(), values.collect::<PyResult<_>>()?);
-    Ok(CallRequest { procedure, key, more_keys, values, typed_result: true, ..Default::default() })
+    Ok(CallRequest {
+        procedure,
+        key,
+        more_keys,
+        values,
+        typed_result: true,
+        ..Default::default()
+    })
 }

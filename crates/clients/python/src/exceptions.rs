@@ -16,10 +16,22 @@ fn build<'py>(py: Python<'py>, error: &ClientError) -> PyResult<Bound<'py, PyAny
     }
     let code = error.code_name();
     let may_pass = match &error.failure {
-        Some(failure) => matches!(failure.advice(), Advice::Retry | Advice::RetryElsewhere | Advice::OutcomeUnknown),
+        Some(failure) => matches!(
+            failure.advice(),
+            Advice::Retry | Advice::RetryElsewhere | Advice::OutcomeUnknown
+        ),
         // No node reported a failure, so only the status code is known.
         None => matches!(code, "UNAVAILABLE" | "DEADLINE_EXCEEDED" | "CANCELLED"),
     };
-    let arguments = (error.reason_name(), code, may_pass, &error.message, metadata, error.outcome_unknown);
-    py.import("cirrus._errors")?.getattr("exception")?.call1(arguments)
+    let arguments = (
+        error.reason_name(),
+        code,
+        may_pass,
+        &error.message,
+        metadata,
+        error.outcome_unknown,
+    );
+    py.import("cirrus._errors")?
+        .getattr("exception")?
+        .call1(arguments)
 }

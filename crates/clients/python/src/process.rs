@@ -21,7 +21,11 @@ pub(crate) fn runtime(_attached: Python<'_>) -> PyResult<&'static Runtime> {
     }
     // One thread is enough for the sockets, since Python itself runs on one. The runtime is leaked, so that a forked process never drops
     // its parent's.
-    let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("cirrus").enable_all().build()?;
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_name("cirrus")
+        .enable_all()
+        .build()?;
     let runtime: &'static Runtime = Box::leak(Box::new(runtime));
     *kept = Some((process, runtime));
     Ok(runtime)
@@ -36,25 +40,37 @@ pub(crate) struct OfProcess<T> {
 
 impl<T> OfProcess<T> {
     pub(crate) fn new(value: T) -> Self {
-        OfProcess { owner: std::process::id(), value: Some(value) }
+        OfProcess {
+            owner: std::process::id(),
+            value: Some(value),
+        }
     }
 
     fn check(&self) -> PyResult<()> {
         if self.owner == std::process::id() {
             return Ok(());
         }
-        let problem = format!("this client belongs to process {}, which forked; connect again in this one", self.owner);
+        let problem = format!(
+            "this client belongs to process {}, which forked; connect again in this one",
+            self.owner
+        );
         Err(PyRuntimeError::new_err(problem))
     }
 
     pub(crate) fn get(&self) -> PyResult<&T> {
         self.check()?;
-        Ok(self.value.as_ref().expect("invariant: only `take`, which consumes it, and `drop` empty it"))
+        Ok(self
+            .value
+            .as_ref()
+            .expect("invariant: only `take`, which consumes it, and `drop` empty it"))
     }
 
     pub(crate) fn take(mut self) -> PyResult<T> {
         self.check()?;
-        Ok(self.value.take().expect("invariant: only `take`, which consumes it, and `drop` empty it"))
+        Ok(self
+            .value
+            .take()
+            .expect("invariant: only `take`, which consumes it, and `drop` empty it"))
     }
 }
 

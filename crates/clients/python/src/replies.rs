@@ -69,7 +69,13 @@ impl Replies {
         let (woken, wake) = UnixStream::pair()?;
         woken.set_nonblocking(true)?;
         wake.set_nonblocking(true)?;
-        Ok(Replies { inbox: Arc::new(Inbox { ended: Mutex::new(Vec::new()), wake }), woken })
+        Ok(Replies {
+            inbox: Arc::new(Inbox {
+                ended: Mutex::new(Vec::new()),
+                wake,
+            }),
+            woken,
+        })
     }
 
     fn fileno(&self) -> i32 {

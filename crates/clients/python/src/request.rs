@@ -35,13 +35,19 @@ impl Request {
         work: impl Future<Output = Result<T, ClientError>> + Send + 'static,
         convert: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
     ) -> Self {
-        let work = work.map(|ended| ended.map(|answer| Box::new(move |py: Python<'_>| convert(py, answer)) as Answer));
-        Request { work: Mutex::new(Some(OfProcess::new(work.boxed()))), task: Mutex::new(None) }
+        let work = work.map(|ended| {
+            ended.map(|answer| Box::new(move |py: Python<'_>| convert(py, answer)) as Answer)
+        });
+        Request {
+            work: Mutex::new(Some(OfProcess::new(work.boxed()))),
+            task: Mutex::new(None),
+        }
     }
 
     fn take(&self) -> PyResult<Work> {
         let work = self.work.lock().take();
-        work.ok_or_else(|| PyRuntimeError::new_err("this request was sent already"))?.take()
+        work.ok_or_else(|| PyRuntimeError::new_err("this request was sent already"))?
+            .take()
     }
 }
 
@@ -52,7 +58,8 @@ impl Request {
         let mut work = self.take()?;
         let runtime = runtime(py)?;
         loop {
-            match py.detach(|| runtime.block_on(async { timeout(SIGNALS_EVERY, &mut work).await })) {
+            match py.detach(|| runtime.block_on(async { timeout(SIGNALS_EVERY, &mut work).await }))
+            {
                 Ok(Ok(answer)) => return answer(py),
                 Ok(Err(error)) => return Err(exception(py, &error)),
                 Err(_) => py.check_signals()?,

@@ -32,8 +32,14 @@ struct Progress {
 
 impl Pages {
     pub(crate) fn new(scan: Pairs, keys_only: bool) -> Self {
-        let progress = Progress { pairs: scan.ready_chunks(PAGE), failed: None };
-        Pages { scan: OfProcess::new(Arc::new(Mutex::new(progress))), keys_only }
+        let progress = Progress {
+            pairs: scan.ready_chunks(PAGE),
+            failed: None,
+        };
+        Pages {
+            scan: OfProcess::new(Arc::new(Mutex::new(progress))),
+            keys_only,
+        }
     }
 }
 
@@ -45,12 +51,22 @@ impl Pages {
         let keys_only = self.keys_only;
         let page = async move { scan.lock().await.next().await };
         Ok(Request::new(page, move |py, page| {
-            let Some(page) = page else { return Ok(py.None()) };
+            let Some(page) = page else {
+                return Ok(py.None());
+            };
             let key = |pair: &KeyValuePair| PyBytes::new(py, &pair.key);
             if keys_only {
-                return Ok(page.iter().map(key).collect::<Vec<_>>().into_pyobject(py)?.unbind());
+                return Ok(page
+                    .iter()
+                    .map(key)
+                    .collect::<Vec<_>>()
+                    .into_pyobject(py)?
+                    .unbind());
             }
-            let pairs: Vec<_> = page.iter().map(|pair| (key(pair), PyBytes::new(py, &pair.value))).collect();
+            let pairs: Vec<_> = page
+                .iter()
+                .map(|pair| (key(pair), PyBytes::new(py, &pair.value)))
+                .collect();
             Ok(pairs.into_pyobject(py)?.unbind())
         }))
     }
@@ -61,7 +77,9 @@ impl Progress {
         if let Some(error) = self.failed.take() {
             return Err(error);
         }
-        let Some(ready) = self.pairs.next().await else { return Ok(None) };
+        let Some(ready) = self.pairs.next().await else {
+            return Ok(None);
+        };
         let mut page = Vec::with_capacity(ready.len());
         for pair in ready {
             match pair {

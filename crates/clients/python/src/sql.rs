@@ -17,23 +17,38 @@ impl<'py> FromPyObject<'_, 'py> for Statement {
 
     fn extract(value: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
         let Ok((sql, given)) = value.extract::<(String, Bound<'py, PyAny>)>() else {
-            return Err(PyTypeError::new_err("a statement must be a str, or a tuple of a str and its parameters"));
+            return Err(PyTypeError::new_err(
+                "a statement must be a str, or a tuple of a str and its parameters",
+            ));
         };
-        let mut statement = SqlStatement { sql, ..Default::default() };
+        let mut statement = SqlStatement {
+            sql,
+            ..Default::default()
+        };
         if let Ok(named) = given.cast::<PyDict>() {
             for (name, value) in named {
                 let name: String = name.extract()?;
                 let value = Some(cell(&value, &format!("parameter {name:?}"))?);
-                let name = if name.starts_with([':', '@', '$']) { name } else { format!(":{name}") };
-                statement.named_parameters.push(SqlNamedParameter { name, value });
+                let name = if name.starts_with([':', '@', '$']) {
+                    name
+                } else {
+                    format!(":{name}")
+                };
+                statement
+                    .named_parameters
+                    .push(SqlNamedParameter { name, value });
             }
         } else if given.is_instance_of::<PyList>() || given.is_instance_of::<PyTuple>() {
             for (value, number) in given.try_iter()?.zip(1..) {
-                statement.parameters.push(cell(&value?, &format!("parameter {number}"))?);
+                statement
+                    .parameters
+                    .push(cell(&value?, &format!("parameter {number}"))?);
             }
         } else {
             let kind = given.get_type().name()?;
-            return Err(PyTypeError::new_err(format!("parameters must be a list, a tuple or a dict, not {kind}")));
+            return Err(PyTypeError::new_err(format!(
+                "parameters must be a list, a tuple or a dict, not {kind}"
+            )));
         }
         Ok(Statement(statement))
     }
@@ -52,14 +67,18 @@ fn cell(value: &Bound<'_, PyAny>, name: &str) -> PyResult<SqlCell> {
         Kind::Blob(bytes)
     } else {
         let kind = value.get_type().name()?;
-        return Err(PyTypeError::new_err(format!("{name} must be None, int, float, str or bytes, not {kind}")));
+        return Err(PyTypeError::new_err(format!(
+            "{name} must be None, int, float, str or bytes, not {kind}"
+        )));
     };
     Ok(SqlCell { kind: Some(kind) })
 }
 
 fn value(py: Python<'_>, cell: SqlCell) -> PyResult<Py<PyAny>> {
     match cell.kind {
-        None => Err(PyValueError::new_err("a cell has a type that this version of the package does not know")),
+        None => Err(PyValueError::new_err(
+            "a cell has a type that this version of the package does not know",
+        )),
         Some(Kind::Null(_)) => Ok(py.None()),
         Some(Kind::Int64(number)) => number.into_py_any(py),
         Some(Kind::Double(number)) => number.into_py_any(py),
@@ -73,10 +92,29 @@ pub(crate) fn results(py: Python<'_>, results: Vec<SqlResult>) -> PyResult<Py<Py
     let result = |result: SqlResult| {
         let columns = PyTuple::new(py, result.columns.into_iter().map(|column| column.name))?;
         let row = |cells: Vec<SqlCell>| {
-            PyTuple::new(py, cells.into_iter().map(|cell| value(py, cell)).collect::<PyResult<Vec<_>>>()?)
+            PyTuple::new(
+                py,
+                cells
+                    .into_iter()
+                    .map(|cell| value(py, cell))
+                    .collect::<PyResult<Vec<_>>>()?,
+            )
         };
-        let rows = result.rows.into_iter().map(|found| row(found.cells)).collect::<PyResult<Vec<_>>>()?;
-        Ok((columns, rows, result.affected_rows, result.last_insert_rowid))
+        let rows = result
+            .rows
+            .into_iter()
+            .map(|found| row(found.cells))
+            .collect::<PyResult<Vec<_>>>()?;
+        Ok((
+            columns,
+            rows,
+            result.affected_rows,
+            result.last_insert_rowid,
+        ))
     };
-    results.into_iter().map(result).collect::<PyResult<Vec<_>>>()?.into_py_any(py)
+    results
+        .into_iter()
+        .map(result)
+        .collect::<PyResult<Vec<_>>>()?
+        .into_py_any(py)
 }

@@ -37,6 +37,9 @@ impl SqlConnection {
 
     fn close(&self) -> PyResult<Request> {
         let connection = Arc::clone(self.0.get()?);
-        Ok(Request::new(async move { connection.lock().await.close().await }, |py, ()| Ok(py.None())))
+        Ok(Request::new(
+            async move { connection.lock().await.close().await },
+            |py, ()| Ok(py.None()),
+        ))
     }
 }

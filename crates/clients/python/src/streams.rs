@@ -35,9 +35,11 @@ impl Changes {
         };
         Ok(Request::new(work, |py, (events, position)| {
             let change = |event: &Event| match event {
-                Event::Put(entry) => {
-                    (PyBytes::new(py, &entry.key), Some(PyBytes::new(py, &entry.value)), entry.version)
-                }
+                Event::Put(entry) => (
+                    PyBytes::new(py, &entry.key),
+                    Some(PyBytes::new(py, &entry.value)),
+                    entry.version,
+                ),
                 Event::Delete(key) => (PyBytes::new(py, key), None, 0),
             };
             (events.iter().map(change).collect::<Vec<_>>(), position).into_py_any(py)
@@ -54,7 +56,10 @@ pub(crate) struct Results {
 
 impl Results {
     pub(crate) fn new(results: LiveResults, as_bytes: bool) -> Self {
-        Results { results: OfProcess::new(Arc::new(Mutex::new(results))), as_bytes }
+        Results {
+            results: OfProcess::new(Arc::new(Mutex::new(results))),
+            as_bytes,
+        }
     }
 }
 
@@ -63,14 +68,23 @@ impl Results {
     /// Requests the next result, in the form in which `query` or `call` returns it.
     fn next(&self) -> PyResult<Request> {
         let (live, as_bytes) = (Arc::clone(self.results.get()?), self.as_bytes);
-        Ok(Request::new(async move { live.lock().await.next().await }, move |py, result| match result {
-            LiveResult::Sql(answer) => results(py, answer.results),
-            LiveResult::Call(answer) => from_lua(py, answer.value.unwrap_or_default(), as_bytes),
-        }))
+        Ok(Request::new(
+            async move { live.lock().await.next().await },
+            move |py, result| match result {
+                LiveResult::Sql(answer) => results(py, answer.results),
+                LiveResult::Call(answer) => {
+                    from_lua(py, answer.value.unwrap_or_default(), as_bytes)
+                }
+            },
+        ))
     }
 
     /// Whether no further result can come. That is not so while somebody waits for one.
     fn has_ended(&self) -> PyResult<bool> {
-        Ok(self.results.get()?.try_lock().is_ok_and(|results| results.has_ended()))
+        Ok(self
+            .results
+            .get()?
+            .try_lock()
+            .is_ok_and(|results| results.has_ended()))
     }
 }

@@ -8,7 +8,9 @@ use cirrus_client::v1::{LuaList, LuaMap, LuaMapEntry, LuaValue, ReadConsistency}
 use cirrus_proto::value::VALUE_DEPTH_MAX;
 use pyo3::exceptions::{PyOverflowError, PyTypeError, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyByteArray, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
+use pyo3::types::{
+    PyBool, PyByteArray, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple,
+};
 use pyo3::{Borrowed, IntoPyObjectExt as _};
 
 /// A key or a value. Python passes bytes, which are unchanged, or a str, which is encoded in UTF-8.
@@ -20,7 +22,10 @@ impl<'py> FromPyObject<'_, 'py> for Raw {
     fn extract(value: Borrowed<'_, 'py, PyAny>) -> PyResult<Self> {
         match raw(&value)? {
             Some(bytes) => Ok(Raw(bytes)),
-            None => Err(PyTypeError::new_err(format!("must be str or bytes, not {}", value.get_type().name()?))),
+            None => Err(PyTypeError::new_err(format!(
+                "must be str or bytes, not {}",
+                value.get_type().name()?
+            ))),
         }
     }
 }
@@ -33,18 +38,29 @@ pub(crate) fn raw(value: &Bound<'_, PyAny>) -> PyResult<Option<Bytes>> {
     if let Ok(text) = value.cast::<PyString>() {
         return Ok(Some(text.to_cow()?.into_owned().into()));
     }
-    Ok(value.cast::<PyByteArray>().ok().map(|bytes| bytes.to_vec().into()))
+    Ok(value
+        .cast::<PyByteArray>()
+        .ok()
+        .map(|bytes| bytes.to_vec().into()))
 }
 
 /// Converts a whole number. `what` is its name in the error for a number that is too large.
 pub(crate) fn whole(number: &Bound<'_, PyInt>, what: &str) -> PyResult<i64> {
-    number.extract().map_err(|_| PyOverflowError::new_err(format!("{what} does not fit in a signed 64-bit number")))
+    number.extract().map_err(|_| {
+        PyOverflowError::new_err(format!("{what} does not fit in a signed 64-bit number"))
+    })
 }
 
 /// Converts a number of seconds, which must be above 0.
 pub(crate) fn seconds(value: f64, name: &str) -> PyResult<Duration> {
-    let duration = Duration::try_from_secs_f64(value).ok().filter(|duration| !duration.is_zero());
-    duration.ok_or_else(|| PyValueError::new_err(format!("{name} must be a number of seconds above 0, got {value}")))
+    let duration = Duration::try_from_secs_f64(value)
+        .ok()
+        .filter(|duration| !duration.is_zero());
+    duration.ok_or_else(|| {
+        PyValueError::new_err(format!(
+            "{name} must be a number of seconds above 0, got {value}"
+        ))
+    })
 }
 
 /// Converts seconds to milliseconds, rounded up. Returns 0 for a value that never expires.
@@ -62,7 +78,8 @@ pub(crate) fn consistency(name: Option<&str>) -> PyResult<i32> {
         Some("lease") => ReadConsistency::Lease,
         Some("stale") => ReadConsistency::Stale,
         Some(other) => {
-            let problem = format!("consistency must be 'linearizable', 'lease' or 'stale', got {other:?}");
+            let problem =
+                format!("consistency must be 'linearizable', 'lease' or 'stale', got {other:?}");
             return Err(PyValueError::new_err(problem));
         }
     };
@@ -100,9 +117,14 @@ pub(crate) fn to_lua(value: &Bound<'_, PyAny>, name: &str, depth: usize) -> PyRe
         let entry = |(key, value): (Bound<'_, PyAny>, Bound<'_, PyAny>)| {
             let Some(key) = raw(&key)? else {
                 let kind = key.get_type().name()?;
-                return Err(PyTypeError::new_err(format!("{name}: a dict's keys must be str or bytes, not {kind}")));
+                return Err(PyTypeError::new_err(format!(
+                    "{name}: a dict's keys must be str or bytes, not {kind}"
+                )));
             };
-            Ok(LuaMapEntry { key, value: Some(to_lua(&value, name, depth + 1)?) })
+            Ok(LuaMapEntry {
+                key,
+                value: Some(to_lua(&value, name, depth + 1)?),
+            })
         };
         let entries = map.iter().map(entry).collect::<PyResult<_>>()?;
         return Ok(Kind::Map(LuaMap { entries }).into());
@@ -124,14 +146,19 @@ fn text(py: Python<'_>, bytes: &[u8], as_bytes: bool) -> PyResult<Py<PyAny>> {
 /// Converts a procedure's result.
 pub(crate) fn from_lua(py: Python<'_>, value: LuaValue, as_bytes: bool) -> PyResult<Py<PyAny>> {
     match value.kind {
-        None => Err(PyValueError::new_err("the result has a type that this version of the package does not know")),
+        None => Err(PyValueError::new_err(
+            "the result has a type that this version of the package does not know",
+        )),
         Some(Kind::Nil(_)) => Ok(py.None()),
         Some(Kind::Boolean(truth)) => truth.into_py_any(py),
         Some(Kind::Int64(number)) => number.into_py_any(py),
         Some(Kind::Double(number)) => number.into_py_any(py),
         Some(Kind::Bytes(bytes)) => text(py, &bytes, as_bytes),
         Some(Kind::List(list)) => {
-            let values = list.values.into_iter().map(|value| from_lua(py, value, as_bytes));
+            let values = list
+                .values
+                .into_iter()
+                .map(|value| from_lua(py, value, as_bytes));
             values.collect::<PyResult<Vec<_>>>()?.into_py_any(py)
         }
         Some(Kind::Map(map)) => {

@@ -1,7 +1,9 @@
 //! Writes that take effect together.
 
 use cirrus_proto::v1::write_operation::Operation;
-use cirrus_proto::v1::{BatchRequest, DeleteRequest, IncrementRequest, WriteOperation, write_result};
+use cirrus_proto::v1::{
+    BatchRequest, DeleteRequest, IncrementRequest, WriteOperation, write_result,
+};
 
 use crate::entry::owned;
 use crate::raw::RawClient;
@@ -49,45 +51,81 @@ impl Batch {
     }
 
     /// Adds what [`Client::put_with`](crate::Client::put_with) does.
-    pub fn put_with(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, options: PutOptions) -> Self {
+    pub fn put_with(
+        self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        options: PutOptions,
+    ) -> Self {
         self.push(Operation::Put(options.request(owned(key), owned(value))))
     }
 
     /// Adds what [`Client::delete`](crate::Client::delete) does.
     pub fn delete(self, key: impl AsRef<[u8]>) -> Self {
-        self.push(Operation::Delete(DeleteRequest { key: owned(key), ..Default::default() }))
+        self.push(Operation::Delete(DeleteRequest {
+            key: owned(key),
+            ..Default::default()
+        }))
     }
 
     /// Adds what [`Client::delete_if`](crate::Client::delete_if) does.
     pub fn delete_if(self, key: impl AsRef<[u8]>, condition: Condition) -> Self {
         let condition = Some(condition.to_message());
-        self.push(Operation::Delete(DeleteRequest { key: owned(key), condition, request_id: None }))
+        self.push(Operation::Delete(DeleteRequest {
+            key: owned(key),
+            condition,
+            request_id: None,
+        }))
     }
 
     /// Adds what [`Client::increment`](crate::Client::increment) does.
     pub fn increment(self, key: impl AsRef<[u8]>, delta: i64) -> Self {
-        self.push(Operation::Increment(IncrementRequest { key: owned(key), delta, ..Default::default() }))
+        self.push(Operation::Increment(IncrementRequest {
+            key: owned(key),
+            delta,
+            ..Default::default()
+        }))
     }
 
     /// Adds a statement. The databases of the user `ada` are in the same shard as the keys with the hash tag `{ada}`.
     pub fn sql(self, database: &Database, statement: Statement) -> Self {
-        self.push(Operation::Sql(database.execute_request(vec![statement.into_message()])))
+        self.push(Operation::Sql(
+            database.execute_request(vec![statement.into_message()]),
+        ))
     }
 
     fn push(mut self, operation: Operation) -> Self {
-        self.operations.push(WriteOperation { operation: Some(operation) });
+        self.operations.push(WriteOperation {
+            operation: Some(operation),
+        });
         self
     }
 
     pub(crate) async fn send(self, client: &RawClient) -> Result<Vec<BatchResult>> {
-        let answer = client.send(BatchRequest { operations: self.operations, request_id: None }).await?;
-        let results = answer.results.into_iter().map(|result| match result.result {
-            Some(write_result::Result::Put(put)) => Ok(BatchResult::Put { version: put.version }),
-            Some(write_result::Result::Delete(delete)) => Ok(BatchResult::Delete { existed: delete.deleted }),
-            Some(write_result::Result::Increment(sum)) => Ok(BatchResult::Increment { value: sum.value }),
-            Some(write_result::Result::Sql(sql)) => StatementResult::only(sql.results).map(BatchResult::Sql),
-            None => Err(ClientError::malformed_answer("lacks the result of a write")),
-        });
+        let answer = client
+            .send(BatchRequest {
+                operations: self.operations,
+                request_id: None,
+            })
+            .await?;
+        let results = answer
+            .results
+            .into_iter()
+            .map(|result| match result.result {
+                Some(write_result::Result::Put(put)) => Ok(BatchResult::Put {
+                    version: put.version,
+                }),
+                Some(write_result::Result::Delete(delete)) => Ok(BatchResult::Delete {
+                    existed: delete.deleted,
+                }),
+                Some(write_result::Result::Increment(sum)) => {
+                    Ok(BatchResult::Increment { value: sum.value })
+                }
+                Some(write_result::Result::Sql(sql)) => {
+                    StatementResult::only(sql.results).map(BatchResult::Sql)
+                }
+                None => Err(ClientError::malformed_answer("lacks the result of a write")),
+            });
         results.collect()
     }
 }

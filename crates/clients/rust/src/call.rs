@@ -28,7 +28,10 @@ impl CallOptions {
 
     /// Sets how recent the data of a read-only procedure must be. Other procedures then fail with `NOT_READ_ONLY`.
     pub fn consistency(self, consistency: Consistency) -> Self {
-        CallOptions { consistency: Some(consistency), ..self }
+        CallOptions {
+            consistency: Some(consistency),
+            ..self
+        }
     }
 
     pub(crate) fn into_request(
@@ -41,7 +44,11 @@ impl CallOptions {
             procedure: procedure.to_owned(),
             key: owned(key),
             more_keys: self.more_keys,
-            values: args.into_values().into_iter().map(LuaValue::into_message).collect(),
+            values: args
+                .into_values()
+                .into_iter()
+                .map(LuaValue::into_message)
+                .collect(),
             typed_result: true,
             consistency: self.consistency.map_or(0, Consistency::to_field),
             ..Default::default()
@@ -55,12 +62,21 @@ impl Client {
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
-    /// assert_eq!(client.call("counters.incr", "hits", [5]).await?.as_i64(), Some(5));
+    /// assert_eq!(
+    ///     client.call("counters.incr", "hits", [5]).await?.as_i64(),
+    ///     Some(5)
+    /// );
     /// client.call("counters.reset", "hits", ()).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn call(&self, procedure: &str, key: impl AsRef<[u8]>, args: impl Params<LuaValue>) -> Result<LuaValue> {
-        self.call_with(procedure, key, args, CallOptions::new()).await
+    pub async fn call(
+        &self,
+        procedure: &str,
+        key: impl AsRef<[u8]>,
+        args: impl Params<LuaValue>,
+    ) -> Result<LuaValue> {
+        self.call_with(procedure, key, args, CallOptions::new())
+            .await
     }
 
     /// Like [`Client::call`], with further keys or another consistency.
@@ -69,10 +85,26 @@ impl Client {
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
     /// use cirrus_client::CallOptions;
     ///
-    /// client.admin().upload_library("keys", "function copy(from, to) kv.put(to, kv.get(from)) end").await?;
+    /// client
+    ///     .admin()
+    ///     .upload_library(
+    ///         "keys",
+    ///         "function copy(from, to) kv.put(to, kv.get(from)) end",
+    ///     )
+    ///     .await?;
     /// client.put("{ada}.draft", "Dear Charles").await?;
-    /// client.call_with("keys.copy", "{ada}.draft", (), CallOptions::new().also_key("{ada}.letter")).await?;
-    /// assert_eq!(client.get("{ada}.letter").await?, Some("Dear Charles".into()));
+    /// client
+    ///     .call_with(
+    ///         "keys.copy",
+    ///         "{ada}.draft",
+    ///         (),
+    ///         CallOptions::new().also_key("{ada}.letter"),
+    ///     )
+    ///     .await?;
+    /// assert_eq!(
+    ///     client.get("{ada}.letter").await?,
+    ///     Some("Dear Charles".into())
+    /// );
     /// # Ok(()) }
     /// ```
     pub async fn call_with(
@@ -82,7 +114,13 @@ impl Client {
         args: impl Params<LuaValue>,
         options: CallOptions,
     ) -> Result<LuaValue> {
-        let result = self.raw().send(options.into_request(procedure, key, args)).await?.value;
-        result.map(LuaValue::from_message).ok_or_else(|| ClientError::malformed_answer("lacks the procedure's result"))
+        let result = self
+            .raw()
+            .send(options.into_request(procedure, key, args))
+            .await?
+            .value;
+        result
+            .map(LuaValue::from_message)
+            .ok_or_else(|| ClientError::malformed_answer("lacks the procedure's result"))
     }
 }

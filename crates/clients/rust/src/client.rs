@@ -29,7 +29,10 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn connect(config: ClientConfig) -> Result<Client> {
-        Ok(Client { raw: RawClient::connect(config).await?, consistency: Consistency::default() })
+        Ok(Client {
+            raw: RawClient::connect(config).await?,
+            consistency: Consistency::default(),
+        })
     }
 
     /// Returns a clone of this client whose requests have another timeout.
@@ -42,7 +45,10 @@ impl Client {
     /// ```
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Client {
-        Client { raw: self.raw.with_timeout(timeout), consistency: self.consistency }
+        Client {
+            raw: self.raw.with_timeout(timeout),
+            consistency: self.consistency,
+        }
     }
 
     /// Returns a clone of this client whose gets, scans and SQL queries have another consistency.
@@ -51,12 +57,18 @@ impl Client {
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
     /// use cirrus_client::Consistency;
     ///
-    /// let perhaps_old = client.with_consistency(Consistency::Stale).get("visits").await?;
+    /// let perhaps_old = client
+    ///     .with_consistency(Consistency::Stale)
+    ///     .get("visits")
+    ///     .await?;
     /// # Ok(()) }
     /// ```
     #[must_use]
     pub fn with_consistency(&self, consistency: Consistency) -> Client {
-        Client { raw: self.raw.clone(), consistency }
+        Client {
+            raw: self.raw.clone(),
+            consistency,
+        }
     }
 
     /// Returns the maximum time that a request of this client may take.
@@ -78,7 +90,10 @@ impl Client {
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
-    /// client.admin().upload_library("greeter", "function greet(key) return 'hello' end").await?;
+    /// client
+    ///     .admin()
+    ///     .upload_library("greeter", "function greet(key) return 'hello' end")
+    ///     .await?;
     /// assert!(!client.admin().status().await?.nodes.is_empty());
     /// # Ok(()) }
     /// ```
@@ -92,7 +107,12 @@ impl Client {
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
     /// use cirrus_client::v1::CallRequest;
     ///
-    /// let request = CallRequest { procedure: "counters.incr".into(), key: "hits".into(), dry_run: true, ..Default::default() };
+    /// let request = CallRequest {
+    ///     procedure: "counters.incr".into(),
+    ///     key: "hits".into(),
+    ///     dry_run: true,
+    ///     ..Default::default()
+    /// };
     /// assert!(client.raw().send(request).await?.dry_run.is_some());
     /// # Ok(()) }
     /// ```

@@ -49,7 +49,10 @@ pub struct ClientConfig {
 impl ClientConfig {
     /// Returns the default settings, for a cluster with these nodes.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Self {
-        ClientConfig { endpoints: endpoints.into_iter().map(Into::into).collect(), ..ClientConfig::default() }
+        ClientConfig {
+            endpoints: endpoints.into_iter().map(Into::into).collect(),
+            ..ClientConfig::default()
+        }
     }
 }
 

@@ -28,7 +28,9 @@ pub struct Credentials {
 
 impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Credentials").field("directory", &self.directory).finish_non_exhaustive()
+        f.debug_struct("Credentials")
+            .field("directory", &self.directory)
+            .finish_non_exhaustive()
     }
 }
 
@@ -40,7 +42,8 @@ impl Credentials {
             directory: set("CIRRUS_CREDENTIALS").map(PathBuf::from),
             // If a script has failed to get a token, it must not go on with the rights of a certificate.
             token: std::env::var("CIRRUS_TOKEN").ok(),
-            password: set("CIRRUS_ACCOUNT").map(|account| (account, set("CIRRUS_PASSWORD").unwrap_or_default())),
+            password: set("CIRRUS_ACCOUNT")
+                .map(|account| (account, set("CIRRUS_PASSWORD").unwrap_or_default())),
         }
     }
 }
@@ -62,7 +65,11 @@ impl Authorization {
     /// If the text cannot be a token.
     pub fn set_token(&self, token: &str) -> Result<(), ClientError> {
         if token.trim().is_empty() {
-            return Err(Failure::invalid_field("token", "is empty; to use no token, unset CIRRUS_TOKEN").into());
+            return Err(Failure::invalid_field(
+                "token",
+                "is empty; to use no token, unset CIRRUS_TOKEN",
+            )
+            .into());
         }
         let name = if token.trim().starts_with(TOKEN_PREFIX) {
             HeaderName::from_static(TOKEN_METADATA)
@@ -73,8 +80,8 @@ impl Authorization {
     }
 
     fn set(&self, name: HeaderName, text: &str) -> Result<(), ClientError> {
-        let mut value =
-            HeaderValue::from_str(text).map_err(|_| Failure::invalid_field("token", "contains a control character"))?;
+        let mut value = HeaderValue::from_str(text)
+            .map_err(|_| Failure::invalid_field("token", "contains a control character"))?;
         // A sensitive value is never compressed.
         value.set_sensitive(name == AUTHORIZATION);
         *self.0.write() = Some((name, value));
@@ -101,9 +108,13 @@ impl ClientConfig {
     ///
     /// # Errors
     /// If the files are unreadable, or do not fit together.
-    pub fn with_credentials(mut self, credentials: &Credentials) -> Result<ClientConfig, ClientError> {
+    pub fn with_credentials(
+        mut self,
+        credentials: &Credentials,
+    ) -> Result<ClientConfig, ClientError> {
         if let Some(directory) = &credentials.directory {
-            let tls = Tls::load(Files::at(directory)).map_err(|error| Failure::invalid_field("credentials", error))?;
+            let tls = Tls::load(Files::at(directory))
+                .map_err(|error| Failure::invalid_field("credentials", error))?;
             self.connector = tls.client_connector();
         }
         self.authorization = Authorization::default();
@@ -112,7 +123,10 @@ impl ClientConfig {
             (None, Some((account, password))) => {
                 self.authorization.set(
                     AUTHORIZATION,
-                    &format!("Basic {}", BASE64_STANDARD.encode(format!("{account}:{password}"))),
+                    &format!(
+                        "Basic {}",
+                        BASE64_STANDARD.encode(format!("{account}:{password}"))
+                    ),
                 )?;
             }
             (None, None) => {}
@@ -129,15 +143,27 @@ mod tests {
 
     #[test]
     fn only_the_clusters_tokens_may_be_compressed_and_no_secret_is_printed() {
-        let token = |text: &str| Credentials { token: Some(text.to_owned()), ..Credentials::default() };
-        let password =
-            Credentials { password: Some(("ada".to_owned(), "secret".to_owned())), ..Credentials::default() };
-        for (credentials, is_compressed) in
-            [(token("cirrus_token_secret"), true), (token("a.secret.jwt"), false), (password, false)]
-        {
-            let config = ClientConfig::new(["node:7100"]).with_credentials(&credentials).unwrap();
+        let token = |text: &str| Credentials {
+            token: Some(text.to_owned()),
+            ..Credentials::default()
+        };
+        let password = Credentials {
+            password: Some(("ada".to_owned(), "secret".to_owned())),
+            ..Credentials::default()
+        };
+        for (credentials, is_compressed) in [
+            (token("cirrus_token_secret"), true),
+            (token("a.secret.jwt"), false),
+            (password, false),
+        ] {
+            let config = ClientConfig::new(["node:7100"])
+                .with_credentials(&credentials)
+                .unwrap();
             let (name, value) = config.authorization.header().unwrap();
-            assert_eq!((name == AUTHORIZATION, value.is_sensitive()), (!is_compressed, !is_compressed));
+            assert_eq!(
+                (name == AUTHORIZATION, value.is_sensitive()),
+                (!is_compressed, !is_compressed)
+            );
             assert!(!format!("{config:?} {credentials:?}").contains("secret"));
         }
     }

@@ -26,16 +26,46 @@ pub struct Entry {
 impl Entry {
     pub(crate) fn from_pair(pair: KeyValuePair) -> Entry {
         let value_type = pair.value_type();
-        let KeyValuePair { key, value, version, expires_at_ms, flags, .. } = pair;
+        let KeyValuePair {
+            key,
+            value,
+            version,
+            expires_at_ms,
+            flags,
+            ..
+        } = pair;
         // A time beyond what the system can represent never comes.
-        let expires_at = UNIX_EPOCH.checked_add(Duration::from_millis(expires_at_ms)).filter(|_| expires_at_ms > 0);
-        Entry { key, value, version, expires_at, flags, value_type }
+        let expires_at = UNIX_EPOCH
+            .checked_add(Duration::from_millis(expires_at_ms))
+            .filter(|_| expires_at_ms > 0);
+        Entry {
+            key,
+            value,
+            version,
+            expires_at,
+            flags,
+            value_type,
+        }
     }
 
     pub(crate) fn from_answer(key: Bytes, answer: GetResponse) -> Option<Entry> {
-        let GetResponse { found, value, version, expires_at_ms, flags } = answer;
-        found
-            .then(|| Entry::from_pair(KeyValuePair { key, value, version, expires_at_ms, flags, ..Default::default() }))
+        let GetResponse {
+            found,
+            value,
+            version,
+            expires_at_ms,
+            flags,
+        } = answer;
+        found.then(|| {
+            Entry::from_pair(KeyValuePair {
+                key,
+                value,
+                version,
+                expires_at_ms,
+                flags,
+                ..Default::default()
+            })
+        })
     }
 }
 

@@ -22,12 +22,20 @@ pub struct ClientError {
 
 impl ClientError {
     pub(crate) fn new(code: Code, message: impl Into<String>) -> Self {
-        ClientError { failure: None, code, message: message.into(), outcome_unknown: false }
+        ClientError {
+            failure: None,
+            code,
+            message: message.into(),
+            outcome_unknown: false,
+        }
     }
 
     /// Creates the error for an answer that does not fit the request.
     pub(crate) fn malformed_answer(problem: &str) -> Self {
-        ClientError { outcome_unknown: true, ..ClientError::new(Code::Internal, format!("the answer {problem}")) }
+        ClientError {
+            outcome_unknown: true,
+            ..ClientError::new(Code::Internal, format!("the answer {problem}"))
+        }
     }
 
     /// Whether nothing was written because a [`Condition`](crate::Condition) did not hold.

@@ -9,8 +9,8 @@ use cirrus_proto::v1::{DeleteRequest, GetRequest, IncrementRequest};
 use crate::entry::owned;
 use crate::options::ttl_ms;
 use crate::{
-    Batch, BatchResult, Client, Condition, Entry, Failure, PutOptions, Result, Scan, Transaction, TransactionOutcome,
-    Watch,
+    Batch, BatchResult, Client, Condition, Entry, Failure, PutOptions, Result, Scan, Transaction,
+    TransactionOutcome, Watch,
 };
 
 impl Client {
@@ -24,8 +24,13 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>> {
-        let answer =
-            self.raw().send(GetRequest { key: owned(key), consistency: self.consistency().to_field() }).await?;
+        let answer = self
+            .raw()
+            .send(GetRequest {
+                key: owned(key),
+                consistency: self.consistency().to_field(),
+            })
+            .await?;
         Ok(answer.found.then_some(answer.value))
     }
 
@@ -34,14 +39,22 @@ impl Client {
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
     /// let version = client.put("greeting", "hello").await?;
-    /// let entry = client.get_entry("greeting").await?.expect("it was just stored");
+    /// let entry = client
+    ///     .get_entry("greeting")
+    ///     .await?
+    ///     .expect("it was just stored");
     /// assert_eq!((entry.version, entry.expires_at), (version, None));
     /// # Ok(()) }
     /// ```
     pub async fn get_entry(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         let key = owned(key);
-        let answer =
-            self.raw().send(GetRequest { key: key.clone(), consistency: self.consistency().to_field() }).await?;
+        let answer = self
+            .raw()
+            .send(GetRequest {
+                key: key.clone(),
+                consistency: self.consistency().to_field(),
+            })
+            .await?;
         Ok(Entry::from_answer(key, answer))
     }
 
@@ -64,15 +77,29 @@ impl Client {
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
     /// use cirrus_client::{Condition, PutOptions};
     ///
-    /// let lock = PutOptions::new().condition(Condition::Absent).ttl(std::time::Duration::from_secs(600));
+    /// let lock = PutOptions::new()
+    ///     .condition(Condition::Absent)
+    ///     .ttl(std::time::Duration::from_secs(600));
     /// client.put_with("lock", "ada", lock).await?;
     /// let second = client.put_with("lock", "bob", lock).await;
     /// assert!(second.is_err_and(|error| error.is_condition_failed()));
     /// # Ok(()) }
     /// ```
-    pub async fn put_with(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, options: PutOptions) -> Result<u64> {
-        let answer = self.raw().send(options.request(owned(key), owned(value))).await?;
-        if answer.applied { Ok(answer.version) } else { Err(Failure::condition_failed(answer.version).into()) }
+    pub async fn put_with(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        options: PutOptions,
+    ) -> Result<u64> {
+        let answer = self
+            .raw()
+            .send(options.request(owned(key), owned(value)))
+            .await?;
+        if answer.applied {
+            Ok(answer.version)
+        } else {
+            Err(Failure::condition_failed(answer.version).into())
+        }
     }
 
     /// Removes a key, and returns whether it had a value.
@@ -85,7 +112,14 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool> {
-        Ok(self.raw().send(DeleteRequest { key: owned(key), ..Default::default() }).await?.deleted)
+        Ok(self
+            .raw()
+            .send(DeleteRequest {
+                key: owned(key),
+                ..Default::default()
+            })
+            .await?
+            .deleted)
     }
 
     /// Removes a key if the condition holds. A condition that does not hold is an error. [`Condition::Absent`] fails with `INVALID_FIELD`.
@@ -96,11 +130,20 @@ impl Client {
     ///
     /// let mine = Condition::Version(client.put("lock", "ada").await?);
     /// client.delete_if("lock", mine).await?;
-    /// assert!(client.delete_if("lock", mine).await.is_err_and(|error| error.is_condition_failed()));
+    /// assert!(
+    ///     client
+    ///         .delete_if("lock", mine)
+    ///         .await
+    ///         .is_err_and(|error| error.is_condition_failed())
+    /// );
     /// # Ok(()) }
     /// ```
     pub async fn delete_if(&self, key: impl AsRef<[u8]>, condition: Condition) -> Result<()> {
-        let request = DeleteRequest { key: owned(key), condition: Some(condition.to_message()), request_id: None };
+        let request = DeleteRequest {
+            key: owned(key),
+            condition: Some(condition.to_message()),
+            request_id: None,
+        };
         let answer = self.raw().send(request).await?;
         if answer.deleted || condition.holds_for(answer.version) {
             return Ok(());
@@ -118,19 +161,39 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64> {
-        Ok(self.raw().send(IncrementRequest { key: owned(key), delta, ..Default::default() }).await?.value)
+        Ok(self
+            .raw()
+            .send(IncrementRequest {
+                key: owned(key),
+                delta,
+                ..Default::default()
+            })
+            .await?
+            .value)
     }
 
     /// Like [`Client::increment`]. If this creates the key, it expires after `ttl`. A key that exists keeps its expiry.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
-    /// let this_hour = client.increment_with_ttl("requests:ada", 1, std::time::Duration::from_secs(3600)).await?;
+    /// let this_hour = client
+    ///     .increment_with_ttl("requests:ada", 1, std::time::Duration::from_secs(3600))
+    ///     .await?;
     /// assert!(this_hour <= 100, "too many requests");
     /// # Ok(()) }
     /// ```
-    pub async fn increment_with_ttl(&self, key: impl AsRef<[u8]>, delta: i64, ttl: Duration) -> Result<i64> {
-        let request = IncrementRequest { key: owned(key), delta, ttl_ms: ttl_ms(ttl), request_id: None };
+    pub async fn increment_with_ttl(
+        &self,
+        key: impl AsRef<[u8]>,
+        delta: i64,
+        ttl: Duration,
+    ) -> Result<i64> {
+        let request = IncrementRequest {
+            key: owned(key),
+            delta,
+            ttl_ms: ttl_ms(ttl),
+            request_id: None,
+        };
         Ok(self.raw().send(request).await?.value)
     }
 
@@ -141,8 +204,14 @@ impl Client {
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
     /// use cirrus_client::{Batch, BatchResult};
     ///
-    /// let batch = Batch::new().put("{ada}.name", "Ada").delete("{ada}.draft").increment("{ada}.edits", 1);
-    /// assert_eq!(client.batch(batch).await?[2], BatchResult::Increment { value: 1 });
+    /// let batch = Batch::new()
+    ///     .put("{ada}.name", "Ada")
+    ///     .delete("{ada}.draft")
+    ///     .increment("{ada}.edits", 1);
+    /// assert_eq!(
+    ///     client.batch(batch).await?[2],
+    ///     BatchResult::Increment { value: 1 }
+    /// );
     /// # Ok(()) }
     /// ```
     pub async fn batch(&self, batch: Batch) -> Result<Vec<BatchResult>> {
@@ -182,7 +251,10 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn scan<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> Scan {
-        let (start, end) = (range.start_bound().map(K::as_ref), range.end_bound().map(K::as_ref));
+        let (start, end) = (
+            range.start_bound().map(K::as_ref),
+            range.end_bound().map(K::as_ref),
+        );
         Scan::of_range(self.raw().clone(), start, end, self.consistency())
     }
 
@@ -222,7 +294,9 @@ impl Client {
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
     /// let position = client.watch("user:").await?.position().to_owned();
-    /// client.put("user:ada", "written while nobody watched").await?;
+    /// client
+    ///     .put("user:ada", "written while nobody watched")
+    ///     .await?;
     /// let missed = client.watch_from("user:", &position).await?.next().await?;
     /// assert_eq!(missed[0].key(), "user:ada");
     /// # Ok(()) }

@@ -35,7 +35,9 @@ impl<T> Live<T> {
 impl Live<Vec<Row>> {
     pub(crate) fn of_sql(results: LiveResults) -> Self {
         let convert = |result| match result {
-            LiveResult::Sql(response) => Some(StatementResult::only(response.results).map(|result| result.rows)),
+            LiveResult::Sql(response) => {
+                Some(StatementResult::only(response.results).map(|result| result.rows))
+            }
             LiveResult::Call(_) => None,
         };
         Live { results, convert }
@@ -47,7 +49,8 @@ impl Client {
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
-    /// let source = "---@procedure read\n---@read_only\nfunction read(key) return tonumber(kv.get(key)) or 0 end";
+    /// let source = "---@procedure read\n---@read_only\nfunction read(key) return \
+    ///               tonumber(kv.get(key)) or 0 end";
     /// client.admin().upload_library("score", source).await?;
     /// let mut score = client.live_call("score.read", "ada", ());
     /// assert_eq!(score.next().await?.as_i64(), Some(0));
@@ -55,7 +58,12 @@ impl Client {
     /// assert_eq!(score.next().await?.as_i64(), Some(7));
     /// # Ok(()) }
     /// ```
-    pub fn live_call(&self, procedure: &str, key: impl AsRef<[u8]>, args: impl Params<LuaValue>) -> Live<LuaValue> {
+    pub fn live_call(
+        &self,
+        procedure: &str,
+        key: impl AsRef<[u8]>,
+        args: impl Params<LuaValue>,
+    ) -> Live<LuaValue> {
         self.live_call_with(procedure, key, args, CallOptions::new())
     }
 
@@ -68,9 +76,16 @@ impl Client {
         options: CallOptions,
     ) -> Live<LuaValue> {
         let convert = |result| match result {
-            LiveResult::Call(response) => response.value.map(|value| Ok(LuaValue::from_message(value))),
+            LiveResult::Call(response) => response
+                .value
+                .map(|value| Ok(LuaValue::from_message(value))),
             LiveResult::Sql(_) => None,
         };
-        Live { results: self.raw().live(Query::Call(options.into_request(procedure, key, args))), convert }
+        Live {
+            results: self
+                .raw()
+                .live(Query::Call(options.into_request(procedure, key, args))),
+            convert,
+        }
     }
 }

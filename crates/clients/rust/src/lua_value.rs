@@ -31,22 +31,38 @@ pub enum LuaValue {
 impl LuaValue {
     /// Returns the value if it is a boolean.
     pub fn as_bool(&self) -> Option<bool> {
-        if let LuaValue::Boolean(value) = self { Some(*value) } else { None }
+        if let LuaValue::Boolean(value) = self {
+            Some(*value)
+        } else {
+            None
+        }
     }
 
     /// Returns the value if it is a whole number.
     pub fn as_i64(&self) -> Option<i64> {
-        if let LuaValue::Integer(value) = self { Some(*value) } else { None }
+        if let LuaValue::Integer(value) = self {
+            Some(*value)
+        } else {
+            None
+        }
     }
 
     /// Returns the value if it is any number.
     pub fn as_f64(&self) -> Option<f64> {
-        if let LuaValue::Number(value) = self { Some(*value) } else { self.as_i64().map(|value| value as f64) }
+        if let LuaValue::Number(value) = self {
+            Some(*value)
+        } else {
+            self.as_i64().map(|value| value as f64)
+        }
     }
 
     /// Returns the value if it is a string.
     pub fn as_bytes(&self) -> Option<&[u8]> {
-        if let LuaValue::String(value) = self { Some(value) } else { None }
+        if let LuaValue::String(value) = self {
+            Some(value)
+        } else {
+            None
+        }
     }
 
     /// Returns the value if it is a string in UTF-8.
@@ -56,39 +72,62 @@ impl LuaValue {
 
     /// Returns the elements if the value is a list.
     pub fn as_list(&self) -> Option<&[LuaValue]> {
-        if let LuaValue::List(values) = self { Some(values) } else { None }
+        if let LuaValue::List(values) = self {
+            Some(values)
+        } else {
+            None
+        }
     }
 
     /// Returns a field if the value is a map that has it.
     pub fn get(&self, field: impl AsRef<[u8]>) -> Option<&LuaValue> {
-        if let LuaValue::Map(fields) = self { fields.get(field.as_ref()) } else { None }
+        if let LuaValue::Map(fields) = self {
+            fields.get(field.as_ref())
+        } else {
+            None
+        }
     }
 
     pub(crate) fn into_message(self) -> v1::LuaValue {
-        let entry = |(key, value): (Bytes, LuaValue)| LuaMapEntry { key, value: Some(value.into_message()) };
+        let entry = |(key, value): (Bytes, LuaValue)| LuaMapEntry {
+            key,
+            value: Some(value.into_message()),
+        };
         let kind = match self {
             LuaValue::Nil => Kind::Nil(LuaNil {}),
             LuaValue::Boolean(value) => Kind::Boolean(value),
             LuaValue::Integer(value) => Kind::Int64(value),
             LuaValue::Number(value) => Kind::Double(value),
             LuaValue::String(value) => Kind::Bytes(value),
-            LuaValue::List(values) => {
-                Kind::List(LuaList { values: values.into_iter().map(LuaValue::into_message).collect() })
-            }
-            LuaValue::Map(fields) => Kind::Map(LuaMap { entries: fields.into_iter().map(entry).collect() }),
+            LuaValue::List(values) => Kind::List(LuaList {
+                values: values.into_iter().map(LuaValue::into_message).collect(),
+            }),
+            LuaValue::Map(fields) => Kind::Map(LuaMap {
+                entries: fields.into_iter().map(entry).collect(),
+            }),
         };
         v1::LuaValue { kind: Some(kind) }
     }
 
     pub(crate) fn from_message(message: v1::LuaValue) -> LuaValue {
-        let field = |entry: LuaMapEntry| (entry.key, LuaValue::from_message(entry.value.unwrap_or_default()));
+        let field = |entry: LuaMapEntry| {
+            (
+                entry.key,
+                LuaValue::from_message(entry.value.unwrap_or_default()),
+            )
+        };
         match message.kind {
             None | Some(Kind::Nil(_)) => LuaValue::Nil,
             Some(Kind::Boolean(value)) => LuaValue::Boolean(value),
             Some(Kind::Int64(value)) => LuaValue::Integer(value),
             Some(Kind::Double(value)) => LuaValue::Number(value),
             Some(Kind::Bytes(value)) => LuaValue::String(value),
-            Some(Kind::List(list)) => LuaValue::List(list.values.into_iter().map(LuaValue::from_message).collect()),
+            Some(Kind::List(list)) => LuaValue::List(
+                list.values
+                    .into_iter()
+                    .map(LuaValue::from_message)
+                    .collect(),
+            ),
             Some(Kind::Map(map)) => LuaValue::Map(map.entries.into_iter().map(field).collect()),
         }
     }

@@ -78,7 +78,10 @@ impl PutOptions {
 
     /// Lets the value expire after this time, which is rounded up to whole milliseconds, and to at least one.
     pub fn ttl(self, ttl: Duration) -> Self {
-        PutOptions { ttl: Some(ttl), ..self }
+        PutOptions {
+            ttl: Some(ttl),
+            ..self
+        }
     }
 
     /// Stores a number next to the value. The cluster does not interpret it.
@@ -88,18 +91,33 @@ impl PutOptions {
 
     /// Writes only if the condition holds.
     pub fn condition(self, condition: Condition) -> Self {
-        PutOptions { condition: Some(condition), ..self }
+        PutOptions {
+            condition: Some(condition),
+            ..self
+        }
     }
 
     pub(crate) fn request(self, key: Bytes, value: Bytes) -> PutRequest {
-        let (ttl_ms, condition) = (self.ttl.map_or(0, ttl_ms), self.condition.map(Condition::to_message));
-        PutRequest { key, value, ttl_ms, flags: self.flags, condition, request_id: None }
+        let (ttl_ms, condition) = (
+            self.ttl.map_or(0, ttl_ms),
+            self.condition.map(Condition::to_message),
+        );
+        PutRequest {
+            key,
+            value,
+            ttl_ms,
+            flags: self.flags,
+            condition,
+            request_id: None,
+        }
     }
 }
 
 /// Converts a time to live. The result is never 0, which the protocol takes for "never expires".
 pub(crate) fn ttl_ms(ttl: Duration) -> u64 {
-    u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX).max(1)
+    u64::try_from(ttl.as_nanos().div_ceil(1_000_000))
+        .unwrap_or(u64::MAX)
+        .max(1)
 }
 
 #[cfg(test)]
@@ -108,7 +126,12 @@ mod tests {
 
     #[test]
     fn a_short_time_to_live_never_becomes_forever() {
-        let times = [Duration::ZERO, Duration::from_micros(1), Duration::from_micros(1001), Duration::MAX];
+        let times = [
+            Duration::ZERO,
+            Duration::from_micros(1),
+            Duration::from_micros(1001),
+            Duration::MAX,
+        ];
         assert_eq!(times.map(ttl_ms), [1, 1, 2, u64::MAX]);
     }
 }

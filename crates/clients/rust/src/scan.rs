@@ -27,8 +27,18 @@ pub struct Scan {
 
 impl Scan {
     pub(crate) fn of_prefix(client: RawClient, prefix: Bytes, consistency: Consistency) -> Scan {
-        let request = ScanRequest { prefix, consistency: consistency.to_field(), ..Default::default() };
-        Scan { client, request, remaining: None, last: None, pairs: None }
+        let request = ScanRequest {
+            prefix,
+            consistency: consistency.to_field(),
+            ..Default::default()
+        };
+        Scan {
+            client,
+            request,
+            remaining: None,
+            last: None,
+            pairs: None,
+        }
     }
 
     pub(crate) fn of_range(
@@ -52,7 +62,12 @@ impl Scan {
         let (end, consistency) = (end.unwrap_or_default(), consistency.to_field());
         Scan {
             client,
-            request: ScanRequest { start, end, consistency, ..Default::default() },
+            request: ScanRequest {
+                start,
+                end,
+                consistency,
+                ..Default::default()
+            },
             remaining,
             last: None,
             pairs: None,
@@ -61,7 +76,10 @@ impl Scan {
 
     /// Ends the scan after at most this many further entries.
     pub fn limit(mut self, entries: u64) -> Scan {
-        self.remaining = Some(self.remaining.map_or(entries, |remaining| remaining.min(entries)));
+        self.remaining = Some(
+            self.remaining
+                .map_or(entries, |remaining| remaining.min(entries)),
+        );
         self
     }
 
@@ -78,8 +96,15 @@ impl Scan {
             remaining => remaining.unwrap_or(0),
         };
         let pairs = self.pairs.get_or_insert_with(|| {
-            let start = self.last.as_deref().map_or_else(|| self.request.start.clone(), successor);
-            self.client.scan(ScanRequest { start, limit, ..self.request.clone() })
+            let start = self
+                .last
+                .as_deref()
+                .map_or_else(|| self.request.start.clone(), successor);
+            self.client.scan(ScanRequest {
+                start,
+                limit,
+                ..self.request.clone()
+            })
         });
         match pairs.next().await {
             Some(Ok(pair)) => {
@@ -109,7 +134,9 @@ impl Scan {
 
     /// Returns the remaining entries as a stream, which ends after an error.
     pub fn into_stream(self) -> impl Stream<Item = Result<Entry>> + Send + Unpin {
-        Box::pin(stream::try_unfold(self, |mut scan| async move { Ok(scan.next().await?.map(|entry| (entry, scan))) }))
+        Box::pin(stream::try_unfold(self, |mut scan| async move {
+            Ok(scan.next().await?.map(|entry| (entry, scan)))
+        }))
     }
 }
 

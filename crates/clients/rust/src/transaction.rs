@@ -5,7 +5,8 @@ use std::time::Duration;
 use cirrus_proto::v1::compare::{Operator, Target};
 use cirrus_proto::v1::transact_operation::Operation as Kind;
 use cirrus_proto::v1::{
-    self, DeleteRequest, GetRequest, IncrementRequest, TransactOperation, TransactRequest, transact_result,
+    self, DeleteRequest, GetRequest, IncrementRequest, TransactOperation, TransactRequest,
+    transact_result,
 };
 
 use crate::entry::owned;
@@ -57,20 +58,39 @@ impl Transaction {
 
     pub(crate) async fn send(self, client: &RawClient) -> Result<TransactionOutcome> {
         let messages = |operations: &[Operation]| -> Vec<_> {
-            operations.iter().map(|operation| TransactOperation { operation: Some(operation.0.clone()) }).collect()
+            operations
+                .iter()
+                .map(|operation| TransactOperation {
+                    operation: Some(operation.0.clone()),
+                })
+                .collect()
         };
         let request = TransactRequest {
-            compare: self.comparisons.into_iter().map(|comparison| comparison.0).collect(),
+            compare: self
+                .comparisons
+                .into_iter()
+                .map(|comparison| comparison.0)
+                .collect(),
             success: messages(&self.then),
             failure: messages(&self.otherwise),
             request_id: None,
         };
         let answer = client.send(request).await?;
-        let ran = if answer.succeeded { self.then } else { self.otherwise };
+        let ran = if answer.succeeded {
+            self.then
+        } else {
+            self.otherwise
+        };
         let mut results = answer.results.into_iter();
-        let results = ran.into_iter().map(|operation| operation.result(results.next().and_then(|next| next.result)));
+        let results = ran
+            .into_iter()
+            .map(|operation| operation.result(results.next().and_then(|next| next.result)));
         let results = results.collect::<Result<_>>()?;
-        Ok(if answer.succeeded { TransactionOutcome::Succeeded(results) } else { TransactionOutcome::Failed(results) })
+        Ok(if answer.succeeded {
+            TransactionOutcome::Succeeded(results)
+        } else {
+            TransactionOutcome::Failed(results)
+        })
     }
 }
 
@@ -115,7 +135,11 @@ impl Compare {
     }
 
     fn new(key: impl AsRef<[u8]>, operator: Operator, target: Target) -> Self {
-        Compare(v1::Compare { key: owned(key), operator: operator.into(), target: Some(target) })
+        Compare(v1::Compare {
+            key: owned(key),
+            operator: operator.into(),
+            target: Some(target),
+        })
     }
 }
 
@@ -148,37 +172,63 @@ pub enum OperationResult {
 impl Operation {
     /// Reads a key, with the changes of the earlier operations.
     pub fn get(key: impl AsRef<[u8]>) -> Self {
-        Operation(Kind::Get(GetRequest { key: owned(key), ..Default::default() }))
+        Operation(Kind::Get(GetRequest {
+            key: owned(key),
+            ..Default::default()
+        }))
     }
 
     /// Stores a value that does not expire.
     pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        Operation(Kind::Put(PutOptions::new().request(owned(key), owned(value))))
+        Operation(Kind::Put(
+            PutOptions::new().request(owned(key), owned(value)),
+        ))
     }
 
     /// Stores a value that expires after `ttl`.
     pub fn put_with_ttl(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
-        Operation(Kind::Put(PutOptions::new().ttl(ttl).request(owned(key), owned(value))))
+        Operation(Kind::Put(
+            PutOptions::new().ttl(ttl).request(owned(key), owned(value)),
+        ))
     }
 
     /// Removes a key.
     pub fn delete(key: impl AsRef<[u8]>) -> Self {
-        Operation(Kind::Delete(DeleteRequest { key: owned(key), ..Default::default() }))
+        Operation(Kind::Delete(DeleteRequest {
+            key: owned(key),
+            ..Default::default()
+        }))
     }
 
     /// Adds to a key's number.
     pub fn increment(key: impl AsRef<[u8]>, delta: i64) -> Self {
-        Operation(Kind::Increment(IncrementRequest { key: owned(key), delta, ..Default::default() }))
+        Operation(Kind::Increment(IncrementRequest {
+            key: owned(key),
+            delta,
+            ..Default::default()
+        }))
     }
 
     fn result(self, answer: Option<transact_result::Result>) -> Result<OperationResult> {
         use transact_result::Result as Answer;
         Ok(match (self.0, answer) {
-            (Kind::Get(get), Some(Answer::Get(found))) => OperationResult::Get(Entry::from_answer(get.key, found)),
-            (Kind::Put(_), Some(Answer::Put(put))) => OperationResult::Put { version: put.version },
-            (Kind::Delete(_), Some(Answer::Delete(delete))) => OperationResult::Delete { existed: delete.deleted },
-            (Kind::Increment(_), Some(Answer::Increment(sum))) => OperationResult::Increment { value: sum.value },
-            _ => return Err(ClientError::malformed_answer("lacks the result of an operation")),
+            (Kind::Get(get), Some(Answer::Get(found))) => {
+                OperationResult::Get(Entry::from_answer(get.key, found))
+            }
+            (Kind::Put(_), Some(Answer::Put(put))) => OperationResult::Put {
+                version: put.version,
+            },
+            (Kind::Delete(_), Some(Answer::Delete(delete))) => OperationResult::Delete {
+                existed: delete.deleted,
+            },
+            (Kind::Increment(_), Some(Answer::Increment(sum))) => {
+                OperationResult::Increment { value: sum.value }
+            }
+            _ => {
+                return Err(ClientError::malformed_answer(
+                    "lacks the result of an operation",
+                ));
+            }
         })
     }
 }

@@ -35,7 +35,11 @@ pub struct Watch {
 
 impl Watch {
     pub(crate) async fn open(client: &RawClient, prefix: Bytes, position: String) -> Result<Watch> {
-        let changes = client.watch(WatchRequest { prefix, position: position.clone(), batch_size: 0 });
+        let changes = client.watch(WatchRequest {
+            prefix,
+            position: position.clone(),
+            batch_size: 0,
+        });
         let mut watch = Watch { changes, position };
         // The first message never has changes. It shows that the stream is established.
         watch.receive().await?;
@@ -59,7 +63,11 @@ impl Watch {
     }
 
     async fn receive(&mut self) -> Result<Vec<Event>> {
-        let message = self.changes.next().await?.ok_or_else(|| ClientError::malformed_answer("ends a watch"))?;
+        let message = self
+            .changes
+            .next()
+            .await?
+            .ok_or_else(|| ClientError::malformed_answer("ends a watch"))?;
         self.position = message.position;
         let keys = message.changes.into_iter().flat_map(|change| change.keys);
         let events = keys.map(|changed| match changed.pair.unwrap_or_default() {

@@ -32,14 +32,20 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
 
 /// Returns a configuration for tests in which an attempt must time out.
 fn impatient(nodes: &[&FakeNode]) -> ClientConfig {
-    ClientConfig { attempt_timeout: Duration::from_millis(500), ..config(nodes) }
+    ClientConfig {
+        attempt_timeout: Duration::from_millis(500),
+        ..config(nodes)
+    }
 }
 
 async fn two_nodes(leader: usize) -> (FakeNode, FakeNode, Client) {
     two_nodes_for(leader, config).await
 }
 
-async fn two_nodes_for(leader: usize, config: fn(&[&FakeNode]) -> ClientConfig) -> (FakeNode, FakeNode, Client) {
+async fn two_nodes_for(
+    leader: usize,
+    config: fn(&[&FakeNode]) -> ClientConfig,
+) -> (FakeNode, FakeNode, Client) {
     let (first, second) = (FakeNode::start(), FakeNode::start());
     form_cluster(&[&first, &second], leader);
     let client = Client::connect(config(&[&first, &second])).await.unwrap();
@@ -50,13 +56,19 @@ async fn two_nodes_for(leader: usize, config: fn(&[&FakeNode]) -> ClientConfig) 
 async fn a_client_learns_of_new_nodes_although_no_leader_moves() {
     let mut first = FakeNode::start();
     form_cluster(&[&first], 0);
-    let config = ClientConfig { refresh_interval_max: Duration::ZERO, ..config(&[&first]) };
+    let config = ClientConfig {
+        refresh_interval_max: Duration::ZERO,
+        ..config(&[&first])
+    };
     let client = Client::connect(config).await.unwrap();
 
     let second = FakeNode::start();
     form_cluster(&[&first, &second], 0);
     client.put("key", "before").await.unwrap();
-    until("the client knows the new node", || client.raw().addresses().contains(&second.address)).await;
+    until("the client knows the new node", || {
+        client.raw().addresses().contains(&second.address)
+    })
+    .await;
 
     first.kill();
     client.put("key", "after").await.unwrap();
@@ -69,21 +81,35 @@ async fn the_map_from_one_endpoint_leads_straight_to_the_leader() {
     form_cluster(&[&first, &second], 1);
     let client = Client::connect(config(&[&first])).await.unwrap();
     assert_eq!(client.raw().shard_count(), 1);
-    assert_eq!(client.raw().leader_address(b"k").as_ref(), Some(&second.address));
+    assert_eq!(
+        client.raw().leader_address(b"k").as_ref(),
+        Some(&second.address)
+    );
     for _ in 0..10 {
         assert_eq!(client.put("k", "value").await.unwrap(), 5);
     }
-    assert_eq!((first.script().puts.len(), second.script().puts.len()), (0, 10));
+    assert_eq!(
+        (first.script().puts.len(), second.script().puts.len()),
+        (0, 10)
+    );
 }
 
 #[tokio::test]
 async fn a_refusal_that_names_the_leader_is_followed_at_once() {
     let (first, second, client) = two_nodes(0).await;
-    first.then(Step::Fail(Failure::new(Reason::NotLeader, "no").with("leader", &second.address)));
+    first.then(Step::Fail(
+        Failure::new(Reason::NotLeader, "no").with("leader", &second.address),
+    ));
     client.put("k", "v").await.unwrap();
     client.put("k", "v").await.unwrap();
-    assert_eq!((first.script().puts.len(), second.script().puts.len()), (1, 2));
-    assert_eq!(client.raw().leader_address(b"k").as_ref(), Some(&second.address));
+    assert_eq!(
+        (first.script().puts.len(), second.script().puts.len()),
+        (1, 2)
+    );
+    assert_eq!(
+        client.raw().leader_address(b"k").as_ref(),
+        Some(&second.address)
+    );
 }
 
 #[tokio::test]
@@ -93,12 +119,18 @@ async fn an_answer_that_was_forwarded_moves_the_next_request_to_the_leader() {
     client.put("k", "v").await.unwrap();
     assert_eq!(second.script().puts.len(), 0);
     client.put("k", "v").await.unwrap();
-    assert_eq!((first.script().puts.len(), second.script().puts.len()), (1, 1));
+    assert_eq!(
+        (first.script().puts.len(), second.script().puts.len()),
+        (1, 1)
+    );
 }
 
 #[tokio::test]
 async fn a_write_whose_answer_is_lost_is_sent_again_under_the_same_request_id() {
-    for step in [Step::Hang, Step::Fail(Failure::new(Reason::OutcomeUnknown, "deposed"))] {
+    for step in [
+        Step::Hang,
+        Step::Fail(Failure::new(Reason::OutcomeUnknown, "deposed")),
+    ] {
         let (first, second, client) = two_nodes_for(0, impatient).await;
         first.then(step);
         client.put("k", "v").await.unwrap();
@@ -107,7 +139,14 @@ async fn a_write_whose_answer_is_lost_is_sent_again_under_the_same_request_id() 
         assert_eq!(sent, resent, "the same contents under the same id");
         assert_eq!(sent[0].request_id.as_ref().unwrap().sequence, 1);
         client.put("k", "v").await.unwrap();
-        let last = if first.script().puts.len() > 1 { first.script() } else { second.script() }.puts.pop().unwrap();
+        let last = if first.script().puts.len() > 1 {
+            first.script()
+        } else {
+            second.script()
+        }
+        .puts
+        .pop()
+        .unwrap();
         let id = last.request_id.unwrap();
         assert_eq!((id.sequence, id.acknowledged_below), (2, 2));
     }
@@ -134,24 +173,44 @@ async fn a_last_attempt_that_runs_out_of_time_does_not_hide_why_the_others_faile
     let refusing = async || {
         let node = FakeNode::start();
         form_cluster(&[&node], 0);
-        node.then(Step::Fail(Failure::new(Reason::DatabaseBusy, "being imported")));
+        node.then(Step::Fail(Failure::new(
+            Reason::DatabaseBusy,
+            "being imported",
+        )));
         // A node gives up a moment before its client, which may leave time for further attempts.
         (0..20).for_each(|_| node.then(Step::Hang));
-        (Client::connect(config(&[&node])).await.unwrap().with_timeout(Duration::from_secs(3)), node)
+        (
+            Client::connect(config(&[&node]))
+                .await
+                .unwrap()
+                .with_timeout(Duration::from_secs(3)),
+            node,
+        )
     };
     let (client, _node) = refusing().await;
-    assert_eq!(client.get("k").await.unwrap_err().reason(), Some(Reason::DatabaseBusy));
+    assert_eq!(
+        client.get("k").await.unwrap_err().reason(),
+        Some(Reason::DatabaseBusy)
+    );
     // A write may have taken effect in that attempt, so its caller must not be told that it was refused.
     let (client, _node) = refusing().await;
     let error = client.put("k", "v").await.unwrap_err();
-    assert!(error.outcome_unknown && error.reason() != Some(Reason::DatabaseBusy), "{error}");
+    assert!(
+        error.outcome_unknown && error.reason() != Some(Reason::DatabaseBusy),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn without_request_ids_a_write_that_may_have_happened_is_not_sent_again() {
     let (mut first, second) = (FakeNode::start(), FakeNode::start());
     form_cluster(&[&first, &second], 0);
-    let client = Client::connect(ClientConfig { request_ids: false, ..config(&[&first, &second]) }).await.unwrap();
+    let client = Client::connect(ClientConfig {
+        request_ids: false,
+        ..config(&[&first, &second])
+    })
+    .await
+    .unwrap();
 
     first.then(Step::Fail(Failure::new(Reason::OutcomeUnknown, "deposed")));
     let error = client.put("k", "v").await.unwrap_err();
@@ -159,7 +218,11 @@ async fn without_request_ids_a_write_that_may_have_happened_is_not_sent_again() 
     assert_eq!(error.reason(), Some(Reason::OutcomeUnknown));
 
     first.then(Step::Hang);
-    let error = client.with_timeout(Duration::from_millis(300)).put("k", "v").await.unwrap_err();
+    let error = client
+        .with_timeout(Duration::from_millis(300))
+        .put("k", "v")
+        .await
+        .unwrap_err();
     assert!(error.outcome_unknown, "{error}");
 
     first.then(Step::Hang);
@@ -173,7 +236,13 @@ async fn without_request_ids_a_write_that_may_have_happened_is_not_sent_again() 
     let error = writer.await.unwrap().unwrap_err();
     assert!(error.outcome_unknown, "{error}");
     assert_eq!(second.script().puts.len(), 0);
-    assert!(first.script().puts.iter().all(|put| put.request_id.is_none()));
+    assert!(
+        first
+            .script()
+            .puts
+            .iter()
+            .all(|put| put.request_id.is_none())
+    );
 
     // A write that certainly had no effect is still sent again.
     client.put("k", "v").await.unwrap();
@@ -199,7 +268,13 @@ fn refused_by_clock(clock_ms: u64) -> Step {
 
 /// Returns the request id of the last put that arrived at this node.
 fn last_id(node: &FakeNode) -> v1::RequestId {
-    node.script().puts.last().unwrap().request_id.clone().unwrap()
+    node.script()
+        .puts
+        .last()
+        .unwrap()
+        .request_id
+        .clone()
+        .unwrap()
 }
 
 #[tokio::test]
@@ -219,10 +294,20 @@ async fn a_client_whose_clock_is_wrong_takes_the_time_from_the_cluster() {
         );
         client.put("k", "v").await.unwrap();
         let next = last_id(&first);
-        assert_eq!((next.sequence, next.acknowledged_below), (before.sequence + 3, before.sequence + 3));
-        assert!((clock_ms..clock_ms + DAY_MS / 2).contains(&next.sent_at_ms), "{next:?} after {clock_ms}");
+        assert_eq!(
+            (next.sequence, next.acknowledged_below),
+            (before.sequence + 3, before.sequence + 3)
+        );
+        assert!(
+            (clock_ms..clock_ms + DAY_MS / 2).contains(&next.sent_at_ms),
+            "{next:?} after {clock_ms}"
+        );
     }
-    assert_eq!(first.script().puts.len(), 7, "only the refused requests were sent twice");
+    assert_eq!(
+        first.script().puts.len(),
+        7,
+        "only the refused requests were sent twice"
+    );
 }
 
 #[tokio::test]
@@ -231,8 +316,14 @@ async fn a_write_whose_time_is_refused_again_is_given_up() {
     first.then(refused_by_clock(DAY_MS));
     first.then(refused_by_clock(2 * DAY_MS));
     let error = client.put("k", "v").await.unwrap_err();
-    assert_eq!((error.reason(), error.outcome_unknown), (Some(Reason::RequestIdExpired), false));
-    assert_eq!((first.script().puts.len(), second.script().puts.len()), (2, 0));
+    assert_eq!(
+        (error.reason(), error.outcome_unknown),
+        (Some(Reason::RequestIdExpired), false)
+    );
+    assert_eq!(
+        (first.script().puts.len(), second.script().puts.len()),
+        (2, 0)
+    );
 }
 
 #[tokio::test]
@@ -241,16 +332,31 @@ async fn a_write_that_may_have_happened_gets_no_new_id() {
     first.then(Step::Hang);
     second.then(refused_by_clock(DAY_MS));
     let error = client.put("k", "v").await.unwrap_err();
-    assert_eq!((error.reason(), error.outcome_unknown), (Some(Reason::RequestIdExpired), true));
-    assert_eq!(first.script().puts, second.script().puts, "each node got the request once, with the same id");
+    assert_eq!(
+        (error.reason(), error.outcome_unknown),
+        (Some(Reason::RequestIdExpired), true)
+    );
+    assert_eq!(
+        first.script().puts,
+        second.script().puts,
+        "each node got the request once, with the same id"
+    );
 }
 
 #[tokio::test]
 async fn a_callers_own_request_id_is_never_changed() {
     let (first, _second, client) = two_nodes(0).await;
     first.then(refused_by_clock(DAY_MS));
-    let request_id = Some(v1::RequestId { client_id: "own".into(), sequence: 7, ..Default::default() });
-    let call = v1::PutRequest { key: "k".into(), request_id: request_id.clone(), ..Default::default() };
+    let request_id = Some(v1::RequestId {
+        client_id: "own".into(),
+        sequence: 7,
+        ..Default::default()
+    });
+    let call = v1::PutRequest {
+        key: "k".into(),
+        request_id: request_id.clone(),
+        ..Default::default()
+    };
     let error = client.raw().send(call).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::RequestIdExpired));
     assert_eq!(first.script().puts.len(), 1);
@@ -260,12 +366,20 @@ async fn a_callers_own_request_id_is_never_changed() {
 #[tokio::test]
 async fn a_request_that_must_be_fixed_fails_at_once() {
     let (first, second, client) = two_nodes(0).await;
-    first.then(Step::Fail(Failure::too_large(Reason::KeyTooLarge, "key", 9000, 4096)));
+    first.then(Step::Fail(Failure::too_large(
+        Reason::KeyTooLarge,
+        "key",
+        9000,
+        4096,
+    )));
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::KeyTooLarge));
     assert_eq!(error.failure.as_ref().unwrap().metadata["limit"], "4096");
     assert!(!error.outcome_unknown);
-    assert_eq!((first.script().puts.len(), second.script().puts.len()), (1, 0));
+    assert_eq!(
+        (first.script().puts.len(), second.script().puts.len()),
+        (1, 0)
+    );
 }
 
 #[tokio::test]
@@ -273,8 +387,21 @@ async fn connecting_finds_the_one_endpoint_of_many_that_answers() {
     let node = FakeNode::start();
     form_cluster(&[&node], 0);
     // Nobody listens on these reserved ports.
-    let endpoints = (2..10).map(|port| format!("127.0.0.1:{port}")).chain([node.address.clone()]).collect();
-    assert!(Client::connect(ClientConfig { endpoints, ..config(&[&node]) }).await.unwrap().raw().shard_count() > 0);
+    let endpoints = (2..10)
+        .map(|port| format!("127.0.0.1:{port}"))
+        .chain([node.address.clone()])
+        .collect();
+    assert!(
+        Client::connect(ClientConfig {
+            endpoints,
+            ..config(&[&node])
+        })
+        .await
+        .unwrap()
+        .raw()
+        .shard_count()
+            > 0
+    );
 }
 
 #[tokio::test]
@@ -282,15 +409,24 @@ async fn connecting_waits_for_a_node_that_is_only_slow() {
     let node = FakeNode::start();
     form_cluster(&[&node], 0);
     let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (endpoints, address) = (vec![relay.local_addr().unwrap().to_string()], node.address.clone());
+    let (endpoints, address) = (
+        vec![relay.local_addr().unwrap().to_string()],
+        node.address.clone(),
+    );
     tokio::spawn(async move {
         let _unanswered = relay.accept().await.unwrap();
         while let Ok((mut client, _)) = relay.accept().await {
             let mut node = tokio::net::TcpStream::connect(&address).await.unwrap();
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut node).await });
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut client, &mut node).await },
+            );
         }
     });
-    let config = ClientConfig { endpoints, connect_timeout: Duration::from_millis(300), ..config(&[&node]) };
+    let config = ClientConfig {
+        endpoints,
+        connect_timeout: Duration::from_millis(300),
+        ..config(&[&node])
+    };
     assert!(Client::connect(config).await.unwrap().raw().shard_count() > 0);
 }
 
@@ -310,13 +446,21 @@ async fn a_node_that_freezes_is_noticed_by_its_pings_and_gone_round() {
     first.then(Step::Freeze);
     let started = Instant::now();
     assert!(client.get("k").await.unwrap().is_some());
-    assert!(started.elapsed() < Duration::from_secs(10), "took {:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(10),
+        "took {:?}",
+        started.elapsed()
+    );
     // The kernel still accepts connections for the frozen node, but requests no longer wait for it. That would take 20 s.
     let started = Instant::now();
     for _ in 0..20 {
         assert!(client.get("k").await.unwrap().is_some());
     }
-    assert!(started.elapsed() < Duration::from_secs(10), "took {:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(10),
+        "took {:?}",
+        started.elapsed()
+    );
     assert!(second.script().gets >= 21);
 }
 
@@ -332,7 +476,10 @@ async fn many_failing_requests_cause_few_refreshes_and_the_new_leader_is_found()
     for answer in futures::future::join_all(requests).await {
         answer.unwrap();
     }
-    until("the map is refreshed", || client.raw().leader_address(b"k").as_ref() == Some(&second.address)).await;
+    until("the map is refreshed", || {
+        client.raw().leader_address(b"k").as_ref() == Some(&second.address)
+    })
+    .await;
     let asked = first.script().statuses + second.script().statuses - before;
     assert!(asked <= 2 * 10, "{asked} status requests for 100 failures");
 }
@@ -347,7 +494,10 @@ async fn a_leader_that_comes_back_is_used_again() {
     let deadline = Instant::now() + Duration::from_secs(5);
     while back.script().gets == 0 {
         assert!(client.get("k").await.unwrap().is_some());
-        assert!(Instant::now() < deadline, "requests still go round the leader");
+        assert!(
+            Instant::now() < deadline,
+            "requests still go round the leader"
+        );
     }
 }
 
@@ -355,7 +505,11 @@ async fn a_leader_that_comes_back_is_used_again() {
 async fn the_deadline_goes_along_and_a_request_given_up_is_cancelled_on_the_node() {
     let (first, _second, client) = two_nodes_for(0, impatient).await;
     client.put("k", "v").await.unwrap();
-    assert_eq!(first.script().deadlines, ["450m"], "an attempt of 500 ms, and a little less for the node");
+    assert_eq!(
+        first.script().deadlines,
+        ["450m"],
+        "an attempt of 500 ms, and a little less for the node"
+    );
     first.then(Step::Hang);
     {
         let mut request = Box::pin(client.put("k", "v"));
@@ -374,14 +528,22 @@ async fn endpoints_that_nobody_answers_are_an_error_that_names_one() {
     let mut gone = FakeNode::start();
     let address = gone.address.clone();
     gone.kill();
-    let error = Client::connect(ClientConfig::new([address.clone()])).await.err().unwrap();
+    let error = Client::connect(ClientConfig::new([address.clone()]))
+        .await
+        .err()
+        .unwrap();
     assert!(error.is_unavailable());
     assert!(error.message.contains(&address), "{error}");
 }
 
 fn page(keys: &[&str]) -> v1::ScanResponse {
-    let pair = |key: &&str| v1::KeyValuePair { key: (*key).to_owned().into(), ..Default::default() };
-    v1::ScanResponse { pairs: keys.iter().map(pair).collect() }
+    let pair = |key: &&str| v1::KeyValuePair {
+        key: (*key).to_owned().into(),
+        ..Default::default()
+    };
+    v1::ScanResponse {
+        pairs: keys.iter().map(pair).collect(),
+    }
 }
 
 #[tokio::test]
@@ -389,17 +551,40 @@ async fn a_scan_goes_on_behind_the_last_pair_read() {
     let (first, second, client) = two_nodes(0).await;
     for node in [&first, &second] {
         // Each node's scan breaks off after a page. The client then continues on the other node.
-        node.then(Step::PagesThenStatus(vec![page(&["a", "b"])], Status::unavailable("gone")));
-        node.then(Step::PagesThenStatus(vec![page(&["c"])], Status::unavailable("gone")));
+        node.then(Step::PagesThenStatus(
+            vec![page(&["a", "b"])],
+            Status::unavailable("gone"),
+        ));
+        node.then(Step::PagesThenStatus(
+            vec![page(&["c"])],
+            Status::unavailable("gone"),
+        ));
     }
-    let request = v1::ScanRequest { limit: 4, keys_only: true, ..Default::default() };
-    let pairs: Vec<_> = client.raw().scan(request).map(|pair| pair.unwrap().key).take(4).collect().await;
-    assert_eq!(pairs, ["a", "b", "a", "b"], "each node's script starts with the same page");
+    let request = v1::ScanRequest {
+        limit: 4,
+        keys_only: true,
+        ..Default::default()
+    };
+    let pairs: Vec<_> = client
+        .raw()
+        .scan(request)
+        .map(|pair| pair.unwrap().key)
+        .take(4)
+        .collect()
+        .await;
+    assert_eq!(
+        pairs,
+        ["a", "b", "a", "b"],
+        "each node's script starts with the same page"
+    );
     let mut scans = [first.script().scans.clone(), second.script().scans.clone()].concat();
     scans.sort_by_key(|scan| std::cmp::Reverse(scan.limit));
     assert_eq!(scans.len(), 2);
     assert_eq!((scans[0].start.as_ref(), scans[0].limit), (b"".as_ref(), 4));
-    assert_eq!((scans[1].start.as_ref(), scans[1].limit), (b"b\0".as_ref(), 2));
+    assert_eq!(
+        (scans[1].start.as_ref(), scans[1].limit),
+        (b"b\0".as_ref(), 2)
+    );
 }
 
 #[tokio::test]
@@ -420,8 +605,15 @@ async fn a_pipeline_carries_more_than_its_windows_in_both_directions() {
     const REQUESTS: u64 = 20_000;
     let writer = tokio::spawn(async move {
         for id in 0..REQUESTS {
-            let put = v1::PutRequest { key: "k".into(), value: vec![1u8; 1024].into(), ..Default::default() };
-            let request = v1::PipelineRequest { id, request: Some(v1::pipeline_request::Request::Put(put)) };
+            let put = v1::PutRequest {
+                key: "k".into(),
+                value: vec![1u8; 1024].into(),
+                ..Default::default()
+            };
+            let request = v1::PipelineRequest {
+                id,
+                request: Some(v1::pipeline_request::Request::Put(put)),
+            };
             sender.send(request).await.unwrap();
         }
     });
@@ -439,7 +631,10 @@ async fn giving_up_a_pipelines_answers_ends_its_sender() {
     let (_first, second, client) = two_nodes(1).await;
     let (sender, receiver) = client.raw().pipeline_to(&second.address).await.unwrap();
     drop(receiver);
-    let request = v1::PipelineRequest { id: 1, request: None };
+    let request = v1::PipelineRequest {
+        id: 1,
+        request: None,
+    };
     let deadline = Instant::now() + Duration::from_secs(5);
     while sender.send(request.clone()).await.is_ok() {
         assert!(Instant::now() < deadline, "the stream goes on for nobody");

@@ -1,7 +1,9 @@
 //! Manifests, and the chunks of the bases that they name.
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{Base, Chunk, Effect, LogCursor, Manifest, ShardBackup, StatePage, Table};
+use cirrus_proto::internal::v1::{
+    Base, Chunk, Effect, LogCursor, Manifest, ShardBackup, StatePage, Table,
+};
 use cirrus_proto::v1::Backup;
 use cirrus_proto::{Failure, Reason};
 
@@ -18,7 +20,12 @@ pub(crate) fn manifest_name(number: u64) -> String {
 }
 
 pub(crate) fn chunk_name(base: &Base, chunk: &Chunk) -> String {
-    format!("{BASES}/{}/{:06}-{:016x}", base.start.unwrap_or_default().shard_id, base.backup_number, chunk.id)
+    format!(
+        "{BASES}/{}/{:06}-{:016x}",
+        base.start.unwrap_or_default().shard_id,
+        base.backup_number,
+        chunk.id
+    )
 }
 
 /// Returns the number of the backup for which a chunk was written.
@@ -39,13 +46,20 @@ pub fn included_by(shard: &ShardBackup) -> LogCursor {
 /// Returns the earliest moment for which a restore may begin at a backup. That is the backup's own time, unless a clock has gone back
 /// before it was made, so that it includes changes with later times.
 pub fn usable_from_ms(manifest: &Manifest) -> u64 {
-    manifest.shards.iter().map(|shard| included_by(shard).clock_ms).fold(manifest.at_ms, u64::max)
+    manifest
+        .shards
+        .iter()
+        .map(|shard| included_by(shard).clock_ms)
+        .fold(manifest.at_ms, u64::max)
 }
 
 /// Returns a shard's base, and the cursor from which the log completes it. The cursor has the slots that the shard had in the backup.
 pub fn base_of(shard: &ShardBackup) -> (Base, LogCursor) {
     let base = shard.base.clone().unwrap_or_default();
-    let start = LogCursor { slots: end_of(shard).slots, ..base.start.unwrap_or_default() };
+    let start = LogCursor {
+        slots: end_of(shard).slots,
+        ..base.start.unwrap_or_default()
+    };
     (base, start)
 }
 
@@ -53,8 +67,10 @@ impl Archive {
     /// Returns the numbers of the complete backups, in ascending order.
     pub async fn backup_numbers(&self) -> Result<Vec<u64>, Failure> {
         let files = self.list(BACKUPS).await?;
-        let mut numbers: Vec<u64> =
-            files.iter().filter_map(|file| file.name.rsplit_once('/')?.1.parse().ok()).collect();
+        let mut numbers: Vec<u64> = files
+            .iter()
+            .filter_map(|file| file.name.rsplit_once('/')?.1.parse().ok())
+            .collect();
         numbers.sort_unstable();
         Ok(numbers)
     }
@@ -81,8 +97,13 @@ impl Archive {
     pub async fn nearest_manifest(&self, at_ms: u64) -> Result<Option<Manifest>, Failure> {
         let (mut oldest, mut damage) = (None, None);
         for number in self.backup_numbers().await?.into_iter().rev() {
-            match self.read_if_present::<Manifest>(&manifest_name(number)).await {
-                Ok(Some(manifest)) if usable_from_ms(&manifest) <= at_ms => return Ok(Some(manifest)),
+            match self
+                .read_if_present::<Manifest>(&manifest_name(number))
+                .await
+            {
+                Ok(Some(manifest)) if usable_from_ms(&manifest) <= at_ms => {
+                    return Ok(Some(manifest));
+                }
                 // An earlier backup and the log lead to the same moments.
                 Err(failure) if failure.reason == Reason::ArchiveDamaged => damage = Some(failure),
                 other => oldest = other?.or(oldest),
@@ -96,9 +117,14 @@ impl Archive {
         let text = match self.nearest_manifest(at_ms).await? {
             Some(manifest) if usable_from_ms(&manifest) <= at_ms => return Ok(manifest),
             Some(oldest) => {
-                let (asked, first) =
-                    (cirrus_proto::time_with_ms(at_ms), cirrus_proto::time_with_ms(usable_from_ms(&oldest)));
-                format!("{asked} is before the oldest backup at {}, which is of {first}", self.url())
+                let (asked, first) = (
+                    cirrus_proto::time_with_ms(at_ms),
+                    cirrus_proto::time_with_ms(usable_from_ms(&oldest)),
+                );
+                format!(
+                    "{asked} is before the oldest backup at {}, which is of {first}",
+                    self.url()
+                )
             }
             None => format!("{} has no complete backup", self.url()),
         };
@@ -118,40 +144,79 @@ impl Archive {
         }
 
         manifest.bytes = Listing::new(self).check_complete(manifest).await?;
-        match self.compare_and_swap(&name, precondition, manifest.clone()).await? {
+        match self
+            .compare_and_swap(&name, precondition, manifest.clone())
+            .await?
+        {
             Swap::Done => Ok(()),
-            Swap::Conflict => {
-                Err(Failure::new(Reason::NotLeader, format!("another leader writes {}/{name}", self.url())))
-            }
+            Swap::Conflict => Err(Failure::new(
+                Reason::NotLeader,
+                format!("another leader writes {}/{name}", self.url()),
+            )),
         }
     }
 
     /// Writes consecutive pairs of one table as a chunk of a base, and returns the chunk's description.
-    pub async fn write_chunk(&self, base: &Base, table: Table, page: StatePage) -> Result<Chunk, Failure> {
+    pub async fn write_chunk(
+        &self,
+        base: &Base,
+        table: Table,
+        page: StatePage,
+    ) -> Result<Chunk, Failure> {
         let beginning = |pair: Option<&Effect>| {
-            pair.map_or_else(Bytes::new, |pair| Bytes::copy_from_slice(&pair.key[..pair.key.len().min(KEY_BYTES_KEPT)]))
+            pair.map_or_else(Bytes::new, |pair| {
+                Bytes::copy_from_slice(&pair.key[..pair.key.len().min(KEY_BYTES_KEPT)])
+            })
         };
         let (first_key, last_key) = (beginning(page.pairs.first()), beginning(page.pairs.last()));
         // A deposed leader may still be writing. With random names, it cannot replace its successor's files.
-        let chunk = Chunk { id: rand::random(), table: table.into(), first_key, last_key, bytes: 0 };
-        Ok(Chunk { bytes: self.write(&chunk_name(base, &chunk), page).await?, ..chunk })
+        let chunk = Chunk {
+            id: rand::random(),
+            table: table.into(),
+            first_key,
+            last_key,
+            bytes: 0,
+        };
+        Ok(Chunk {
+            bytes: self.write(&chunk_name(base, &chunk), page).await?,
+            ..chunk
+        })
     }
 
     /// Returns the pairs in a chunk.
     pub async fn read_chunk(&self, base: &Base, chunk: &Chunk) -> Result<Vec<Effect>, Failure> {
-        Ok(self.read::<StatePage>(&chunk_name(base, chunk)).await?.pairs)
+        Ok(self
+            .read::<StatePage>(&chunk_name(base, chunk))
+            .await?
+            .pairs)
     }
 
     /// Whether a chunk may have keys with this prefix.
     pub fn may_have_prefix(chunk: &Chunk, prefix: &[u8]) -> bool {
         let prefix = &prefix[..prefix.len().min(KEY_BYTES_KEPT)];
-        prefix <= &chunk.last_key[..] && (&chunk.first_key[..] <= prefix || chunk.first_key.starts_with(prefix))
+        prefix <= &chunk.last_key[..]
+            && (&chunk.first_key[..] <= prefix || chunk.first_key.starts_with(prefix))
     }
 
     /// Describes a backup for clients.
     pub fn summary(&self, manifest: &Manifest) -> Backup {
-        let Manifest { number, at_ms, automatic, bytes, new_bytes, .. } = *manifest;
+        let Manifest {
+            number,
+            at_ms,
+            automatic,
+            bytes,
+            new_bytes,
+            ..
+        } = *manifest;
         let shard_count = manifest.shards.len().saturating_sub(1) as u32;
-        Backup { url: self.url().to_owned(), number, at_ms, bytes, new_bytes, shard_count, automatic }
+        Backup {
+            url: self.url().to_owned(),
+            number,
+            at_ms,
+            bytes,
+            new_bytes,
+            shard_count,
+            automatic,
+        }
     }
 }

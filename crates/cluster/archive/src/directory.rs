@@ -18,7 +18,9 @@ use crate::store::{MARKER, Precondition, Swap};
 pub(crate) fn write(directory: &str, name: &str, bytes: &[u8]) -> Result<(), String> {
     let problem = |error: io::Error| format!("{directory}/{name}: {error}");
     let (folder, file_name) = open_parent(open_archive(directory)?, name).map_err(problem)?;
-    StagedFile::write(&folder, file_name, bytes).and_then(StagedFile::commit).map_err(problem)
+    StagedFile::write(&folder, file_name, bytes)
+        .and_then(StagedFile::commit)
+        .map_err(problem)
 }
 
 /// Like [`write()`], but only if the file meets the precondition.
@@ -55,13 +57,17 @@ fn meets(folder: &File, name: &str, precondition: &Precondition) -> io::Result<b
         }
         other => other?,
     };
-    let Precondition::Unchanged(expected) = precondition else { return Ok(false) };
+    let Precondition::Unchanged(expected) = precondition else {
+        return Ok(false);
+    };
 
     if file.metadata()?.len() != expected.size_bytes {
         return Ok(false);
     }
     // No writer produces a file that is too large to be read, so it is still the same one.
-    let Some(expected_contents) = &expected.contents else { return Ok(true) };
+    let Some(expected_contents) = &expected.contents else {
+        return Ok(true);
+    };
 
     let mut contents = Vec::new();
     file.take(expected.size_bytes).read_to_end(&mut contents)?;
@@ -76,12 +82,20 @@ fn open_archive(directory: &str) -> Result<File, String> {
 }
 
 fn open(folder: &File, name: &str, flags: OFlag) -> io::Result<File> {
-    Ok(openat(folder, name, flags | OFlag::O_CLOEXEC, Mode::from_bits_truncate(0o666))?.into())
+    Ok(openat(
+        folder,
+        name,
+        flags | OFlag::O_CLOEXEC,
+        Mode::from_bits_truncate(0o666),
+    )?
+    .into())
 }
 
 /// Opens the folder of a file below `root`, and creates it durably if it is missing. Also returns the file's name in that folder.
 fn open_parent(root: File, name: &str) -> io::Result<(File, &str)> {
-    let Some((first, rest)) = name.split_once('/') else { return Ok((root, name)) };
+    let Some((first, rest)) = name.split_once('/') else {
+        return Ok((root, name));
+    };
     match mkdirat(&root, first, Mode::from_bits_truncate(0o777)) {
         Ok(()) | Err(Errno::EEXIST) => {}
         Err(error) => return Err(error.into()),
@@ -102,8 +116,16 @@ impl<'a> StagedFile<'a> {
     fn write(folder: &'a File, final_name: &'a str, bytes: &[u8]) -> io::Result<Self> {
         // The listings of `object_store` skip names that end with "#" and digits.
         let temporary_name = format!("{final_name}#{}", rand::random::<u64>());
-        let mut file = open(folder, &temporary_name, OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL)?;
-        let staged = StagedFile { folder, final_name, temporary_name };
+        let mut file = open(
+            folder,
+            &temporary_name,
+            OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL,
+        )?;
+        let staged = StagedFile {
+            folder,
+            final_name,
+            temporary_name,
+        };
 
         file.write_all(bytes)?;
         file.sync_all()?;
@@ -116,7 +138,9 @@ impl<'a> StagedFile<'a> {
         for entry in Dir::from_fd(open(self.folder, ".", OFlag::O_DIRECTORY)?.into())? {
             let entry = entry?;
             let name = entry.file_name();
-            let is_rival = name.to_str().is_ok_and(|name| name.starts_with(&prefix) && name != self.temporary_name);
+            let is_rival = name
+                .to_str()
+                .is_ok_and(|name| name.starts_with(&prefix) && name != self.temporary_name);
             if is_rival {
                 match unlinkat(self.folder, name, UnlinkatFlags::NoRemoveDir) {
                     Ok(()) | Err(Errno::ENOENT) => {}
@@ -128,7 +152,12 @@ impl<'a> StagedFile<'a> {
     }
 
     fn commit(self) -> io::Result<()> {
-        renameat(self.folder, &*self.temporary_name, self.folder, self.final_name)?;
+        renameat(
+            self.folder,
+            &*self.temporary_name,
+            self.folder,
+            self.final_name,
+        )?;
         self.folder.sync_all()
     }
 }
@@ -136,6 +165,10 @@ impl<'a> StagedFile<'a> {
 impl Drop for StagedFile<'_> {
     fn drop(&mut self) {
         // After a commit, the name is gone. After a failure, the first error says why.
-        let _ = unlinkat(self.folder, &*self.temporary_name, UnlinkatFlags::NoRemoveDir);
+        let _ = unlinkat(
+            self.folder,
+            &*self.temporary_name,
+            UnlinkatFlags::NoRemoveDir,
+        );
     }
 }

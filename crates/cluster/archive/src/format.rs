@@ -18,7 +18,12 @@ fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
 }
 
 pub(crate) fn encode(name: &str, message: &impl Message) -> Bytes {
-    let mut file = [&MAGIC[..], &[VERSION], &lz4_flex::compress_prepend_size(&message.encode_to_vec())].concat();
+    let mut file = [
+        &MAGIC[..],
+        &[VERSION],
+        &lz4_flex::compress_prepend_size(&message.encode_to_vec()),
+    ]
+    .concat();
     let checksum = checksum(name, &file);
     file.extend(checksum);
     file.into()
@@ -26,28 +31,45 @@ pub(crate) fn encode(name: &str, message: &impl Message) -> Bytes {
 
 /// Returns the message, or what is wrong with the file.
 pub(crate) fn decode<M: Message + Default>(name: &str, file: &[u8]) -> Result<M, String> {
-    let intact = file.split_last_chunk::<4>().filter(|(body, stored)| checksum(name, body) == **stored);
+    let intact = file
+        .split_last_chunk::<4>()
+        .filter(|(body, stored)| checksum(name, body) == **stored);
     let (body, _) = intact.ok_or("is damaged: its checksum does not match")?;
-    let (version, rest) = body.strip_prefix(MAGIC).and_then(<[u8]>::split_first).ok_or("is no file of Cirrus")?;
+    let (version, rest) = body
+        .strip_prefix(MAGIC)
+        .and_then(<[u8]>::split_first)
+        .ok_or("is no file of Cirrus")?;
     if *version != VERSION {
-        return Err(format!("has format version {version}, and this program knows {VERSION}: install a newer one"));
+        return Err(format!(
+            "has format version {version}, and this program knows {VERSION}: install a newer one"
+        ));
     }
-    let (size, compressed) = rest.split_first_chunk::<4>().ok_or("is damaged: it is too short")?;
+    let (size, compressed) = rest
+        .split_first_chunk::<4>()
+        .ok_or("is damaged: it is too short")?;
     let size = u32::from_le_bytes(*size) as usize;
     if size > FILE_BYTES_MAX {
-        return Err(format!("claims {size} bytes, above the limit of {FILE_BYTES_MAX}"));
+        return Err(format!(
+            "claims {size} bytes, above the limit of {FILE_BYTES_MAX}"
+        ));
     }
-    let message = lz4_flex::decompress(compressed, size).map_err(|error| format!("is damaged: {error}"))?;
+    let message =
+        lz4_flex::decompress(compressed, size).map_err(|error| format!("is damaged: {error}"))?;
     M::decode(Bytes::from(message)).map_err(|error| format!("is damaged: {error}"))
 }
 
 /// A fuzz target (crates/tools/fuzz).
 #[doc(hidden)]
 pub fn fuzz_file(bytes: &[u8]) {
-    use cirrus_proto::internal::v1::{ArchiveEnd, ArchiveMarker, Base, LogSegment, Manifest, StatePage};
+    use cirrus_proto::internal::v1::{
+        ArchiveEnd, ArchiveMarker, Base, LogSegment, Manifest, StatePage,
+    };
     fn both_ways<M: Message + Default>(bytes: &[u8]) {
         let file = [&MAGIC[..], &[VERSION], bytes].concat();
-        drop(decode::<M>("name", &[&file[..], &checksum("name", &file)].concat()));
+        drop(decode::<M>(
+            "name",
+            &[&file[..], &checksum("name", &file)].concat(),
+        ));
         if let Ok(message) = M::decode(bytes) {
             assert!(decode::<M>("name", &encode("name", &message)).is_ok());
         }
@@ -72,7 +94,11 @@ mod tests {
 
     #[test]
     fn any_flipped_bit_missing_end_or_other_name_is_noticed() {
-        let marker = ArchiveMarker { archive_id: 7, cluster_id: "abc".repeat(20), ..Default::default() };
+        let marker = ArchiveMarker {
+            archive_id: 7,
+            cluster_id: "abc".repeat(20),
+            ..Default::default()
+        };
         let file = encode("a", &marker);
         assert_eq!(decode("a", &file), Ok(marker));
         assert!(decode::<ArchiveMarker>("b", &file).is_err());

@@ -19,7 +19,11 @@ pub(crate) struct Listing<'a> {
 
 impl<'a> Listing<'a> {
     pub(crate) fn new(archive: &'a Archive) -> Listing<'a> {
-        Listing { archive, chunks: BTreeMap::new(), segments: BTreeMap::new() }
+        Listing {
+            archive,
+            chunks: BTreeMap::new(),
+            segments: BTreeMap::new(),
+        }
     }
 
     /// Returns a shard's segments, sorted by their last entries.
@@ -43,23 +47,41 @@ impl<'a> Listing<'a> {
     async fn check_shard(&mut self, shard: &ShardBackup) -> Result<u64, Failure> {
         let ((base, start), end) = (base_of(shard), end_of(shard));
         if !self.chunks.contains_key(&end.shard_id) {
-            let listed = self.archive.list(&format!("{BASES}/{}", end.shard_id)).await?;
-            self.chunks.insert(end.shard_id, listed.into_iter().map(|file| file.name).collect());
+            let listed = self
+                .archive
+                .list(&format!("{BASES}/{}", end.shard_id))
+                .await?;
+            self.chunks.insert(
+                end.shard_id,
+                listed.into_iter().map(|file| file.name).collect(),
+            );
         }
         let is_missing = |name: &String| self.chunks[&end.shard_id].binary_search(name).is_err();
-        if let Some(name) = base.chunks.iter().map(|chunk| chunk_name(&base, chunk)).find(is_missing) {
+        if let Some(name) = base
+            .chunks
+            .iter()
+            .map(|chunk| chunk_name(&base, chunk))
+            .find(is_missing)
+        {
             return Err(self.archive.damaged(&name, "is missing"));
         }
         let segments = self.segments(end.shard_id).await?;
         if let Some(index) = first_gap(&segments, start.index, end.index) {
             return Err(self.missing_entry(end.shard_id, index));
         }
-        let needed =
-            segments.iter().filter(|segment| segment.last_index > start.index && segment.after_index < end.index);
-        Ok(needed.map(|segment| segment.bytes).chain(base.chunks.iter().map(|chunk| chunk.bytes)).sum())
+        let needed = segments
+            .iter()
+            .filter(|segment| segment.last_index > start.index && segment.after_index < end.index);
+        Ok(needed
+            .map(|segment| segment.bytes)
+            .chain(base.chunks.iter().map(|chunk| chunk.bytes))
+            .sum())
     }
 
     pub(crate) fn missing_entry(&self, shard_id: u32, index: u64) -> Failure {
-        self.archive.damaged(&segment_folder(shard_id), format!("lacks the file with entry {index}"))
+        self.archive.damaged(
+            &segment_folder(shard_id),
+            format!("lacks the file with entry {index}"),
+        )
     }
 }

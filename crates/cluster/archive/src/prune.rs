@@ -29,12 +29,18 @@ pub struct Pruned {
 fn oldest_kept(manifests: &[Manifest], keep: Retention, end_ms: u64) -> usize {
     let oldest = match keep.rule {
         Some(Rule::Backups(count)) => {
-            let requested = manifests.iter().enumerate().filter(|(_, manifest)| !manifest.automatic);
-            requested.rev().nth(count.saturating_sub(1) as usize).map(|(position, _)| position)
+            let requested = manifests
+                .iter()
+                .enumerate()
+                .filter(|(_, manifest)| !manifest.automatic);
+            requested
+                .rev()
+                .nth(count.saturating_sub(1) as usize)
+                .map(|(position, _)| position)
         }
-        Some(Rule::DurationMs(ms)) => {
-            manifests.iter().rposition(|manifest| manifest.at_ms <= end_ms.saturating_sub(ms))
-        }
+        Some(Rule::DurationMs(ms)) => manifests
+            .iter()
+            .rposition(|manifest| manifest.at_ms <= end_ms.saturating_sub(ms)),
         None => None,
     };
     oldest.unwrap_or(0)
@@ -46,27 +52,40 @@ impl Archive {
     pub async fn prune(&self, keep: Retention, dry_run: bool) -> Result<Pruned, Failure> {
         self.required_marker().await?;
         let (manifests, damaged) = self.manifests().await?;
-        let Some(newest) = manifests.last() else { return Ok(Pruned::default()) };
+        let Some(newest) = manifests.last() else {
+            return Ok(Pruned::default());
+        };
         // The archive's own time counts, so that a wrong clock here, or a cluster that has been gone for long, costs no backup.
         let end_ms = self.required_end().await?.reached_ms();
         let (old, kept) = manifests.split_at(oldest_kept(&manifests, keep, end_ms));
         if let Some(number) = damaged.last().filter(|number| **number > newest.number) {
-            return Err(self.damaged(&manifest_name(*number), "is damaged: make a new backup before you prune"));
+            return Err(self.damaged(
+                &manifest_name(*number),
+                "is damaged: make a new backup before you prune",
+            ));
         }
         // An old backup must not give way to one that cannot be restored.
         Listing::new(self).check_complete(&kept[0]).await?;
         let (mut chunks, mut needed_after) = (BTreeSet::new(), BTreeMap::new());
-        for (manifest, is_oldest) in kept.iter().zip(std::iter::once(true).chain(std::iter::repeat(false))) {
+        for (manifest, is_oldest) in kept
+            .iter()
+            .zip(std::iter::once(true).chain(std::iter::repeat(false)))
+        {
             for (base, start) in manifest.shards.iter().map(base_of) {
                 chunks.extend(base.chunks.iter().map(|chunk| chunk_name(&base, chunk)));
                 // A shard that was split off later needs its log from its beginning.
-                let after = needed_after.entry(start.shard_id).or_insert(if is_oldest { start.index } else { 0 });
+                let after = needed_after.entry(start.shard_id).or_insert(if is_oldest {
+                    start.index
+                } else {
+                    0
+                });
                 *after = start.index.min(*after);
             }
         }
         let mut files = self.list(BASES).await?;
         files.retain(|file| {
-            !chunks.contains(&file.name) && backup_of_chunk(&file.name).is_some_and(|number| number <= newest.number)
+            !chunks.contains(&file.name)
+                && backup_of_chunk(&file.name).is_some_and(|number| number <= newest.number)
         });
         // Nor must a shard's old copy give way to a damaged one.
         for (base, start) in kept[0].shards.iter().map(base_of).collect::<Vec<_>>() {
@@ -80,12 +99,22 @@ impl Archive {
         if let Some(oldest) = old.first() {
             self.read_log_between(oldest, &kept[0]).await?;
         }
-        let is_unneeded =
-            |name: SegmentName| needed_after.get(&name.shard_id).is_some_and(|after| name.last_index <= *after);
+        let is_unneeded = |name: SegmentName| {
+            needed_after
+                .get(&name.shard_id)
+                .is_some_and(|after| name.last_index <= *after)
+        };
         let segments = self.list(LOG).await?.into_iter();
-        files.extend(segments.filter(|file| SegmentName::parse(&file.name, file.bytes).is_some_and(is_unneeded)));
+        files
+            .extend(segments.filter(|file| {
+                SegmentName::parse(&file.name, file.bytes).is_some_and(is_unneeded)
+            }));
         let pruned = Pruned {
-            backups: old.iter().map(|manifest| manifest.number).chain(damaged).collect(),
+            backups: old
+                .iter()
+                .map(|manifest| manifest.number)
+                .chain(damaged)
+                .collect(),
             files: files.len(),
             bytes: files.iter().map(|file| file.bytes).sum(),
             reaches_back_to_ms: kept[0].at_ms,
@@ -94,7 +123,8 @@ impl Archive {
             for number in &pruned.backups {
                 self.delete(&[manifest_name(*number)]).await?;
             }
-            self.delete(&files.into_iter().map(|file| file.name).collect::<Vec<_>>()).await?;
+            self.delete(&files.into_iter().map(|file| file.name).collect::<Vec<_>>())
+                .await?;
         }
         Ok(pruned)
     }

@@ -58,7 +58,11 @@ impl Archive {
     pub async fn restorable(&self, manifests: &[Manifest]) -> Result<Restorable, Failure> {
         let first = self.walk(manifests).await?;
         // While small segments are merged, a listing may show neither them nor the file that replaces them.
-        if first.damage.is_empty() { Ok(first) } else { self.walk(manifests).await }
+        if first.damage.is_empty() {
+            Ok(first)
+        } else {
+            self.walk(manifests).await
+        }
     }
 
     async fn walk(&self, manifests: &[Manifest]) -> Result<Restorable, Failure> {
@@ -112,7 +116,11 @@ impl Walk<'_> {
         let next_ms = later.iter().map(usable_from_ms).min().unwrap_or(u64::MAX);
         let mut until_ms = self.end.reached_ms().min(next_ms.saturating_sub(1));
         // Each cursor has the last moment that needs nothing of its shard's log.
-        let mut open: Vec<(LogCursor, u64)> = manifest.shards.iter().map(|shard| (end_of(shard), 0)).collect();
+        let mut open: Vec<(LogCursor, u64)> = manifest
+            .shards
+            .iter()
+            .map(|shard| (end_of(shard), 0))
+            .collect();
         while let Some((mut cursor, unneeded_ms)) = open.pop() {
             let followed = self.follow(&mut cursor, next_ms, &mut open).await;
             let reached_ms = match self.unless_damaged(followed)? {
@@ -123,11 +131,16 @@ impl Walk<'_> {
             until_ms = until_ms.min(reached_ms.max(unneeded_ms));
         }
         let from_ms = usable_from_ms(manifest);
-        let span = Span { from_ms, until_ms: until_ms.max(from_ms) };
+        let span = Span {
+            from_ms,
+            until_ms: until_ms.max(from_ms),
+        };
         match self.found.spans.last_mut() {
             // A clock was wrong. The backup can still be restored by its number.
             _ if from_ms > self.end.reached_ms().min(next_ms) => {}
-            Some(last) if (last.from_ms..=last.until_ms.saturating_add(1)).contains(&span.from_ms) => {
+            Some(last)
+                if (last.from_ms..=last.until_ms.saturating_add(1)).contains(&span.from_ms) =>
+            {
                 last.until_ms = span.until_ms;
             }
             _ => self.found.spans.push(span),
@@ -146,8 +159,14 @@ impl Walk<'_> {
         let segments = self.listing.segments(cursor.shard_id).await?;
         for name in continuation(&segments, cursor.index).collect::<Vec<_>>() {
             if name.has_split {
-                let (segment, after_index) = (self.archive.read::<LogSegment>(&name.path()).await?, cursor.index);
-                let entries = segment.entries.iter().filter(|entry| entry.index > after_index);
+                let (segment, after_index) = (
+                    self.archive.read::<LogSegment>(&name.path()).await?,
+                    cursor.index,
+                );
+                let entries = segment
+                    .entries
+                    .iter()
+                    .filter(|entry| entry.index > after_index);
                 let children = entries.filter_map(|entry| cursor.pass(entry));
                 open.extend(children.map(|child| (child, child.clock_ms.saturating_sub(1))));
             }
@@ -162,27 +181,42 @@ impl Walk<'_> {
 
     /// Returns the last moment that a shard's log covers, if its segments end at this cursor.
     async fn check_last(&mut self, cursor: &LogCursor, later: &[Manifest]) -> Result<u64, Failure> {
-        let LogCursor { shard_id, index, .. } = *cursor;
+        let LogCursor {
+            shard_id, index, ..
+        } = *cursor;
         if let Some(before) = self.end.before_gap(shard_id, index) {
             let time = time_with_ms(before.until_ms);
-            self.note(Obstacle::Gap(format!("shard {shard_id} was not archived for a time after {time}")));
+            self.note(Obstacle::Gap(format!(
+                "shard {shard_id} was not archived for a time after {time}"
+            )));
             return Ok(before.until_ms);
         }
         let recorded = self.end.shards.get(&shard_id).copied().unwrap_or_default();
-        let listed = self.listing.segments(shard_id).await?.last().map_or(0, |last| last.last_index);
+        let listed = self
+            .listing
+            .segments(shard_id)
+            .await?
+            .last()
+            .map_or(0, |last| last.last_index);
         if index >= recorded.index.max(listed) {
             return Ok(recorded.until_ms);
         }
         // The file END keeps only the latest gaps, and loses them if it is damaged.
         let resumes = |manifest: &&Manifest| {
             let mut logs = manifest.shards.iter().filter_map(|shard| shard.log);
-            logs.any(|log| log.end.is_some_and(|end| end.shard_id == shard_id) && log.unbroken_after > index)
+            logs.any(|log| {
+                log.end.is_some_and(|end| end.shard_id == shard_id) && log.unbroken_after > index
+            })
         };
-        let is_recorded = self.end.gaps.iter().any(|gap| gap.shard_id == shard_id && gap.last_index > index);
+        let is_recorded = self
+            .end
+            .gaps
+            .iter()
+            .any(|gap| gap.shard_id == shard_id && gap.last_index > index);
         self.note(match later.iter().find(resumes).filter(|_| !is_recorded) {
-            Some(Manifest { number, .. }) => {
-                Obstacle::Gap(format!("shard {shard_id} was not archived for a time before backup {number}"))
-            }
+            Some(Manifest { number, .. }) => Obstacle::Gap(format!(
+                "shard {shard_id} was not archived for a time before backup {number}"
+            )),
             None => Obstacle::Damage(self.listing.missing_entry(shard_id, index + 1).message),
         });
         Ok(0)

@@ -48,11 +48,22 @@ impl Stores {
     pub async fn open(&self, url: &str) -> Result<Archive, Failure> {
         let url: Arc<str> = location::normal_url(url)?.into();
         if let Some(store) = self.0.clone() {
-            return Ok(Archive { root: Path::from(&*url), url, store, is_directory: false });
+            return Ok(Archive {
+                root: Path::from(&*url),
+                url,
+                store,
+                is_directory: false,
+            });
         }
-        let opening = threads::spawn_blocking(move || location::open(&url).map(|opened| (url, opened)));
+        let opening =
+            threads::spawn_blocking(move || location::open(&url).map(|opened| (url, opened)));
         let (url, (store, root)) = opening.await.map_err(Failure::internal)??;
-        Ok(Archive { is_directory: url.starts_with('/'), url, store, root })
+        Ok(Archive {
+            is_directory: url.starts_with('/'),
+            url,
+            store,
+            root,
+        })
     }
 }
 
@@ -112,7 +123,12 @@ impl Archive {
 
     /// Like [`Archive::marker`], but fails with INVALID_FIELD if the place is unused.
     pub async fn required_marker(&self) -> Result<ArchiveMarker, Failure> {
-        let missing = || Failure::invalid_field("url", format!("{} has no file {MARKER}, and so no backups", self.url));
+        let missing = || {
+            Failure::invalid_field(
+                "url",
+                format!("{} has no file {MARKER}, and so no backups", self.url),
+            )
+        };
         self.marker().await?.ok_or_else(missing)
     }
 
@@ -120,7 +136,10 @@ impl Archive {
     pub async fn begin(&self, marker: &ArchiveMarker) -> Result<(), Failure> {
         let mut files = self.store.list(Some(&self.root));
         if let Some(file) = self.bounded(async move { files.try_next().await }).await? {
-            let problem = format!("{} is neither empty nor an archive: it contains {}", self.url, file.location);
+            let problem = format!(
+                "{} is neither empty nor an archive: it contains {}",
+                self.url, file.location
+            );
             return Err(Failure::invalid_field("url", problem));
         }
         self.write(MARKER, marker.clone()).await.map(drop)
@@ -128,7 +147,11 @@ impl Archive {
 
     /// Checks that this process sees the archive with this id. Otherwise, a node whose share is not mounted would fill its own disk.
     pub async fn check_is(&self, archive_id: u64) -> Result<(), Failure> {
-        if self.marker().await?.is_some_and(|marker| marker.archive_id == archive_id) {
+        if self
+            .marker()
+            .await?
+            .is_some_and(|marker| marker.archive_id == archive_id)
+        {
             return Ok(());
         }
         Err(self.not_found())
@@ -137,7 +160,8 @@ impl Archive {
     /// Returns the failure for a place that should be this cluster's archive, and is not.
     pub fn not_found(&self) -> Failure {
         let text = format!(
-            "{} lacks this cluster's file {MARKER}. All nodes must share the directory: check its mount. Only if it was really emptied, use `cirrus backup create --full`",
+            "{} lacks this cluster's file {MARKER}. All nodes must share the directory: check its \
+             mount. Only if it was really emptied, use `cirrus backup create --full`",
             self.url
         );
         Failure::new(Reason::ArchiveUnavailable, text)
@@ -156,17 +180,28 @@ impl Archive {
     /// Reads the file END in order to replace it, even if it is damaged.
     pub async fn versioned_end(&self) -> Result<VersionedEnd, Failure> {
         let (end, precondition) = self.read_for_swap(END).await?;
-        Ok(VersionedEnd { end: end.unwrap_or_default(), precondition })
+        Ok(VersionedEnd {
+            end: end.unwrap_or_default(),
+            precondition,
+        })
     }
 
     /// Records how far the log is archived, unless the file has changed since `expected` was read. A deposed leader may still be at
     /// work for a while, and its late write must not replace what it has never seen.
-    pub async fn replace_end(&self, expected: VersionedEnd, end: ArchiveEnd) -> Result<Swap, Failure> {
+    pub async fn replace_end(
+        &self,
+        expected: VersionedEnd,
+        end: ArchiveEnd,
+    ) -> Result<Swap, Failure> {
         self.compare_and_swap(END, expected.precondition, end).await
     }
 
     pub(crate) fn damaged(&self, name: &str, problem: impl std::fmt::Display) -> Failure {
-        Failure::new(Reason::ArchiveDamaged, format!("{}/{name} {problem}", self.url)).with("file", name)
+        Failure::new(
+            Reason::ArchiveDamaged,
+            format!("{}/{name} {problem}", self.url),
+        )
+        .with("file", name)
     }
 
     fn path(&self, name: &str) -> Path {
@@ -190,25 +225,37 @@ impl Archive {
         };
         // Without credentials in the environment, the library asks a cloud's instance for them, at this address.
         let problem = match problem.contains("169.254.169.254") {
-            true => format!("found no credentials: set AWS_ACCESS_KEY_ID or the like (docs/backups.md). {problem}"),
+            true => format!(
+                "found no credentials: set AWS_ACCESS_KEY_ID or the like (docs/backups.md). \
+                 {problem}"
+            ),
             false => problem,
         };
         // The long delay makes clients report this instead of trying again.
-        Err(Failure::new(Reason::ArchiveUnavailable, format!("{}: {problem}", self.url))
-            .retry_after(Duration::from_secs(5)))
+        Err(Failure::new(
+            Reason::ArchiveUnavailable,
+            format!("{}: {problem}", self.url),
+        )
+        .retry_after(Duration::from_secs(5)))
     }
 
     /// Writes a file, and returns its size.
-    pub(crate) async fn write(&self, name: &str, message: impl Message + 'static) -> Result<u64, Failure> {
+    pub(crate) async fn write(
+        &self,
+        name: &str,
+        message: impl Message + 'static,
+    ) -> Result<u64, Failure> {
         let file = encode(name, message).await?;
         let bytes = file.len() as u64;
         // Only the marker's write may create the directory.
         if self.is_directory && name != MARKER {
             let name = name.to_owned();
-            self.in_directory(move |path| directory::write(path, &name, &file)).await?;
+            self.in_directory(move |path| directory::write(path, &name, &file))
+                .await?;
         } else {
             let (store, path) = (self.store.clone(), self.path(name));
-            self.bounded(async move { store.put(&path, file.into()).await }).await?;
+            self.bounded(async move { store.put(&path, file.into()).await })
+                .await?;
         }
         Ok(bytes)
     }
@@ -218,7 +265,9 @@ impl Archive {
         &self,
         name: &str,
     ) -> Result<(Option<M>, Precondition), Failure> {
-        let Some(file) = self.fetch(name).await? else { return Ok((None, Precondition::Absent)) };
+        let Some(file) = self.fetch(name).await? else {
+            return Ok((None, Precondition::Absent));
+        };
         let message = match self.decode(name, &file).await {
             Err(failure) if failure.reason == Reason::ArchiveDamaged => None,
             other => Some(other?),
@@ -236,7 +285,11 @@ impl Archive {
         let file = encode(name, message).await?;
         if self.is_directory {
             let name = name.to_owned();
-            return self.in_directory(move |path| directory::compare_and_swap(path, &name, &precondition, &file)).await;
+            return self
+                .in_directory(move |path| {
+                    directory::compare_and_swap(path, &name, &precondition, &file)
+                })
+                .await;
         }
 
         let mode = match precondition {
@@ -246,18 +299,26 @@ impl Archive {
         let store = self.store.clone();
         let path = self.path(name);
         self.bounded(async move {
-            match store.put_opts(&path, file.clone().into(), mode.into()).await {
+            match store
+                .put_opts(&path, file.clone().into(), mode.into())
+                .await
+            {
                 Ok(_) => Ok(Swap::Done),
-                Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => {
-                    Ok(Swap::Conflict)
-                }
+                Err(
+                    object_store::Error::AlreadyExists { .. }
+                    | object_store::Error::Precondition { .. },
+                ) => Ok(Swap::Conflict),
                 // The operator has set AWS_CONDITIONAL_PUT=disabled.
                 Err(object_store::Error::NotImplemented { .. }) => {
                     store.put(&path, file.into()).await.map(|_| Swap::Done)
                 }
                 Err(error) => {
-                    let source = format!("a conditional write failed (docs/backups.md): {error}").into();
-                    Err(object_store::Error::Generic { store: "store", source })
+                    let source =
+                        format!("a conditional write failed (docs/backups.md): {error}").into();
+                    Err(object_store::Error::Generic {
+                        store: "store",
+                        source,
+                    })
                 }
             }
         })
@@ -272,20 +333,30 @@ impl Archive {
         let path = self.url.clone();
         self.bounded(async move {
             let outcome = threads::spawn_blocking(move || work(&path)).await?;
-            outcome.map_err(|problem| object_store::Error::Generic { store: "directory", source: problem.into() })
+            outcome.map_err(|problem| object_store::Error::Generic {
+                store: "directory",
+                source: problem.into(),
+            })
         })
         .await
     }
 
-    pub(crate) async fn read<M: Message + Default + 'static>(&self, name: &str) -> Result<M, Failure> {
-        self.read_if_present(name).await?.ok_or_else(|| self.damaged(name, "is missing"))
+    pub(crate) async fn read<M: Message + Default + 'static>(
+        &self,
+        name: &str,
+    ) -> Result<M, Failure> {
+        self.read_if_present(name)
+            .await?
+            .ok_or_else(|| self.damaged(name, "is missing"))
     }
 
     pub(crate) async fn read_if_present<M: Message + Default + 'static>(
         &self,
         name: &str,
     ) -> Result<Option<M>, Failure> {
-        let Some(file) = self.fetch(name).await? else { return Ok(None) };
+        let Some(file) = self.fetch(name).await? else {
+            return Ok(None);
+        };
         self.decode(name, &file).await.map(Some)
     }
 
@@ -298,36 +369,68 @@ impl Archive {
                 other => other.map(Some),
             }
         });
-        let Some(found) = found.await? else { return Ok(None) };
-        let version = UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
+        let Some(found) = found.await? else {
+            return Ok(None);
+        };
+        let version = UpdateVersion {
+            e_tag: found.meta.e_tag.clone(),
+            version: found.meta.version.clone(),
+        };
         let size_bytes = found.meta.size;
         if size_bytes > format::FILE_BYTES_MAX as u64 {
-            return Ok(Some(Fetched { size_bytes, contents: None, version }));
+            return Ok(Some(Fetched {
+                size_bytes,
+                contents: None,
+                version,
+            }));
         }
 
         let contents = self.bounded(found.bytes()).await?;
-        Ok(Some(Fetched { size_bytes, contents: Some(contents), version }))
+        Ok(Some(Fetched {
+            size_bytes,
+            contents: Some(contents),
+            version,
+        }))
     }
 
-    async fn decode<M: Message + Default + 'static>(&self, name: &str, file: &Fetched) -> Result<M, Failure> {
+    async fn decode<M: Message + Default + 'static>(
+        &self,
+        name: &str,
+        file: &Fetched,
+    ) -> Result<M, Failure> {
         let Some(contents) = file.contents.clone() else {
-            let problem = format!("has {} bytes, above the limit of {}", file.size_bytes, format::FILE_BYTES_MAX);
+            let problem = format!(
+                "has {} bytes, above the limit of {}",
+                file.size_bytes,
+                format::FILE_BYTES_MAX
+            );
             return Err(self.damaged(name, problem));
         };
 
         let own_name = name.to_owned();
-        let decoded =
-            threads::spawn_blocking(move || format::decode(&own_name, &contents)).await.map_err(Failure::internal)?;
+        let decoded = threads::spawn_blocking(move || format::decode(&own_name, &contents))
+            .await
+            .map_err(Failure::internal)?;
         decoded.map_err(|problem| self.damaged(name, problem))
     }
 
     /// Returns the files in a folder and below it, sorted by name.
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<Listed>, Failure> {
-        let found: Vec<_> = self.bounded(self.store.list(Some(&self.path(folder))).try_collect()).await?;
+        let found: Vec<_> = self
+            .bounded(self.store.list(Some(&self.path(folder))).try_collect())
+            .await?;
         let mut files = Vec::with_capacity(found.len());
         for file in found {
-            let parts: Path = file.location.prefix_match(&self.root).into_iter().flatten().collect();
-            files.push(Listed { name: parts.to_string(), bytes: file.size });
+            let parts: Path = file
+                .location
+                .prefix_match(&self.root)
+                .into_iter()
+                .flatten()
+                .collect();
+            files.push(Listed {
+                name: parts.to_string(),
+                bytes: file.size,
+            });
         }
         files.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         Ok(files)
@@ -337,10 +440,13 @@ impl Archive {
     pub(crate) async fn delete(&self, names: &[String]) -> Result<(), Failure> {
         for some in names.chunks(1000) {
             let paths: Vec<_> = some.iter().map(|name| Ok(self.path(name))).collect();
-            let deleted = self.store.delete_stream(futures::stream::iter(paths).boxed()).map(|outcome| match outcome {
-                Err(object_store::Error::NotFound { .. }) => Ok(()),
-                other => other.map(drop),
-            });
+            let deleted = self
+                .store
+                .delete_stream(futures::stream::iter(paths).boxed())
+                .map(|outcome| match outcome {
+                    Err(object_store::Error::NotFound { .. }) => Ok(()),
+                    other => other.map(drop),
+                });
             self.bounded(deleted.try_collect::<()>()).await?;
         }
         Ok(())
@@ -349,5 +455,7 @@ impl Archive {
 
 async fn encode(name: &str, message: impl Message + 'static) -> Result<Bytes, Failure> {
     let name = name.to_owned();
-    threads::spawn_blocking(move || format::encode(&name, &message)).await.map_err(Failure::internal)
+    threads::spawn_blocking(move || format::encode(&name, &message))
+        .await
+        .map_err(Failure::internal)
 }

@@ -15,43 +15,90 @@ use crate::{Archive, ArchivedLog, Span, Stores, Swap};
 
 async fn new_archive() -> (tempfile::TempDir, Archive) {
     let directory = tempfile::tempdir().unwrap();
-    let archive = Archive::open(directory.path().join("a b").to_str().unwrap()).await.unwrap();
-    archive.begin(&ArchiveMarker { archive_id: 1, ..Default::default() }).await.unwrap();
+    let archive = Archive::open(directory.path().join("a b").to_str().unwrap())
+        .await
+        .unwrap();
+    archive
+        .begin(&ArchiveMarker {
+            archive_id: 1,
+            ..Default::default()
+        })
+        .await
+        .unwrap();
     (directory, archive)
 }
 
 /// Entry N has the time 10 N.
 fn segment(after_index: u64, last_index: u64) -> LogSegment {
-    let entry =
-        |index| LoggedProposal { index, proposal: Some(Proposal { clock_ms: 10 * index, ..Default::default() }) };
+    let entry = |index| LoggedProposal {
+        index,
+        proposal: Some(Proposal {
+            clock_ms: 10 * index,
+            ..Default::default()
+        }),
+    };
     let entries = (after_index + 1..=last_index).map(entry).collect();
-    LogSegment { shard_id: 1, after_index, last_index, fence: None, clock_ms: 10 * last_index, entries }
+    LogSegment {
+        shard_id: 1,
+        after_index,
+        last_index,
+        fence: None,
+        clock_ms: 10 * last_index,
+        entries,
+    }
 }
 
 fn cursor(index: u64) -> LogCursor {
-    LogCursor { shard_id: 1, index, slots: Some(SlotRange::ALL), ..Default::default() }
+    LogCursor {
+        shard_id: 1,
+        index,
+        slots: Some(SlotRange::ALL),
+        ..Default::default()
+    }
 }
 
 fn reached(index: u64) -> ShardEnd {
-    ShardEnd { index, until_ms: 10 * index, slots: None }
+    ShardEnd {
+        index,
+        until_ms: 10 * index,
+        slots: None,
+    }
 }
 
 /// Records that shards 1, 2, and so on are archived up to these entries.
 async fn write_end(archive: &Archive, indexes: &[u64], gaps: Vec<ArchiveGap>) {
     let shards = (1..).zip(indexes.iter().copied().map(reached)).collect();
-    let end = ArchiveEnd { shards, gaps, until_ms: 0 };
+    let end = ArchiveEnd {
+        shards,
+        gaps,
+        until_ms: 0,
+    };
     let expected = archive.versioned_end().await.unwrap();
-    assert_eq!(archive.replace_end(expected, end).await.unwrap(), Swap::Done);
+    assert_eq!(
+        archive.replace_end(expected, end).await.unwrap(),
+        Swap::Done
+    );
 }
 
 async fn spans(archive: &Archive) -> Vec<(u64, u64)> {
-    let restorable = archive.restorable(&archive.manifests().await.unwrap().0).await.unwrap();
-    restorable.spans.into_iter().map(|Span { from_ms, until_ms }| (from_ms, until_ms)).collect()
+    let restorable = archive
+        .restorable(&archive.manifests().await.unwrap().0)
+        .await
+        .unwrap();
+    restorable
+        .spans
+        .into_iter()
+        .map(|Span { from_ms, until_ms }| (from_ms, until_ms))
+        .collect()
 }
 
 async fn read_all(log: &mut ArchivedLog, after: u64, since_ms: u64) -> Result<Vec<u64>, Reason> {
     let (mut cursor, mut indexes) = (cursor(after), Vec::new());
-    while let Some(segment) = log.read(&cursor, since_ms).await.map_err(|failure| failure.reason)? {
+    while let Some(segment) = log
+        .read(&cursor, since_ms)
+        .await
+        .map_err(|failure| failure.reason)?
+    {
         indexes.extend(segment.entries.iter().map(|entry| entry.index));
         cursor.finish(&segment);
     }
@@ -60,14 +107,34 @@ async fn read_all(log: &mut ArchivedLog, after: u64, since_ms: u64) -> Result<Ve
 
 /// Writes a backup with a new base after entry `start`, and the log up to `last`.
 async fn back_up(archive: &Archive, number: u64, (start, last): (u64, u64), automatic: bool) {
-    let mut base = Base { backup_number: number, start: Some(cursor(start)), ..Default::default() };
-    let chunk = archive.write_chunk(&base, Table::Data, StatePage::default()).await.unwrap();
+    let mut base = Base {
+        backup_number: number,
+        start: Some(cursor(start)),
+        ..Default::default()
+    };
+    let chunk = archive
+        .write_chunk(&base, Table::Data, StatePage::default())
+        .await
+        .unwrap();
     base.chunks.push(chunk);
     write_end(archive, &[last], vec![]).await;
-    let log = ArchivedLogProgress { end: Some(cursor(last)), ..Default::default() };
-    let shards = vec![ShardBackup { base: Some(base), log: Some(log), included: None }];
+    let log = ArchivedLogProgress {
+        end: Some(cursor(last)),
+        ..Default::default()
+    };
+    let shards = vec![ShardBackup {
+        base: Some(base),
+        log: Some(log),
+        included: None,
+    }];
     archive
-        .write_manifest(&mut Manifest { number, at_ms: 10 * last, automatic, shards, ..Default::default() })
+        .write_manifest(&mut Manifest {
+            number,
+            at_ms: 10 * last,
+            automatic,
+            shards,
+            ..Default::default()
+        })
         .await
         .unwrap();
 }
@@ -80,7 +147,11 @@ async fn overlapping_segments_give_each_entry_once_and_a_gap_is_an_error() {
     }
     let mut log = ArchivedLog::new(archive.clone());
     assert_eq!(read_all(&mut log, 1, 0).await, Ok((2..=10).collect()));
-    assert_eq!(read_all(&mut log, 0, 60).await, Ok((5..=10).collect()), "only whole files are left out");
+    assert_eq!(
+        read_all(&mut log, 0, 60).await,
+        Ok((5..=10).collect()),
+        "only whole files are left out"
+    );
     archive.write_segment(segment(11, 12)).await.unwrap();
     assert_eq!(read_all(&mut log, 1, 0).await, Err(Reason::HistoryPurged));
 }
@@ -90,7 +161,10 @@ async fn small_segments_are_merged_while_a_reader_goes_on() {
     let (_directory, archive) = new_archive().await;
     let (mut log, mut small) = (ArchivedLog::new(archive.clone()), Vec::new());
     for index in 0..130 {
-        let written = archive.write_segment(segment(index, index + 1)).await.unwrap();
+        let written = archive
+            .write_segment(segment(index, index + 1))
+            .await
+            .unwrap();
         archive.merge_small(&mut small, written).await.unwrap();
         if index == 50 {
             assert_eq!(read_all(&mut log, 40, 0).await, Ok((41..=51).collect()));
@@ -104,17 +178,41 @@ async fn small_segments_are_merged_while_a_reader_goes_on() {
 async fn pruning_keeps_what_the_rule_and_a_running_backup_need() {
     let (_directory, archive) = new_archive().await;
     for number in 1..=4 {
-        archive.write_segment(segment(10 * number - 10, 10 * number)).await.unwrap();
-        back_up(&archive, number, (10 * number - 5, 10 * number), number == 4).await;
+        archive
+            .write_segment(segment(10 * number - 10, 10 * number))
+            .await
+            .unwrap();
+        back_up(
+            &archive,
+            number,
+            (10 * number - 5, 10 * number),
+            number == 4,
+        )
+        .await;
     }
-    let running = Base { backup_number: 5, start: Some(cursor(40)), ..Default::default() };
-    let chunk = archive.write_chunk(&running, Table::Data, StatePage::default()).await.unwrap();
-    let prune = async |rule, dry_run| archive.prune(Retention { rule: Some(rule) }, dry_run).await.unwrap();
+    let running = Base {
+        backup_number: 5,
+        start: Some(cursor(40)),
+        ..Default::default()
+    };
+    let chunk = archive
+        .write_chunk(&running, Table::Data, StatePage::default())
+        .await
+        .unwrap();
+    let prune = async |rule, dry_run| {
+        archive
+            .prune(Retention { rule: Some(rule) }, dry_run)
+            .await
+            .unwrap()
+    };
     assert_eq!(prune(Rule::DurationMs(150), true).await.backups, [1]);
     assert_eq!(prune(Rule::DurationMs(0), true).await.backups, [1, 2, 3]);
     assert_eq!(prune(Rule::Backups(9), false).await.files, 0);
     let pruned = prune(Rule::Backups(1), false).await;
-    assert_eq!((pruned.backups, pruned.files, pruned.reaches_back_to_ms), (vec![1, 2], 4, 300));
+    assert_eq!(
+        (pruned.backups, pruned.files, pruned.reaches_back_to_ms),
+        (vec![1, 2], 4, 300)
+    );
     let verified = archive.verify(|_, _| {}).await.unwrap();
     assert_eq!((verified.backups, verified.damage), (vec![3, 4], vec![]));
     archive.read_chunk(&running, &chunk).await.unwrap();
@@ -125,7 +223,12 @@ async fn every_missing_segment_is_found() {
     let (_directory, archive) = new_archive().await;
     let mut names = Vec::new();
     for after in 0..6 {
-        names.push(archive.write_segment(segment(after, after + 1)).await.unwrap());
+        names.push(
+            archive
+                .write_segment(segment(after, after + 1))
+                .await
+                .unwrap(),
+        );
     }
     back_up(&archive, 1, (0, 1), false).await;
     back_up(&archive, 2, (3, 4), false).await;
@@ -134,8 +237,14 @@ async fn every_missing_segment_is_found() {
         assert_eq!(archive.verify(|_, _| {}).await.unwrap().damage, [""; 0]);
         archive.delete(&[name.path()]).await.unwrap();
         let damage = archive.verify(|_, _| {}).await.unwrap().damage;
-        assert!(damage.len() == 1 && damage[0].ends_with(&format!("entry {}", name.last_index)), "{damage:?}");
-        archive.write_segment(segment(name.after_index, name.last_index)).await.unwrap();
+        assert!(
+            damage.len() == 1 && damage[0].ends_with(&format!("entry {}", name.last_index)),
+            "{damage:?}"
+        );
+        archive
+            .write_segment(segment(name.after_index, name.last_index))
+            .await
+            .unwrap();
     }
 }
 
@@ -146,16 +255,40 @@ async fn the_log_of_a_shard_that_was_split_off_after_the_backup_is_checked() {
     back_up(&archive, 1, (0, 2), false).await;
     let mut parents = segment(2, 9);
     let split = parents.entries[1].proposal.as_mut().unwrap();
-    split.own_slots = Some(OwnSlots { first: 0, last: 99, shard_count: 2, has_leftovers: true });
+    split.own_slots = Some(OwnSlots {
+        first: 0,
+        last: 99,
+        shard_count: 2,
+        has_leftovers: true,
+    });
     split.new_shard_head = Some(Effect::default());
     archive.write_segment(parents).await.unwrap();
-    let childs = archive.write_segment(LogSegment { shard_id: 2, ..segment(4, 8) }).await.unwrap();
+    let childs = archive
+        .write_segment(LogSegment {
+            shard_id: 2,
+            ..segment(4, 8)
+        })
+        .await
+        .unwrap();
     write_end(&archive, &[9, 8], vec![]).await;
-    assert_eq!((spans(&archive).await, archive.verify(|_, _| {}).await.unwrap().damage), (vec![(20, 80)], vec![]));
+    assert_eq!(
+        (
+            spans(&archive).await,
+            archive.verify(|_, _| {}).await.unwrap().damage
+        ),
+        (vec![(20, 80)], vec![])
+    );
     archive.delete(&[childs.path()]).await.unwrap();
     let damage = archive.verify(|_, _| {}).await.unwrap().damage;
-    assert!(damage.len() == 1 && damage[0].ends_with("log/2 lacks the file with entry 5"), "{damage:?}");
-    assert_eq!(spans(&archive).await, [(20, 39)], "the moments before the split are left");
+    assert!(
+        damage.len() == 1 && damage[0].ends_with("log/2 lacks the file with entry 5"),
+        "{damage:?}"
+    );
+    assert_eq!(
+        spans(&archive).await,
+        [(20, 39)],
+        "the moments before the split are left"
+    );
 }
 
 #[tokio::test]
@@ -164,11 +297,18 @@ async fn nothing_after_a_gap_is_offered_until_the_next_backup() {
     for (after, last) in [(0, 2), (2, 4), (7, 9)] {
         archive.write_segment(segment(after, last)).await.unwrap();
     }
-    let gaps = vec![ArchiveGap { shard_id: 1, before: Some(reached(4)), last_index: 7 }];
+    let gaps = vec![ArchiveGap {
+        shard_id: 1,
+        before: Some(reached(4)),
+        last_index: 7,
+    }];
     back_up(&archive, 1, (0, 2), false).await;
     write_end(&archive, &[9], gaps.clone()).await;
     let verified = archive.verify(|_, _| {}).await.unwrap();
-    assert!(verified.damage.is_empty() && verified.interruption.is_some(), "{verified:?}");
+    assert!(
+        verified.damage.is_empty() && verified.interruption.is_some(),
+        "{verified:?}"
+    );
     assert_eq!(spans(&archive).await, [(20, 40)]);
     back_up(&archive, 2, (7, 8), true).await;
     write_end(&archive, &[9], gaps).await;
@@ -185,10 +325,25 @@ async fn a_damaged_segment_costs_no_backup_that_does_not_need_it() {
     let later = archive.write_segment(segment(2, 4)).await.unwrap();
     back_up(&archive, 2, (1, 4), false).await;
     std::fs::write(directory.path().join("a b").join(later.path()), "damaged").unwrap();
-    let first = ArchivedLog::new(archive.clone()).read(&cursor(0), 0).await.unwrap().unwrap();
+    let first = ArchivedLog::new(archive.clone())
+        .read(&cursor(0), 0)
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(first.last_index, 2);
-    let refusal = archive.prune(Retention { rule: Some(Rule::Backups(1)) }, false).await.unwrap_err();
-    assert_eq!((refusal.reason, archive.backup_numbers().await.unwrap()), (Reason::ArchiveDamaged, vec![1, 2]));
+    let refusal = archive
+        .prune(
+            Retention {
+                rule: Some(Rule::Backups(1)),
+            },
+            false,
+        )
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (refusal.reason, archive.backup_numbers().await.unwrap()),
+        (Reason::ArchiveDamaged, vec![1, 2])
+    );
 }
 
 #[tokio::test]
@@ -197,8 +352,14 @@ async fn a_backup_from_a_late_clock_is_not_used_for_moments_before_its_changes()
     archive.write_segment(segment(0, 9)).await.unwrap();
     back_up(&archive, 1, (0, 2), false).await;
     back_up(&archive, 2, (3, 9), false).await;
-    let mut late = Manifest { at_ms: 30, ..archive.manifest(2).await.unwrap() };
-    late.shards[0].included = Some(LogCursor { clock_ms: 90, ..cursor(9) });
+    let mut late = Manifest {
+        at_ms: 30,
+        ..archive.manifest(2).await.unwrap()
+    };
+    late.shards[0].included = Some(LogCursor {
+        clock_ms: 90,
+        ..cursor(9)
+    });
     archive.delete(&[manifest_name(late.number)]).await.unwrap();
     archive.write_manifest(&mut late).await.unwrap();
     assert_eq!(archive.manifest_until(50).await.unwrap().number, 1);
@@ -208,9 +369,21 @@ async fn a_backup_from_a_late_clock_is_not_used_for_moments_before_its_changes()
 async fn a_place_with_other_files_is_not_used() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("passwd"), "x").unwrap();
-    let archive = Archive::open(directory.path().to_str().unwrap()).await.unwrap();
-    assert!(archive.begin(&ArchiveMarker::default()).await.unwrap_err().message.contains("passwd"));
-    assert_eq!(archive.check_is(0).await.unwrap_err().reason, Reason::ArchiveUnavailable);
+    let archive = Archive::open(directory.path().to_str().unwrap())
+        .await
+        .unwrap();
+    assert!(
+        archive
+            .begin(&ArchiveMarker::default())
+            .await
+            .unwrap_err()
+            .message
+            .contains("passwd")
+    );
+    assert_eq!(
+        archive.check_is(0).await.unwrap_err().reason,
+        Reason::ArchiveUnavailable
+    );
 }
 
 #[tokio::test]
@@ -218,12 +391,22 @@ async fn a_write_never_fills_the_place_of_a_missing_mount() {
     let (directory, archive) = new_archive().await;
     let (place, away) = (directory.path().join("a b"), directory.path().join("away"));
     std::fs::rename(&place, &away).unwrap();
-    assert_eq!(archive.write_segment(segment(0, 5)).await.unwrap_err().reason, Reason::ArchiveUnavailable);
+    assert_eq!(
+        archive
+            .write_segment(segment(0, 5))
+            .await
+            .unwrap_err()
+            .reason,
+        Reason::ArchiveUnavailable
+    );
     assert!(!place.exists());
     // An empty directory is what remains of a mount.
     std::fs::create_dir(&place).unwrap();
     let expected = archive.versioned_end().await.unwrap();
-    let failure = archive.replace_end(expected, ArchiveEnd::default()).await.unwrap_err();
+    let failure = archive
+        .replace_end(expected, ArchiveEnd::default())
+        .await
+        .unwrap_err();
     assert!(failure.message.contains("a b/ARCHIVE"), "{failure}");
     assert_eq!(std::fs::read_dir(&place).unwrap().count(), 0);
     std::fs::rename(&away, &place).unwrap();
@@ -231,7 +414,10 @@ async fn a_write_never_fills_the_place_of_a_missing_mount() {
 }
 
 fn end_at(until_ms: u64) -> ArchiveEnd {
-    ArchiveEnd { until_ms, ..ArchiveEnd::default() }
+    ArchiveEnd {
+        until_ms,
+        ..ArchiveEnd::default()
+    }
 }
 
 /// Lets one leader read the end, then its successor write `until_ms`, and then the first one write.
@@ -239,15 +425,27 @@ async fn assert_late_write_is_refused(archive: &Archive, until_ms: u64) {
     let of_deposed = archive.versioned_end().await.unwrap();
     let of_successor = archive.versioned_end().await.unwrap();
 
-    assert_eq!(archive.replace_end(of_successor, end_at(until_ms)).await.unwrap(), Swap::Done);
-    assert_eq!(archive.replace_end(of_deposed, end_at(1)).await.unwrap(), Swap::Conflict);
+    assert_eq!(
+        archive
+            .replace_end(of_successor, end_at(until_ms))
+            .await
+            .unwrap(),
+        Swap::Done
+    );
+    assert_eq!(
+        archive.replace_end(of_deposed, end_at(1)).await.unwrap(),
+        Swap::Conflict
+    );
     assert_eq!(archive.required_end().await.unwrap(), end_at(until_ms));
 }
 
 #[tokio::test]
 async fn a_late_write_does_not_set_the_end_back() {
     let (_directory, in_directory) = new_archive().await;
-    let in_bucket = Stores::simulated(Arc::new(InMemory::new())).open("s3://bucket").await.unwrap();
+    let in_bucket = Stores::simulated(Arc::new(InMemory::new()))
+        .open("s3://bucket")
+        .await
+        .unwrap();
 
     for archive in [in_directory, in_bucket] {
         // The file is missing at first.
@@ -261,11 +459,18 @@ async fn of_writers_that_race_in_a_directory_at_most_one_replaces_the_end() {
     let (_directory, archive) = new_archive().await;
 
     for until_ms in 1..=50 {
-        let versions = try_join_all((0..4).map(|_| archive.versioned_end())).await.unwrap();
-        let writes = versions.into_iter().map(|version| archive.replace_end(version, end_at(until_ms)));
+        let versions = try_join_all((0..4).map(|_| archive.versioned_end()))
+            .await
+            .unwrap();
+        let writes = versions
+            .into_iter()
+            .map(|version| archive.replace_end(version, end_at(until_ms)));
         let outcomes = try_join_all(writes).await.unwrap();
 
-        let winners = outcomes.iter().filter(|outcome| **outcome == Swap::Done).count();
+        let winners = outcomes
+            .iter()
+            .filter(|outcome| **outcome == Swap::Done)
+            .count();
         let is_written = archive.end().await.unwrap() == Some(end_at(until_ms));
         assert_eq!(winners, usize::from(is_written));
     }
@@ -278,7 +483,10 @@ async fn a_damaged_end_is_replaced_and_a_crashed_writer_leaves_no_file() {
     std::fs::write(place.join("END#1"), "staged").unwrap();
 
     for size_bytes in [0, 100, crate::format::FILE_BYTES_MAX as u64 + 1] {
-        std::fs::File::create(place.join("END")).unwrap().set_len(size_bytes).unwrap();
+        std::fs::File::create(place.join("END"))
+            .unwrap()
+            .set_len(size_bytes)
+            .unwrap();
         assert_late_write_is_refused(&archive, 10).await;
     }
     assert!(!place.join("END#1").exists());
@@ -291,8 +499,16 @@ async fn all_leaders_that_complete_a_backup_get_the_same_moment() {
     back_up(&archive, 1, (0, 2), false).await;
     let first = archive.manifest(1).await.unwrap();
     let complete = async |at_ms| {
-        let mut manifest = Manifest { number: 2, at_ms, ..first.clone() };
-        archive.write_manifest(&mut manifest).await.map(|()| manifest.at_ms).map_err(|failure| failure.reason)
+        let mut manifest = Manifest {
+            number: 2,
+            at_ms,
+            ..first.clone()
+        };
+        archive
+            .write_manifest(&mut manifest)
+            .await
+            .map(|()| manifest.at_ms)
+            .map_err(|failure| failure.reason)
     };
 
     let racing = join_all([21, 22, 23].map(&complete)).await;
@@ -300,5 +516,10 @@ async fn all_leaders_that_complete_a_backup_get_the_same_moment() {
 
     let stored = Ok(archive.manifest(2).await.unwrap().at_ms);
     assert_eq!(late, stored);
-    assert!(racing.iter().all(|outcome| [stored, Err(Reason::NotLeader)].contains(outcome)), "{racing:?}");
+    assert!(
+        racing
+            .iter()
+            .all(|outcome| [stored, Err(Reason::NotLeader)].contains(outcome)),
+        "{racing:?}"
+    );
 }

@@ -49,18 +49,27 @@ impl Archive {
         let verified = self.verify_once(&mut progress).await?;
         let left = self.backup_numbers().await?;
         // If a backup was pruned meanwhile, its files only seemed to be missing.
-        if !verified.damage.is_empty() && verified.backups.iter().any(|number| !left.contains(number)) {
+        if !verified.damage.is_empty()
+            && verified.backups.iter().any(|number| !left.contains(number))
+        {
             return self.verify_once(progress).await;
         }
         Ok(verified)
     }
 
     async fn verify_once(&self, mut progress: impl FnMut(u64, u64)) -> Result<Verified, Failure> {
-        let mut verified = Verified { backups: self.backup_numbers().await?, ..Verified::default() };
+        let mut verified = Verified {
+            backups: self.backup_numbers().await?,
+            ..Verified::default()
+        };
         verified.note(self.required_marker().await)?;
         let mut manifests: Vec<Manifest> = Vec::new();
         for number in verified.backups.clone() {
-            manifests.extend(verified.note(self.read_if_present(&manifest_name(number)).await)?.flatten());
+            manifests.extend(
+                verified
+                    .note(self.read_if_present(&manifest_name(number)).await)?
+                    .flatten(),
+            );
         }
         let restorable = self.restorable(&manifests).await?;
         verified.damage.extend(restorable.damage);
@@ -68,7 +77,9 @@ impl Archive {
         let mut files = self.list(BASES).await?;
         files.extend(self.list(LOG).await?);
         let total = files.iter().map(|file| file.bytes).sum();
-        let mut checked = futures::stream::iter(files).map(|file| self.check_file(file)).buffer_unordered(READ_AT_ONCE);
+        let mut checked = futures::stream::iter(files)
+            .map(|file| self.check_file(file))
+            .buffer_unordered(READ_AT_ONCE);
         while let Some((bytes, outcome)) = checked.next().await {
             verified.note(outcome)?;
             (verified.files, verified.bytes) = (verified.files + 1, verified.bytes + bytes);
@@ -81,7 +92,9 @@ impl Archive {
     async fn check_file(&self, Listed { name, bytes }: Listed) -> (u64, Result<(), Failure>) {
         let outcome = match SegmentName::parse(&name, bytes) {
             Some(_) => self.read_if_present::<LogSegment>(&name).await.map(drop),
-            None if backup_of_chunk(&name).is_some() => self.read_if_present::<StatePage>(&name).await.map(drop),
+            None if backup_of_chunk(&name).is_some() => {
+                self.read_if_present::<StatePage>(&name).await.map(drop)
+            }
             None => Err(self.damaged(&name, "is no file of a backup")),
         };
         (bytes, outcome)

@@ -43,7 +43,10 @@ impl CatalogWatcher {
 
     /// Starts the task that reads the catalog whenever it has changed.
     pub fn start(self: &Arc<Self>, tasks: &Tasks) {
-        tasks.start(Watch { watcher: self.clone(), woken_for: 0 });
+        tasks.start(Watch {
+            watcher: self.clone(),
+            woken_for: 0,
+        });
     }
 
     /// Reads the catalog now, if it has changed.
@@ -51,8 +54,16 @@ impl CatalogWatcher {
     /// # Errors
     /// INTERNAL if the catalog is unreadable, or the data directory cannot be marked with a new feature level.
     pub async fn refresh(&self) -> Result<(), Failure> {
-        let Some(catalog) = self.replication.shard(CATALOG_SHARD) else { return Ok(()) };
-        let applied = || catalog.state().applied().log_id.map_or(0, |applied| applied.index);
+        let Some(catalog) = self.replication.shard(CATALOG_SHARD) else {
+            return Ok(());
+        };
+        let applied = || {
+            catalog
+                .state()
+                .applied()
+                .log_id
+                .map_or(0, |applied| applied.index)
+        };
         if applied() <= self.cluster.read_at() {
             return Ok(());
         }
@@ -71,10 +82,16 @@ impl CatalogWatcher {
             // Mark the data directory first, so that no older program opens it after the node has used the new level.
             self.identity.store_feature_level(level).await?;
             self.replication.raise_feature_level(level);
-            tracing::info!(feature_level = level, "the cluster has reached a feature level");
+            tracing::info!(
+                feature_level = level,
+                "the cluster has reached a feature level"
+            );
         }
         let schedules = match level < cirrus_proto::feature_level::TRANSACTIONS {
-            true => catalog::schedules(&catalog.view())?.into_iter().filter_map(SpreadSchedule::of).collect(),
+            true => catalog::schedules(&catalog.view())?
+                .into_iter()
+                .filter_map(SpreadSchedule::of)
+                .collect(),
             false => Arc::default(),
         };
         // The map comes first, so that it is never older than the layout.
@@ -103,7 +120,9 @@ impl Task for Watch {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         let refreshed = self.watcher.refresh().await;
-        self.watcher.router.notice_splits(&self.watcher.cluster.layout());
+        self.watcher
+            .router
+            .notice_splits(&self.watcher.cluster.layout());
         refreshed.map(|()| Next::Period)
     }
 

@@ -18,7 +18,10 @@ pub struct ForwardedCommands {
 impl ForwardedCommands {
     /// Creates it from the parts that it uses.
     pub fn new(registrar: &Arc<Registrar>, editor: &Arc<LayoutEditor>) -> Arc<Self> {
-        Arc::new(ForwardedCommands { registrar: registrar.clone(), editor: editor.clone() })
+        Arc::new(ForwardedCommands {
+            registrar: registrar.clone(),
+            editor: editor.clone(),
+        })
     }
 
     /// Checks that another node may send this command. Some commands are only for the catalog, some only for data shards, and some may only
@@ -29,17 +32,25 @@ impl ForwardedCommands {
     pub async fn check_forwarded(&self, shard_id: u32, command: &Command) -> Result<(), Failure> {
         let properties = cirrus_kv::describe(command).properties();
         if properties.is_leaders_own {
-            return Err(Failure::invalid_field("command", "is proposed by a shard's own leader only"));
+            return Err(Failure::invalid_field(
+                "command",
+                "is proposed by a shard's own leader only",
+            ));
         }
         if let Some(Kind::RegisterNode(request)) = &command.kind {
-            self.registrar.check_registration(&greeted(request.node.clone())?).await?;
+            self.registrar
+                .check_registration(&greeted(request.node.clone())?)
+                .await?;
         }
         if let Some(Kind::ChangeLayout(change)) = &command.kind {
             self.editor.check_forwarded_change(change)?;
         }
         match properties.shards.include(shard_id) {
             true => Ok(()),
-            false => Err(Failure::invalid_field("shard_id", format!("shard {shard_id} takes no such command"))),
+            false => Err(Failure::invalid_field(
+                "shard_id",
+                format!("shard {shard_id} takes no such command"),
+            )),
         }
     }
 }

@@ -33,10 +33,20 @@ impl IdentityFile {
     ///
     /// # Errors
     /// NODE_CONFLICT if the directory is incomplete or needs a newer program; INTERNAL if it is unreadable.
-    pub fn open(disk: Arc<dyn Disk>, data_dir: PathBuf) -> Result<(Arc<IdentityFile>, Option<NodeIdentity>), Failure> {
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        data_dir: PathBuf,
+    ) -> Result<(Arc<IdentityFile>, Option<NodeIdentity>), Failure> {
         create_directory(&*disk, &data_dir).map_err(Failure::internal)?;
         let identity = load(&*disk, &data_dir)?;
-        Ok((Arc::new(IdentityFile { disk, data_dir, lock: Mutex::new(()) }), identity))
+        Ok((
+            Arc::new(IdentityFile {
+                disk,
+                data_dir,
+                lock: Mutex::new(()),
+            }),
+            identity,
+        ))
     }
 
     /// Whether the directory was prepared for a node that has never belonged to a cluster.
@@ -53,17 +63,30 @@ impl IdentityFile {
     }
 
     pub(crate) async fn lock(&self) -> LockedIdentity<'_> {
-        LockedIdentity { file: self, _guard: self.lock.lock().await }
+        LockedIdentity {
+            file: self,
+            _guard: self.lock.lock().await,
+        }
     }
 
     pub(crate) async fn store_feature_level(&self, feature_level: u32) -> Result<(), Failure> {
         let _locked = self.lock().await;
         let (disk, data_dir) = (self.disk.clone(), self.data_dir.clone());
         let change = move || {
-            let stored = load(&*disk, &data_dir)?.ok_or_else(|| Failure::internal("the file IDENTITY is missing"))?;
-            store(&*disk, &data_dir, &NodeIdentity { feature_level, ..stored })
+            let stored = load(&*disk, &data_dir)?
+                .ok_or_else(|| Failure::internal("the file IDENTITY is missing"))?;
+            store(
+                &*disk,
+                &data_dir,
+                &NodeIdentity {
+                    feature_level,
+                    ..stored
+                },
+            )
         };
-        threads::spawn_blocking(change).await.map_err(Failure::internal)?
+        threads::spawn_blocking(change)
+            .await
+            .map_err(Failure::internal)?
     }
 }
 
@@ -77,7 +100,16 @@ impl LockedIdentity<'_> {
     ) -> Result<(), Failure> {
         let (disk, data_dir) = (&*self.file.disk, &self.file.data_dir);
         let stored = load(disk, data_dir)?.unwrap_or_default();
-        store(disk, data_dir, &NodeIdentity { cluster_id: cluster_id.to_owned(), shard_count, founding, ..stored })
+        store(
+            disk,
+            data_dir,
+            &NodeIdentity {
+                cluster_id: cluster_id.to_owned(),
+                shard_count,
+                founding,
+                ..stored
+            },
+        )
     }
 }
 
@@ -101,8 +133,9 @@ pub(crate) fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<NodeIdenti
                 true => Err(Failure::new(
                     Reason::NodeConflict,
                     format!(
-                        "{} holds a node's data, but {FILE_NAME} is missing. Bring the file back, or remove the whole directory \
-                         and start the node with --join: the other nodes fill it again",
+                        "{} holds a node's data, but {FILE_NAME} is missing. Bring the file back, \
+                         or remove the whole directory and start the node with --join: the other \
+                         nodes fill it again",
                         data_dir.display()
                     ),
                 )),
@@ -110,12 +143,17 @@ pub(crate) fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<NodeIdenti
         }
         Err(error) => return Err(Failure::internal(format!("{}: {error}", path.display()))),
     };
-    let identity: NodeIdentity =
-        unseal(&bytes).map_err(|error| Failure::internal(format!("{}: {error}", path.display())))?;
+    let identity: NodeIdentity = unseal(&bytes)
+        .map_err(|error| Failure::internal(format!("{}: {error}", path.display())))?;
     if !(FIRST_FORMAT_VERSION..=FORMAT_VERSION).contains(&identity.format_version) {
-        let age = if identity.format_version > FORMAT_VERSION { "a newer" } else { "an earlier, unreleased" };
+        let age = if identity.format_version > FORMAT_VERSION {
+            "a newer"
+        } else {
+            "an earlier, unreleased"
+        };
         return Err(Failure::internal(format!(
-            "{} has format version {}, this program knows {FORMAT_VERSION}: it was written by {age} version",
+            "{} has format version {}, this program knows {FORMAT_VERSION}: it was written by \
+             {age} version",
             path.display(),
             identity.format_version
         )));
@@ -123,7 +161,8 @@ pub(crate) fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<NodeIdenti
     if identity.feature_level > feature_level::MAX {
         let (level, supported) = (identity.feature_level, feature_level::MAX);
         let text = format!(
-            "the cluster is at feature level {level}, this program supports {supported}: install a newer version"
+            "the cluster is at feature level {level}, this program supports {supported}: install \
+             a newer version"
         );
         return Err(Failure::new(Reason::NodeConflict, text));
     }
@@ -132,14 +171,22 @@ pub(crate) fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<NodeIdenti
 
 /// Whether the directory was prepared for a node that has never belonged to a cluster.
 fn is_unused(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> bool {
-    identity.cluster_id.is_empty() && identity.founding.is_none() && !disk.exists(&data_dir.join("shards"))
+    identity.cluster_id.is_empty()
+        && identity.founding.is_none()
+        && !disk.exists(&data_dir.join("shards"))
 }
 
 /// Writes the identity atomically and durably.
 fn store(disk: &dyn Disk, data_dir: &Path, identity: &NodeIdentity) -> Result<(), Failure> {
-    let format_version =
-        if identity.feature_level > feature_level::FIRST { FORMAT_VERSION } else { FIRST_FORMAT_VERSION };
-    let identity = NodeIdentity { format_version, ..identity.clone() };
+    let format_version = if identity.feature_level > feature_level::FIRST {
+        FORMAT_VERSION
+    } else {
+        FIRST_FORMAT_VERSION
+    };
+    let identity = NodeIdentity {
+        format_version,
+        ..identity.clone()
+    };
     let written = replace_file(disk, &data_dir.join(FILE_NAME), &seal(&identity));
     written.map_err(|error| Failure::internal(error.to_string()))
 }
@@ -155,24 +202,41 @@ mod tests {
     fn an_identity_is_kept_and_its_loss_noticed() {
         let directory = tempfile::tempdir().unwrap();
         assert!(load(&SystemDisk, directory.path()).unwrap().is_none());
-        let identity = NodeIdentity { node_id: 1, cluster_id: "c".to_owned(), shard_count: 8, ..Default::default() };
+        let identity = NodeIdentity {
+            node_id: 1,
+            cluster_id: "c".to_owned(),
+            shard_count: 8,
+            ..Default::default()
+        };
         store(&SystemDisk, directory.path(), &identity).unwrap();
         let found = load(&SystemDisk, directory.path()).unwrap().unwrap();
-        assert_eq!((found.node_id, found.cluster_id.as_str(), found.shard_count), (1, "c", 8));
+        assert_eq!(
+            (found.node_id, found.cluster_id.as_str(), found.shard_count),
+            (1, "c", 8)
+        );
         std::fs::create_dir(directory.path().join("shards")).unwrap();
         std::fs::remove_file(directory.path().join(FILE_NAME)).unwrap();
-        assert_eq!(load(&SystemDisk, directory.path()).unwrap_err().reason, Reason::NodeConflict);
+        assert_eq!(
+            load(&SystemDisk, directory.path()).unwrap_err().reason,
+            Reason::NodeConflict
+        );
     }
 
     #[test]
     fn only_a_directory_without_a_cluster_is_unused() {
         let directory = tempfile::tempdir().unwrap();
-        let identity = NodeIdentity { node_id: 1, ..Default::default() };
+        let identity = NodeIdentity {
+            node_id: 1,
+            ..Default::default()
+        };
         store(&SystemDisk, directory.path(), &identity).unwrap();
         assert!(!is_unused(
             &SystemDisk,
             directory.path(),
-            &NodeIdentity { cluster_id: "c".to_owned(), ..identity.clone() }
+            &NodeIdentity {
+                cluster_id: "c".to_owned(),
+                ..identity.clone()
+            }
         ));
         assert!(is_unused(&SystemDisk, directory.path(), &identity));
         std::fs::create_dir(directory.path().join("shards")).unwrap();
@@ -183,11 +247,38 @@ mod tests {
     fn another_format_and_a_damaged_file_are_refused() {
         let directory = tempfile::tempdir().unwrap();
         let write = |bytes: &[u8]| std::fs::write(directory.path().join(FILE_NAME), bytes).unwrap();
-        write(&NodeIdentity { format_version: FORMAT_VERSION + 1, ..Default::default() }.encode_to_vec());
-        assert!(load(&SystemDisk, directory.path()).unwrap_err().message.contains("a newer version"));
-        write(&NodeIdentity { format_version: 1, ..Default::default() }.encode_to_vec());
-        assert!(load(&SystemDisk, directory.path()).unwrap_err().message.contains("an earlier"));
+        write(
+            &NodeIdentity {
+                format_version: FORMAT_VERSION + 1,
+                ..Default::default()
+            }
+            .encode_to_vec(),
+        );
+        assert!(
+            load(&SystemDisk, directory.path())
+                .unwrap_err()
+                .message
+                .contains("a newer version")
+        );
+        write(
+            &NodeIdentity {
+                format_version: 1,
+                ..Default::default()
+            }
+            .encode_to_vec(),
+        );
+        assert!(
+            load(&SystemDisk, directory.path())
+                .unwrap_err()
+                .message
+                .contains("an earlier")
+        );
         write(b"\xff\xff");
-        assert!(load(&SystemDisk, directory.path()).unwrap_err().message.contains("damaged"));
+        assert!(
+            load(&SystemDisk, directory.path())
+                .unwrap_err()
+                .message
+                .contains("damaged")
+        );
     }
 }

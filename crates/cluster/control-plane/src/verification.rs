@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{DescribeReplicaResponse, HashReplicaRequest, HashReplicaResponse};
+use cirrus_proto::internal::v1::{
+    DescribeReplicaResponse, HashReplicaRequest, HashReplicaResponse,
+};
 use cirrus_proto::v1::{NodeState, ShardStatus, VerifiedReplica, VerifyOutcome, VerifyResponse};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Recipient, Replication};
@@ -72,11 +74,19 @@ impl Verifier {
 
     /// Describes this node's replica of a shard. The answer is empty if there is none.
     pub fn local_replica(&self, shard_id: u32) -> DescribeReplicaResponse {
-        let Some(shard) = self.replication.shard(shard_id) else { return DescribeReplicaResponse::default() };
+        let Some(shard) = self.replication.shard(shard_id) else {
+            return DescribeReplicaResponse::default();
+        };
         let applied = shard.state().applied();
         DescribeReplicaResponse {
             replica: Some(
-                self.status.replica_status(&shard, self.router.shard_map().ok().and_then(|map| map.slots_of(shard_id))),
+                self.status.replica_status(
+                    &shard,
+                    self.router
+                        .shard_map()
+                        .ok()
+                        .and_then(|map| map.slots_of(shard_id)),
+                ),
             ),
             applied: applied.log_id,
             membership: Some(applied.membership),
@@ -88,13 +98,25 @@ impl Verifier {
     /// # Errors
     /// NO_LEADER if there is no replica, TOO_MANY_REQUESTS while another replica is being hashed, DEADLINE_EXCEEDED if the entry is not
     /// applied in time.
-    pub async fn hash_replica(&self, request: HashReplicaRequest) -> Result<HashReplicaResponse, Failure> {
-        let shard = self.replication.shard(request.shard_id).ok_or_else(|| self.router.elsewhere(request.shard_id))?;
+    pub async fn hash_replica(
+        &self,
+        request: HashReplicaRequest,
+    ) -> Result<HashReplicaResponse, Failure> {
+        let shard = self
+            .replication
+            .shard(request.shard_id)
+            .ok_or_else(|| self.router.elsewhere(request.shard_id))?;
         let _only_one = self.hashing.try_acquire().map_err(|_| {
-            Failure::new(Reason::TooManyRequests, "the node hashes another replica, one at a time").retry_after(PAUSE)
+            Failure::new(
+                Reason::TooManyRequests,
+                "the node hashes another replica, one at a time",
+            )
+            .retry_after(PAUSE)
         })?;
         let wait = Duration::from_millis(request.wait_ms).min(WAIT_MAX);
-        let hashed = shard.hash_state(request.log_index, wait, request.bytes_per_second).await?;
+        let hashed = shard
+            .hash_state(request.log_index, wait, request.bytes_per_second)
+            .await?;
         Ok(HashReplicaResponse {
             log_index: hashed.applied.log_id.map_or(0, |applied| applied.index),
             hash: Bytes::copy_from_slice(&hashed.hash),
@@ -119,17 +141,26 @@ impl Verifier {
             let replicas = self.replicas(shard_id, silent).await;
             let grown = replicas.applied_index.saturating_sub(before.applied_index);
             let log_index = replicas.applied_index + grown * 2 * u64::from(attempt);
-            let asked = replicas.nodes.into_iter().map(|(node_id, status)| async move {
-                let hashed = match status {
-                    Ok(_) => self.hash_replica_of(node_id, shard_id, log_index, bytes_per_second).await,
-                    Err(failure) => Err(failure),
-                };
-                (node_id, hashed)
-            });
+            let asked = replicas
+                .nodes
+                .into_iter()
+                .map(|(node_id, status)| async move {
+                    let hashed = match status {
+                        Ok(_) => {
+                            self.hash_replica_of(node_id, shard_id, log_index, bytes_per_second)
+                                .await
+                        }
+                        Err(failure) => Err(failure),
+                    };
+                    (node_id, hashed)
+                });
             let hashed = join_all(asked).await;
             let missed = |hashed: &Result<HashReplicaResponse, Failure>| match hashed {
                 Ok(hashed) => hashed.log_index != log_index,
-                Err(failure) => matches!(failure.reason, Reason::DeadlineExceeded | Reason::TooManyRequests),
+                Err(failure) => matches!(
+                    failure.reason,
+                    Reason::DeadlineExceeded | Reason::TooManyRequests
+                ),
             };
             if attempt >= ATTEMPTS || !hashed.iter().any(|(_, hashed)| missed(hashed)) {
                 return compare(shard_id, log_index, hashed);
@@ -147,42 +178,66 @@ impl Verifier {
         bytes_per_second: u64,
     ) -> Result<HashReplicaResponse, Failure> {
         let wait_ms = APPLY_WAIT.as_millis() as u64;
-        let request = HashReplicaRequest { shard_id, log_index, wait_ms, bytes_per_second };
+        let request = HashReplicaRequest {
+            shard_id,
+            log_index,
+            wait_ms,
+            bytes_per_second,
+        };
         let hashed = async {
             if node_id == self.cluster.node_id() {
                 return self.hash_replica(request).await;
             }
-            self.peers.hash_replica(&self.member(node_id)?, request).await
+            self.peers
+                .hash_replica(&self.member(node_id)?, request)
+                .await
         };
-        tokio::time::timeout(HASH_TIMEOUT, hashed).await.unwrap_or_else(|_| {
-            let text = format!("it took longer than {} s; allow more bytes a second", HASH_TIMEOUT.as_secs());
-            Err(Failure::new(Reason::OutcomeUnknown, text))
-        })
+        tokio::time::timeout(HASH_TIMEOUT, hashed)
+            .await
+            .unwrap_or_else(|_| {
+                let text = format!(
+                    "it took longer than {} s; allow more bytes a second",
+                    HASH_TIMEOUT.as_secs()
+                );
+                Err(Failure::new(Reason::OutcomeUnknown, text))
+            })
     }
 
     fn member(&self, node_id: u64) -> Result<Recipient, Failure> {
         let node = self.cluster.members().remove(&node_id);
-        node.as_ref()
-            .map(Recipient::from)
-            .ok_or_else(|| Failure::internal(format!("node {node_id} is not in this node's catalog")))
+        node.as_ref().map(Recipient::from).ok_or_else(|| {
+            Failure::internal(format!("node {node_id} is not in this node's catalog"))
+        })
     }
 
     /// Asks all nodes except the silent ones for the status of their replicas of a shard.
     async fn replicas(&self, shard_id: u32, silent: &mut BTreeMap<u64, Failure>) -> Replicas {
         let known_silent = &*silent;
-        let asked = self.cluster.members().into_iter().map(|(node_id, node)| async move {
-            let described = match known_silent.get(&node_id) {
-                Some(failure) => Err(failure.clone()),
-                None if node_id == self.cluster.node_id() => Ok(self.local_replica(shard_id)),
-                None => self.peers.describe_replica(&(&node).into(), shard_id).await,
-            };
-            (node_id, described.map(|described| described.replica))
-        });
+        let asked = self
+            .cluster
+            .members()
+            .into_iter()
+            .map(|(node_id, node)| async move {
+                let described = match known_silent.get(&node_id) {
+                    Some(failure) => Err(failure.clone()),
+                    None if node_id == self.cluster.node_id() => Ok(self.local_replica(shard_id)),
+                    None => self.peers.describe_replica(&(&node).into(), shard_id).await,
+                };
+                (node_id, described.map(|described| described.replica))
+            });
         let answers = join_all(asked).await;
-        let failed = answers.iter().filter_map(|(node_id, answer)| Some((*node_id, answer.as_ref().err()?.clone())));
+        let failed = answers
+            .iter()
+            .filter_map(|(node_id, answer)| Some((*node_id, answer.as_ref().err()?.clone())));
         silent.extend(failed);
-        let known = || answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()?.as_ref());
-        let members_of = |status: &ShardStatus| [&status.voters[..], &status.learners, &status.lost_voters].concat();
+        let known = || {
+            answers
+                .iter()
+                .filter_map(|(_, answer)| answer.as_ref().ok()?.as_ref())
+        };
+        let members_of = |status: &ShardStatus| {
+            [&status.voters[..], &status.learners, &status.lost_voters].concat()
+        };
         // Trust the newest replica. One that has moved away still lists the earlier members.
         let newest = known().max_by_key(|status| (status.applied_index, status.role == "leader"));
         let mut members: BTreeSet<u64> = newest.into_iter().flat_map(members_of).collect();
@@ -190,7 +245,10 @@ impl Verifier {
             // No shard depends on a dead or drained node. It remains a learner of the catalog only so that it can return.
             let layout = self.cluster.layout();
             let is_spare = |id: &u64| {
-                layout.nodes.get(id).is_some_and(|node| node.state() != NodeState::Active)
+                layout
+                    .nodes
+                    .get(id)
+                    .is_some_and(|node| node.state() != NodeState::Active)
                     && newest.is_some_and(|status| status.learners.contains(id))
             };
             members.retain(|id| !(is_spare(id) && silent.contains_key(id)));
@@ -198,15 +256,22 @@ impl Verifier {
         if members.is_empty() {
             members.extend(answers.iter().map(|(node_id, _)| *node_id));
         }
-        let applied_index = known().map(|status| status.applied_index).max().unwrap_or(0);
+        let applied_index = known()
+            .map(|status| status.applied_index)
+            .max()
+            .unwrap_or(0);
         let mut nodes: BTreeMap<u64, Result<ShardStatus, Failure>> = BTreeMap::new();
         for (node_id, answer) in answers {
             // Skip nodes that are no longer members, since their replicas may never catch up.
             match answer {
                 Ok(Some(status)) if members.contains(&node_id) => nodes.insert(node_id, Ok(status)),
-                Ok(None) if members.contains(&node_id) => {
-                    nodes.insert(node_id, Err(Failure::new(Reason::NotReady, "the node has no replica yet")))
-                }
+                Ok(None) if members.contains(&node_id) => nodes.insert(
+                    node_id,
+                    Err(Failure::new(
+                        Reason::NotReady,
+                        "the node has no replica yet",
+                    )),
+                ),
                 Err(failure) if members.contains(&node_id) => nodes.insert(node_id, Err(failure)),
                 _ => None,
             };
@@ -215,25 +280,47 @@ impl Verifier {
             let unknown = || Err(Failure::internal("the node is not in this node's catalog"));
             nodes.entry(node_id).or_insert_with(unknown);
         }
-        Replicas { nodes, applied_index }
+        Replicas {
+            nodes,
+            applied_index,
+        }
     }
 }
 
 /// Compares the hashes. Some replicas may have been hashed at an entry other than `log_index`.
-fn compare(shard_id: u32, log_index: u64, hashed: Vec<(u64, Result<HashReplicaResponse, Failure>)>) -> VerifyResponse {
+fn compare(
+    shard_id: u32,
+    log_index: u64,
+    hashed: Vec<(u64, Result<HashReplicaResponse, Failure>)>,
+) -> VerifyResponse {
     let mut hashes = BTreeSet::new();
     let mut complete = !hashed.is_empty();
     let replica = |(node_id, hashed): (u64, Result<HashReplicaResponse, Failure>)| {
         let problem = match hashed {
-            Ok(HashReplicaResponse { log_index: found, hash, keys, bytes }) if found == log_index => {
+            Ok(HashReplicaResponse {
+                log_index: found,
+                hash,
+                keys,
+                bytes,
+            }) if found == log_index => {
                 hashes.insert(hash.clone());
-                return VerifiedReplica { node_id, hash, keys, bytes, problem: String::new() };
+                return VerifiedReplica {
+                    node_id,
+                    hash,
+                    keys,
+                    bytes,
+                    problem: String::new(),
+                };
             }
             Ok(other) => format!("hashed at entry {} instead of {log_index}", other.log_index),
             Err(failure) => format!("{}: {}", failure.reason.as_str(), failure.message),
         };
         complete = false;
-        VerifiedReplica { node_id, problem, ..Default::default() }
+        VerifiedReplica {
+            node_id,
+            problem,
+            ..Default::default()
+        }
     };
     let replicas: Vec<VerifiedReplica> = hashed.into_iter().map(replica).collect();
     let outcome = match (hashes.len(), complete) {
@@ -242,7 +329,12 @@ fn compare(shard_id: u32, log_index: u64, hashed: Vec<(u64, Result<HashReplicaRe
         _ => VerifyOutcome::Incomplete,
     };
     let log_index = if hashes.is_empty() { 0 } else { log_index };
-    VerifyResponse { shard_id, outcome: outcome.into(), log_index, replicas }
+    VerifyResponse {
+        shard_id,
+        outcome: outcome.into(),
+        log_index,
+        replicas,
+    }
 }
 
 #[cfg(test)]
@@ -250,7 +342,12 @@ mod tests {
     use super::*;
 
     fn hashed(log_index: u64, hash: &'static str) -> Result<HashReplicaResponse, Failure> {
-        Ok(HashReplicaResponse { log_index, hash: Bytes::from_static(hash.as_bytes()), keys: 1, bytes: 2 })
+        Ok(HashReplicaResponse {
+            log_index,
+            hash: Bytes::from_static(hash.as_bytes()),
+            keys: 1,
+            bytes: 2,
+        })
     }
 
     fn down() -> Result<HashReplicaResponse, Failure> {
@@ -261,18 +358,50 @@ mod tests {
     fn only_hashes_of_one_entry_are_compared() {
         use VerifyOutcome::{Different, Identical, Incomplete};
         for (replicas, outcome, index, problems) in [
-            (vec![hashed(7, "a"), hashed(7, "a"), hashed(7, "a")], Identical, 7, 0),
+            (
+                vec![hashed(7, "a"), hashed(7, "a"), hashed(7, "a")],
+                Identical,
+                7,
+                0,
+            ),
             (vec![hashed(7, "a")], Identical, 7, 0),
-            (vec![hashed(7, "a"), hashed(7, "b"), hashed(7, "a")], Different, 7, 0),
-            (vec![hashed(7, "a"), hashed(7, "a"), down()], Incomplete, 7, 1),
-            (vec![hashed(7, "a"), hashed(7, "b"), down()], Different, 7, 1),
-            (vec![hashed(7, "a"), hashed(8, "b"), hashed(7, "a")], Incomplete, 7, 1),
+            (
+                vec![hashed(7, "a"), hashed(7, "b"), hashed(7, "a")],
+                Different,
+                7,
+                0,
+            ),
+            (
+                vec![hashed(7, "a"), hashed(7, "a"), down()],
+                Incomplete,
+                7,
+                1,
+            ),
+            (
+                vec![hashed(7, "a"), hashed(7, "b"), down()],
+                Different,
+                7,
+                1,
+            ),
+            (
+                vec![hashed(7, "a"), hashed(8, "b"), hashed(7, "a")],
+                Incomplete,
+                7,
+                1,
+            ),
             (vec![down(), hashed(8, "a")], Incomplete, 0, 2),
             (vec![], Incomplete, 0, 0),
         ] {
             let found = compare(3, 7, (1..).zip(replicas.clone()).collect());
-            assert_eq!((found.outcome(), found.log_index), (outcome, index), "{replicas:?}");
-            let told = found.replicas.iter().filter(|replica| !replica.problem.is_empty());
+            assert_eq!(
+                (found.outcome(), found.log_index),
+                (outcome, index),
+                "{replicas:?}"
+            );
+            let told = found
+                .replicas
+                .iter()
+                .filter(|replica| !replica.problem.is_empty());
             assert_eq!(told.count(), problems, "{replicas:?}");
         }
     }

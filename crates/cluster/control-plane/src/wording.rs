@@ -2,7 +2,11 @@
 
 /// Formats node ids as "node 1" or "nodes 1 and 4".
 pub(crate) fn named_nodes(ids: &[u64]) -> String {
-    format!("node{} {}", if ids.len() == 1 { "" } else { "s" }, listed(ids))
+    format!(
+        "node{} {}",
+        if ids.len() == 1 { "" } else { "s" },
+        listed(ids)
+    )
 }
 
 /// Formats a list of ids as "1, 4 and 7".
@@ -17,7 +21,11 @@ pub(crate) fn listed(ids: &[u64]) -> String {
 /// Names shards in a sentence, as "shard 4" or "shards 1, 4 and 7". Shortens a long list.
 pub(crate) fn named_shards(shard_ids: &[u32]) -> String {
     const NAMED_MAX: usize = 12;
-    let ids: Vec<u64> = shard_ids.iter().take(NAMED_MAX).map(|id| u64::from(*id)).collect();
+    let ids: Vec<u64> = shard_ids
+        .iter()
+        .take(NAMED_MAX)
+        .map(|id| u64::from(*id))
+        .collect();
     let listed = listed(&ids);
     match shard_ids.len() {
         1 => format!("shard {listed}"),

@@ -20,20 +20,39 @@ pub(crate) struct LogReader {
 }
 
 impl LogReader {
-    pub(crate) fn new(cluster: &Arc<ClusterView>, reader: &Arc<ReplicaReader>, archivers: &Arc<Archivers>) -> Self {
-        LogReader { cluster: cluster.clone(), reader: reader.clone(), archivers: archivers.clone(), archived: None }
+    pub(crate) fn new(
+        cluster: &Arc<ClusterView>,
+        reader: &Arc<ReplicaReader>,
+        archivers: &Arc<Archivers>,
+    ) -> Self {
+        LogReader {
+            cluster: cluster.clone(),
+            reader: reader.clone(),
+            archivers: archivers.clone(),
+            archived: None,
+        }
     }
 
     /// Returns the next entries after a cursor; none if there are none yet. May leave out changes before `since_ms`.
-    pub(crate) async fn read(&mut self, cursor: &LogCursor, since_ms: u64) -> Result<LogSegment, Failure> {
+    pub(crate) async fn read(
+        &mut self,
+        cursor: &LogCursor,
+        since_ms: u64,
+    ) -> Result<LogSegment, Failure> {
         let purged = match self.reader.read_replicas(cursor).await {
             Err(failure) if failure.is_only_purged() => failure,
             other => return other,
         };
         let Some(target) = self.cluster.backups().archive().cloned() else {
-            return Err(Failure { message: format!("{}, and the cluster has no archive", purged.message), ..purged });
+            return Err(Failure {
+                message: format!("{}, and the cluster has no archive", purged.message),
+                ..purged
+            });
         };
-        let archived = match self.archived.take_if(|(archive_id, _)| *archive_id == target.archive_id) {
+        let archived = match self
+            .archived
+            .take_if(|(archive_id, _)| *archive_id == target.archive_id)
+        {
             Some((_, archived)) => archived,
             None => ArchivedLog::new(self.archivers.archiver(&target).checked().await?),
         };
@@ -51,11 +70,17 @@ impl LogReader {
         mut visit: impl FnMut(&LoggedCommand<'_>, &LogCursor) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         while let Some(mut cursor) = cursors.pop() {
-            let last_index = if is_wanted(&cursor) { self.reader.log_end_after(&cursor).await? } else { continue };
+            let last_index = if is_wanted(&cursor) {
+                self.reader.log_end_after(&cursor).await?
+            } else {
+                continue;
+            };
             while cursor.index < last_index && is_wanted(&cursor) {
                 let segment = self.read(&cursor, since_ms).await?;
                 for entry in &segment.entries {
-                    entry.commands(cursor.shard_id).try_for_each(|command| visit(&command, &cursor))?;
+                    entry
+                        .commands(cursor.shard_id)
+                        .try_for_each(|command| visit(&command, &cursor))?;
                     cursors.extend(cursor.pass(entry));
                 }
                 cursor.finish(&segment);

@@ -4,13 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_control_plane::{
-    Backstop, CatalogWatcher, Definitions, ExpirySweep, ForwardedCommands, HealthSource, LayoutEditor, LeftoverSweep,
-    LocalStatus, Membership, Placement, Planner, QuarantineFile, Reconciler, Reconciliation, Recovery, RecoveryPeers,
-    Registrar, ReplicaCreator, ReplicaRemoval, RestoreLock, RolloutRunner, Rollouts, ScheduleRunner, SplitReasons,
-    StatusMetrics, Surveyor, TimerRunner, Timers, TrendSampler, Trends, Verifier,
+    Backstop, CatalogWatcher, Definitions, ExpirySweep, ForwardedCommands, HealthSource,
+    LayoutEditor, LeftoverSweep, LocalStatus, Membership, Placement, Planner, QuarantineFile,
+    Reconciler, Reconciliation, Recovery, RecoveryPeers, Registrar, ReplicaCreator, ReplicaRemoval,
+    RestoreLock, RolloutRunner, Rollouts, ScheduleRunner, SplitReasons, StatusMetrics, Surveyor,
+    TimerRunner, Timers, TrendSampler, Trends, Verifier,
 };
 use cirrus_evaluator::Evaluators;
-use cirrus_history::{Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, TornSearch, UserRestore};
+use cirrus_history::{
+    Archivers, BackupSupervisor, Backups, ChangeFeed, ClusterRestore, Past, TornSearch, UserRestore,
+};
 use cirrus_platform::tasks::Tasks;
 use cirrus_proto::Failure;
 use cirrus_replication::Replication;
@@ -65,8 +68,19 @@ impl ClusterNode {
     /// INVALID_FIELD for an invalid setting, NODE_CONFLICT for a data directory that is incomplete or belongs to another node, INTERNAL if
     /// storage cannot be opened.
     pub async fn start(mut config: NodeConfig) -> Result<Arc<ClusterNode>, Failure> {
-        let Opened { replication, evaluators, limits, file, identity, wanted } = open(&mut config)?;
-        let (disk, stores, keys) = (&config.machine.disk, &config.stores, evaluators.rights().keys().clone());
+        let Opened {
+            replication,
+            evaluators,
+            limits,
+            file,
+            identity,
+            wanted,
+        } = open(&mut config)?;
+        let (disk, stores, keys) = (
+            &config.machine.disk,
+            &config.stores,
+            evaluators.rights().keys().clone(),
+        );
         let tasks = Arc::new(Tasks::default());
 
         // The path of a request.
@@ -85,44 +99,104 @@ impl ClusterNode {
 
         // The parts that report their health, and the status that they report to.
         let settings = Arc::new(config.security.clone());
-        let mut security =
-            Security::new(&settings, disk, &cluster, &router, &reader, &peers, &replication, &evaluators);
+        let mut security = Security::new(
+            &settings,
+            disk,
+            &cluster,
+            &router,
+            &reader,
+            &peers,
+            &replication,
+            &evaluators,
+        );
         let archivers = Archivers::new(stores.clone(), &cluster, &replication, &peers);
         let creator = ReplicaCreator::new(&router, &replication);
-        let trends = Trends::new(disk_usage_of(disk.clone(), config.data_dir.clone()), &replication);
+        let trends = Trends::new(
+            disk_usage_of(disk.clone(), config.data_dir.clone()),
+            &replication,
+        );
         let split_reasons = SplitReasons::new(&cluster, &router, &replication);
-        let sources: Vec<Arc<dyn HealthSource>> =
-            vec![security.state().clone(), archivers.clone(), creator.clone(), trends.clone()];
-        let status =
-            LocalStatus::new(config.reported(), sources, &cluster, &router, &replication, &trends, &split_reasons);
+        let sources: Vec<Arc<dyn HealthSource>> = vec![
+            security.state().clone(),
+            archivers.clone(),
+            creator.clone(),
+            trends.clone(),
+        ];
+        let status = LocalStatus::new(
+            config.reported(),
+            sources,
+            &cluster,
+            &router,
+            &replication,
+            &trends,
+            &split_reasons,
+        );
         let surveyor = Surveyor::new(&cluster, &replication, &peers, &status, &watcher);
         let verifier = Verifier::new(&cluster, &router, &replication, &peers, &status);
 
         // The quarantine must be in force before any replica runs.
-        let quarantine_file = QuarantineFile::open(disk.clone(), &config.data_dir, evaluators.quarantine().clone());
+        let quarantine_file = QuarantineFile::open(
+            disk.clone(),
+            &config.data_dir,
+            evaluators.quarantine().clone(),
+        );
         let backstop = Backstop::start(quarantine_file, &cluster, &peers, &status, &serving);
 
         // Nodes, and where the replicas belong.
         let registrar = Registrar::new(&cluster, &router, &replication, &peers, &surveyor);
-        let membership =
-            Membership::new(config.membership(), &cluster, &replication, &peers, &file, &registrar, &tasks);
+        let membership = Membership::new(
+            config.membership(),
+            &cluster,
+            &replication,
+            &peers,
+            &file,
+            &registrar,
+            &tasks,
+        );
         let editor = LayoutEditor::new(&cluster, &router, &replication, &surveyor, &watcher);
         let placement = Placement::new(&cluster, &replication, &surveyor, &editor);
         let forwarded_commands = ForwardedCommands::new(&registrar, &editor);
         let recovery_peers = RecoveryPeers::new(&cluster, &router, &replication, &peers, &editor);
-        let steps = Reconciliation::new(security.erasure().clone(), &cluster, &router, &reader, &recovery_peers);
-        let recovery =
-            Recovery::new(steps, archivers.clone(), &cluster, &router, &replication, &editor, &recovery_peers);
+        let steps = Reconciliation::new(
+            security.erasure().clone(),
+            &cluster,
+            &router,
+            &reader,
+            &recovery_peers,
+        );
+        let recovery = Recovery::new(
+            steps,
+            archivers.clone(),
+            &cluster,
+            &router,
+            &replication,
+            &editor,
+            &recovery_peers,
+        );
 
         // The history.
         let backups = Backups::new(stores.clone(), &cluster, &router, &surveyor, &archivers);
         let changes = ChangeFeed::new(keys.clone(), &cluster, &reader, &archivers);
         let past = Past::new(keys.clone(), &cluster, &reader, &archivers);
-        let user_restore = UserRestore::new(keys.clone(), &cluster, &router, &past, evaluators.quarantine().clone());
+        let user_restore = UserRestore::new(
+            keys.clone(),
+            &cluster,
+            &router,
+            &past,
+            evaluators.quarantine().clone(),
+        );
         let torn_search = TornSearch::new(&reader, &past);
         let lock = RestoreLock::new(&cluster, &surveyor, &editor, &recovery_peers);
         let restored = RestoredSecurity::new(&security, &evaluators);
-        let cluster_restore = ClusterRestore::new(stores.clone(), keys, restored, &cluster, &router, &reader, &lock);
+        let cluster_restore = ClusterRestore::new(
+            stores.clone(),
+            keys,
+            restored,
+            &cluster,
+            &router,
+            &reader,
+            &lock,
+        );
 
         membership.resume(identity, &config.data_dir).await?;
         watcher.refresh().await?;
@@ -132,7 +206,14 @@ impl ClusterNode {
         split_reasons.start(&tasks);
         security.start(&tasks);
         tasks.start(Reconciler::new(&cluster, &router, &replication));
-        tasks.start(Planner::new(&cluster, &router, &replication, &surveyor, &watcher, &editor));
+        tasks.start(Planner::new(
+            &cluster,
+            &router,
+            &replication,
+            &surveyor,
+            &watcher,
+            &editor,
+        ));
         tasks.start(ReplicaRemoval::new(&cluster, &replication, &peers));
         tasks.start(TrendSampler(trends));
         tasks.start(LeftoverSweep::new(&cluster, &router, &replication));
@@ -142,8 +223,13 @@ impl ClusterNode {
         tasks.start(ScheduleRunner::new(&cluster, &router, &replication));
         tasks.start(RolloutRunner::new(&router, &databases, &replication));
         tasks.start(TimerRunner::new(&cluster, &router, &replication));
-        tasks.start(BackupSupervisor::new(&cluster, &router, &reader, &archivers, &backups));
-        tasks.spawn("cleaning up after calls and queries", evaluators.clone().evict_periodically());
+        tasks.start(BackupSupervisor::new(
+            &cluster, &router, &reader, &archivers, &backups,
+        ));
+        tasks.spawn(
+            "cleaning up after calls and queries",
+            evaluators.clone().evict_periodically(),
+        );
         Ok(Arc::new(ClusterNode {
             replication,
             evaluators,

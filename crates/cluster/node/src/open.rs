@@ -43,33 +43,49 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
         // The node's id may be corrected until the node belongs to a cluster. The new id is written to the file IDENTITY below.
         Some(identity) if identity.node_id != config.node_id && !file.is_unused(identity) => {
             let (directory, owner) = (config.data_dir.display(), identity.node_id);
-            let text = format!("{directory} belongs to node {owner}, not to node {}", config.node_id);
+            let text = format!(
+                "{directory} belongs to node {owner}, not to node {}",
+                config.node_id
+            );
             return Err(Failure::new(Reason::NodeConflict, text));
         }
         _ => {}
     }
-    if identity.as_ref().is_none_or(|identity| identity.cluster_id.is_empty())
+    if identity
+        .as_ref()
+        .is_none_or(|identity| identity.cluster_id.is_empty())
         && !(config.closed || config.expected_nodes == 1 || !config.join.is_empty())
     {
         return Err(Failure::invalid_field(
             "join",
             format!(
-                "{} holds no data yet. To join a cluster, name some of its nodes with --join. To create one, name all its first nodes, \
-                 including this one, and then run `cirrus cluster init`",
+                "{} holds no data yet. To join a cluster, name some of its nodes with --join. To \
+                 create one, name all its first nodes, including this one, and then run `cirrus \
+                 cluster init`",
                 config.data_dir.display()
             ),
         ));
     }
-    config.security.check_fits(config.node_id, &config.data_dir, identity.as_ref())?;
+    config
+        .security
+        .check_fits(config.node_id, &config.data_dir, identity.as_ref())?;
     let encrypts = config.security.encryption.is_some();
-    let keys = if encrypts { Keys::encrypting() } else { Keys::default() };
+    let keys = if encrypts {
+        Keys::encrypting()
+    } else {
+        Keys::default()
+    };
     let rights = RightsSettings {
         needs_administrator: config.security.needs_tls,
         audit: config.security.audit,
         keys: keys.clone(),
     };
     let clock = config.machine.clock.clone();
-    let quarantine = Arc::new(Quarantine::new(QuarantineSettings { node_id: config.node_id, encrypts, clock }));
+    let quarantine = Arc::new(Quarantine::new(QuarantineSettings {
+        node_id: config.node_id,
+        encrypts,
+        clock,
+    }));
     let evaluators = Arc::new(Evaluators::new(
         EvaluatorSettings {
             fair_shares: config.security.fair_shares,
@@ -89,7 +105,9 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
             node_id: config.node_id,
             address: config.address.clone(),
             http_address: config.http_address.clone(),
-            owner: identity.as_ref().and_then(|identity| identity.owner.clone()),
+            owner: identity
+                .as_ref()
+                .and_then(|identity| identity.owner.clone()),
             new_incarnation: rand::random(),
             start_id: rand::random(),
             data_dir: config.data_dir.clone(),
@@ -105,12 +123,23 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
     // The log has already recorded the owner: the node's incarnation, and how many times it has started. If the node crashes before it
     // writes the file IDENTITY, the log has counted one more start than the file, which the next start accepts.
     let owner = replication.owner();
-    let identity =
-        NodeIdentity { node_id: config.node_id, owner: Some(owner), encrypts, ..identity.unwrap_or_default() };
+    let identity = NodeIdentity {
+        node_id: config.node_id,
+        owner: Some(owner),
+        encrypts,
+        ..identity.unwrap_or_default()
+    };
     file.store_at_start(&identity)?;
     replication.raise_feature_level(identity.feature_level);
     evaluators.rights().use_clock(replication.clock());
-    Ok(Opened { replication, evaluators, limits, file, identity, wanted })
+    Ok(Opened {
+        replication,
+        evaluators,
+        limits,
+        file,
+        identity,
+        wanted,
+    })
 }
 
 pub(crate) fn disk_usage_of(disk: Arc<dyn Disk>, data_dir: PathBuf) -> ReadDiskUsage {

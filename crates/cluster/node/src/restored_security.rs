@@ -38,7 +38,10 @@ impl SecurityRestore for RestoredSecurity {
         self.evaluators.rights().policy().is_enforced()
     }
 
-    fn inherit_key_ring<'s>(&'s self, theirs: &'s StoredEncryption) -> BoxFuture<'s, Result<(), Failure>> {
+    fn inherit_key_ring<'s>(
+        &'s self,
+        theirs: &'s StoredEncryption,
+    ) -> BoxFuture<'s, Result<(), Failure>> {
         Box::pin(self.key_rings.inherit_key_ring(theirs))
     }
 

@@ -7,16 +7,19 @@ use std::time::Duration;
 use cirrus_platform::Connector;
 use cirrus_proto::internal::v1::node_client::NodeClient;
 use cirrus_proto::internal::v1::{
-    DescribeReplicaRequest, DescribeReplicaResponse, ExecuteRequest, ExecuteResponse, FollowLocalLogsResponse,
-    GreetRequest, GreetResponse, HashReplicaRequest, HashReplicaResponse, JoinRequest, JoinResponse, execute_request,
-    execute_response,
+    DescribeReplicaRequest, DescribeReplicaResponse, ExecuteRequest, ExecuteResponse,
+    FollowLocalLogsResponse, GreetRequest, GreetResponse, HashReplicaRequest, HashReplicaResponse,
+    JoinRequest, JoinResponse, execute_request, execute_response,
 };
 use cirrus_proto::v1::cluster_client::ClusterClient;
 use cirrus_proto::v1::{
-    FollowLogsRequest, GetMetricsRequest, GetMetricsResponse, StatusRequest, StatusResponse, StatusScope,
+    FollowLogsRequest, GetMetricsRequest, GetMetricsResponse, StatusRequest, StatusResponse,
+    StatusScope,
 };
 use cirrus_proto::{Failure, Reason, was_never_sent};
-use cirrus_replication::{MESSAGE_BYTES_MAX, NodeChannel, NodeChannels, Recipient, Replication, Windows, channel};
+use cirrus_replication::{
+    MESSAGE_BYTES_MAX, NodeChannel, NodeChannels, Recipient, Replication, Windows, channel,
+};
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -63,21 +66,36 @@ impl PeerClient {
     /// Returns a client for whichever node has the address now. Its connection is not kept, since the address may soon lead elsewhere.
     fn client_at(&self, address: &str) -> Result<NodeClient<Channel>, Failure> {
         let unusable = |error| Failure::invalid_field("address", format!("{address:?}: {error}"));
-        Ok(NodeClient::new(channel(&self.connector, address).map_err(unusable)?))
+        Ok(NodeClient::new(
+            channel(&self.connector, address).map_err(unusable)?,
+        ))
     }
 
     /// Returns a node's status, with its details.
     pub async fn status(&self, to: &Recipient) -> Result<StatusResponse, Failure> {
         let asked: tonic::Request<StatusRequest> = request(StatusScope::Node.into());
         let response = ClusterClient::new(self.channels.to(to)).status(asked).await;
-        response.map(tonic::Response::into_inner).map_err(|status| failure_of(to, &status))
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| failure_of(to, &status))
     }
 
     /// Returns a node's own metrics.
-    pub async fn metrics(&self, to: &Recipient, message: GetMetricsRequest) -> Result<GetMetricsResponse, Failure> {
-        let asked = request(GetMetricsRequest { local: true, ..message });
-        let response = ClusterClient::new(self.channels.to(to)).get_metrics(asked).await;
-        response.map(tonic::Response::into_inner).map_err(|status| failure_of(to, &status))
+    pub async fn metrics(
+        &self,
+        to: &Recipient,
+        message: GetMetricsRequest,
+    ) -> Result<GetMetricsResponse, Failure> {
+        let asked = request(GetMetricsRequest {
+            local: true,
+            ..message
+        });
+        let response = ClusterClient::new(self.channels.to(to))
+            .get_metrics(asked)
+            .await;
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| failure_of(to, &status))
     }
 
     /// Runs a command or query on a node, which must lead the shard.
@@ -92,7 +110,10 @@ impl PeerClient {
         deadline: Instant,
     ) -> Result<ExecuteResponse, Failure> {
         let mut client = self.client(to);
-        by_deadline(to, request(message), deadline, |request| client.execute(request)).await
+        by_deadline(to, request(message), deadline, |request| {
+            client.execute(request)
+        })
+        .await
     }
 
     /// Sends a request that may be repeated, and returns the answer.
@@ -106,11 +127,22 @@ impl PeerClient {
         kind: execute_request::Kind,
         deadline: Instant,
     ) -> Result<Option<execute_response::Kind>, Failure> {
-        match self.execute(to, ExecuteRequest { shard_id, kind: Some(kind) }, deadline).await {
+        match self
+            .execute(
+                to,
+                ExecuteRequest {
+                    shard_id,
+                    kind: Some(kind),
+                },
+                deadline,
+            )
+            .await
+        {
             Ok(response) => Ok(response.kind),
-            Err(failure) if failure.reason == Reason::OutcomeUnknown => {
-                Err(Failure { reason: Reason::NoLeader, ..failure })
-            }
+            Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(Failure {
+                reason: Reason::NoLeader,
+                ..failure
+            }),
             Err(failure) => Err(failure),
         }
     }
@@ -125,24 +157,37 @@ impl PeerClient {
         message: FollowLogsRequest,
     ) -> Result<BoxStream<'static, Result<FollowLocalLogsResponse, Failure>>, Failure> {
         let opened = self.client(&to).follow_local_logs(request(message)).await;
-        let messages = opened.map_err(|status| failure_of(&to, &status))?.into_inner();
-        Ok(messages.map_err(move |status| failure_of(&to, &status)).boxed())
+        let messages = opened
+            .map_err(|status| failure_of(&to, &status))?
+            .into_inner();
+        Ok(messages
+            .map_err(move |status| failure_of(&to, &status))
+            .boxed())
     }
 
     /// Returns the status of a shard's replica on a node, if that node has one.
     ///
     /// # Errors
     /// Like [`PeerClient::execute`].
-    pub async fn describe_replica(&self, to: &Recipient, shard_id: u32) -> Result<DescribeReplicaResponse, Failure> {
-        let unreached = |problem: &str| Failure::new(Reason::NoLeader, format!("node {} {problem}", to.node_id));
+    pub async fn describe_replica(
+        &self,
+        to: &Recipient,
+        shard_id: u32,
+    ) -> Result<DescribeReplicaResponse, Failure> {
+        let unreached = |problem: &str| {
+            Failure::new(Reason::NoLeader, format!("node {} {problem}", to.node_id))
+        };
         if !self.replication.can_call(to.node_id) {
             return Err(unreached("is not reached"));
         }
         let mut client = self.client(to);
         let describing = client.describe_replica(request(DescribeReplicaRequest { shard_id }));
-        let response =
-            tokio::time::timeout(DESCRIBE_TIMEOUT, describing).await.map_err(|_| unreached("does not answer"))?;
-        response.map(tonic::Response::into_inner).map_err(|status| failure_of(to, &status))
+        let response = tokio::time::timeout(DESCRIBE_TIMEOUT, describing)
+            .await
+            .map_err(|_| unreached("does not answer"))?;
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| failure_of(to, &status))
     }
 
     /// Makes a node hash its replica of a shard. Dropping the future cancels this.
@@ -155,23 +200,47 @@ impl PeerClient {
         message: HashReplicaRequest,
     ) -> Result<HashReplicaResponse, Failure> {
         let response = self.client(to).hash_replica(request(message)).await;
-        response.map(tonic::Response::into_inner).map_err(|status| failure_of(to, &status))
+        response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| failure_of(to, &status))
     }
 
     /// Sends this node's identity to the node at `address`, and returns that node's identity. The other node may belong to any cluster, or
     /// to none yet.
-    pub async fn greet(&self, address: &str, request: GreetRequest, bound: Duration) -> Result<GreetResponse, Failure> {
-        let (mut request, node) = (tonic::Request::new(request), format!("the node at {address}"));
+    pub async fn greet(
+        &self,
+        address: &str,
+        request: GreetRequest,
+        bound: Duration,
+    ) -> Result<GreetResponse, Failure> {
+        let (mut request, node) = (
+            tonic::Request::new(request),
+            format!("the node at {address}"),
+        );
         request.set_timeout(bound);
         let greeted = tokio::time::timeout(bound, self.client_at(address)?.greet(request)).await;
         let silent = |_| Failure::new(Reason::NoLeader, format!("{node} does not answer"));
-        greeted.map_err(silent)?.map(tonic::Response::into_inner).map_err(|status| failure_of(&node, &status))
+        greeted
+            .map_err(silent)?
+            .map(tonic::Response::into_inner)
+            .map_err(|status| failure_of(&node, &status))
     }
 
     /// Asks the node at `address` to admit this node to its cluster.
-    pub async fn join(&self, address: &str, request: JoinRequest, bound: Duration) -> Result<JoinResponse, Failure> {
+    pub async fn join(
+        &self,
+        address: &str,
+        request: JoinRequest,
+        bound: Duration,
+    ) -> Result<JoinResponse, Failure> {
         let (mut client, node) = (self.client_at(address)?, format!("the node at {address}"));
-        by_deadline(&node, tonic::Request::new(request), Instant::now() + bound, |request| client.join(request)).await
+        by_deadline(
+            &node,
+            tonic::Request::new(request),
+            Instant::now() + bound,
+            |request| client.join(request),
+        )
+        .await
     }
 }
 
@@ -184,8 +253,13 @@ async fn by_deadline<T, U, F: Future<Output = Result<tonic::Response<U>, Status>
 ) -> Result<U, Failure> {
     request.set_timeout(deadline.saturating_duration_since(Instant::now()));
     match tokio::time::timeout_at(deadline, call(request)).await {
-        Ok(response) => response.map(tonic::Response::into_inner).map_err(|status| failure_of(node, &status)),
-        Err(_) => Err(Failure::new(Reason::OutcomeUnknown, format!("{node} did not answer before the deadline"))),
+        Ok(response) => response
+            .map(tonic::Response::into_inner)
+            .map_err(|status| failure_of(node, &status)),
+        Err(_) => Err(Failure::new(
+            Reason::OutcomeUnknown,
+            format!("{node} did not answer before the deadline"),
+        )),
     }
 }
 
@@ -198,11 +272,17 @@ fn failure_of(node: &impl Display, status: &Status) -> Failure {
         };
     }
     if was_never_sent(status) || status.code() == Code::Unimplemented {
-        return Failure::new(Reason::NoLeader, format!("{node} is not reached: {}", status.message()))
-            .retry_after(Duration::from_millis(100));
+        return Failure::new(
+            Reason::NoLeader,
+            format!("{node} is not reached: {}", status.message()),
+        )
+        .retry_after(Duration::from_millis(100));
     }
     let (code, message) = (status.code(), status.message());
-    Failure::new(Reason::OutcomeUnknown, format!("{node} broke off: {code:?}: {message}"))
+    Failure::new(
+        Reason::OutcomeUnknown,
+        format!("{node} broke off: {code:?}: {message}"),
+    )
 }
 
 #[cfg(test)]

@@ -17,9 +17,21 @@ pub struct SpreadSchedule {
 impl SpreadSchedule {
     /// Returns `None` if no split can separate the schedule's keys.
     pub fn of(schedule: Schedule) -> Option<SpreadSchedule> {
-        let slots = || schedule.more_keys.iter().chain([&schedule.key]).map(|key| u32::from(slot(key)));
-        let slots = SlotRange { first: slots().min()?, last: slots().max()? };
-        (slots.first < slots.last).then_some(SpreadSchedule { name: schedule.name, slots })
+        let slots = || {
+            schedule
+                .more_keys
+                .iter()
+                .chain([&schedule.key])
+                .map(|key| u32::from(slot(key)))
+        };
+        let slots = SlotRange {
+            first: slots().min()?,
+            last: slots().max()?,
+        };
+        (slots.first < slots.last).then_some(SpreadSchedule {
+            name: schedule.name,
+            slots,
+        })
     }
 
     /// Whether all of the schedule's keys are in one shard of this map.
@@ -29,6 +41,11 @@ impl SpreadSchedule {
 
     /// Whether the schedule works in a shard with these slots, but in neither of its halves.
     pub fn breaks_if_split(&self, shard: SlotRange) -> bool {
-        shard.covers(self.slots) && !shard.halves().into_iter().flatten().any(|half| half.covers(self.slots))
+        shard.covers(self.slots)
+            && !shard
+                .halves()
+                .into_iter()
+                .flatten()
+                .any(|half| half.covers(self.slots))
     }
 }

@@ -20,6 +20,8 @@ impl Injector for Headers<&mut MetadataMap> {
 pub(crate) fn pass_on(metadata: &mut MetadataMap) {
     let span = Span::current();
     if !span.is_disabled() {
-        get_text_map_propagator(|propagator| propagator.inject_context(&span.context(), &mut Headers(&mut *metadata)));
+        get_text_map_propagator(|propagator| {
+            propagator.inject_context(&span.context(), &mut Headers(&mut *metadata))
+        });
     }
 }

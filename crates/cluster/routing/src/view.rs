@@ -104,9 +104,13 @@ impl ClusterView {
     /// Records that the node belongs to this cluster.
     pub fn belong(&self, cluster_id: &str, shard_count: u32) {
         self.replication.set_cluster(cluster_id);
-        self.evaluators.follow_catalog(&self.replication, shard_count);
-        let info =
-            ClusterInfo { cluster_id: cluster_id.to_owned(), first_shard_count: shard_count, since: Instant::now() };
+        self.evaluators
+            .follow_catalog(&self.replication, shard_count);
+        let info = ClusterInfo {
+            cluster_id: cluster_id.to_owned(),
+            first_shard_count: shard_count,
+            since: Instant::now(),
+        };
         // A node never changes its cluster, so if this fails, the same values have already been set.
         let _ = self.info.set(info);
     }
@@ -160,8 +164,11 @@ impl ClusterView {
     /// NOT_READY until the node belongs to one.
     pub fn require_info(&self) -> Result<&ClusterInfo, Failure> {
         self.info().ok_or_else(|| {
-            Failure::new(Reason::NotReady, "this node does not belong to a cluster yet")
-                .retry_after(Duration::from_millis(200))
+            Failure::new(
+                Reason::NotReady,
+                "this node does not belong to a cluster yet",
+            )
+            .retry_after(Duration::from_millis(200))
         })
     }
 
@@ -176,10 +183,15 @@ impl ClusterView {
         let level = self.replication.feature_level().max(1);
         let text = || {
             format!(
-                "this needs feature level {needed}, and the cluster is still at level {level}: see `cirrus upgrade status`"
+                "this needs feature level {needed}, and the cluster is still at level {level}: \
+                 see `cirrus upgrade status`"
             )
         };
-        if level < needed { Err(Failure::new(Reason::ChangeRefused, text())) } else { Ok(()) }
+        if level < needed {
+            Err(Failure::new(Reason::ChangeRefused, text()))
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the limits on requests.
@@ -196,24 +208,37 @@ impl ClusterView {
 
     /// Returns the cluster's nodes, from this node's copy of the catalog, with their latest known addresses.
     pub fn members(&self) -> BTreeMap<u64, Node> {
-        let latest = |node: Node| Node { address: self.replication.latest_address(&node), ..node };
-        self.known_nodes().into_iter().map(|(id, known)| (id, latest(known.node))).collect()
+        let latest = |node: Node| Node {
+            address: self.replication.latest_address(&node),
+            ..node
+        };
+        self.known_nodes()
+            .into_iter()
+            .map(|(id, known)| (id, latest(known.node)))
+            .collect()
     }
 
     /// Returns a node with its latest known address.
     pub fn recipient(&self, node: &Node) -> Recipient {
-        Recipient { node_id: node.node_id, address: self.replication.latest_address(node).into() }
+        Recipient {
+            node_id: node.node_id,
+            address: self.replication.latest_address(node).into(),
+        }
     }
 
     /// Whether this node's copy of the catalog lists the node with its present disk.
     pub fn is_registered(&self) -> bool {
         let incarnation = self.replication.node().incarnation;
-        self.known_nodes().get(&self.node_id()).is_some_and(|own| own.node.incarnation == incarnation)
+        self.known_nodes()
+            .get(&self.node_id())
+            .is_some_and(|own| own.node.incarnation == incarnation)
     }
 
     /// Returns the nodes as they are registered in this node's copy of the catalog.
     pub fn known_nodes(&self) -> BTreeMap<u64, KnownNode> {
-        let Some(shard) = self.replication.shard(CATALOG_SHARD) else { return BTreeMap::new() };
+        let Some(shard) = self.replication.shard(CATALOG_SHARD) else {
+            return BTreeMap::new();
+        };
         catalog::nodes(&shard.view()).unwrap_or_else(|failure| {
             tracing::error!(%failure, "the catalog is unreadable");
             BTreeMap::new()
@@ -225,7 +250,8 @@ impl ClusterView {
         let known = self.known_nodes().into_iter();
         known
             .map(|(id, known)| {
-                self.replication.learn_node(known.node.clone(), known.replaced);
+                self.replication
+                    .learn_node(known.node.clone(), known.replaced);
                 (id, known.node)
             })
             .collect()
@@ -249,7 +275,10 @@ impl ClusterView {
     /// Returns the id of the cluster's history, and the number of its recoveries. Log indexes only have a meaning together with these.
     pub fn history_id_and_recoveries(&self) -> Result<(u64, u64), Failure> {
         if !self.has_read_catalog() {
-            return Err(Failure::new(Reason::NotReady, "this node does not have the catalog yet"));
+            return Err(Failure::new(
+                Reason::NotReady,
+                "this node does not have the catalog yet",
+            ));
         }
         let known = self.snapshot.read();
         Ok((known.history_id, known.layout.recoveries()))
@@ -269,17 +298,24 @@ impl ClusterView {
     pub fn advance(&self, snapshot: CatalogSnapshot) {
         let (mut known, layout) = (self.snapshot.write(), &snapshot.layout);
         if snapshot.read_at > known.read_at {
-            self.restore_token.store(layout.restore_token(), Ordering::Relaxed);
+            self.restore_token
+                .store(layout.restore_token(), Ordering::Relaxed);
             self.limits.set(layout.limits(self.configured_limits));
-            self.replication.set_transfer_rate(layout.setting(&TRANSFER_MIB_PER_SECOND) << 20);
-            layout.removed_node_ids.iter().for_each(|node_id| self.replication.exclude_node(*node_id));
+            self.replication
+                .set_transfer_rate(layout.setting(&TRANSFER_MIB_PER_SECOND) << 20);
+            layout
+                .removed_node_ids
+                .iter()
+                .for_each(|node_id| self.replication.exclude_node(*node_id));
             *known = snapshot;
         }
     }
 
     /// Returns the index of the next entry that this node's replica of the catalog will apply; 0 without a replica.
     pub fn catalog_next(&self) -> u64 {
-        self.replication.shard(CATALOG_SHARD).map_or(0, |catalog| catalog.applied_next())
+        self.replication
+            .shard(CATALOG_SHARD)
+            .map_or(0, |catalog| catalog.applied_next())
     }
 
     /// Waits until this node's replica of the catalog has applied an entry, and returns true. Returns false at `until`, and not before.
@@ -295,24 +331,32 @@ impl ClusterView {
 
     /// Whether this node leads the catalog, and is listed in it.
     pub fn leads_catalog(&self) -> bool {
-        self.replication.shard(CATALOG_SHARD).is_some_and(|catalog| catalog.leads())
+        self.replication
+            .shard(CATALOG_SHARD)
+            .is_some_and(|catalog| catalog.leads())
             && self.members().contains_key(&self.node_id())
     }
 
     /// Whether the holder of a node's certificate belongs to the cluster. A node whose catalog has no leader may have missed new members,
     /// and must accept them to catch up.
     pub fn is_member(&self, node_id: u64) -> bool {
-        let is_led = |catalog: Arc<cirrus_replication::Shard>| catalog.leader().borrow().leader.is_some();
+        let is_led =
+            |catalog: Arc<cirrus_replication::Shard>| catalog.leader().borrow().leader.is_some();
         let may_be_listed = {
             let ids = &self.snapshot.read().member_ids;
             ids.contains(&node_id) || !ids.contains(&self.node_id())
         };
-        (may_be_listed || !self.replication.shard(CATALOG_SHARD).is_some_and(is_led)) && !self.was_removed(node_id)
+        (may_be_listed || !self.replication.shard(CATALOG_SHARD).is_some_and(is_led))
+            && !self.was_removed(node_id)
     }
 
     /// Whether a node was removed from the cluster.
     pub fn was_removed(&self, node_id: u64) -> bool {
-        self.snapshot.read().layout.removed_node_ids.contains(&node_id)
+        self.snapshot
+            .read()
+            .layout
+            .removed_node_ids
+            .contains(&node_id)
     }
 
     /// Gives the position of a shard that was never split its first slots.
@@ -320,7 +364,10 @@ impl ClusterView {
         let first_count = self.info().map_or(0, |cluster| cluster.first_shard_count);
         let is_first = position.shard_id != CATALOG_SHARD && position.shard_id <= first_count;
         let first = || is_first.then(|| SlotRange::at_founding(position.shard_id, first_count));
-        LogCursor { slots: position.slots.or_else(first), ..position }
+        LogCursor {
+            slots: position.slots.or_else(first),
+            ..position
+        }
     }
 
     /// Checks that this node may report on the cluster.
@@ -330,7 +377,9 @@ impl ClusterView {
     /// knowledge about the cluster may be outdated, too.
     #[inline]
     pub fn check_speaks_for_cluster(&self) -> Result<(), Failure> {
-        self.replication.outdated().map_or(Ok(()), |why| Err(Failure::new(Reason::NotReady, why)))
+        self.replication
+            .outdated()
+            .map_or(Ok(()), |why| Err(Failure::new(Reason::NotReady, why)))
     }
 
     /// Checks that all nodes know the requests and commands that concern the history.
@@ -341,7 +390,11 @@ impl ClusterView {
         // A new node learns the level from its replica of the catalog.
         let is_new = || !self.members().contains_key(&self.node_id());
         checked.map_err(|failure| {
-            if is_new() { Failure::new(Reason::NotReady, "this node does not have the catalog yet") } else { failure }
+            if is_new() {
+                Failure::new(Reason::NotReady, "this node does not have the catalog yet")
+            } else {
+                failure
+            }
         })
     }
 
@@ -350,8 +403,10 @@ impl ClusterView {
         if let Some(shard) = self.replication.shard(CATALOG_SHARD)
             && catalog::cluster(&shard.view())?.is_some_and(|cluster| cluster.closed)
         {
-            let text = "this cluster was created by `serve` without --node-id, and nobody can join it. Create one that can grow, \
-                        with --node-id, --join and `cirrus cluster init`. `cirrus scan -o json | cirrus import json -` copies keys to it";
+            let text = "this cluster was created by `serve` without --node-id, and nobody can \
+                        join it. Create one that can grow, with --node-id, --join and `cirrus \
+                        cluster init`. `cirrus scan -o json | cirrus import json -` copies keys \
+                        to it";
             return Err(Failure::new(Reason::NodeConflict, text));
         }
         Ok(())
@@ -362,13 +417,25 @@ impl ClusterView {
     pub fn check_not_restoring(&self, command: Option<&Command>) -> Result<(), Failure> {
         let token = self.restore_token.load(Ordering::Relaxed);
         match command.and_then(|command| command.kind.as_ref()) {
-            Some(Kind::Load(load)) if token == 0 || load.restore_token != token => Err(Failure::new(
-                Reason::NotReady,
-                "the cluster does not expect this restore; another one may have replaced it",
-            )),
+            Some(Kind::Load(load)) if token == 0 || load.restore_token != token => {
+                Err(Failure::new(
+                    Reason::NotReady,
+                    "the cluster does not expect this restore; another one may have replaced it",
+                ))
+            }
             _ if token == 0 => Ok(()),
-            _ if command.is_some_and(|command| cirrus_kv::describe(command).properties().runs_during_restore) => Ok(()),
-            _ => Err(Failure::new(Reason::NotReady, "the cluster is being restored").retry_after(CLOSED_RETRY_DELAY)),
+            _ if command.is_some_and(|command| {
+                cirrus_kv::describe(command)
+                    .properties()
+                    .runs_during_restore
+            }) =>
+            {
+                Ok(())
+            }
+            _ => Err(
+                Failure::new(Reason::NotReady, "the cluster is being restored")
+                    .retry_after(CLOSED_RETRY_DELAY),
+            ),
         }
     }
 }

@@ -67,7 +67,10 @@ impl<'a> Attempt<'a> {
             limits,
             contested,
             transaction: OpenTransaction::new(home, rand::random::<u64>().max(1))?,
-            remote: Arc::new(RemoteData::new(Replay { seed: rand::random(), now_ms: None })),
+            remote: Arc::new(RemoteData::new(Replay {
+                seed: rand::random(),
+                now_ms: None,
+            })),
             shards: [home.id()].into(),
             receipts: Vec::new(),
             decision: Decision::Aborted,
@@ -75,13 +78,19 @@ impl<'a> Attempt<'a> {
     }
 
     /// Begins with these locks, by shard.
-    pub(crate) async fn run(&mut self, mut locks: BTreeMap<u32, Lock>, progress: &mut Progress) -> Ending {
+    pub(crate) async fn run(
+        &mut self,
+        mut locks: BTreeMap<u32, Lock>,
+        progress: &mut Progress,
+    ) -> Ending {
         let (mut cpu, mut refused_at) = (Duration::ZERO, None);
         for number in 1.. {
             if let Err(ending) = self.check_runs(number, cpu) {
                 return ending;
             }
-            if self.remote.refusal.is_some() && number > *refused_at.get_or_insert(number) + RUNS_AFTER_REFUSAL {
+            if self.remote.refusal.is_some()
+                && number > *refused_at.get_or_insert(number) + RUNS_AFTER_REFUSAL
+            {
                 break;
             }
             if let Err(ending) = self.lock(locks, progress).await {
@@ -89,30 +98,46 @@ impl<'a> Attempt<'a> {
             }
             let needs = match self
                 .transaction
-                .run(self.home, self.handover, self.remote.clone(), self.round_deadline())
+                .run(
+                    self.home,
+                    self.handover,
+                    self.remote.clone(),
+                    self.round_deadline(),
+                )
                 .await
             {
                 RunOutcome::Incomplete(needs) => needs,
                 RunOutcome::Conflict => return Ending::Conflict(None),
                 RunOutcome::Closed => {
-                    let text = "the home shard has lost its leader, or a locked user is being erased";
+                    let text =
+                        "the home shard has lost its leader, or a locked user is being erased";
                     return Ending::Unavailable(Failure::new(Reason::NotReady, text));
                 }
                 RunOutcome::Ended(result, commit) => {
                     self.decision = match (&*result, commit) {
                         (Ok(_), Some(commit)) => Decision::Committed(commit),
-                        (Err(_), Some(_)) | (Err(Failure { reason: Reason::OutcomeUnknown, .. }), None) => {
-                            Decision::Unknown
-                        }
+                        (Err(_), Some(_))
+                        | (
+                            Err(Failure {
+                                reason: Reason::OutcomeUnknown,
+                                ..
+                            }),
+                            None,
+                        ) => Decision::Unknown,
                         (_, None) => Decision::Aborted,
                     };
                     return Ending::Answered(result);
                 }
             };
             cpu += needs.cpu;
-            progress.step("run", || format!("run {number} with locks is discarded, since it needs more"));
+            progress.step("run", || {
+                format!("run {number} with locks is discarded, since it needs more")
+            });
             if !self.receipts.is_empty() {
-                Arc::make_mut(&mut self.remote).replay.now_ms.get_or_insert(needs.now_ms);
+                Arc::make_mut(&mut self.remote)
+                    .replay
+                    .now_ms
+                    .get_or_insert(needs.now_ms);
             }
             locks = match self.router.shard_map() {
                 Ok(map) => needs.by_shard(&map),
@@ -129,15 +154,20 @@ impl<'a> Attempt<'a> {
         const ADVICE: &str = "a loop needs fewer if it reads all keys before it uses a value";
         let limit = self.limits.transaction_runs;
         if number > limit {
-            let text =
-                format!("the request still found new keys in other shards after the limit of {limit} runs ({ADVICE})");
+            let text = format!(
+                "the request still found new keys in other shards after the limit of {limit} runs \
+                 ({ADVICE})"
+            );
             return self.refuse(text, "limits.transaction_runs", number, limit);
         }
-        let (actual, limit) =
-            (cpu.as_millis() as usize, self.limits.call_cpu_ms.saturating_mul(CPU_LIMITS_MAX) as usize);
+        let (actual, limit) = (
+            cpu.as_millis() as usize,
+            self.limits.call_cpu_ms.saturating_mul(CPU_LIMITS_MAX) as usize,
+        );
         if actual > limit && describe(self.handover.command()).properties().cost != Cost::Sql {
             let text = format!(
-                "{} runs took {actual} ms and still found new keys in other shards, above the limit of {limit} ms ({ADVICE})",
+                "{} runs took {actual} ms and still found new keys in other shards, above the \
+                 limit of {limit} ms ({ADVICE})",
                 number - 1
             );
             return self.refuse(text, "limits.call_cpu_ms", actual, limit);
@@ -147,14 +177,30 @@ impl<'a> Attempt<'a> {
 
     /// Ends a client's request that has exceeded a limit. The cluster's own commands, such as a schedule's, would only be sent again. They
     /// go on instead, and their procedure fails. So does a call that wants its trace even if it fails.
-    fn refuse(&mut self, text: String, field: &str, actual: usize, limit: usize) -> Result<(), Ending> {
-        let failure = Failure::new(Reason::TransactionTooLarge, format!("{text}; nothing was changed"));
-        let failure = failure.with("field", field).with("actual", actual).with("limit", limit);
+    fn refuse(
+        &mut self,
+        text: String,
+        field: &str,
+        actual: usize,
+        limit: usize,
+    ) -> Result<(), Ending> {
+        let failure = Failure::new(
+            Reason::TransactionTooLarge,
+            format!("{text}; nothing was changed"),
+        );
+        let failure = failure
+            .with("field", field)
+            .with("actual", actual)
+            .with("limit", limit);
         let command = self.handover.command();
-        if command.caller.is_some() && !call_of(command).is_some_and(|call| call.failure_in_response || call.dry_run) {
+        if command.caller.is_some()
+            && !call_of(command).is_some_and(|call| call.failure_in_response || call.dry_run)
+        {
             return Err(Ending::Answered(Box::new(Err(failure))));
         }
-        Arc::make_mut(&mut self.remote).refusal.get_or_insert(failure);
+        Arc::make_mut(&mut self.remote)
+            .refusal
+            .get_or_insert(failure);
         Ok(())
     }
 
@@ -174,7 +220,11 @@ impl<'a> Attempt<'a> {
     }
 
     /// Sends one round of Locks, and waits for all their answers, so that none arrives after its Release.
-    async fn lock(&mut self, mut locks: BTreeMap<u32, Lock>, progress: &mut Progress) -> Result<(), Ending> {
+    async fn lock(
+        &mut self,
+        mut locks: BTreeMap<u32, Lock>,
+        progress: &mut Progress,
+    ) -> Result<(), Ending> {
         if locks.is_empty() {
             return Ok(());
         }
@@ -194,12 +244,29 @@ impl<'a> Attempt<'a> {
             ..Lock::default()
         };
         for lock in locks.values_mut() {
-            let Lock { slots, users, ranges, reads, .. } = std::mem::take(lock);
-            *lock = Lock { slots, users, ranges, reads, ..shared.clone() };
+            let Lock {
+                slots,
+                users,
+                ranges,
+                reads,
+                ..
+            } = std::mem::take(lock);
+            *lock = Lock {
+                slots,
+                users,
+                ranges,
+                reads,
+                ..shared.clone()
+            };
             self.contested.add_to(lock);
         }
         let deadline = self.round_deadline();
-        let answers = join_all(locks.iter().map(|(shard_id, lock)| self.send(*shard_id, lock, deadline))).await;
+        let answers = join_all(
+            locks
+                .iter()
+                .map(|(shard_id, lock)| self.send(*shard_id, lock, deadline)),
+        )
+        .await;
         progress.step("lock", || describe_round(&locks));
         let (mut contested, mut failed) = (None, None::<Failure>);
         for ((shard_id, lock), answer) in locks.into_iter().zip(answers) {
@@ -220,7 +287,11 @@ impl<'a> Attempt<'a> {
                             ..LockReceipt::default()
                         });
                     }
-                    failed = Some(failed.filter(|first| !is_temporary(first)).unwrap_or(failure));
+                    failed = Some(
+                        failed
+                            .filter(|first| !is_temporary(first))
+                            .unwrap_or(failure),
+                    );
                 }
             }
         }
@@ -230,7 +301,10 @@ impl<'a> Attempt<'a> {
             Some(failure) => Err(Ending::Answered(Box::new(Err(failure)))),
             None if contested.is_some() => Err(Ending::Conflict(contested)),
             None if actual > limit => {
-                let text = format!("the request reads {actual} bytes from other shards, above the limit of {limit}");
+                let text = format!(
+                    "the request reads {actual} bytes from other shards, above the limit of \
+                     {limit}"
+                );
                 self.refuse(text, "limits.transaction_read_bytes", actual, limit)
             }
             None => Ok(()),
@@ -248,12 +322,30 @@ impl<'a> Attempt<'a> {
 /// Whether another shard's failure may soon pass by itself. Otherwise the client should know of it.
 fn is_temporary(failure: &Failure) -> bool {
     use Reason::{DeadlineExceeded, NoLeader, NotLeader, NotReady, OutcomeUnknown, ShuttingDown};
-    matches!(failure.reason, NoLeader | NotLeader | NotReady | ShuttingDown | OutcomeUnknown | DeadlineExceeded)
+    matches!(
+        failure.reason,
+        NoLeader | NotLeader | NotReady | ShuttingDown | OutcomeUnknown | DeadlineExceeded
+    )
 }
 
 fn describe_round(locks: &BTreeMap<u32, Lock>) -> String {
-    let parts = locks.iter().map(|(shard_id, Lock { users, ranges, reads, .. })| {
-        format!("shard {shard_id} (users: {}, ranges: {}, reads: {})", users.len(), ranges.len(), reads.len())
-    });
+    let parts = locks.iter().map(
+        |(
+            shard_id,
+            Lock {
+                users,
+                ranges,
+                reads,
+                ..
+            },
+        )| {
+            format!(
+                "shard {shard_id} (users: {}, ranges: {}, reads: {})",
+                users.len(),
+                ranges.len(),
+                reads.len()
+            )
+        },
+    );
     parts.collect::<Vec<_>>().join(", ")
 }

@@ -8,7 +8,9 @@ use cirrus_kv::transactions::commits;
 use cirrus_platform::tasks::log_failure;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, ForgetCommit, LockReceipt, Release, Resolve, StoredCommit, reply};
+use cirrus_proto::internal::v1::{
+    Command, ForgetCommit, LockReceipt, Release, Resolve, StoredCommit, reply,
+};
 use cirrus_proto::v1::SlotRange;
 use cirrus_replication::Shard;
 use cirrus_routing::{Router, unexpected};
@@ -47,15 +49,27 @@ pub(crate) struct Unfinished {
 
 impl Unfinished {
     fn release_for(&self, slots: SlotRange) -> Release {
-        let buckets = self.receipts.iter().fold(0, |buckets, receipt| buckets | receipt.buckets);
+        let buckets = self
+            .receipts
+            .iter()
+            .fold(0, |buckets, receipt| buckets | receipt.buckets);
         match &self.decision {
             Decision::Committed(commit) => {
                 let release = commits::release_of(commit, slots);
-                Release { buckets: release.buckets | buckets, ..release }
+                Release {
+                    buckets: release.buckets | buckets,
+                    ..release
+                }
             }
             Decision::Aborted | Decision::Unknown => {
                 let (transaction_id, clock_ms) = (self.transaction_id, self.clock_ms);
-                Release { transaction_id, slots: Some(slots), buckets, clock_ms, ..Release::default() }
+                Release {
+                    transaction_id,
+                    slots: Some(slots),
+                    buckets,
+                    clock_ms,
+                    ..Release::default()
+                }
             }
         }
     }
@@ -68,29 +82,43 @@ pub(crate) struct Completion {
 
 impl Completion {
     pub(crate) fn new(router: &Arc<Router>) -> Self {
-        Completion { router: router.clone() }
+        Completion {
+            router: router.clone(),
+        }
     }
 
     /// On the home shard's leader: releases all of a transaction's locks, and then deletes its commit record.
     pub(crate) async fn finish(&self, home: &Shard, unfinished: &Unfinished) {
         let (mut unfinished, gives_up) = (unfinished.clone(), Instant::now() + FINISH_TIMEOUT);
-        while !self.try_release(&mut unfinished, Instant::now() + COMMAND_TIMEOUT).await {
+        while !self
+            .try_release(&mut unfinished, Instant::now() + COMMAND_TIMEOUT)
+            .await
+        {
             if Instant::now() >= gives_up {
                 return;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         if matches!(unfinished.decision, Decision::Committed(_)) {
-            tokio::time::sleep(Duration::from_millis(FORGET_TICK_MS - home.clock().now().now_ms % FORGET_TICK_MS))
+            tokio::time::sleep(Duration::from_millis(
+                FORGET_TICK_MS - home.clock().now().now_ms % FORGET_TICK_MS,
+            ))
+            .await;
+            self.forget(home, unfinished.transaction_id, unfinished.clock_ms)
                 .await;
-            self.forget(home, unfinished.transaction_id, unfinished.clock_ms).await;
         }
     }
 
     /// Deletes a commit record. If that fails, the record is found again later.
     pub(crate) async fn forget(&self, home: &Shard, transaction_id: u64, clock_ms: u64) {
-        let command = Command::own(Kind::ForgetCommit(ForgetCommit { transaction_id, clock_ms }));
-        if let Err(failure) = home.execute(command, Instant::now() + COMMAND_TIMEOUT).await {
+        let command = Command::own(Kind::ForgetCommit(ForgetCommit {
+            transaction_id,
+            clock_ms,
+        }));
+        if let Err(failure) = home
+            .execute(command, Instant::now() + COMMAND_TIMEOUT)
+            .await
+        {
             log_failure(home.id(), "deleting a commit record", &failure);
         }
     }
@@ -100,7 +128,9 @@ impl Completion {
         if unfinished.receipts.is_empty() {
             return true;
         }
-        let Ok(map) = self.router.shard_map() else { return false };
+        let Ok(map) = self.router.shard_map() else {
+            return false;
+        };
         if matches!(unfinished.decision, Decision::Unknown) {
             let home_id = map.find(unfinished.home_slot).0;
             if let Err(failure) = self.resolve(home_id, unfinished, deadline).await {
@@ -121,28 +151,52 @@ impl Completion {
             }
         }
         let releases = shards.iter().map(|(shard_id, (slots, _))| {
-            send(&self.router, *shard_id, Kind::Release(unfinished.release_for(*slots)), deadline)
+            send(
+                &self.router,
+                *shard_id,
+                Kind::Release(unfinished.release_for(*slots)),
+                deadline,
+            )
         });
         let answers = join_all(releases).await;
         unfinished.receipts.clear();
         for ((shard_id, (slots, buckets)), answer) in shards.into_iter().zip(answers) {
             match answer {
-                Ok(reply::Kind::Released(released)) => unfinished.clock_ms = unfinished.clock_ms.max(released.clock_ms),
+                Ok(reply::Kind::Released(released)) => {
+                    unfinished.clock_ms = unfinished.clock_ms.max(released.clock_ms)
+                }
                 other => {
-                    log_failure(shard_id, "releasing a lock", &other.map_or_else(|failure| failure, unexpected));
-                    unfinished.receipts.push(LockReceipt { slots: Some(slots), buckets, ..LockReceipt::default() });
+                    log_failure(
+                        shard_id,
+                        "releasing a lock",
+                        &other.map_or_else(|failure| failure, unexpected),
+                    );
+                    unfinished.receipts.push(LockReceipt {
+                        slots: Some(slots),
+                        buckets,
+                        ..LockReceipt::default()
+                    });
                 }
             }
         }
         unfinished.receipts.is_empty()
     }
 
-    async fn resolve(&self, home_id: u32, unfinished: &mut Unfinished, deadline: Instant) -> Result<(), Failure> {
-        let question = Resolve { transaction_id: unfinished.transaction_id, home_slot: unfinished.home_slot };
-        let resolution = match send(&self.router, home_id, Kind::Resolve(question), deadline).await? {
-            reply::Kind::Resolution(resolution) => resolution,
-            other => return Err(unexpected(other)),
+    async fn resolve(
+        &self,
+        home_id: u32,
+        unfinished: &mut Unfinished,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let question = Resolve {
+            transaction_id: unfinished.transaction_id,
+            home_slot: unfinished.home_slot,
         };
+        let resolution =
+            match send(&self.router, home_id, Kind::Resolve(question), deadline).await? {
+                reply::Kind::Resolution(resolution) => resolution,
+                other => return Err(unexpected(other)),
+            };
         unfinished.clock_ms = unfinished.clock_ms.max(resolution.clock_ms);
         unfinished.decision = match resolution.commit {
             Some(commit) => Decision::Committed(Box::new(commit)),
@@ -160,6 +214,8 @@ pub(crate) async fn send(
     kind: Kind,
     deadline: Instant,
 ) -> Result<reply::Kind, Failure> {
-    let routed = router.command(shard_id, Command::own(kind), deadline, true).await?;
+    let routed = router
+        .command(shard_id, Command::own(kind), deadline, true)
+        .await?;
     routed.value.reply.kind.ok_or_else(|| unexpected("nothing"))
 }

@@ -37,7 +37,12 @@ pub struct Coordinator {
 impl Coordinator {
     /// Starts it. It should run for as long as any shard does. Each command keeps its place in its shard's scheduler, which bounds
     /// their number.
-    pub fn start(cluster: &Arc<ClusterView>, router: &Arc<Router>, replication: &Arc<Replication>, tasks: &Tasks) {
+    pub fn start(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        replication: &Arc<Replication>,
+        tasks: &Tasks,
+    ) {
         describe_metrics();
         let coordinator = Arc::new(Coordinator {
             cluster: cluster.clone(),
@@ -55,7 +60,9 @@ impl Coordinator {
         let mut running = JoinSet::new();
         while let Some(handover) = handovers.recv().await {
             while let Some(ended) = running.try_join_next() {
-                ended.unwrap_or_else(|error| tracing::error!(%error, "coordinating a transaction failed"));
+                ended.unwrap_or_else(
+                    |error| tracing::error!(%error, "coordinating a transaction failed"),
+                );
             }
             running.spawn(self.clone().coordinate(handover));
         }
@@ -67,10 +74,17 @@ impl Coordinator {
             return handover.answer(Err(failure));
         };
         let (mut progress, mut unfinished) = (Progress::begin(handover.command()), Vec::new());
-        let mut result = self.decide(&home, &handover, &mut progress, &mut unfinished).await;
+        let mut result = self
+            .decide(&home, &handover, &mut progress, &mut unfinished)
+            .await;
         progress.end(&mut result);
         handover.answer(result);
-        join_all(unfinished.iter().map(|unfinished| self.completion.finish(&home, unfinished))).await;
+        join_all(
+            unfinished
+                .iter()
+                .map(|unfinished| self.completion.finish(&home, unfinished)),
+        )
+        .await;
     }
 
     /// Returns the client's answer. Leaves the attempts that may still hold locks in `unfinished`.
@@ -81,13 +95,18 @@ impl Coordinator {
         progress: &mut Progress,
         unfinished: &mut Vec<Unfinished>,
     ) -> CommandResult {
-        let (deadline, user) = (handover.deadline(), describe(handover.command()).scope().user());
+        let (deadline, user) = (
+            handover.deadline(),
+            describe(handover.command()).scope().user(),
+        );
         let mut ticket = (!user.is_empty()).then(|| self.queue.join(user));
         if let Some(ticket) = ticket.as_mut().filter(|ticket| !ticket.has_turn()) {
             home.contention_meter().note_wait(user);
             let waited = tokio::time::timeout_at(deadline, ticket.wait()).await;
             waited.map_err(|_| late("it waited for other transactions of its user"))?;
-            progress.step("wait", || "for earlier transactions of the same user".to_owned());
+            progress.step("wait", || {
+                "for earlier transactions of the same user".to_owned()
+            });
         }
         let attempts = self.try_until_deadline(home, handover, progress, unfinished);
         match ticket {
@@ -106,7 +125,13 @@ impl Coordinator {
         let mut first_locks = handover.needs.by_shard(&*self.router.shard_map()?);
         let mut contested = Contested::default();
         loop {
-            let mut attempt = Attempt::open(&self.router, home, handover, &contested, self.cluster.limits())?;
+            let mut attempt = Attempt::open(
+                &self.router,
+                home,
+                handover,
+                &contested,
+                self.cluster.limits(),
+            )?;
             let ending = attempt.run(first_locks.clone(), progress).await;
             let mut closed = attempt.close();
             let (pause, doing) = match ending {
@@ -125,10 +150,17 @@ impl Coordinator {
                 }
                 Ending::Unavailable(failure) => {
                     progress.restart("unavailable", Some(&failure));
-                    (RETRY_PAUSE, format!("it waited for another shard: {}", failure.message))
+                    (
+                        RETRY_PAUSE,
+                        format!("it waited for another shard: {}", failure.message),
+                    )
                 }
             };
-            if !self.completion.try_release(&mut closed, Instant::now() + RELEASE_WAIT).await {
+            if !self
+                .completion
+                .try_release(&mut closed, Instant::now() + RELEASE_WAIT)
+                .await
+            {
                 unfinished.push(closed);
             }
             if Instant::now() + pause >= handover.deadline() {

@@ -28,7 +28,12 @@ impl HomeQueue {
     /// Joins a user's queue. The ticket has its turn at once if nobody else is there.
     pub(crate) fn join(&self, user: &[u8]) -> Ticket<'_> {
         let turns = self.0.lock().entry(user.to_vec()).or_default().clone();
-        Ticket { queue: self, user: user.to_vec(), turn: turns.clone().try_lock_owned().ok(), turns }
+        Ticket {
+            queue: self,
+            user: user.to_vec(),
+            turn: turns.clone().try_lock_owned().ok(),
+            turns,
+        }
     }
 }
 
@@ -60,7 +65,10 @@ impl Drop for Ticket<'_> {
         let mut users = self.queue.0.lock();
         // Take the ticket's references while the map is locked, so that the last ticket sees that it is the last.
         drop((self.turn.take(), std::mem::take(&mut self.turns)));
-        if users.get(&self.user).is_some_and(|turns| Arc::strong_count(turns) == 1) {
+        if users
+            .get(&self.user)
+            .is_some_and(|turns| Arc::strong_count(turns) == 1)
+        {
             users.remove(&self.user);
         }
     }
@@ -75,7 +83,8 @@ mod tests {
     #[test]
     fn one_users_transactions_take_turns_and_leave_nothing_behind() {
         let queue = HomeQueue::default();
-        let (first, mut second, other) = (queue.join(b"ada"), queue.join(b"ada"), queue.join(b"bob"));
+        let (first, mut second, other) =
+            (queue.join(b"ada"), queue.join(b"ada"), queue.join(b"bob"));
         assert!(first.has_turn() && other.has_turn() && second.wait().now_or_never().is_none());
         drop(first);
         assert!(second.wait().now_or_never().is_some());
@@ -88,6 +97,10 @@ mod tests {
         let queue = HomeQueue::default();
         let (first, mut second) = (queue.join(b"ada"), queue.join(b"ada"));
         let next_begins = first.hold_during(second.wait());
-        assert!(tokio::time::timeout(Duration::from_secs(60), next_begins).await.is_ok());
+        assert!(
+            tokio::time::timeout(Duration::from_secs(60), next_begins)
+                .await
+                .is_ok()
+        );
     }
 }

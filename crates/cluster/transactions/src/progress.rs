@@ -12,15 +12,27 @@ const STEPS_MAX: usize = 256;
 
 pub(crate) fn describe_metrics() {
     use metrics::{describe_counter, describe_gauge, describe_histogram};
-    describe_counter!("cirrus_transactions_total", "Requests that needed several shards, by outcome");
-    describe_counter!("cirrus_transaction_restarts_total", "Transactions that released their locks and began again");
+    describe_counter!(
+        "cirrus_transactions_total",
+        "Requests that needed several shards, by outcome"
+    );
+    describe_counter!(
+        "cirrus_transaction_restarts_total",
+        "Transactions that released their locks and began again"
+    );
     describe_counter!(
         "cirrus_transactions_resolved_total",
         "Transactions that were finished without their coordinator"
     );
-    describe_histogram!("cirrus_transaction_seconds", "From a request's first run until its answer, across shards");
+    describe_histogram!(
+        "cirrus_transaction_seconds",
+        "From a request's first run until its answer, across shards"
+    );
     describe_gauge!("cirrus_locks", "Transactions that hold locks in a shard");
-    describe_gauge!("cirrus_oldest_lock_seconds", "The age of a shard's oldest lock");
+    describe_gauge!(
+        "cirrus_oldest_lock_seconds",
+        "The age of a shard's oldest lock"
+    );
 }
 
 /// Returns the client's call, if the command is one.
@@ -43,14 +55,22 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn begin(command: &Command) -> Progress {
-        let (began, is_traced) =
-            (Instant::now(), call_of(command).is_some_and(|request| request.trace || request.dry_run));
-        Progress { began, step_began: began, steps: is_traced.then(Vec::new) }
+        let (began, is_traced) = (
+            Instant::now(),
+            call_of(command).is_some_and(|request| request.trace || request.dry_run),
+        );
+        Progress {
+            began,
+            step_began: began,
+            steps: is_traced.then(Vec::new),
+        }
     }
 
     /// Notes a step that has just ended.
     pub(crate) fn step(&mut self, operation: &str, text: impl FnOnce() -> String) {
-        let Some(steps) = self.steps.as_mut().filter(|steps| steps.len() < STEPS_MAX) else { return };
+        let Some(steps) = self.steps.as_mut().filter(|steps| steps.len() < STEPS_MAX) else {
+            return;
+        };
         let began = std::mem::replace(&mut self.step_began, Instant::now());
         steps.push(CallStep {
             operation: operation.to_owned(),
@@ -64,7 +84,9 @@ impl Progress {
     /// Notes that the transaction begins again.
     pub(crate) fn restart(&mut self, cause: &'static str, failure: Option<&Failure>) {
         metrics::counter!("cirrus_transaction_restarts_total", "cause" => cause).increment(1);
-        self.step("restart", || failure.map_or_else(|| cause.to_owned(), ToString::to_string));
+        self.step("restart", || {
+            failure.map_or_else(|| cause.to_owned(), ToString::to_string)
+        });
     }
 
     /// Counts the request, and puts the steps before those of the procedure's last run.
@@ -76,7 +98,10 @@ impl Progress {
             && let Some(reply::Kind::Call(response)) = &mut reply.kind
         {
             let last_run_us = (self.step_began - self.began).as_micros() as u64;
-            response.steps.iter_mut().for_each(|step| step.at_us += last_run_us);
+            response
+                .steps
+                .iter_mut()
+                .for_each(|step| step.at_us += last_run_us);
             response.steps.splice(..0, steps);
         }
     }

@@ -54,7 +54,12 @@ impl Resolver {
         }
     }
 
-    fn spawn(&mut self, shard: &Shard, transaction_id: u64, work: impl Future<Output = ()> + Send + 'static) {
+    fn spawn(
+        &mut self,
+        shard: &Shard,
+        transaction_id: u64,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
         let key = (shard.id(), transaction_id);
         if !self.running.values().any(|running| *running == key) {
             self.running.insert(self.tasks.spawn(work).id(), key);
@@ -66,15 +71,21 @@ impl Resolver {
             self.reported.extend((locks > 0).then_some(shard_id));
             let label = [("shard", shard_id.to_string())];
             metrics::gauge!("cirrus_locks", &label).set(locks as f64);
-            metrics::gauge!("cirrus_oldest_lock_seconds", &label).set(oldest_lock_ms as f64 / 1000.0);
+            metrics::gauge!("cirrus_oldest_lock_seconds", &label)
+                .set(oldest_lock_ms as f64 / 1000.0);
             if let Some(shard) = self.replication.shard(shard_id) {
-                shard.contention_meter().note_locks(locks as u64, oldest_lock_ms);
+                shard
+                    .contention_meter()
+                    .note_locks(locks as u64, oldest_lock_ms);
             }
         }
     }
 
     fn slots_of(&self, shard: &Shard) -> Result<Option<SlotRange>, Failure> {
-        Ok(shard.own_slots()?.map(|own| own.range()).or(self.router.shard_map()?.slots_of(shard.id())))
+        Ok(shard
+            .own_slots()?
+            .map(|own| own.range())
+            .or(self.router.shard_map()?.slots_of(shard.id())))
     }
 
     async fn check(&mut self, shard: &Arc<Shard>) -> Result<(), Failure> {
@@ -86,30 +97,53 @@ impl Resolver {
             0 => self.publish(shard.id(), 0, 0),
             _ => self.check_locks(shard).await?,
         }
-        if head.commit_records > 0 { self.check_commits(shard).await } else { Ok(()) }
+        if head.commit_records > 0 {
+            self.check_commits(shard).await
+        } else {
+            Ok(())
+        }
     }
 
     async fn check_locks(&mut self, shard: &Shard) -> Result<(), Failure> {
         let (locks, now_ms) = (shard.locks(None).await?, shard.clock().now().now_ms);
         let mut transactions = BTreeMap::new();
         for lock in &locks {
-            let (_, age_ms) = transactions.entry(lock.transaction_id).or_insert((lock.home_slot, 0));
+            let (_, age_ms) = transactions
+                .entry(lock.transaction_id)
+                .or_insert((lock.home_slot, 0));
             *age_ms = now_ms.saturating_sub(lock.locked_at_ms).max(*age_ms);
         }
         self.publish(
             shard.id(),
             transactions.len(),
-            transactions.values().map(|(_, age_ms)| *age_ms).max().unwrap_or(0),
+            transactions
+                .values()
+                .map(|(_, age_ms)| *age_ms)
+                .max()
+                .unwrap_or(0),
         );
-        let receipt = LockReceipt { slots: self.slots_of(shard)?, buckets: u64::MAX, ..LockReceipt::default() };
-        for (transaction_id, (home_slot, _)) in
-            transactions.into_iter().filter(|(_, (_, age_ms))| *age_ms >= OVERDUE_MS)
+        let receipt = LockReceipt {
+            slots: self.slots_of(shard)?,
+            buckets: u64::MAX,
+            ..LockReceipt::default()
+        };
+        for (transaction_id, (home_slot, _)) in transactions
+            .into_iter()
+            .filter(|(_, (_, age_ms))| *age_ms >= OVERDUE_MS)
         {
             let (completion, decision) = (self.completion.clone(), Decision::Unknown);
-            let mut unfinished =
-                Unfinished { transaction_id, home_slot, receipts: vec![receipt], decision, clock_ms: 0 };
+            let mut unfinished = Unfinished {
+                transaction_id,
+                home_slot,
+                receipts: vec![receipt],
+                decision,
+                clock_ms: 0,
+            };
             self.spawn(shard, transaction_id, async move {
-                if completion.try_release(&mut unfinished, Instant::now() + RESOLVE_TIMEOUT).await {
+                if completion
+                    .try_release(&mut unfinished, Instant::now() + RESOLVE_TIMEOUT)
+                    .await
+                {
                     metrics::counter!("cirrus_transactions_resolved_total").increment(1);
                 }
             });
@@ -119,7 +153,11 @@ impl Resolver {
 
     async fn check_commits(&mut self, shard: &Arc<Shard>) -> Result<(), Failure> {
         let (term, now_ms) = (shard.term(), shard.clock().now().now_ms);
-        let last = self.scanned.get(&shard.id()).filter(|(scanned_in, _)| *scanned_in == term).map(|(_, at)| *at);
+        let last = self
+            .scanned
+            .get(&shard.id())
+            .filter(|(scanned_in, _)| *scanned_in == term)
+            .map(|(_, at)| *at);
         if last.is_some_and(|at| at.elapsed() < COMMITS_INTERVAL) {
             return Ok(());
         }
@@ -129,10 +167,25 @@ impl Resolver {
         commits.retain(|commit| last.is_none() || commit.committed_at_ms + OVERDUE_MS <= now_ms);
         let own = shard.own_slots()?.map_or(SlotRange::ALL, |own| own.range());
         for commit in commits {
-            let StoredCommit { transaction_id, home_slot, committed_at_ms: clock_ms, .. } = commit;
-            let (completion, home, receipts) = (self.completion.clone(), shard.clone(), commit.receipts.clone());
+            let StoredCommit {
+                transaction_id,
+                home_slot,
+                committed_at_ms: clock_ms,
+                ..
+            } = commit;
+            let (completion, home, receipts) = (
+                self.completion.clone(),
+                shard.clone(),
+                commit.receipts.clone(),
+            );
             let decision = Decision::Committed(Box::new(commit));
-            let unfinished = Unfinished { transaction_id, home_slot, receipts, decision, clock_ms };
+            let unfinished = Unfinished {
+                transaction_id,
+                home_slot,
+                receipts,
+                decision,
+                clock_ms,
+            };
             self.spawn(shard, transaction_id, async move {
                 match (own.first..=own.last).contains(&home_slot) {
                     true => completion.finish(&home, &unfinished).await,
@@ -145,9 +198,14 @@ impl Resolver {
     }
 }
 
-async fn read<T: Send + 'static>(shard: &Arc<Shard>, read: fn(&Shard) -> Result<T, Failure>) -> Result<T, Failure> {
+async fn read<T: Send + 'static>(
+    shard: &Arc<Shard>,
+    read: fn(&Shard) -> Result<T, Failure>,
+) -> Result<T, Failure> {
     let shard = shard.clone();
-    threads::spawn_blocking(move || read(&shard)).await.map_err(Failure::internal)?
+    threads::spawn_blocking(move || read(&shard))
+        .await
+        .map_err(Failure::internal)?
 }
 
 impl Task for Resolver {
@@ -160,12 +218,19 @@ impl Task for Resolver {
                 tracing::error!(%error, "finishing a transaction failed");
                 error.id()
             };
-            self.running.remove(&ended.map_or_else(failed, |(id, ())| id));
+            self.running
+                .remove(&ended.map_or_else(failed, |(id, ())| id));
         }
         let mut shards = self.replication.shards();
         shards.retain(|_, shard| shard.leads());
-        self.scanned.retain(|shard_id, _| shards.contains_key(shard_id));
-        for shard_id in self.reported.clone().into_iter().filter(|shard_id| !shards.contains_key(shard_id)) {
+        self.scanned
+            .retain(|shard_id, _| shards.contains_key(shard_id));
+        for shard_id in self
+            .reported
+            .clone()
+            .into_iter()
+            .filter(|shard_id| !shards.contains_key(shard_id))
+        {
             self.publish(shard_id, 0, 0);
         }
         for (shard_id, shard) in shards {

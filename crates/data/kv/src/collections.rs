@@ -35,26 +35,43 @@ fn due_at_ms(record: &[u8]) -> u64 {
 }
 
 fn set_due(set: &PageSet<'_>, at_ms: Option<u64>, tx: &mut Transaction<'_>) {
-    tx.write_unlimited(Table::Sql, set.record_key(), at_ms.map(|at_ms| Bytes::copy_from_slice(&at_ms.to_be_bytes())));
+    tx.write_unlimited(
+        Table::Sql,
+        set.record_key(),
+        at_ms.map(|at_ms| Bytes::copy_from_slice(&at_ms.to_be_bytes())),
+    );
 }
 
 /// Fails unless a set is being staged, and its deletion has not begun.
 fn check_staged(set: &PageSet<'_>, reason: Reason, tx: &Transaction<'_>) -> Result<(), Failure> {
-    let record = tx.read(Table::Sql, &set.record_key())?.filter(|record| due_at_ms(record) != 0);
-    record.map(drop).ok_or_else(|| Failure::new(reason, "the pages of a collection are not staged"))
+    let record = tx
+        .read(Table::Sql, &set.record_key())?
+        .filter(|record| due_at_ms(record) != 0);
+    record
+        .map(drop)
+        .ok_or_else(|| Failure::new(reason, "the pages of a collection are not staged"))
 }
 
 /// Stores pages for the restore of a user, which no key has yet. Each set must begin with its page 0.
 pub fn stage(user: &[u8], pages: &[Effect], tx: &mut Transaction<'_>) -> Result<(), Failure> {
     for page in pages {
-        let Some((set, Some(number))) = PageSet::parse(&page.key).filter(|(set, _)| *set.user == *user) else {
-            return Err(Failure::invalid_field("pages", "must belong to the user's collections"));
+        let Some((set, Some(number))) =
+            PageSet::parse(&page.key).filter(|(set, _)| *set.user == *user)
+        else {
+            return Err(Failure::invalid_field(
+                "pages",
+                "must belong to the user's collections",
+            ));
         };
         if number > 0 {
             check_staged(&set, Reason::NotReady, tx)?;
         }
         set_due(&set, Some(tx.now_ms() + ABANDONED_AFTER_MS), tx);
-        tx.write_unlimited(Table::Sql, page.key.clone(), effect::value_after(page).cloned());
+        tx.write_unlimited(
+            Table::Sql,
+            page.key.clone(),
+            effect::value_after(page).cloned(),
+        );
     }
     Ok(())
 }
@@ -66,7 +83,11 @@ pub(crate) fn adopt_staged(
     value: &mut Value,
     tx: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
-    if let Some(collection) = value.collection.as_mut().filter(|collection| collection.page_set != 0) {
+    if let Some(collection) = value
+        .collection
+        .as_mut()
+        .filter(|collection| collection.page_set != 0)
+    {
         collection.page_set = staged_id(collection.page_set, token);
         let set = PageSet::new(user, collection.page_set);
         check_staged(&set, Reason::ConditionFailed, tx)?;
@@ -78,19 +99,39 @@ pub(crate) fn adopt_staged(
 /// Deletes some pages that no key uses.
 pub fn sweep(tx: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
     let (mut due, mut removed) = (Vec::new(), 0);
-    tx.scan_table(Table::Sql, &[RECORDS], Some(&[RECORDS + 1]), &mut |key, record| {
-        // A transaction that holds the user's lock may yet renew a collection that has expired meanwhile.
-        let is_free = PageSet::parse(key).is_some_and(|(set, _)| !may_be_locked(&set.user, tx.head().lock_buckets));
-        due.extend((is_free && due_at_ms(record) <= tx.now_ms()).then(|| key.to_vec()));
-        if due.len() < SWEPT_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    })?;
+    tx.scan_table(
+        Table::Sql,
+        &[RECORDS],
+        Some(&[RECORDS + 1]),
+        &mut |key, record| {
+            // A transaction that holds the user's lock may yet renew a collection that has expired meanwhile.
+            let is_free = PageSet::parse(key)
+                .is_some_and(|(set, _)| !may_be_locked(&set.user, tx.head().lock_buckets));
+            due.extend((is_free && due_at_ms(record) <= tx.now_ms()).then(|| key.to_vec()));
+            if due.len() < SWEPT_MAX {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        },
+    )?;
     for (set, _) in due.iter().filter_map(|key| PageSet::parse(key)) {
-        let holder = tx.read(Table::Sql, &set.page_key(0))?.map(|key| tx.stored(&key)).transpose()?.flatten();
+        let holder = tx
+            .read(Table::Sql, &set.page_key(0))?
+            .map(|key| tx.stored(&key))
+            .transpose()?
+            .flatten();
         if holder.is_none_or(|value| value.page_set() != set.id) {
-            let keys =
-                first_keys(tx, Table::Sql, &set.page_key(0), Some(&set.page_key(u64::MAX)), SWEPT_MAX - removed)?;
+            let keys = first_keys(
+                tx,
+                Table::Sql,
+                &set.page_key(0),
+                Some(&set.page_key(u64::MAX)),
+                SWEPT_MAX - removed,
+            )?;
             removed += keys.len();
-            keys.into_iter().for_each(|key| tx.write_unlimited(Table::Sql, key, None));
+            keys.into_iter()
+                .for_each(|key| tx.write_unlimited(Table::Sql, key, None));
         }
         set_due(&set, (removed >= SWEPT_MAX).then_some(0), tx);
         removed += 1;
@@ -98,5 +139,8 @@ pub fn sweep(tx: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
             break;
         }
     }
-    Ok(SweepOutcome { removed: removed as u32, more: removed >= SWEPT_MAX })
+    Ok(SweepOutcome {
+        removed: removed as u32,
+        more: removed >= SWEPT_MAX,
+    })
 }

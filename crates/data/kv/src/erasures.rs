@@ -15,8 +15,14 @@ pub const PREFIX: &[u8] = b"erasure/";
 
 /// Raises the number of a leaf's erasures to at least `generation`.
 pub fn note(tx: &mut Transaction<'_>, leaf: u64, generation: u32) -> Result<(), Failure> {
-    let (key, value) = (Bytes::from([PREFIX, &leaf.to_be_bytes()].concat()), generation.to_be_bytes());
-    if tx.read(Table::Meta, &key)?.is_none_or(|stored| stored[..] < value[..]) {
+    let (key, value) = (
+        Bytes::from([PREFIX, &leaf.to_be_bytes()].concat()),
+        generation.to_be_bytes(),
+    );
+    if tx
+        .read(Table::Meta, &key)?
+        .is_none_or(|stored| stored[..] < value[..])
+    {
         tx.write_unlimited(Table::Meta, key, Some(Bytes::copy_from_slice(&value)));
     }
     Ok(())
@@ -24,7 +30,13 @@ pub fn note(tx: &mut Transaction<'_>, leaf: u64, generation: u32) -> Result<(), 
 
 /// Returns the leaf and the generation that an effect stores, if it stores any.
 pub fn stored_by(effect: &Effect) -> Option<(u64, u32)> {
-    let leaf = effect.key.strip_prefix(PREFIX).filter(|_| effect.table() == Table::Meta)?;
+    let leaf = effect
+        .key
+        .strip_prefix(PREFIX)
+        .filter(|_| effect.table() == Table::Meta)?;
     let generation = &effect::value_after(effect)?[..];
-    Some((u64::from_be_bytes(leaf.try_into().ok()?), u32::from_be_bytes(generation.try_into().ok()?)))
+    Some((
+        u64::from_be_bytes(leaf.try_into().ok()?),
+        u32::from_be_bytes(generation.try_into().ok()?),
+    ))
 }

@@ -21,7 +21,9 @@ pub fn evaluate(command: &Command, tx: &mut Transaction<'_>) -> Result<Reply, Fa
     if outcome.is_err() {
         tx.rollback_to(savepoint);
     }
-    Ok(Reply { kind: Some(outcome?) })
+    Ok(Reply {
+        kind: Some(outcome?),
+    })
 }
 
 fn no_sql(_: &SqlExecuteRequest, _: &mut Transaction<'_>) -> Result<SqlExecuteResponse, Failure> {
@@ -33,16 +35,23 @@ fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failu
     Ok(match &command.kind {
         Some(Kind::Put(request)) => reply::Kind::Put(single_key::put(request, tx)?),
         Some(Kind::Delete(request)) => reply::Kind::Delete(single_key::delete(request, tx)?.0),
-        Some(Kind::Increment(request)) => reply::Kind::Increment(single_key::increment(request, tx)?),
+        Some(Kind::Increment(request)) => {
+            reply::Kind::Increment(single_key::increment(request, tx)?)
+        }
         Some(Kind::ChangeItem(command)) => reply::Kind::Item(item::change(command, tx)?),
         Some(Kind::Batch(request)) => reply::Kind::Batch(evaluate_batch(request, tx, &mut no_sql)?),
         Some(Kind::Transact(request)) => reply::Kind::Transact(transact::transact(request, tx)?),
         Some(Kind::SweepExpired(request)) => reply::Kind::Sweep(sweep::sweep(request, tx)?),
         Some(Kind::AdvanceTimers(_)) => reply::Kind::Done(timers::advance(tx)?),
         Some(Kind::ChangeTimers(command)) => {
-            let changed =
-                command.request.as_ref().map_or(Ok(0), |request| timers::change(tx, &command.user, request))?;
-            reply::Kind::Sweep(SweepOutcome { removed: changed, more: false })
+            let changed = command
+                .request
+                .as_ref()
+                .map_or(Ok(0), |request| timers::change(tx, &command.user, request))?;
+            reply::Kind::Sweep(SweepOutcome {
+                removed: changed,
+                more: false,
+            })
         }
         Some(Kind::SplitShard(request)) => reply::Kind::Done(split::split(request, tx)?),
         Some(Kind::NoteArchive(request)) => reply::Kind::Done(archiving::note(request, tx)?),
@@ -84,7 +93,11 @@ fn run(command: &Command, tx: &mut Transaction<'_>) -> Result<reply::Kind, Failu
             | Kind::Load(_)
             | Kind::RestoreUser(_)
             | Kind::RequireCatalog(_),
-        ) => return Err(Failure::internal("the command is not the engine's to evaluate")),
+        ) => {
+            return Err(Failure::internal(
+                "the command is not the engine's to evaluate",
+            ));
+        }
         None => return Err(Failure::invalid_field("kind", "no command is set")),
     })
 }

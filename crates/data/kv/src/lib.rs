@@ -55,7 +55,9 @@ pub mod transactions;
 mod validate;
 
 pub use commands::batch::{RunSql, evaluate_batch, has_sql};
-pub use commands::description::{Cost, Description, MayRead, Properties, Require, Right, Shards, Space};
+pub use commands::description::{
+    Cost, Description, MayRead, Properties, Require, Right, Shards, Space,
+};
 pub use commands::record::record_of;
 pub use commands::scope::Scope;
 pub use commands::sql::{named_database, statements};

@@ -20,7 +20,11 @@ pub fn parse_integer(text: &[u8]) -> Option<i64> {
         let digit = byte.is_ascii_digit().then(|| i64::from(byte - b'0'))?;
         // Subtract the digits of negative numbers, since the lowest i64 has no positive counterpart.
         let shifted = number.checked_mul(10)?;
-        if negative { shifted.checked_sub(digit) } else { shifted.checked_add(digit) }
+        if negative {
+            shifted.checked_sub(digit)
+        } else {
+            shifted.checked_add(digit)
+        }
     })
 }
 
@@ -65,7 +69,12 @@ mod tests {
             ("٥".as_bytes(), None),
         ];
         for (text, expected) in cases {
-            assert_eq!(parse_integer(text), *expected, "{:?}", String::from_utf8_lossy(text));
+            assert_eq!(
+                parse_integer(text),
+                *expected,
+                "{:?}",
+                String::from_utf8_lossy(text)
+            );
         }
     }
 

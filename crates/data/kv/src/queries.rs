@@ -36,32 +36,70 @@ pub enum Source<'q> {
 pub fn describe_query(query: &Query) -> QueryDescription<'_> {
     const INTERNAL: Right<'static> = Right::Internal("a query of the cluster itself");
     let (scope, right, source) = match &query.kind {
-        Some(Kind::Get(get)) => (Scope::Keys(&get.key, &[]), Right::ReadKey(&get.key), Source::State),
-        Some(Kind::Scan(scan)) => (Scope::Slots(scan.slots), Right::ReadPrefix(&scan.prefix), Source::State),
+        Some(Kind::Get(get)) => (
+            Scope::Keys(&get.key, &[]),
+            Right::ReadKey(&get.key),
+            Source::State,
+        ),
+        Some(Kind::Scan(scan)) => (
+            Scope::Slots(scan.slots),
+            Right::ReadPrefix(&scan.prefix),
+            Source::State,
+        ),
         // A call's other keys are checked while it runs.
-        Some(Kind::Call(request)) => {
-            (Scope::Keys(&request.key, &[]), Right::Call { request, read_only: true }, Source::Procedure(request))
-        }
+        Some(Kind::Call(request)) => (
+            Scope::Keys(&request.key, &[]),
+            Right::Call {
+                request,
+                read_only: true,
+            },
+            Source::Procedure(request),
+        ),
         Some(Kind::SqlQuery(request)) => {
             let database = request.database.as_ref();
-            (Scope::Database(database), Right::QueryDatabase(database), Source::Databases)
+            (
+                Scope::Database(database),
+                Right::QueryDatabase(database),
+                Source::Databases,
+            )
         }
         Some(Kind::SqlDescribe(request)) => {
             let database = request.database.as_ref();
-            (Scope::Database(database), Right::ReadDatabase(database), Source::Databases)
+            (
+                Scope::Database(database),
+                Right::ReadDatabase(database),
+                Source::Databases,
+            )
         }
         Some(Kind::SqlList(list)) => {
-            let dbname = list.request.as_ref().and_then(|request| request.dbname.as_deref());
-            (Scope::Slots(list.slots), Right::ListDatabases(dbname), Source::Databases)
+            let dbname = list
+                .request
+                .as_ref()
+                .and_then(|request| request.dbname.as_deref());
+            (
+                Scope::Slots(list.slots),
+                Right::ListDatabases(dbname),
+                Source::Databases,
+            )
         }
         Some(Kind::SqlQueryAll(page)) => {
             let dbname = page.request.as_ref().map(|request| &request.dbname[..]);
             let slots = page.range.as_ref().and_then(|range| range.slots);
-            (Scope::Slots(slots), Right::QueryDatabases(dbname), Source::Databases)
+            (
+                Scope::Slots(slots),
+                Right::QueryDatabases(dbname),
+                Source::Databases,
+            )
         }
-        Some(Kind::SqlTryUpgrade(trial)) => (Scope::Database(trial.database.as_ref()), INTERNAL, Source::Databases),
+        Some(Kind::SqlTryUpgrade(trial)) => (
+            Scope::Database(trial.database.as_ref()),
+            INTERNAL,
+            Source::Databases,
+        ),
         Some(Kind::Timers(request)) => (Scope::Slots(request.slots), INTERNAL, Source::State),
-        Some(Kind::ScheduleProgress(request)) => (Scope::Slots(request.slots), INTERNAL, Source::State),
+        Some(Kind::ScheduleProgress(request)) => {
+            (Scope::Slots(request.slots), INTERNAL, Source::State)
+        }
         Some(
             Kind::ListLibraries(_)
             | Kind::GetLibrary(_)
@@ -73,7 +111,11 @@ pub fn describe_query(query: &Query) -> QueryDescription<'_> {
         )
         | None => (Scope::Shard, INTERNAL, Source::State),
     };
-    QueryDescription { scope, right, source }
+    QueryDescription {
+        scope,
+        right,
+        source,
+    }
 }
 
 /// Returns the slots that a shard must have to answer the query.
@@ -85,9 +127,10 @@ pub fn slots_of_query(query: &Query) -> Option<SlotRange> {
 pub fn footprint_of_query(query: &Query) -> Option<Footprint> {
     let description = describe_query(query);
     match (&query.kind, description.source, description.scope) {
-        (Some(Kind::Scan(scan)), ..) => {
-            Some(Footprint::of_scan(&scan.start, Some(&scan.end[..]).filter(|end| !end.is_empty())))
-        }
+        (Some(Kind::Scan(scan)), ..) => Some(Footprint::of_scan(
+            &scan.start,
+            Some(&scan.end[..]).filter(|end| !end.is_empty()),
+        )),
         (_, Source::State, Scope::Keys(key, _)) => Some(Footprint::of_key(key)),
         (_, Source::Databases, Scope::Database(named)) => {
             named.map(|database| Footprint::of_key(&key_of_user(&database.user)))

@@ -30,7 +30,11 @@ pub fn get(
     limits: &Limits,
 ) -> Result<GetResponse, Failure> {
     check_key(&request.key, limits)?;
-    let read = || view.get(Table::Data, &request.key)?.map(decode_value).transpose();
+    let read = || {
+        view.get(Table::Data, &request.key)?
+            .map(decode_value)
+            .transpose()
+    };
     let mut found = read()?;
     while let Some(value) = &found
         && value.expires_at_ms != 0
@@ -44,7 +48,9 @@ pub fn get(
             break;
         }
     }
-    Ok(get_response(found.map(crate::Value::into_string).transpose()?))
+    Ok(get_response(
+        found.map(crate::Value::into_string).transpose()?,
+    ))
 }
 
 /// Returns one page of a shard's live (not expired) pairs in `[start, end)`. If `end` is empty, the range extends to the last key.
@@ -61,7 +67,9 @@ pub fn shard_scan(
     limits: &Limits,
 ) -> Result<ShardScanResult, Failure> {
     let stored_clock_ms = ShardHead::load(view)?.clock_ms;
-    let is_over = |expires_at_ms| is_expired(expires_at_ms, stored_clock_ms) || expiry.has_passed(expires_at_ms);
+    let is_over = |expires_at_ms| {
+        is_expired(expires_at_ms, stored_clock_ms) || expiry.has_passed(expires_at_ms)
+    };
     let mut page = Page {
         result: ShardScanResult::default(),
         keys_only: request.keys_only,
@@ -106,12 +114,21 @@ impl Page {
         ControlFlow::Continue(())
     }
 
-    fn add(&mut self, key: &[u8], stored: &[u8], is_over: &dyn Fn(u64) -> bool) -> Result<ControlFlow<()>, Failure> {
+    fn add(
+        &mut self,
+        key: &[u8],
+        stored: &[u8],
+        is_over: &dyn Fn(u64) -> bool,
+    ) -> Result<ControlFlow<()>, Failure> {
         let header = decode_header(stored)?;
         if is_over(header.expires_at_ms) {
             return Ok(self.skip(key));
         }
-        let value = if self.keys_only { Bytes::new() } else { decode_value(stored)?.value };
+        let value = if self.keys_only {
+            Bytes::new()
+        } else {
+            decode_value(stored)?.value
+        };
         let pair_bytes = key.len() + value.len();
         if let Some(last) = self.result.pairs.last()
             && (self.pairs_left == 0 || pair_bytes > self.bytes_left)
@@ -127,12 +144,18 @@ impl Page {
             version: header.version,
             expires_at_ms: header.expires_at_ms,
             flags: header.flags,
-            value_type: header.collection.map_or(0, |collection| collection.value_type),
+            value_type: header
+                .collection
+                .map_or(0, |collection| collection.value_type),
         });
         Ok(ControlFlow::Continue(()))
     }
 }
 
 fn at_most(asked: u32, limit: usize) -> usize {
-    if asked == 0 { limit } else { limit.min(asked as usize) }
+    if asked == 0 {
+        limit
+    } else {
+        limit.min(asked as usize)
+    }
 }

@@ -15,7 +15,10 @@ pub const USER_KEY_BYTES_MAX: usize = 16 << 20;
 
 /// Returns the value that an effect stores in `TABLE_DATA`; `None` if it removes the key.
 pub fn value_of(effect: &Effect) -> Result<Option<Value>, Failure> {
-    effect::value_after(effect).cloned().map(decode_value).transpose()
+    effect::value_after(effect)
+        .cloned()
+        .map(decode_value)
+        .transpose()
 }
 
 /// Repeats an effect of another cluster. No limit applies, since that cluster may have had higher ones.
@@ -27,8 +30,17 @@ pub fn load(effect: &Effect, tx: &mut Transaction<'_>) -> Result<(), Failure> {
     }
     if effect.table() == Table::Data {
         let value = value_of(effect)?.unwrap_or_default();
-        let replaced = if tx.head().has_dependent_entries() { tx.stored(&key)? } else { None };
-        tx.move_dependent_entries(&key, replaced.as_ref(), value.expires_at_ms, value.page_set());
+        let replaced = if tx.head().has_dependent_entries() {
+            tx.stored(&key)?
+        } else {
+            None
+        };
+        tx.move_dependent_entries(
+            &key,
+            replaced.as_ref(),
+            value.expires_at_ms,
+            value.page_set(),
+        );
         continue_above(value.version, tx)?;
     }
     tx.write_unlimited(effect.table(), key, stored);
@@ -41,7 +53,11 @@ pub fn remove_erased(table: Table, key: &Bytes, tx: &mut Transaction<'_>) -> Res
     split::forget_position_at(key, tx)?;
     if table == Table::Expiry {
         let (expires_at_ms, of) = decode_expiry_key(key)?;
-        if tx.read(table, key)?.is_some() && tx.stored(of)?.is_none_or(|value| value.expires_at_ms != expires_at_ms) {
+        if tx.read(table, key)?.is_some()
+            && tx
+                .stored(of)?
+                .is_none_or(|value| value.expires_at_ms != expires_at_ms)
+        {
             tx.move_expiry(&key.slice_ref(of), expires_at_ms, 0);
         }
     } else if tables::user_data(table).is_some() && tx.read(table, key)?.is_none() {
@@ -54,7 +70,10 @@ pub fn remove_erased(table: Table, key: &Bytes, tx: &mut Transaction<'_>) -> Res
 /// Makes all later versions higher than this one.
 pub fn continue_above(version: u64, tx: &mut Transaction<'_>) -> Result<(), Failure> {
     if version >= VERSIONS_END {
-        return Err(Failure::invalid_field("version", format!("{version} is higher than any cluster has counted")));
+        return Err(Failure::invalid_field(
+            "version",
+            format!("{version} is higher than any cluster has counted"),
+        ));
     }
     let head = tx.head_mut();
     head.revision = head.revision.max(version);
@@ -63,21 +82,44 @@ pub fn continue_above(version: u64, tx: &mut Transaction<'_>) -> Result<(), Fail
 
 /// Makes the leader notice changes in a user's slot, until [`publish`] is called with the same token. Replaces an earlier guard.
 pub fn guard(user_key: &[u8], token: u64, creations_only: bool, tx: &mut Transaction<'_>) {
-    tx.head_mut().guard = Some(Guard { token, slot: slot(user_key), creations_only });
+    tx.head_mut().guard = Some(Guard {
+        token,
+        slot: slot(user_key),
+        creations_only,
+    });
 }
 
 /// Gives a user's keys the contents of these effects, and leaves those that have them already. Fails with `CONDITION_FAILED` if the guard
 /// is gone: the caller's list of keys may then be incomplete.
-pub fn publish(user: &[u8], token: u64, keys: &[Effect], tx: &mut Transaction<'_>) -> Result<(), Failure> {
-    if tx.head_mut().guard.take().is_none_or(|guard| guard.token != token) {
-        return Err(Failure::new(Reason::ConditionFailed, "the user's data has changed in the meantime"));
+pub fn publish(
+    user: &[u8],
+    token: u64,
+    keys: &[Effect],
+    tx: &mut Transaction<'_>,
+) -> Result<(), Failure> {
+    if tx
+        .head_mut()
+        .guard
+        .take()
+        .is_none_or(|guard| guard.token != token)
+    {
+        return Err(Failure::new(
+            Reason::ConditionFailed,
+            "the user's data has changed in the meantime",
+        ));
     }
     tx.raise_limits(2 * USER_KEY_BYTES_MAX);
     for effect in keys {
         if routing_key(&effect.key) != user {
-            return Err(Failure::invalid_field("keys", "must all have the user as their routing key"));
+            return Err(Failure::invalid_field(
+                "keys",
+                "must all have the user as their routing key",
+            ));
         }
-        match (value_of(effect)?.filter(|value| tx.is_live(value)), tx.get_any(&effect.key)?) {
+        match (
+            value_of(effect)?.filter(|value| tx.is_live(value)),
+            tx.get_any(&effect.key)?,
+        ) {
             (Some(restored), Some(present)) if restored.has_contents_of(&present) => {}
             (Some(mut restored), _) => {
                 crate::collections::adopt_staged(user, token, &mut restored, tx)?;

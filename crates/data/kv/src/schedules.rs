@@ -23,8 +23,8 @@ use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{StoredScheduleProgress, Table};
 use cirrus_proto::v1::{
-    CallRequest, LuaValue, MissedTicks, ProcedureDeclaration, Schedule, ScheduleProcedureRequest, ScheduleProgress,
-    ScheduleRun,
+    CallRequest, LuaValue, MissedTicks, ProcedureDeclaration, Schedule, ScheduleProcedureRequest,
+    ScheduleProgress, ScheduleRun,
 };
 use prost::Message;
 
@@ -78,14 +78,18 @@ pub fn name_of_progress(key: &[u8]) -> Option<&[u8]> {
 
 /// Returns the schedule's next step at this moment, given its progress.
 pub fn next(schedule: &Schedule, progress: Option<&ScheduleProgress>, now_ms: u64) -> Next {
-    let last = progress.and_then(|progress| progress.last_run.as_ref()).map_or(0, |run| run.tick);
+    let last = progress
+        .and_then(|progress| progress.last_run.as_ref())
+        .map_or(0, |run| run.tick);
     // Schedules always have an interval; this only prevents a division by zero.
     let every_ms = schedule.every_ms.max(1);
     let newest = now_ms.saturating_sub(schedule.created_at_ms) / every_ms;
     let following = last.saturating_add(1);
     let tick = |number: u64| Tick {
         number,
-        due_at_ms: schedule.created_at_ms.saturating_add(number.saturating_mul(every_ms)),
+        due_at_ms: schedule
+            .created_at_ms
+            .saturating_add(number.saturating_mul(every_ms)),
         skipped: number - following,
     };
     if newest <= last {
@@ -112,7 +116,11 @@ pub fn call(request: &ScheduleProcedureRequest) -> CallRequest {
 /// Returns the call for a tick. If the function declares parameters named `tick` or `due_ms` directly after the schedule's arguments, they
 /// get the tick's number and due time. Other functions do not get these values, since they could mistake them for their own optional
 /// arguments. The call requests a typed result. If it requested text, nil and false would count as failures.
-pub fn call_at(schedule: &Schedule, tick: Tick, declaration: Option<&ProcedureDeclaration>) -> CallRequest {
+pub fn call_at(
+    schedule: &Schedule,
+    tick: Tick,
+    declaration: Option<&ProcedureDeclaration>,
+) -> CallRequest {
     let (mut args, mut values) = (schedule.args.clone(), schedule.values.clone());
     let parameters = declaration.map_or(&[][..], |declaration| &declaration.parameters);
     let own = parameters.iter().skip(args.len().max(values.len()));
@@ -159,14 +167,25 @@ pub fn progress(view: &dyn View, schedule: &Schedule) -> Result<Option<ScheduleP
 ///
 /// # Errors
 /// INTERNAL if the state is unreadable.
-pub fn progress_in(tx: &Transaction<'_>, schedule: &Schedule) -> Result<Option<ScheduleProgress>, Failure> {
-    let stored = tx.read(Table::Meta, &key(&schedule.name))?.map(decode).transpose()?;
+pub fn progress_in(
+    tx: &Transaction<'_>,
+    schedule: &Schedule,
+) -> Result<Option<ScheduleProgress>, Failure> {
+    let stored = tx
+        .read(Table::Meta, &key(&schedule.name))?
+        .map(decode)
+        .transpose()?;
     Ok(of_schedule(stored, schedule))
 }
 
 /// Returns the record's progress, unless the record belongs to an earlier schedule with the same name.
-pub fn of_schedule(stored: Option<StoredScheduleProgress>, schedule: &Schedule) -> Option<ScheduleProgress> {
-    stored.filter(|stored| stored.schedule_id == schedule.id)?.progress
+pub fn of_schedule(
+    stored: Option<StoredScheduleProgress>,
+    schedule: &Schedule,
+) -> Option<ScheduleProgress> {
+    stored
+        .filter(|stored| stored.schedule_id == schedule.id)?
+        .progress
 }
 
 /// Returns the names and ids of all schedules that have a record in this shard.
@@ -209,8 +228,15 @@ pub fn record(
         skipped: before.skipped + tick.skipped,
         last_run: Some(run.clone()),
     };
-    let stored = StoredScheduleProgress { schedule_id: schedule.id, progress: Some(progress) };
-    tx.write_unlimited(Table::Meta, key(&schedule.name), Some(stored.encode_to_vec().into()));
+    let stored = StoredScheduleProgress {
+        schedule_id: schedule.id,
+        progress: Some(progress),
+    };
+    tx.write_unlimited(
+        Table::Meta,
+        key(&schedule.name),
+        Some(stored.encode_to_vec().into()),
+    );
     run
 }
 
@@ -218,7 +244,10 @@ pub fn record(
 ///
 /// # Errors
 /// INTERNAL if the state is unreadable.
-pub fn forget(tx: &mut Transaction<'_>, name: &str) -> Result<Option<StoredScheduleProgress>, Failure> {
+pub fn forget(
+    tx: &mut Transaction<'_>,
+    name: &str,
+) -> Result<Option<StoredScheduleProgress>, Failure> {
     let key = key(name);
     let stored = tx.read(Table::Meta, &key)?.map(decode).transpose()?;
     if stored.is_some() {
@@ -238,10 +267,16 @@ fn decode(stored: Bytes) -> Result<StoredScheduleProgress, Failure> {
 
 /// Removes a result that is too large for the run's record, and shortens a failure's message.
 fn shortened(mut run: ScheduleRun) -> ScheduleRun {
-    run.result = run.result.filter(|result| result.encoded_len() <= RESULT_BYTES_MAX);
+    run.result = run
+        .result
+        .filter(|result| result.encoded_len() <= RESULT_BYTES_MAX);
     if let Some(failure) = &mut run.failure {
-        failure.message.truncate(failure.message.floor_char_boundary(MESSAGE_BYTES_MAX));
-        failure.metadata.retain(|name, _| name == "procedure_reason");
+        failure
+            .message
+            .truncate(failure.message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        failure
+            .metadata
+            .retain(|name, _| name == "procedure_reason");
     }
     run
 }

@@ -8,7 +8,9 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{Command, Done, OwnSlots, SplitShard, StatePosition, SweepOutcome, Table};
+use cirrus_proto::internal::v1::{
+    Command, Done, OwnSlots, SplitShard, StatePosition, SweepOutcome, Table,
+};
 use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
 
@@ -28,10 +30,19 @@ const _: () = {
     let (mut index, mut with_slots) = (0, 0);
     while index < tables::ALL.len() {
         let description = tables::describe(tables::ALL[index]);
-        with_slots += !matches!(description, Some(TableDescription { ownership: Ownership::Shard, .. })) as usize;
+        with_slots += !matches!(
+            description,
+            Some(TableDescription {
+                ownership: Ownership::Shard,
+                ..
+            })
+        ) as usize;
         index += 1;
     }
-    assert!(with_slots == 3, "`walk` and `sweep_leftovers` must learn of the new table");
+    assert!(
+        with_slots == 3,
+        "`walk` and `sweep_leftovers` must learn of the new table"
+    );
 };
 
 /// A stored value, or an entry or page of a database.
@@ -47,9 +58,15 @@ pub struct Item {
 /// Returns the slots of the old and of the new shard.
 fn halves(request: &SplitShard) -> Result<[OwnSlots; 2], Failure> {
     let halves = request.slots.and_then(SlotRange::halves);
-    let own =
-        |SlotRange { first, last }| OwnSlots { first, last, shard_count: request.new_shard_id, has_leftovers: true };
-    Ok(halves.ok_or_else(|| Failure::invalid_field("slots", "must be two or more"))?.map(own))
+    let own = |SlotRange { first, last }| OwnSlots {
+        first,
+        last,
+        shard_count: request.new_shard_id,
+        has_leftovers: true,
+    };
+    Ok(halves
+        .ok_or_else(|| Failure::invalid_field("slots", "must be two or more"))?
+        .map(own))
 }
 
 /// Gives up the upper half of the slots. If this changes the head, the proposer must create the new shard in the same log entry.
@@ -57,7 +74,10 @@ pub(crate) fn split(request: &SplitShard, tx: &mut Transaction<'_>) -> Result<Do
     match tx.head().own_slots {
         Some(own) if own.shard_count >= request.new_shard_id => {}
         Some(own) if Some(own.range()) != request.slots => {
-            return Err(Failure::invalid_field("slots", format!("must be the shard's own, {}", own.range())));
+            return Err(Failure::invalid_field(
+                "slots",
+                format!("must be the shard's own, {}", own.range()),
+            ));
         }
         _ => {
             tx.head_mut().own_slots = Some(halves(request)?[0]);
@@ -69,24 +89,41 @@ pub(crate) fn split(request: &SplitShard, tx: &mut Transaction<'_>) -> Result<Do
 
 /// Returns the head with which the new shard begins, given that of the shard which is split.
 pub fn new_head(request: &SplitShard, head: ShardHead) -> Result<ShardHead, Failure> {
-    Ok(ShardHead { own_slots: Some(halves(request)?[1]), ..head })
+    Ok(ShardHead {
+        own_slots: Some(halves(request)?[1]),
+        ..head
+    })
 }
 
 /// Checks that the shard is still the command's home. Fails with `NO_LEADER` if a split has given its first key to another shard.
 pub fn check_slots(command: &Command, head: &ShardHead) -> Result<(), Failure> {
-    head.own_slots.map_or(Ok(()), |own| own.check(slots_of_command(command).next()))
+    head.own_slots
+        .map_or(Ok(()), |own| own.check(slots_of_command(command).next()))
 }
 
 /// Takes one step of a walk through all keys and databases, including those of erased users. Returns the items, and the next position
 /// unless the walk has ended.
-pub fn walk(tx: &Transaction<'_>, from: &StatePosition) -> Result<(Vec<Item>, Option<StatePosition>), Failure> {
-    let table = if from.in_databases { Table::Sql } else { Table::Data };
-    let mut next = (!from.in_databases).then(|| StatePosition { in_databases: true, ..Default::default() });
+pub fn walk(
+    tx: &Transaction<'_>,
+    from: &StatePosition,
+) -> Result<(Vec<Item>, Option<StatePosition>), Failure> {
+    let table = if from.in_databases {
+        Table::Sql
+    } else {
+        Table::Data
+    };
+    let mut next = (!from.in_databases).then(|| StatePosition {
+        in_databases: true,
+        ..Default::default()
+    });
     let (mut found, mut total) = (Vec::new(), 0);
     tx.scan_with_erased(table, &from.next_key, &mut |key, value| {
         let (key, bytes) = (Bytes::copy_from_slice(key), key.len() + value.len());
         if found.len() == STEP_ENTRIES || total >= STEP_BYTES {
-            next = Some(StatePosition { next_key: key, ..*from });
+            next = Some(StatePosition {
+                next_key: key,
+                ..*from
+            });
             return ControlFlow::Break(());
         }
         total += bytes;
@@ -95,22 +132,45 @@ pub fn walk(tx: &Transaction<'_>, from: &StatePosition) -> Result<(Vec<Item>, Op
     })?;
     let item = |(key, bytes): (Bytes, usize)| {
         let slot = tables::slot_of(table, &key);
-        Ok(Item { table, key, bytes, slot: slot.ok_or_else(|| Failure::internal("a stored key names no database"))? })
+        Ok(Item {
+            table,
+            key,
+            bytes,
+            slot: slot.ok_or_else(|| Failure::internal("a stored key names no database"))?,
+        })
     };
-    Ok((found.into_iter().map(item).collect::<Result<_, Failure>>()?, next))
+    Ok((
+        found
+            .into_iter()
+            .map(item)
+            .collect::<Result<_, Failure>>()?,
+        next,
+    ))
 }
 
 /// Deletes the next leftovers. The position is part of the state, so any leader can go on.
 pub fn sweep_leftovers(tx: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
-    let Some(own) = tx.head().own_slots.filter(|own| own.has_leftovers) else { return Ok(SweepOutcome::default()) };
+    let Some(own) = tx.head().own_slots.filter(|own| own.has_leftovers) else {
+        return Ok(SweepOutcome::default());
+    };
     let from = swept(tx)?;
     let (removed, next) = match from.in_expiry_index {
         false => sweep_items(tx, own.range(), &from)?,
         true => sweep_expiry_index(tx, own.range(), &from)?,
     };
-    let outcome = SweepOutcome { removed: removed as u32, more: next.is_some() };
-    tx.write_unlimited(Table::Meta, SWEPT_KEY, next.map(|next| next.encode_to_vec().into()));
-    tx.head_mut().own_slots = Some(OwnSlots { has_leftovers: outcome.more, ..own });
+    let outcome = SweepOutcome {
+        removed: removed as u32,
+        more: next.is_some(),
+    };
+    tx.write_unlimited(
+        Table::Meta,
+        SWEPT_KEY,
+        next.map(|next| next.encode_to_vec().into()),
+    );
+    tx.head_mut().own_slots = Some(OwnSlots {
+        has_leftovers: outcome.more,
+        ..own
+    });
     Ok(outcome)
 }
 
@@ -143,8 +203,15 @@ fn sweep_items(
             None => tx.write_unlimited(table, key, None),
         }
     }
-    let in_index = StatePosition { in_databases: true, in_expiry_index: true, next_key: Bytes::new() };
-    Ok((removed, next.or((tx.head().expiring_values > 0).then_some(in_index))))
+    let in_index = StatePosition {
+        in_databases: true,
+        in_expiry_index: true,
+        next_key: Bytes::new(),
+    };
+    Ok((
+        removed,
+        next.or((tx.head().expiring_values > 0).then_some(in_index)),
+    ))
 }
 
 /// An erased value no longer says when it expires, so its entry in the index, which has its name, must be found there.
@@ -154,7 +221,10 @@ fn sweep_expiry_index(
     from: &StatePosition,
 ) -> Result<(usize, Option<StatePosition>), Failure> {
     let mut index_keys = first_keys(tx, Table::Expiry, &from.next_key, None, STEP_ENTRIES + 1)?;
-    let next = index_keys.get(STEP_ENTRIES).map(|next_key| StatePosition { next_key: next_key.clone(), ..*from });
+    let next = index_keys.get(STEP_ENTRIES).map(|next_key| StatePosition {
+        next_key: next_key.clone(),
+        ..*from
+    });
     index_keys.truncate(STEP_ENTRIES);
     let mut removed = 0;
     for index_key in &index_keys {

@@ -28,7 +28,11 @@ pub fn cost(key: &[u8], value: &[u8]) -> usize {
 /// # Errors
 /// INTERNAL if the state is unreadable.
 pub fn get(tx: &Transaction<'_>, key: &[u8]) -> Result<Option<Bytes>, Failure> {
-    if key.len() > tx.limits().key_bytes { Ok(None) } else { tx.read(Table::Sql, &entry_key(key)) }
+    if key.len() > tx.limits().key_bytes {
+        Ok(None)
+    } else {
+        tx.read(Table::Sql, &entry_key(key))
+    }
 }
 
 /// Stores a value, or removes the key. Returns whether it had a value.
@@ -38,13 +42,26 @@ pub fn get(tx: &Transaction<'_>, key: &[u8]) -> Result<Option<Bytes>, Failure> {
 /// has changed then.
 pub fn set(tx: &mut Transaction<'_>, key: &[u8], value: Option<Bytes>) -> Result<bool, Failure> {
     let old = get(tx, key)?;
-    let [removed, added] = [&old, &value].map(|value| value.as_ref().map_or(0, |value| cost(key, value)));
-    let before =
-        tx.read(Table::Sql, &size_key())?.and_then(|size| size.first_chunk().copied()).map_or(0, u64::from_be_bytes);
-    let (size, limit) = ((before as usize).saturating_sub(removed) + added, tx.limits().write_set_bytes);
+    let [removed, added] =
+        [&old, &value].map(|value| value.as_ref().map_or(0, |value| cost(key, value)));
+    let before = tx
+        .read(Table::Sql, &size_key())?
+        .and_then(|size| size.first_chunk().copied())
+        .map_or(0, u64::from_be_bytes);
+    let (size, limit) = (
+        (before as usize).saturating_sub(removed) + added,
+        tx.limits().write_set_bytes,
+    );
     match value {
         Some(_) if key.len() > tx.limits().key_bytes => check_key(key, tx.limits())?,
-        Some(_) if size > limit => return Err(Failure::too_large(Reason::WriteSetTooLarge, "stash", size, limit)),
+        Some(_) if size > limit => {
+            return Err(Failure::too_large(
+                Reason::WriteSetTooLarge,
+                "stash",
+                size,
+                limit,
+            ));
+        }
         Some(value) => tx.write(Table::Sql, entry_key(key), value)?,
         None if old.is_some() => tx.remove(Table::Sql, entry_key(key))?,
         None => return Ok(false),
@@ -63,8 +80,17 @@ pub fn set(tx: &mut Transaction<'_>, key: &[u8], value: Option<Bytes>) -> Result
 /// INTERNAL if the state is unreadable.
 pub fn scan(tx: &Transaction<'_>, after: Option<&[u8]>, visit: Visit<'_>) -> Result<(), Failure> {
     let prefix = entries_prefix();
-    let start = after.map_or_else(|| prefix.clone(), |after| [&prefix[..], after, &[0]].concat());
-    tx.scan_table(Table::Sql, &start, Some(&past(&prefix)), &mut |key, value| {
-        key.strip_prefix(&prefix[..]).map_or(ControlFlow::Break(()), |key| visit(key, value))
-    })
+    let start = after.map_or_else(
+        || prefix.clone(),
+        |after| [&prefix[..], after, &[0]].concat(),
+    );
+    tx.scan_table(
+        Table::Sql,
+        &start,
+        Some(&past(&prefix)),
+        &mut |key, value| {
+            key.strip_prefix(&prefix[..])
+                .map_or(ControlFlow::Break(()), |key| visit(key, value))
+        },
+    )
 }

@@ -35,16 +35,31 @@ impl Budget {
     }
 }
 
-pub(crate) fn sweep(request: &SweepExpired, tx: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
-    let mut budget = Budget { limit: request.limit as usize, removed: 0 };
+pub(crate) fn sweep(
+    request: &SweepExpired,
+    tx: &mut Transaction<'_>,
+) -> Result<SweepOutcome, Failure> {
+    let mut budget = Budget {
+        limit: request.limit as usize,
+        removed: 0,
+    };
     let more = sweep_values(tx, &mut budget)? || sessions::sweep(tx, &mut budget)?;
-    Ok(SweepOutcome { removed: budget.removed as u32, more })
+    Ok(SweepOutcome {
+        removed: budget.removed as u32,
+        more,
+    })
 }
 
 /// Removes expired values, as far as the budget allows. Returns whether some are left.
 fn sweep_values(tx: &mut Transaction<'_>, budget: &mut Budget) -> Result<bool, Failure> {
     let end = tx.now_ms().checked_add(1).map(u64::to_be_bytes);
-    let expired = first_keys(tx, Table::Expiry, &[], end.as_ref().map(|end| &end[..]), budget.candidates())?;
+    let expired = first_keys(
+        tx,
+        Table::Expiry,
+        &[],
+        end.as_ref().map(|end| &end[..]),
+        budget.candidates(),
+    )?;
     for index_key in expired {
         if !budget.allows(tx) {
             return Ok(true);
@@ -72,7 +87,11 @@ pub(crate) fn first_keys(
     let mut keys = Vec::new();
     tx.scan_table(table, start, end, &mut |key, _| {
         keys.push(Bytes::copy_from_slice(key));
-        if keys.len() < count { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if keys.len() < count {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
     })?;
     Ok(keys)
 }

@@ -21,11 +21,18 @@ impl View for Erased<'_> {
         Ok(self.0.get(table, key)?.filter(|_| table != Table::Data))
     }
 
-    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
-        self.0.scan(table, start, end, &mut |key, value| match table {
-            Table::Data => ControlFlow::Continue(()),
-            _ => visit(key, value),
-        })
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        self.0
+            .scan(table, start, end, &mut |key, value| match table {
+                Table::Data => ControlFlow::Continue(()),
+                _ => visit(key, value),
+            })
     }
 
     fn scan_with_erased(
@@ -50,7 +57,12 @@ fn the_sweep_deletes_the_names_of_erased_users_and_their_expiries() {
     }
     let (effects, head) = tx.finish();
     shard.view.apply(&[effects, vec![head.effect()]].concat());
-    shard.run(Kind::SplitShard(SplitShard { new_shard_id: 2, slots: Some(SlotRange::ALL) })).unwrap();
+    shard
+        .run(Kind::SplitShard(SplitShard {
+            new_shard_id: 2,
+            slots: Some(SlotRange::ALL),
+        }))
+        .unwrap();
     let mut head = ShardHead::load(&shard.view).unwrap();
     while head.own_slots.unwrap().has_leftovers {
         let (erased, overlay) = (Erased(&shard.view), Overlay::new());
@@ -61,7 +73,17 @@ fn the_sweep_deletes_the_names_of_erased_users_and_their_expiries() {
         (effects, head) = tx.finish();
         shard.view.apply(&effects);
     }
-    let own = keys.iter().filter(|key| kept.has_key(key.as_bytes())).count();
+    let own = keys
+        .iter()
+        .filter(|key| kept.has_key(key.as_bytes()))
+        .count();
     let count = |table| pairs(&shard.view, table).len();
-    assert_eq!((count(Table::Data), count(Table::Expiry), head.expiring_values), (own, own, own as u64));
+    assert_eq!(
+        (
+            count(Table::Data),
+            count(Table::Expiry),
+            head.expiring_values
+        ),
+        (own, own, own as u64)
+    );
 }

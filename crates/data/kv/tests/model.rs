@@ -45,27 +45,54 @@ fn apply(model: &mut Model, effects: &[Effect]) {
 type Range = (Bytes, Option<Bytes>, usize);
 
 fn scan_range() -> impl Strategy<Value = Range> {
-    (vec(0u8..3, 0..4).prop_map(Bytes::from), proptest::option::of(key()), 1usize..40)
+    (
+        vec(0u8..3, 0..4).prop_map(Bytes::from),
+        proptest::option::of(key()),
+        1usize..40,
+    )
 }
 
 type Scan<'a> = &'a dyn Fn(&[u8], Option<&[u8]>, &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>);
 
-fn check_scan(model: &Model, (start, end, count): &Range, scan: Scan<'_>) -> Result<(), TestCaseError> {
+fn check_scan(
+    model: &Model,
+    (start, end, count): &Range,
+    scan: Scan<'_>,
+) -> Result<(), TestCaseError> {
     let in_range = |key: &&Bytes| *key >= start && end.as_ref().is_none_or(|end| *key < end);
-    let expected: Vec<_> = model.iter().filter(|(key, _)| in_range(key)).take(*count).collect();
+    let expected: Vec<_> = model
+        .iter()
+        .filter(|(key, _)| in_range(key))
+        .take(*count)
+        .collect();
     let mut found = Vec::new();
     scan(start, end.as_deref(), &mut |key, value| {
         found.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-        if found.len() == *count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if found.len() == *count {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     });
-    prop_assert_eq!(found.iter().map(|(key, value)| (key, value)).collect::<Vec<_>>(), expected);
+    prop_assert_eq!(
+        found
+            .iter()
+            .map(|(key, value)| (key, value))
+            .collect::<Vec<_>>(),
+        expected
+    );
     Ok(())
 }
 
 #[derive(Clone, Debug)]
 enum OverlayStep {
-    Push { continues: bool, effects: Vec<Effect> },
-    Settle { count: usize },
+    Push {
+        continues: bool,
+        effects: Vec<Effect>,
+    },
+    Settle {
+        count: usize,
+    },
     Clear,
     Get(Bytes),
     Scan(Range),
@@ -290,9 +317,20 @@ struct Known {
 enum CommandStep {
     Pause(u64),
     Sweep,
-    Put { key: String, value: String, ttl_ms: u64, if_absent: bool },
-    Delete { key: String, if_present: bool },
-    Increment { key: String, delta: i64 },
+    Put {
+        key: String,
+        value: String,
+        ttl_ms: u64,
+        if_absent: bool,
+    },
+    Delete {
+        key: String,
+        if_present: bool,
+    },
+    Increment {
+        key: String,
+        delta: i64,
+    },
 }
 
 fn command_step() -> impl Strategy<Value = CommandStep> {
@@ -312,14 +350,28 @@ fn command_step() -> impl Strategy<Value = CommandStep> {
 #[test]
 fn a_write_set_is_bounded_and_a_refused_write_changes_nothing() {
     let base = MemoryView::new();
-    let limits = Limits { write_set_bytes: 100, ..Limits::DEFAULT };
+    let limits = Limits {
+        write_set_bytes: 100,
+        ..Limits::DEFAULT
+    };
     let mut tx = Transaction::new(&base, ShardHead::default(), &limits);
     let ten = Bytes::from_static(&[b'x'; 10]);
     for step in 0..1000u32 {
-        tx.write(Table::Data, bytes("same"), ten.slice(..(step % 10) as usize)).unwrap();
+        tx.write(
+            Table::Data,
+            bytes("same"),
+            ten.slice(..(step % 10) as usize),
+        )
+        .unwrap();
     }
-    assert_eq!(tx.write_set_bytes(), 4 + 9, "writing a key again replaces its write");
-    let failure = tx.put(bytes("big"), Bytes::from(vec![0; 90]), 5, 0).unwrap_err();
+    assert_eq!(
+        tx.write_set_bytes(),
+        4 + 9,
+        "writing a key again replaces its write"
+    );
+    let failure = tx
+        .put(bytes("big"), Bytes::from(vec![0; 90]), 5, 0)
+        .unwrap_err();
     assert_eq!(failure.reason, cirrus_proto::Reason::WriteSetTooLarge);
     assert_eq!(failure.metadata["limit"], "100");
     assert_eq!(tx.head(), &ShardHead::default());
@@ -332,7 +384,10 @@ fn a_write_set_is_bounded_and_a_refused_write_changes_nothing() {
         tx.savepoint();
         refused |= tx.write(Table::Data, bytes("same"), ten.clone()).is_err();
     }
-    assert!(refused && tx.write_set_bytes() <= 100, "what savepoints hold on to counts as well");
+    assert!(
+        refused && tx.write_set_bytes() <= 100,
+        "what savepoints hold on to counts as well"
+    );
 }
 
 #[test]
@@ -350,7 +405,10 @@ fn a_rollback_returns_versions_and_expiries() {
     assert_eq!(tx.head(), &head);
     assert_eq!(&tx.get(b"kept").unwrap().unwrap().value[..], b"1");
     let (effects, head) = tx.finish();
-    assert_eq!(effects.iter().map(Effect::table).collect::<Vec<_>>(), [Table::Data, Table::Expiry]);
+    assert_eq!(
+        effects.iter().map(Effect::table).collect::<Vec<_>>(),
+        [Table::Data, Table::Expiry]
+    );
     assert_eq!((head.revision, head.expiring_values), (1, 1));
 }
 
@@ -375,5 +433,8 @@ fn a_failing_view_fails_the_read_as_the_nodes_own_fault() {
     let failure = tx.get(b"key").unwrap_err();
     assert_eq!(failure.reason, cirrus_proto::Reason::Internal);
     assert!(failure.message.contains("disk on fire"));
-    assert!(tx.scan(&[], None, &mut |_, _| ControlFlow::Continue(())).is_err());
+    assert!(
+        tx.scan(&[], None, &mut |_, _| ControlFlow::Continue(()))
+            .is_err()
+    );
 }

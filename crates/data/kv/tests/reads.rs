@@ -16,26 +16,46 @@ use shard::{Shard, bytes, put};
 fn shard_with(keys: &[&str]) -> Shard {
     let mut shard = Shard::new();
     for key in keys {
-        shard.run(Kind::Put(put(key, &format!("value of {key}")))).unwrap();
+        shard
+            .run(Kind::Put(put(key, &format!("value of {key}"))))
+            .unwrap();
     }
     shard
 }
 
 fn page(shard: &Shard, request: &ShardScan) -> ShardScanResult {
-    shard_scan(&shard.view, &ExpiryCheck::at(shard.now_ms), request, &shard.limits).unwrap()
+    shard_scan(
+        &shard.view,
+        &ExpiryCheck::at(shard.now_ms),
+        request,
+        &shard.limits,
+    )
+    .unwrap()
 }
 
 fn keys(result: &ShardScanResult) -> Vec<&str> {
-    result.pairs.iter().map(|pair| std::str::from_utf8(&pair.key).unwrap()).collect()
+    result
+        .pairs
+        .iter()
+        .map(|pair| std::str::from_utf8(&pair.key).unwrap())
+        .collect()
 }
 
 #[test]
 fn a_get_refuses_keys_that_cannot_exist() {
     let shard = Shard::new();
-    for (key, reason) in [(vec![], Reason::KeyEmpty), (vec![0; 4097], Reason::KeyTooLarge)] {
-        let request = GetRequest { key: key.into(), ..GetRequest::default() };
+    for (key, reason) in [
+        (vec![], Reason::KeyEmpty),
+        (vec![0; 4097], Reason::KeyTooLarge),
+    ] {
+        let request = GetRequest {
+            key: key.into(),
+            ..GetRequest::default()
+        };
         assert_eq!(
-            cirrus_kv::get(&shard.view, &ExpiryCheck::at(0), &request, &shard.limits).unwrap_err().reason,
+            cirrus_kv::get(&shard.view, &ExpiryCheck::at(0), &request, &shard.limits)
+                .unwrap_err()
+                .reason,
             reason
         );
     }
@@ -47,8 +67,15 @@ fn a_scan_reads_its_range_in_order_with_what_is_stored_beside_values() {
     let all = page(&shard, &ShardScan::default());
     assert_eq!(keys(&all), ["a", "b", "c", "d"]);
     assert!(all.next_start.is_empty());
-    assert_eq!((all.pairs[0].version, &all.pairs[0].value[..]), (2, &b"value of a"[..]));
-    let range = |start: &str, end: &str| ShardScan { start: bytes(start), end: bytes(end), ..ShardScan::default() };
+    assert_eq!(
+        (all.pairs[0].version, &all.pairs[0].value[..]),
+        (2, &b"value of a"[..])
+    );
+    let range = |start: &str, end: &str| ShardScan {
+        start: bytes(start),
+        end: bytes(end),
+        ..ShardScan::default()
+    };
     assert_eq!(keys(&page(&shard, &range("b", "d"))), ["b", "c"]);
     assert_eq!(keys(&page(&shard, &range("bb", ""))), ["c", "d"]);
     assert!(page(&shard, &range("c", "c")).pairs.is_empty());
@@ -71,9 +98,24 @@ fn a_page_ends_at_its_bounds_and_says_where_the_next_one_starts() {
         (1, 2 * pair_bytes, 1, true),
     ];
     for (max_pairs, max_bytes, count, more) in cases {
-        let result = page(&shard, &ShardScan { max_pairs, max_bytes: max_bytes as u32, ..ShardScan::default() });
-        assert_eq!(result.pairs.len(), count, "{max_pairs} pairs, {max_bytes} bytes");
-        let next = if more { [&result.pairs[count - 1].key[..], b"\0"].concat() } else { vec![] };
+        let result = page(
+            &shard,
+            &ShardScan {
+                max_pairs,
+                max_bytes: max_bytes as u32,
+                ..ShardScan::default()
+            },
+        );
+        assert_eq!(
+            result.pairs.len(),
+            count,
+            "{max_pairs} pairs, {max_bytes} bytes"
+        );
+        let next = if more {
+            [&result.pairs[count - 1].key[..], b"\0"].concat()
+        } else {
+            vec![]
+        };
         assert_eq!(result.next_start, next);
     }
 }
@@ -82,29 +124,77 @@ fn a_page_ends_at_its_bounds_and_says_where_the_next_one_starts() {
 fn the_nodes_own_limits_bound_a_page() {
     let mut shard = shard_with(&["a", "b", "c"]);
     shard.limits.scan_page_pairs = 2;
-    assert_eq!(page(&shard, &ShardScan { max_pairs: 100, ..ShardScan::default() }).pairs.len(), 2);
+    assert_eq!(
+        page(
+            &shard,
+            &ShardScan {
+                max_pairs: 100,
+                ..ShardScan::default()
+            }
+        )
+        .pairs
+        .len(),
+        2
+    );
     shard.limits.scan_page_bytes = 1;
-    assert_eq!(page(&shard, &ShardScan { max_bytes: 100, ..ShardScan::default() }).pairs.len(), 1);
+    assert_eq!(
+        page(
+            &shard,
+            &ShardScan {
+                max_bytes: 100,
+                ..ShardScan::default()
+            }
+        )
+        .pairs
+        .len(),
+        1
+    );
 }
 
 #[test]
 fn expired_pairs_neither_show_nor_count() {
     let mut shard = shard_with(&["a", "d"]);
     for key in ["b", "c", "e"] {
-        shard.run(Kind::Put(PutRequest { ttl_ms: 10, ..put(key, "x") })).unwrap();
+        shard
+            .run(Kind::Put(PutRequest {
+                ttl_ms: 10,
+                ..put(key, "x")
+            }))
+            .unwrap();
     }
     shard.now_ms += 10;
-    let result = page(&shard, &ShardScan { max_pairs: 2, ..ShardScan::default() });
+    let result = page(
+        &shard,
+        &ShardScan {
+            max_pairs: 2,
+            ..ShardScan::default()
+        },
+    );
     assert_eq!(keys(&result), ["a", "d"]);
-    assert!(result.next_start.is_empty(), "an expired pair is nothing to come back for");
+    assert!(
+        result.next_start.is_empty(),
+        "an expired pair is nothing to come back for"
+    );
 }
 
 #[test]
 fn keys_only_leaves_values_out_of_pairs_and_of_the_byte_bound() {
     let shard = shard_with(&["a", "b", "c"]);
-    let result = page(&shard, &ShardScan { keys_only: true, max_bytes: 3, ..ShardScan::default() });
+    let result = page(
+        &shard,
+        &ShardScan {
+            keys_only: true,
+            max_bytes: 3,
+            ..ShardScan::default()
+        },
+    );
     assert_eq!(keys(&result), ["a", "b", "c"]);
-    assert!(result.pairs.iter().all(|pair| pair.value.is_empty() && pair.version > 0));
+    assert!(
+        result
+            .pairs
+            .iter()
+            .all(|pair| pair.value.is_empty() && pair.version > 0)
+    );
 }
 
 proptest! {
@@ -138,12 +228,36 @@ proptest! {
 #[test]
 fn a_read_reports_an_expiry_that_the_stored_clock_has_not_reached() {
     let mut shard = Shard::new();
-    shard.run(Kind::Put(PutRequest { ttl_ms: 100, ..put("short", "1") })).unwrap();
-    shard.run(Kind::Put(PutRequest { ttl_ms: 900, ..put("long", "2") })).unwrap();
-    let (written_ms, request) = (shard.now_ms, GetRequest { key: "short".into(), ..GetRequest::default() });
-    for (now_ms, found, latest_ms) in [(written_ms + 99, true, 0), (written_ms + 100, false, written_ms + 100)] {
+    shard
+        .run(Kind::Put(PutRequest {
+            ttl_ms: 100,
+            ..put("short", "1")
+        }))
+        .unwrap();
+    shard
+        .run(Kind::Put(PutRequest {
+            ttl_ms: 900,
+            ..put("long", "2")
+        }))
+        .unwrap();
+    let (written_ms, request) = (
+        shard.now_ms,
+        GetRequest {
+            key: "short".into(),
+            ..GetRequest::default()
+        },
+    );
+    for (now_ms, found, latest_ms) in [
+        (written_ms + 99, true, 0),
+        (written_ms + 100, false, written_ms + 100),
+    ] {
         let expiry = ExpiryCheck::at(now_ms);
-        assert_eq!(cirrus_kv::get(&shard.view, &expiry, &request, &shard.limits).unwrap().found, found);
+        assert_eq!(
+            cirrus_kv::get(&shard.view, &expiry, &request, &shard.limits)
+                .unwrap()
+                .found,
+            found
+        );
         assert_eq!(expiry.latest_ms(), latest_ms);
         let expiry = ExpiryCheck::at(now_ms);
         shard_scan(&shard.view, &expiry, &ShardScan::default(), &shard.limits).unwrap();
@@ -153,7 +267,11 @@ fn a_read_reports_an_expiry_that_the_stored_clock_has_not_reached() {
     shard.now_ms += 200;
     shard.run(Kind::Put(put("other", "3"))).unwrap();
     let expiry = ExpiryCheck::at(shard.now_ms);
-    assert!(!cirrus_kv::get(&shard.view, &expiry, &request, &shard.limits).unwrap().found);
+    assert!(
+        !cirrus_kv::get(&shard.view, &expiry, &request, &shard.limits)
+            .unwrap()
+            .found
+    );
     assert_eq!(expiry.latest_ms(), 0);
 }
 
@@ -161,16 +279,29 @@ fn a_read_reports_an_expiry_that_the_stored_clock_has_not_reached() {
 fn a_page_ends_among_the_keys_of_another_shard() {
     let mut shard = Shard::new();
     let mut transaction = Transaction::new(&shard.view, ShardHead::default(), &shard.limits);
-    for key in (0..25_000).map(|nth| format!("{{foo}}{nth}")).chain(["{g}".to_owned()]) {
+    for key in (0..25_000)
+        .map(|nth| format!("{{foo}}{nth}"))
+        .chain(["{g}".to_owned()])
+    {
         transaction.put(key.into(), Bytes::new(), 0, 0).unwrap();
     }
     let (effects, _) = transaction.finish();
     shard.view.apply(&effects);
-    let slots = SlotRange::ALL.halves().unwrap().into_iter().find(|half| !half.has_key(b"foo"));
-    let mut request = ShardScan { slots, ..ShardScan::default() };
+    let slots = SlotRange::ALL
+        .halves()
+        .unwrap()
+        .into_iter()
+        .find(|half| !half.has_key(b"foo"));
+    let mut request = ShardScan {
+        slots,
+        ..ShardScan::default()
+    };
     for _ in 0..2 {
         let skipped = page(&shard, &request);
-        assert!(skipped.pairs.is_empty() && skipped.next_start > request.start, "{skipped:?}");
+        assert!(
+            skipped.pairs.is_empty() && skipped.next_start > request.start,
+            "{skipped:?}"
+        );
         request.start = skipped.next_start;
     }
     let last = page(&shard, &request);

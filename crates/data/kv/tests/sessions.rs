@@ -10,10 +10,13 @@ use cirrus_kv::sessions::{self, Admission};
 use cirrus_kv::{ShardHead, Transaction, evaluate};
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, CommandFailure, Reply, StoredReply, StoredSession, Table, reply};
+use cirrus_proto::internal::v1::{
+    Command, CommandFailure, Reply, StoredReply, StoredSession, Table, reply,
+};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
-    BatchRequest, CallRequest, IncrementRequest, PutRequest, RequestId, WriteOperation, write_operation,
+    BatchRequest, CallRequest, IncrementRequest, PutRequest, RequestId, WriteOperation,
+    write_operation,
 };
 use proptest::prelude::*;
 use prost::Message;
@@ -29,7 +32,10 @@ fn incr(client: &str, sequence: u64, acknowledged_below: u64) -> Kind {
 /// Returns an increment that was first sent at this time.
 fn incr_sent_at(client: &str, sequence: u64, sent_at_ms: u64) -> Kind {
     let request_id = request_id(client, sequence, 0).map(|id| RequestId { sent_at_ms, ..id });
-    Kind::Increment(IncrementRequest { request_id, ..increment("n", 1) })
+    Kind::Increment(IncrementRequest {
+        request_id,
+        ..increment("n", 1)
+    })
 }
 
 /// Returns the number of stored replies, and the sequences whose replies the sessions list as stored.
@@ -57,7 +63,11 @@ fn a_repeated_request_gets_the_first_reply_and_changes_nothing() {
     assert!(shard.effects.is_empty());
     assert_eq!(shard.text("n").as_deref(), Some("2"));
     shard.run(incr("another", 1, 0)).unwrap();
-    assert_eq!(shard.text("n").as_deref(), Some("3"), "ids of different clients are different");
+    assert_eq!(
+        shard.text("n").as_deref(),
+        Some("3"),
+        "ids of different clients are different"
+    );
 }
 
 #[test]
@@ -72,9 +82,18 @@ fn what_is_acknowledged_meanwhile_does_not_make_a_request_another_one() {
 fn an_id_with_other_contents_is_refused() {
     let mut shard = Shard::new();
     shard.run(incr("c", 1, 0)).unwrap();
-    let other = IncrementRequest { request_id: request_id("c", 1, 0), ..increment("n", 2) };
-    assert_eq!(shard.reason(Kind::Increment(other)), Reason::RequestIdReused);
-    let other = PutRequest { request_id: request_id("c", 1, 0), ..put("n", "1") };
+    let other = IncrementRequest {
+        request_id: request_id("c", 1, 0),
+        ..increment("n", 2)
+    };
+    assert_eq!(
+        shard.reason(Kind::Increment(other)),
+        Reason::RequestIdReused
+    );
+    let other = PutRequest {
+        request_id: request_id("c", 1, 0),
+        ..put("n", "1")
+    };
     assert_eq!(shard.reason(Kind::Put(other)), Reason::RequestIdReused);
     assert_eq!(shard.text("n").as_deref(), Some("1"));
 }
@@ -88,7 +107,10 @@ fn an_acknowledged_reply_is_forgotten_and_its_id_never_evaluated_again() {
     shard.run(incr("c", 4, 3)).unwrap();
     assert_eq!(kept(&shard), (2, vec![3, 4]));
     for sequence in [1, 2] {
-        assert_eq!(shard.reason(incr("c", sequence, 0)), Reason::RequestIdExpired);
+        assert_eq!(
+            shard.reason(incr("c", sequence, 0)),
+            Reason::RequestIdExpired
+        );
     }
     assert_eq!(shard.text("n").as_deref(), Some("4"));
     assert_eq!(shard.evaluated, 4);
@@ -104,14 +126,22 @@ fn a_session_keeps_a_bounded_number_of_replies() {
         shard.run(incr("c", sequence, 0)).unwrap();
     }
     assert_eq!(shard.reason(incr("c", 101, 0)), Reason::SessionFull);
-    assert_eq!(shard.reason(incr("c", 101, 1)), Reason::SessionFull, "acknowledging nothing frees nothing");
+    assert_eq!(
+        shard.reason(incr("c", 101, 1)),
+        Reason::SessionFull,
+        "acknowledging nothing frees nothing"
+    );
     shard.run(incr("c", 50, 0)).unwrap();
     shard.run(incr("c", 101, 2)).unwrap();
     // One request drops a limited number of replies; a few more requests drop the rest.
     shard.run(incr("c", 102, 102)).unwrap();
     let (after_one, _) = kept(&shard);
     assert!((50..100).contains(&after_one), "{after_one} kept");
-    assert_eq!(shard.reason(incr("c", 90, 0)), Reason::RequestIdExpired, "even while its reply is still there");
+    assert_eq!(
+        shard.reason(incr("c", 90, 0)),
+        Reason::RequestIdExpired,
+        "even while its reply is still there"
+    );
     for sequence in 103..=120 {
         shard.run(incr("c", sequence, sequence)).unwrap();
     }
@@ -142,8 +172,14 @@ fn a_procedures_own_error_is_remembered_like_any_reply() {
     };
     let command = Command::own(Kind::Call(call));
     let metadata = HashMap::from([("line".to_owned(), "3".to_owned())]);
-    let failure = CommandFailure { reason: "PROCEDURE_FAILED".into(), message: "no".into(), metadata };
-    let reply = Reply { kind: Some(reply::Kind::Failure(failure)) };
+    let failure = CommandFailure {
+        reason: "PROCEDURE_FAILED".into(),
+        message: "no".into(),
+        metadata,
+    };
+    let reply = Reply {
+        kind: Some(reply::Kind::Failure(failure)),
+    };
     let mut tx = Transaction::new(&view, ShardHead::default(), &Limits::DEFAULT);
     assert_eq!(sessions::admit(&mut tx, &command).unwrap(), Admission::New);
     let savepoint = tx.savepoint();
@@ -154,7 +190,10 @@ fn a_procedures_own_error_is_remembered_like_any_reply() {
     view.apply(&effects);
     assert_eq!(view.count(Table::Data), 0);
     let mut tx = Transaction::new(&view, head, &Limits::DEFAULT);
-    assert_eq!(sessions::admit(&mut tx, &command).unwrap(), Admission::Repeat(Box::new(reply)));
+    assert_eq!(
+        sessions::admit(&mut tx, &command).unwrap(),
+        Admission::Repeat(Box::new(reply))
+    );
 }
 
 #[test]
@@ -166,7 +205,10 @@ fn a_reply_can_be_remembered_in_another_transaction_than_the_admitting_one() {
     let mut tx = Transaction::new(&view, ShardHead::default(), &Limits::DEFAULT);
     let reply = evaluate(&command, &mut tx).unwrap();
     sessions::remember(&mut tx, &command, &reply).unwrap();
-    assert_eq!(sessions::admit(&mut tx, &command).unwrap(), Admission::Repeat(Box::new(reply)));
+    assert_eq!(
+        sessions::admit(&mut tx, &command).unwrap(),
+        Admission::Repeat(Box::new(reply))
+    );
 }
 
 #[test]
@@ -174,8 +216,15 @@ fn a_command_at_the_write_set_limit_succeeds_with_an_id_as_without() {
     let mut shard = Shard::new();
     shard.limits.write_set_bytes = 1024;
     let value = "v".repeat(1000);
-    let operations = vec![WriteOperation { operation: Some(write_operation::Operation::Put(put("key", &value))) }];
-    shard.run(Kind::Batch(BatchRequest { operations, request_id: request_id("c", 1, 0) })).unwrap();
+    let operations = vec![WriteOperation {
+        operation: Some(write_operation::Operation::Put(put("key", &value))),
+    }];
+    shard
+        .run(Kind::Batch(BatchRequest {
+            operations,
+            request_id: request_id("c", 1, 0),
+        }))
+        .unwrap();
     assert_eq!(shard.text("key"), Some(value));
 }
 
@@ -184,7 +233,11 @@ fn a_busy_session_writes_its_idle_index_entry_once_a_minute() {
     let mut shard = Shard::new();
     shard.now_ms = 60_000 * 100;
     let idle_writes = |shard: &Shard| {
-        shard.effects.iter().filter(|effect| effect.table() == Table::Sessions && effect.key[0] == 3).count()
+        shard
+            .effects
+            .iter()
+            .filter(|effect| effect.table() == Table::Sessions && effect.key[0] == 3)
+            .count()
     };
     shard.run(incr("c", 1, 0)).unwrap();
     assert_eq!(idle_writes(&shard), 1);
@@ -193,8 +246,18 @@ fn a_busy_session_writes_its_idle_index_entry_once_a_minute() {
     assert_eq!(idle_writes(&shard), 0);
     shard.now_ms += 1;
     shard.run(incr("c", 3, 0)).unwrap();
-    assert_eq!(idle_writes(&shard), 2, "out of the old minute, into the new one");
-    assert_eq!(pairs(&shard.view, Table::Sessions).iter().filter(|(key, _)| key[0] == 3).count(), 1);
+    assert_eq!(
+        idle_writes(&shard),
+        2,
+        "out of the old minute, into the new one"
+    );
+    assert_eq!(
+        pairs(&shard.view, Table::Sessions)
+            .iter()
+            .filter(|(key, _)| key[0] == 3)
+            .count(),
+        1
+    );
 }
 
 #[test]
@@ -225,11 +288,17 @@ fn a_session_swept_in_part_refuses_what_it_forgot() {
     assert_eq!((outcome.removed, outcome.more), (3, true));
     assert_eq!(kept(&shard), (2, vec![4, 5]));
     for sequence in 1..=3 {
-        assert_eq!(shard.reason(incr("c", sequence, 0)), Reason::RequestIdExpired);
+        assert_eq!(
+            shard.reason(incr("c", sequence, 0)),
+            Reason::RequestIdExpired
+        );
     }
     shard.run(incr("c", 4, 0)).unwrap();
     assert_eq!(shard.evaluated, 6, "five increments and a sweep");
-    let rest: Vec<_> = (0..2).map(|_| shard.sweep(2)).map(|outcome| (outcome.removed, outcome.more)).collect();
+    let rest: Vec<_> = (0..2)
+        .map(|_| shard.sweep(2))
+        .map(|outcome| (outcome.removed, outcome.more))
+        .collect();
     assert_eq!(rest, [(2, true), (1, false)]);
     assert_eq!(shard.view.count(Table::Sessions), 0);
 }
@@ -271,7 +340,10 @@ fn a_new_request_may_be_nine_minutes_old_or_a_minute_ahead() {
         assert_eq!(refused.reason, Reason::RequestIdExpired);
         assert_eq!(refused.metadata["clock_ms"], now_ms.to_string());
         for number in [sent_at_ms, now_ms, 540_000, 60_000] {
-            assert!(refused.message.contains(&number.to_string()), "{number} in {refused}");
+            assert!(
+                refused.message.contains(&number.to_string()),
+                "{number} in {refused}"
+            );
         }
     }
     assert_eq!(shard.text("n").as_deref(), Some("2"));
@@ -282,11 +354,20 @@ fn a_client_whose_clock_is_a_day_wrong_can_take_the_time_from_the_refusal() {
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
     let mut shard = Shard::new();
     shard.now_ms = 20_000 * DAY_MS;
-    for (client, clients_ms) in [("behind", shard.now_ms - DAY_MS), ("ahead", shard.now_ms + DAY_MS)] {
+    for (client, clients_ms) in [
+        ("behind", shard.now_ms - DAY_MS),
+        ("ahead", shard.now_ms + DAY_MS),
+    ] {
         let refused = shard.run(incr_sent_at(client, 1, clients_ms)).unwrap_err();
         assert_eq!(refused.refused_by_clock_ms(), Some(shard.now_ms));
         shard.now_ms += 1_000;
-        shard.run(incr_sent_at(client, 2, refused.refused_by_clock_ms().unwrap())).unwrap();
+        shard
+            .run(incr_sent_at(
+                client,
+                2,
+                refused.refused_by_clock_ms().unwrap(),
+            ))
+            .unwrap();
     }
     assert_eq!(shard.text("n").as_deref(), Some("2"));
 }
@@ -305,7 +386,10 @@ fn a_kept_reply_is_returned_however_old_the_request_is() {
     assert_eq!(shard.run(request.clone()).unwrap(), first);
     shard.run(incr("c", 11, 2)).unwrap();
     let acknowledged = shard.run(request).unwrap_err();
-    assert_eq!((acknowledged.reason, acknowledged.refused_by_clock_ms()), (Reason::RequestIdExpired, None));
+    assert_eq!(
+        (acknowledged.reason, acknowledged.refused_by_clock_ms()),
+        (Reason::RequestIdExpired, None)
+    );
     assert_eq!(shard.text("n").as_deref(), Some("11"));
 }
 
@@ -313,8 +397,13 @@ fn a_kept_reply_is_returned_however_old_the_request_is() {
 fn malformed_ids_are_refused() {
     let mut shard = Shard::new();
     let long = "c".repeat(65);
-    for (client, sequence, acknowledged_below) in [("", 1, 0), (&long[..], 1, 0), ("c", 0, 0), ("c", 1, 2)] {
-        assert_eq!(shard.reason(incr(client, sequence, acknowledged_below)), Reason::InvalidField);
+    for (client, sequence, acknowledged_below) in
+        [("", 1, 0), (&long[..], 1, 0), ("c", 0, 0), ("c", 1, 2)]
+    {
+        assert_eq!(
+            shard.reason(incr(client, sequence, acknowledged_below)),
+            Reason::InvalidField
+        );
     }
     shard.run(incr(&"c".repeat(64), 1, 1)).unwrap();
 }
@@ -394,8 +483,13 @@ fn merged_sessions_remember_requests_whose_replies_are_missing_or_differ() {
     other.run(incr("c", 3, 0)).unwrap();
     let mut lacking = other.view.table(Table::Sessions).clone();
     lacking.retain(|key, _| !(sessions::is_reply_key(key) && key.ends_with(&[3])));
-    merged.view.apply(&sessions::merge([one.view.table(Table::Sessions), &lacking], false).unwrap());
+    merged
+        .view
+        .apply(&sessions::merge([one.view.table(Table::Sessions), &lacking], false).unwrap());
     assert_eq!(merged.run(incr("c", 1, 0)).unwrap(), first);
-    assert_eq!([2, 3].map(|sequence| merged.reason(incr("c", sequence, 0))), [Reason::RequestIdExpired; 2]);
+    assert_eq!(
+        [2, 3].map(|sequence| merged.reason(incr("c", sequence, 0))),
+        [Reason::RequestIdExpired; 2]
+    );
     assert_eq!(merged.evaluated, 0);
 }

@@ -30,12 +30,23 @@ struct Cluster {
 impl Cluster {
     fn new(shard_count: u32) -> Cluster {
         let map = ShardMap::even(shard_count);
-        let shards = map.shards().map(|(id, _)| (id, (MemoryView::new(), ShardHead::default()))).collect();
-        Cluster { map, shards, last_token: 0, read_bytes_max: 40 }
+        let shards = map
+            .shards()
+            .map(|(id, _)| (id, (MemoryView::new(), ShardHead::default())))
+            .collect();
+        Cluster {
+            map,
+            shards,
+            last_token: 0,
+            read_bytes_max: 40,
+        }
     }
 
     fn user_in(&self, shard_id: u32) -> Bytes {
-        (0..).map(|number| Bytes::from(format!("u{number}"))).find(|user| self.map.shard_of(user) == shard_id).unwrap()
+        (0..)
+            .map(|number| Bytes::from(format!("u{number}")))
+            .find(|user| self.map.shard_of(user) == shard_id)
+            .unwrap()
     }
 
     fn change<T>(&mut self, shard_id: u32, change: impl FnOnce(&mut Transaction<'_>) -> T) -> T {
@@ -50,12 +61,21 @@ impl Cluster {
 
     fn lock(&mut self, shard_id: u32, lock: Lock) -> Locked {
         self.last_token += 1;
-        let (token, lock) = (self.last_token, Lock { transaction_id: ID, read_bytes_max: self.read_bytes_max, ..lock });
+        let (token, lock) = (
+            self.last_token,
+            Lock {
+                transaction_id: ID,
+                read_bytes_max: self.read_bytes_max,
+                ..lock
+            },
+        );
         self.change(shard_id, |tx| participant::lock(&lock, token, tx).unwrap())
     }
 
     fn release(&mut self, shard_id: u32, release: &Release) {
-        self.change(shard_id, |tx| participant::release(release, |write| Ok(Some(write.clone())), tx).unwrap());
+        self.change(shard_id, |tx| {
+            participant::release(release, |write| Ok(Some(write.clone())), tx).unwrap()
+        });
     }
 
     /// Runs `body` once. Applies its own shard's effects, and returns the others.
@@ -65,10 +85,16 @@ impl Cluster {
         remote: &RemoteData,
         body: impl Fn(&mut Transaction<'_>) -> T,
     ) -> Result<(T, Vec<Effect>), Interruption> {
-        let boundary = Boundary { slots: self.map.slots_of(shard_id).unwrap(), is_open: true };
+        let boundary = Boundary {
+            slots: self.map.slots_of(shard_id).unwrap(),
+            is_open: true,
+        };
         let (state, head) = self.shards.get_mut(&shard_id).unwrap();
         let isolation = Isolation::new(state, head, boundary, Scope::Shard).with_remote(remote);
-        let raised = ShardHead { revision: head.revision.max(remote.revision()), ..*head };
+        let raised = ShardHead {
+            revision: head.revision.max(remote.revision()),
+            ..*head
+        };
         let mut tx = Transaction::isolated(&isolation, raised, &Limits::DEFAULT);
         let result = body(&mut tx);
         isolation.take_interruption().map_or(Ok(()), Err)?;
@@ -87,7 +113,15 @@ impl Cluster {
             match self.run(HOME, &remote, &body) {
                 Ok((result, writes)) => {
                     let receipts = remote.receipts().to_vec();
-                    return (result, StoredCommit { transaction_id: ID, receipts, writes, ..StoredCommit::default() });
+                    return (
+                        result,
+                        StoredCommit {
+                            transaction_id: ID,
+                            receipts,
+                            writes,
+                            ..StoredCommit::default()
+                        },
+                    );
                 }
                 Err(Interruption::Incomplete(needs)) => {
                     for (shard_id, lock) in needs.by_shard(&self.map) {
@@ -110,19 +144,33 @@ impl Cluster {
     }
 
     fn is_blocked(&mut self, shard_id: u32, body: impl Fn(&mut Transaction<'_>)) -> bool {
-        matches!(self.run(shard_id, &RemoteData::default(), body), Err(Interruption::Blocked(_)))
+        matches!(
+            self.run(shard_id, &RemoteData::default(), body),
+            Err(Interruption::Blocked(_))
+        )
     }
 }
 
 fn put(tx: &mut Transaction<'_>, key: &[u8], value: &'static str) -> u64 {
-    tx.put(Bytes::copy_from_slice(key), value.into(), 0, 0).unwrap()
+    tx.put(Bytes::copy_from_slice(key), value.into(), 0, 0)
+        .unwrap()
 }
 
-fn scan(tx: &Transaction<'_>, reach: Reach<'_>, start: &[u8], end: Option<&[u8]>, count: usize) -> Vec<(Bytes, Bytes)> {
+fn scan(
+    tx: &Transaction<'_>,
+    reach: Reach<'_>,
+    start: &[u8],
+    end: Option<&[u8]>,
+    count: usize,
+) -> Vec<(Bytes, Bytes)> {
     let mut pairs = Vec::new();
     let mut visit = |key: &[u8], value: Option<cirrus_kv::Value>| {
         pairs.extend(value.map(|value| (Bytes::copy_from_slice(key), value.value)));
-        if pairs.len() < count { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if pairs.len() < count {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
     };
     tx.scan_within(reach, start, end, &mut visit).unwrap();
     pairs
@@ -152,15 +200,29 @@ fn take(steps: &[Step], tx: &mut Transaction<'_>) -> Vec<(Bytes, Bytes)> {
     let mut seen = Vec::new();
     for step in steps {
         match step.clone() {
-            Step::Put(key, expiry) => _ = tx.put(key.clone().into(), format!("{key}b").into(), expiry, 0).unwrap(),
-            Step::Delete(key) => seen.extend(tx.delete(key.as_bytes()).unwrap().map(|old| (key.into(), old.value))),
+            Step::Put(key, expiry) => {
+                _ = tx
+                    .put(key.clone().into(), format!("{key}b").into(), expiry, 0)
+                    .unwrap()
+            }
+            Step::Delete(key) => seen.extend(
+                tx.delete(key.as_bytes())
+                    .unwrap()
+                    .map(|old| (key.into(), old.value)),
+            ),
             Step::Follow(key) => {
                 if let Some(found) = tx.get(key.as_bytes()).unwrap() {
                     tx.put(found.value, key.into(), 0, 0).unwrap();
                 }
             }
             Step::Scan(start, end, count) => {
-                seen.extend(scan(tx, Reach::Cluster, start.as_bytes(), end.as_deref().map(str::as_bytes), count));
+                seen.extend(scan(
+                    tx,
+                    Reach::Cluster,
+                    start.as_bytes(),
+                    end.as_deref().map(str::as_bytes),
+                    count,
+                ));
             }
         }
     }
@@ -187,10 +249,19 @@ fn a_late_copy_of_a_lock_does_not_apply_the_writes_again() {
     let release = commits::release_of(&commit, SlotRange::ALL);
     cluster.release(2, &release);
     cluster.change(2, |tx| put(tx, &bob, "new"));
-    cluster.lock(2, Lock { users: vec![bob.clone()], ..Lock::default() });
+    cluster.lock(
+        2,
+        Lock {
+            users: vec![bob.clone()],
+            ..Lock::default()
+        },
+    );
     cluster.release(2, &release);
     assert_eq!(
-        cluster.change(2, |tx| (tx.get(&bob).unwrap().unwrap().value, tx.head().lock_buckets)),
+        cluster.change(2, |tx| (
+            tx.get(&bob).unwrap().unwrap().value,
+            tx.head().lock_buckets
+        )),
         ("new".into(), 0)
     );
 }
@@ -199,9 +270,15 @@ fn a_late_copy_of_a_lock_does_not_apply_the_writes_again() {
 fn a_keys_versions_rise_whichever_shard_writes_it() {
     let mut cluster = Cluster::new(2);
     let (ada, bob) = (cluster.user_in(1), cluster.user_in(2));
-    let first = (0..5).map(|_| cluster.change(2, |tx| put(tx, &bob, "1"))).max().unwrap();
+    let first = (0..5)
+        .map(|_| cluster.change(2, |tx| put(tx, &bob, "1")))
+        .max()
+        .unwrap();
     let second = cluster.transact(|tx| put(tx, &bob, "2"));
-    assert_eq!(cluster.change(2, |tx| tx.get(&bob).unwrap().unwrap().version), second);
+    assert_eq!(
+        cluster.change(2, |tx| tx.get(&bob).unwrap().unwrap().version),
+        second
+    );
     (0..50).for_each(|_| _ = cluster.change(1, |tx| put(tx, &ada, "3")));
     let third = cluster.transact(|tx| put(tx, &bob, "4"));
     assert!(first < second && second < third && third < cluster.change(2, |tx| put(tx, &bob, "5")));
@@ -210,7 +287,13 @@ fn a_keys_versions_rise_whichever_shard_writes_it() {
 #[test]
 fn a_lock_on_a_user_blocks_all_uses_of_its_keys_and_no_others() {
     let mut cluster = Cluster::new(1);
-    cluster.lock(1, Lock { users: vec!["bob".into()], ..Lock::default() });
+    cluster.lock(
+        1,
+        Lock {
+            users: vec!["bob".into()],
+            ..Lock::default()
+        },
+    );
     assert!(cluster.is_blocked(1, |tx| _ = put(tx, b"x{bob}", "blind")));
     assert!(cluster.is_blocked(1, |tx| drop(tx.get(b"bob"))));
     assert!(
@@ -218,20 +301,52 @@ fn a_lock_on_a_user_blocks_all_uses_of_its_keys_and_no_others() {
         "a{{bob}} may be on its way"
     );
     assert!(!cluster.is_blocked(1, |tx| _ = put(tx, b"{ada}", "free")));
-    assert!(!cluster.is_blocked(1, |tx| drop(scan(tx, Reach::Cluster, b"{ada}", Some(b"{ada|"), 1))));
-    assert!(!cluster.is_blocked(1, |tx| drop(scan(tx, Reach::Users(&[b"ada"]), b"", None, 1))));
+    assert!(!cluster.is_blocked(1, |tx| drop(scan(
+        tx,
+        Reach::Cluster,
+        b"{ada}",
+        Some(b"{ada|"),
+        1
+    ))));
+    assert!(!cluster.is_blocked(1, |tx| drop(scan(
+        tx,
+        Reach::Users(&[b"ada"]),
+        b"",
+        None,
+        1
+    ))));
 }
 
 #[test]
 fn a_lock_on_a_range_blocks_writes_into_it_and_locks_on_users() {
     let mut cluster = Cluster::new(1);
-    cluster.lock(1, Lock { ranges: vec![KeyRange { start: "b".into(), end: "c".into() }], ..Lock::default() });
+    cluster.lock(
+        1,
+        Lock {
+            ranges: vec![KeyRange {
+                start: "b".into(),
+                end: "c".into(),
+            }],
+            ..Lock::default()
+        },
+    );
     assert!(cluster.is_blocked(1, |tx| _ = put(tx, b"b1", "new")));
     assert!(!cluster.is_blocked(1, |tx| drop((tx.get(b"b1"), put(tx, b"c", "outside")))));
     let (state, head) = &cluster.shards[&1];
-    let holders = |id, footprint| locks::against_lock(state, head.lock_buckets, id, &footprint).unwrap().len();
+    let holders = |id, footprint| {
+        locks::against_lock(state, head.lock_buckets, id, &footprint)
+            .unwrap()
+            .len()
+    };
     let user = || Footprint::of_key(b"z");
-    assert_eq!([holders(8, user()), holders(ID, user()), holders(8, Footprint::everything())], [1, 0, 0]);
+    assert_eq!(
+        [
+            holders(8, user()),
+            holders(ID, user()),
+            holders(8, Footprint::everything())
+        ],
+        [1, 0, 0]
+    );
 }
 
 #[test]
@@ -241,6 +356,13 @@ fn a_scan_of_one_user_locks_only_that_user() {
     cluster.change(3, |tx| put(tx, &bob, "1"));
     let (pairs, _) = cluster.commit(|tx| scan(tx, Reach::Users(&[&bob]), b"", None, 10));
     assert_eq!(pairs, [(bob.clone(), "1".into())]);
-    let all = cluster.shards.values().flat_map(|(state, head)| locks::all(state, head.lock_buckets).unwrap());
-    assert_eq!(all.map(|lock| (lock.users, lock.ranges)).collect::<Vec<_>>(), [(vec![bob], vec![])]);
+    let all = cluster
+        .shards
+        .values()
+        .flat_map(|(state, head)| locks::all(state, head.lock_buckets).unwrap());
+    assert_eq!(
+        all.map(|lock| (lock.users, lock.ranges))
+            .collect::<Vec<_>>(),
+        [(vec![bob], vec![])]
+    );
 }

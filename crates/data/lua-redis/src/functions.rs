@@ -19,7 +19,11 @@ fn function_field(name: &[u8]) -> Bytes {
 
 /// Runs a command on the hash.
 fn stored(cx: &mut Context<'_, '_>, command: &'static str, arguments: &[Bytes]) -> Result<Reply> {
-    let words = [&[command.into(), cx.reserved_key(names::FUNCTIONS)], arguments].concat();
+    let words = [
+        &[command.into(), cx.reserved_key(names::FUNCTIONS)],
+        arguments,
+    ]
+    .concat();
     let (spec, prefix) = (table::find(&words)?, std::mem::take(&mut cx.prefix));
     let outcome = cx.call(spec, &words);
     cx.prefix = prefix;
@@ -31,7 +35,11 @@ fn field(cx: &mut Context<'_, '_>, name: Bytes) -> Result<Option<Bytes>> {
 }
 
 fn fields(cx: &mut Context<'_, '_>) -> Result<Vec<(Bytes, Bytes)>> {
-    Ok(stored(cx, "hgetall", &[])?.elements().chunks(2).filter_map(|pair| pair[0].word().zip(pair[1].word())).collect())
+    Ok(stored(cx, "hgetall", &[])?
+        .elements()
+        .chunks(2)
+        .filter_map(|pair| pair[0].word().zip(pair[1].word()))
+        .collect())
 }
 
 /// Also returns whether the function may write.
@@ -43,37 +51,63 @@ pub(crate) fn find(
     let missing = || Error::new("Function not found");
     let library = field(cx, function_field(name))?.ok_or_else(missing)?;
     let source = field(cx, library)?.ok_or_else(missing)?;
-    let function =
-        machine.register(cx, &source)?.into_iter().find(|function| is(name, &function.name)).ok_or_else(missing)?;
-    Ok((function.callback, Some(!function.flags.iter().any(|flag| flag == "no-writes"))))
+    let function = machine
+        .register(cx, &source)?
+        .into_iter()
+        .find(|function| is(name, &function.name))
+        .ok_or_else(missing)?;
+    Ok((
+        function.callback,
+        Some(!function.flags.iter().any(|flag| flag == "no-writes")),
+    ))
 }
 
 fn library_name(source: &[u8]) -> Result<String> {
-    let Some((engine, options)) = shebang(source) else { return fail("Missing library metadata") };
+    let Some((engine, options)) = shebang(source) else {
+        return fail("Missing library metadata");
+    };
     if let Some(unknown) = options.iter().find(|option| !option.starts_with("name=")) {
         return fail(format!("Invalid metadata value given: {unknown}"));
     }
-    match &Vec::from_iter(options.iter().map(|option| option["name=".len()..].trim_matches('"')))[..] {
+    match &Vec::from_iter(
+        options
+            .iter()
+            .map(|option| option["name=".len()..].trim_matches('"')),
+    )[..]
+    {
         [] => fail("Library name was not given"),
         [_, _, ..] => fail("Invalid metadata value, name argument was given multiple times"),
         [_] if !engine.eq_ignore_ascii_case("lua") => fail(format!("Engine '{engine}' not found")),
-        [name] if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') => {
+        [name]
+            if !name.is_empty()
+                && name
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') =>
+        {
             Ok((*name).to_owned())
         }
         [_] => fail(
-            "Library names can only contain letters, numbers, or underscores(_) and must be at least one character long",
+            "Library names can only contain letters, numbers, or underscores(_) and must be at \
+             least one character long",
         ),
     }
 }
 
-pub(crate) fn load(machine: &mut Machine, cx: &mut Context<'_, '_>, words: &[Bytes]) -> Result<Reply> {
+pub(crate) fn load(
+    machine: &mut Machine,
+    cx: &mut Context<'_, '_>,
+    words: &[Bytes],
+) -> Result<Reply> {
     let (source, options) = words.split_last().ok_or(Error::SYNTAX)?;
     if let Some(unknown) = options.iter().find(|option| !is(option, "replace")) {
         return fail(format!("Unknown option given: {}", shown(unknown)));
     }
     let name = library_name(source)?;
     let library = names::stored(LIBRARY, name.as_bytes());
-    let (exists, mut new) = (field(cx, library.clone())?.is_some(), vec![library.clone(), source.clone()]);
+    let (exists, mut new) = (
+        field(cx, library.clone())?.is_some(),
+        vec![library.clone(), source.clone()],
+    );
     // The clients of a Redis Cluster send this to every master, but all masters share the libraries.
     let is_repeated = cx.prefix.is_empty() && field(cx, library.clone())?.as_ref() == Some(source);
     if exists && options.is_empty() && !is_repeated {
@@ -95,7 +129,9 @@ pub(crate) fn load(machine: &mut Machine, cx: &mut Context<'_, '_>, words: &[Byt
 pub(crate) fn delete(cx: &mut Context<'_, '_>, name: &[u8]) -> Result<Reply> {
     let library = names::stored(LIBRARY, name);
     let own = Vec::from_iter(
-        fields(cx)?.into_iter().filter_map(|(field, value)| (field == library || value == library).then_some(field)),
+        fields(cx)?
+            .into_iter()
+            .filter_map(|(field, value)| (field == library || value == library).then_some(field)),
     );
     match (own.is_empty(), cx.prefix.is_empty()) {
         (false, _) => stored(cx, "hdel", &own).map(|_| Reply::OK),
@@ -110,20 +146,40 @@ pub(crate) fn flush(cx: &mut Context<'_, '_>, options: &[Bytes]) -> Result<Reply
     stored(cx, "del", &[]).map(|_| Reply::OK)
 }
 
-pub(crate) fn list(machine: &mut Machine, cx: &mut Context<'_, '_>, options: &[Bytes]) -> Result<Reply> {
-    let (mut words, mut with_code, mut wanted, mut libraries) = (Words(options), false, &b"*"[..], Vec::new());
+pub(crate) fn list(
+    machine: &mut Machine,
+    cx: &mut Context<'_, '_>,
+    options: &[Bytes],
+) -> Result<Reply> {
+    let (mut words, mut with_code, mut wanted, mut libraries) =
+        (Words(options), false, &b"*"[..], Vec::new());
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "withcode" => with_code = true,
-            "libraryname" => wanted = words.value().or_else(|_| fail("library name argument was not given"))?,
+            "libraryname" => {
+                wanted = words
+                    .value()
+                    .or_else(|_| fail("library name argument was not given"))?
+            }
             _ => return fail(format!("Unknown argument {keyword}")),
         }
     }
     for (field, source) in fields(cx)? {
         cx.spend(pattern::cost(wanted, &field))?;
-        let Some(name) = field.strip_prefix(LIBRARY).filter(|name| pattern::matches(wanted, name)) else { continue };
+        let Some(name) = field
+            .strip_prefix(LIBRARY)
+            .filter(|name| pattern::matches(wanted, name))
+        else {
+            continue;
+        };
         let functions = machine.register(cx, &source)?.into_iter().map(|function| {
-            let flags = Reply::Set(function.flags.into_iter().map(|flag| Reply::Status(flag.into())).collect());
+            let flags = Reply::Set(
+                function
+                    .flags
+                    .into_iter()
+                    .map(|flag| Reply::Status(flag.into()))
+                    .collect(),
+            );
             Reply::record(vec![
                 ("name", function.name.into()),
                 ("description", function.description.into()),

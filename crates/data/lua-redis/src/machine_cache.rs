@@ -30,7 +30,13 @@ impl MachineCache {
 
     pub(crate) fn put(&mut self, owner: ScriptOwner, machine: Machine) {
         let held_bytes = machine.held_bytes();
-        self.idle.insert(owner, IdleMachine { machine, held_bytes });
+        self.idle.insert(
+            owner,
+            IdleMachine {
+                machine,
+                held_bytes,
+            },
+        );
         if self.idle.len() > MACHINES_MAX {
             self.idle.pop_front();
         }
@@ -48,7 +54,10 @@ impl MachineCache {
     }
 
     fn owner_of_largest(&self) -> Option<ScriptOwner> {
-        self.idle.iter().max_by_key(|(_, idle)| idle.held_bytes).map(|(owner, _)| owner.clone())
+        self.idle
+            .iter()
+            .max_by_key(|(_, idle)| idle.held_bytes)
+            .map(|(owner, _)| owner.clone())
     }
 }
 

@@ -4,7 +4,9 @@ use bytes::Bytes;
 use cirrus_proto::v1::RedisScript;
 use cirrus_redis_commands::arguments::integer;
 use cirrus_redis_commands::names::sha1_hex;
-use cirrus_redis_commands::{Context, Error, Kind, Reply, Result, ScriptOwner, Scripts, Spec, fail};
+use cirrus_redis_commands::{
+    Context, Error, Kind, Reply, Result, ScriptOwner, Scripts, Spec, fail,
+};
 
 use crate::functions;
 use crate::machine::{Code, FLAGS, Invocation, Machine, shebang};
@@ -42,7 +44,11 @@ impl Scripts for Interpreter {
 }
 
 /// Also returns whether the script declares that it writes; `None` if it declares nothing.
-fn load(machine: &mut Machine, cx: &Context<'_, '_>, source: &[u8]) -> Result<(mlua::Function, Option<bool>)> {
+fn load(
+    machine: &mut Machine,
+    cx: &Context<'_, '_>,
+    source: &[u8],
+) -> Result<(mlua::Function, Option<bool>)> {
     let mut writes = None;
     if let Some((engine, options)) = shebang(source) {
         if engine != "lua" {
@@ -52,7 +58,10 @@ fn load(machine: &mut Machine, cx: &Context<'_, '_>, source: &[u8]) -> Result<(m
             let Some(flags) = option.strip_prefix("flags=") else {
                 return fail(format!("Unknown lua shebang option: {option}"));
             };
-            if let Some(flag) = flags.split_terminator(',').find(|flag| !FLAGS.contains(flag)) {
+            if let Some(flag) = flags
+                .split_terminator(',')
+                .find(|flag| !FLAGS.contains(flag))
+            {
                 return fail(format!("Unexpected flag in script shebang: {flag}"));
             }
         }
@@ -68,16 +77,24 @@ fn invoke(
     words: &[Bytes],
     sources: &[RedisScript],
 ) -> Result<Reply> {
-    let key_count = usize::try_from(integer(&words[2])?).or_else(|_| fail("Number of keys can't be negative"))?;
+    let key_count = usize::try_from(integer(&words[2])?)
+        .or_else(|_| fail("Number of keys can't be negative"))?;
     let (keys, arguments) = words[3..]
         .split_at_checked(key_count)
         .ok_or_else(|| Error::new("Number of keys can't be greater than number of args"))?;
     let ((function, writes), name) = match spec.name {
         "eval" | "eval_ro" => (load(machine, cx, &words[1])?, sha1_hex(&words[1]).into()),
         "fcall" | "fcall_ro" => (functions::find(machine, cx, &words[1])?, words[1].clone()),
-        _ => match sources.iter().find(|script| script.sha1.eq_ignore_ascii_case(&words[1])) {
+        _ => match sources
+            .iter()
+            .find(|script| script.sha1.eq_ignore_ascii_case(&words[1]))
+        {
             Some(script) => (load(machine, cx, &script.source)?, script.sha1.clone()),
-            None => return Err(Error::Reply("NOSCRIPT No matching script. Please use EVAL.".into())),
+            None => {
+                return Err(Error::Reply(
+                    "NOSCRIPT No matching script. Please use EVAL.".into(),
+                ));
+            }
         },
     };
     if spec.kind == Kind::Read && writes == Some(true) {
@@ -85,6 +102,12 @@ fn invoke(
     }
     machine.invoke(
         cx,
-        &Invocation { function, name, keys, arguments, may_write: writes.unwrap_or(spec.kind != Kind::Read) },
+        &Invocation {
+            function,
+            name,
+            keys,
+            arguments,
+            may_write: writes.unwrap_or(spec.kind != Kind::Read),
+        },
     )
 }

@@ -17,7 +17,9 @@
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use cirrus_lua::extension::{Access, Answer, Operation, PIECE_BYTES, Raised, expect_text, hex_value, one, string};
+use cirrus_lua::extension::{
+    Access, Answer, Operation, PIECE_BYTES, Raised, expect_text, hex_value, one, string,
+};
 use mlua::{Lua, Value};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
 
@@ -46,7 +48,12 @@ const BASE: GeneralPurpose = GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
-const ENTITIES: [(u8, &[u8]); 4] = [(b'&', b"&amp;"), (b'<', b"&lt;"), (b'>', b"&gt;"), (b'"', b"&quot;")];
+const ENTITIES: [(u8, &[u8]); 4] = [
+    (b'&', b"&amp;"),
+    (b'<', b"&lt;"),
+    (b'>', b"&gt;"),
+    (b'"', b"&quot;"),
+];
 
 /// Maximum length of a run in `pack`.
 const PACK_RUN_MAX: usize = 127;
@@ -76,19 +83,28 @@ fn codec(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
         "~pack" => decode_pack(&data, &mut out)?,
         "tcbs" => tcbs::encode(&data, access.budget, &mut out)?,
         "~tcbs" => tcbs::decode(&data, access.budget, &mut out)?,
-        "deflate" => {
-            out.read_from(flate2::read::ZlibEncoder::new(pieces(&data), flate2::Compression::new(DEFLATE_LEVEL)))?
-        }
+        "deflate" => out.read_from(flate2::read::ZlibEncoder::new(
+            pieces(&data),
+            flate2::Compression::new(DEFLATE_LEVEL),
+        ))?,
         "~deflate" => out.read_from(flate2::read::ZlibDecoder::new(&*data))?,
-        "gzip" => {
-            out.read_from(flate2::read::GzEncoder::new(pieces(&data), flate2::Compression::new(DEFLATE_LEVEL)))?
-        }
+        "gzip" => out.read_from(flate2::read::GzEncoder::new(
+            pieces(&data),
+            flate2::Compression::new(DEFLATE_LEVEL),
+        ))?,
         "~gzip" => out.read_from(flate2::read::GzDecoder::new(&*data))?,
-        "bzip" => out.read_from(bzip2::read::BzEncoder::new(pieces(&data), bzip2::Compression::new(BZIP_LEVEL)))?,
+        "bzip" => out.read_from(bzip2::read::BzEncoder::new(
+            pieces(&data),
+            bzip2::Compression::new(BZIP_LEVEL),
+        ))?,
         "~bzip" => out.read_from(bzip2::read::BzDecoder::new(&*data))?,
         _ => false,
     };
-    if done { one(string(lua, out.bytes())?) } else { one(None) }
+    if done {
+        one(string(lua, out.bytes())?)
+    } else {
+        one(None)
+    }
 }
 
 type Coded = Result<bool, Raised>;
@@ -115,14 +131,23 @@ fn decode_url(data: &[u8], out: &mut Output<'_>) -> Coded {
 fn encode_base(data: &[u8], out: &mut Output<'_>) -> Coded {
     // Encode whole groups of three bytes, so that only the last piece is padded.
     for piece in data.chunks(PIECE_BYTES / 3 * 3) {
-        out.extend(base64::engine::general_purpose::STANDARD.encode(piece).as_bytes())?;
+        out.extend(
+            base64::engine::general_purpose::STANDARD
+                .encode(piece)
+                .as_bytes(),
+        )?;
     }
     Ok(true)
 }
 
 fn decode_base(data: &[u8], out: &mut Output<'_>) -> Coded {
     let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
-    let mut digits: Vec<u8> = data.iter().copied().take_while(|&byte| byte != b'=').filter(is_digit).collect();
+    let mut digits: Vec<u8> = data
+        .iter()
+        .copied()
+        .take_while(|&byte| byte != b'=')
+        .filter(is_digit)
+        .collect();
     if digits.len() % 4 == 1 {
         digits.pop();
     }
@@ -146,7 +171,10 @@ fn encode_quoted(data: &[u8], out: &mut Output<'_>) -> Coded {
 fn decode_quoted(mut data: &[u8], out: &mut Output<'_>) -> Coded {
     while let Some((&byte, rest)) = data.split_first() {
         data = match (byte, rest) {
-            (b'=', [b'\r', b'\n', rest @ ..] | [b'\n', rest @ ..] | [b'\r', rest @ ..] | rest @ []) => rest,
+            (
+                b'=',
+                [b'\r', b'\n', rest @ ..] | [b'\n', rest @ ..] | [b'\r', rest @ ..] | rest @ [],
+            ) => rest,
             (b'=', [high, low, rest @ ..]) => match (hex_value(*high), hex_value(*low)) {
                 (Some(high), Some(low)) => {
                     out.push(high << 4 | low)?;
@@ -167,7 +195,10 @@ fn decode_quoted(mut data: &[u8], out: &mut Output<'_>) -> Coded {
 fn encode_hex(data: &[u8], out: &mut Output<'_>) -> Coded {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     for &byte in data {
-        out.extend(&[DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]])?;
+        out.extend(&[
+            DIGITS[usize::from(byte >> 4)],
+            DIGITS[usize::from(byte & 15)],
+        ])?;
     }
     Ok(true)
 }
@@ -209,14 +240,19 @@ fn decode_xml(mut data: &[u8], out: &mut Output<'_>) -> Coded {
 fn encode_pack(mut data: &[u8], out: &mut Output<'_>) -> Coded {
     while let Some(&first) = data.first() {
         let limit = data.len().min(PACK_RUN_MAX);
-        let equal = data[..limit].iter().take_while(|&&byte| byte == first).count();
+        let equal = data[..limit]
+            .iter()
+            .take_while(|&&byte| byte == first)
+            .count();
         if equal > 1 || data.len() == 1 {
             out.extend(&[equal as u8, first])?;
             data = &data[equal..];
             continue;
         }
         // Find where the next run begins.
-        let differing = (1..limit).find(|&at| data.get(at + 1) == Some(&data[at])).unwrap_or(limit);
+        let differing = (1..limit)
+            .find(|&at| data.get(at + 1) == Some(&data[at]))
+            .unwrap_or(limit);
         match differing {
             1 => out.extend(&[1, first])?,
             _ => {
@@ -233,11 +269,14 @@ fn decode_pack(mut data: &[u8], out: &mut Output<'_>) -> Coded {
     while let Some((&length, rest)) = data.split_first() {
         let length = length as i8;
         if length >= 0 {
-            let Some((&byte, rest)) = rest.split_first() else { return Ok(false) };
+            let Some((&byte, rest)) = rest.split_first() else {
+                return Ok(false);
+            };
             out.extend(&[byte; PACK_RUN_MAX][..usize::from(length.unsigned_abs())])?;
             data = rest;
         } else {
-            let Some((plain, rest)) = rest.split_at_checked(usize::from(length.unsigned_abs())) else {
+            let Some((plain, rest)) = rest.split_at_checked(usize::from(length.unsigned_abs()))
+            else {
                 return Ok(false);
             };
             out.extend(plain)?;

@@ -1,13 +1,17 @@
 //! `_hash` and `_bit`: checksums and bitwise operations.
 
-use cirrus_lua::extension::{Access, Answer, Operation, Raised, expect_text, in_pieces, one, string};
+use cirrus_lua::extension::{
+    Access, Answer, Operation, Raised, expect_text, in_pieces, one, string,
+};
 use md5::{Digest as _, Md5};
 use mlua::{Lua, Value};
 
 use super::expect_number;
 
-pub(super) const OPERATIONS: &[Operation] =
-    &[Operation::global("_hash", 2..=2, hash), Operation::global("_bit", 2..=3, bit)];
+pub(super) const OPERATIONS: &[Operation] = &[
+    Operation::global("_hash", 2..=2, hash),
+    Operation::global("_bit", 2..=3, bit),
+];
 
 /// `_hash(mode, text)`: returns a checksum. The mode `md5` returns 32 hexadecimal digits, `md5raw` returns 16 bytes, and `crc32` returns
 /// zlib's CRC-32 as a number. The mode may be in upper case. Any other mode returns nil.
@@ -49,7 +53,11 @@ fn bit(_access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         b"not" => !number,
         b"left" => number.checked_shl(other).unwrap_or(0),
         b"right" => number.checked_shr(other).unwrap_or(0),
-        _ => return Err(Raised::Misuse("the mode must be and, or, xor, not, left or right".to_owned())),
+        _ => {
+            return Err(Raised::Misuse(
+                "the mode must be and, or, xor, not, left or right".to_owned(),
+            ));
+        }
     };
     one(Value::Number(f64::from(result)))
 }

@@ -50,7 +50,9 @@ pub(super) fn jump(access: &mut Access<'_, '_>, key: Bytes) -> Result<(), Raised
 
 /// Returns the iteration's next pair.
 pub(super) fn advance(access: &mut Access<'_, '_>) -> Result<Option<(Bytes, Bytes)>, Raised> {
-    let Cursor::At(start) = &access.state::<State>()?.iterator else { return Ok(None) };
+    let Cursor::At(start) = &access.state::<State>()?.iterator else {
+        return Ok(None);
+    };
     let start = start.clone();
     let mut found = None;
     access.scan(&start, None, |key, value| {
@@ -94,7 +96,11 @@ fn page(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         Ok(pairs)
     })?;
     let last = found.pop().map(|(key, _)| key).unwrap_or_default();
-    let number = access.state::<State>()?.pages.enter(wanted.before, Space::Keys, wanted.after, last);
+    let number =
+        access
+            .state::<State>()?
+            .pages
+            .enter(wanted.before, Space::Keys, wanted.after, last);
     Ok((Value::Table(pairs), Value::Number(number as f64)))
 }
 

@@ -33,8 +33,12 @@ use mlua::{Lua, Table, Value};
 use crate::state::State;
 
 /// Tokyo Tyrant's functions and variables, for a runtime.
-pub static EXTENSION: Extension =
-    Extension { operations: &GROUPS, scripted: SCRIPTED, install, new_state: || Box::<State>::default() };
+pub static EXTENSION: Extension = Extension {
+    operations: &GROUPS,
+    scripted: SCRIPTED,
+    install,
+    new_state: || Box::<State>::default(),
+};
 
 /// The source of the library `lightcloud`, which implements LightCloud's operations.
 pub const LIGHTCLOUD: &str = include_str!("lightcloud.luau");
@@ -54,8 +58,12 @@ const GROUPS: [&[Operation]; 11] = [
 ];
 
 /// The functions in `tyrant.luau` that check how many arguments they get, with the numbers that they accept.
-const SCRIPTED: &[(&str, RangeInclusive<usize>)] =
-    &[("_foreach", 1..=1), ("_stashforeach", 1..=1), ("_mapreduce", 2..=3), ("_eval", 1..=1)];
+const SCRIPTED: &[(&str, RangeInclusive<usize>)] = &[
+    ("_foreach", 1..=1),
+    ("_stashforeach", 1..=1),
+    ("_mapreduce", 2..=3),
+    ("_eval", 1..=1),
+];
 
 /// The version of Tokyo Tyrant that these functions imitate.
 const VERSION: &str = "1.1.41";
@@ -75,11 +83,16 @@ fn install(lua: &Lua, globals: &Table, internal: Table) -> mlua::Result<()> {
 fn number(value: &Value) -> Option<f64> {
     match value {
         Value::Number(number) => Some(*number),
-        Value::String(string) => std::str::from_utf8(&string.as_bytes()).ok()?.trim().parse().ok(),
+        Value::String(string) => std::str::from_utf8(&string.as_bytes())
+            .ok()?
+            .trim()
+            .parse()
+            .ok(),
         value => integer(value).map(|number| number as f64),
     }
 }
 
 fn expect_number(value: &Value) -> Result<f64, Raised> {
-    number(value).ok_or_else(|| Raised::Misuse(format!("expected a number, got {}", type_name(value))))
+    number(value)
+        .ok_or_else(|| Raised::Misuse(format!("expected a number, got {}", type_name(value))))
 }

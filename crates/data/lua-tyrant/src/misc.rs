@@ -22,7 +22,9 @@
 
 use bytes::Bytes;
 use cirrus_kv::parse_integer;
-use cirrus_lua::extension::{Access, Answer, MANY, Operation, Raised, check_budget, expect_text, list, one, text};
+use cirrus_lua::extension::{
+    Access, Answer, MANY, Operation, Raised, check_budget, expect_text, list, one, text,
+};
 use mlua::{Lua, Table, Value};
 
 use super::iteration::{advance, jump};
@@ -41,11 +43,19 @@ fn misc(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let list = list(lua)?;
     let first = given.first();
     let done = match (name.strip_prefix(b"$").unwrap_or(&name), &*given) {
-        (b"put", [key, value, ..]) => is_true(records::put(access, lua, &[key.clone(), value.clone()])?),
-        (b"putkeep", [key, value, ..]) => is_true(records::put_keep(access, lua, &[key.clone(), value.clone()])?),
-        (b"putcat", [key, value, ..]) => {
-            is_true(records::put_concatenated(access, lua, &[key.clone(), value.clone()])?)
+        (b"put", [key, value, ..]) => {
+            is_true(records::put(access, lua, &[key.clone(), value.clone()])?)
         }
+        (b"putkeep", [key, value, ..]) => is_true(records::put_keep(
+            access,
+            lua,
+            &[key.clone(), value.clone()],
+        )?),
+        (b"putcat", [key, value, ..]) => is_true(records::put_concatenated(
+            access,
+            lua,
+            &[key.clone(), value.clone()],
+        )?),
         (b"out", [key, ..]) => is_true(records::out(access, lua, std::slice::from_ref(key))?),
         (b"get", [key, ..]) => push_value(access, lua, &list, key)?,
         (b"getpart", [key, ..]) => push_part(access, lua, &list, key, given.get(1), given.get(2))?,
@@ -105,11 +115,19 @@ fn misc(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         }
         _ => false,
     };
-    if done { one(Value::Table(list)) } else { one(None) }
+    if done {
+        one(Value::Table(list))
+    } else {
+        one(None)
+    }
 }
 
 /// Returns the strings and numbers among the arguments, including those in arrays, as strings.
-fn flattened(access: &Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Result<Vec<Value>, Raised> {
+fn flattened(
+    access: &Access<'_, '_>,
+    lua: &Lua,
+    arguments: &[Value],
+) -> Result<Vec<Value>, Raised> {
     let mut given = Vec::new();
     let mut take = |value: &Value| -> Result<(), Raised> {
         match value {
@@ -147,9 +165,16 @@ fn push(lua: &Lua, list: &Table, bytes: &[u8]) -> mlua::Result<()> {
 }
 
 /// Appends the key's value to the list. Returns false if there is no value.
-fn push_value(access: &Access<'_, '_>, lua: &Lua, list: &Table, key: &Value) -> Result<bool, Raised> {
+fn push_value(
+    access: &Access<'_, '_>,
+    lua: &Lua,
+    list: &Table,
+    key: &Value,
+) -> Result<bool, Raised> {
     let key = access.key(lua, key)?;
-    let Some(found) = access.transaction.get(&key)? else { return Ok(false) };
+    let Some(found) = access.transaction.get(&key)? else {
+        return Ok(false);
+    };
     push(lua, list, &found.value)?;
     Ok(true)
 }
@@ -164,7 +189,9 @@ fn push_part(
     length: Option<&Value>,
 ) -> Result<bool, Raised> {
     let key = access.key(lua, key)?;
-    let Some(found) = access.transaction.get(&key)? else { return Ok(false) };
+    let Some(found) = access.transaction.get(&key)? else {
+        return Ok(false);
+    };
     let offset = offset.map_or(0, whole).max(0) as usize;
     let length = usize::try_from(length.map_or(-1, whole)).unwrap_or(usize::MAX);
     match found.value.get(offset..) {
@@ -186,7 +213,10 @@ fn whole(value: &Value) -> i64 {
 
 /// Parses a maximum. If it is 0 or less, there is no limit.
 fn maximum(value: Option<&Value>) -> usize {
-    value.map(whole).filter(|&most| most > 0).map_or(usize::MAX, |most| most as usize)
+    value
+        .map(whole)
+        .filter(|&most| most > 0)
+        .map_or(usize::MAX, |most| most as usize)
 }
 
 fn push_matching(
@@ -199,16 +229,36 @@ fn push_matching(
     let pattern = expect_text(lua, "pattern", pattern)?;
     let longest_key = access.transaction.limits().key_bytes;
     let regex = regex::compiled(access, &pattern, longest_key)?;
-    push_pairs(access, lua, list, &[], None, maximum(most), &|key| regex.is_match(key))
+    push_pairs(access, lua, list, &[], None, maximum(most), &|key| {
+        regex.is_match(key)
+    })
 }
 
-fn push_range(access: &Access<'_, '_>, lua: &Lua, list: &Table, given: &[Value]) -> Result<(), Raised> {
-    let key = |index: usize| given.get(index).map(|key| expect_text(lua, "key", key)).transpose();
+fn push_range(
+    access: &Access<'_, '_>,
+    lua: &Lua,
+    list: &Table,
+    given: &[Value],
+) -> Result<(), Raised> {
+    let key = |index: usize| {
+        given
+            .get(index)
+            .map(|key| expect_text(lua, "key", key))
+            .transpose()
+    };
     let (start, end): (Bytes, Option<Bytes>) = (key(0)?.unwrap_or_default(), key(2)?);
     if end.as_ref().is_some_and(|end| *end <= start) {
         return Ok(());
     }
-    push_pairs(access, lua, list, &start, end.as_deref(), maximum(given.get(1)), &|_| true)
+    push_pairs(
+        access,
+        lua,
+        list,
+        &start,
+        end.as_deref(),
+        maximum(given.get(1)),
+        &|_| true,
+    )
 }
 
 fn push_pairs(

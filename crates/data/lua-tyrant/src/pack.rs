@@ -12,14 +12,18 @@
 //! contains everything converted so far. For an unknown format, `_pack` skips a number, and `_unpack` returns no number. Numbers are
 //! doubles, so integers beyond 2^53 are rounded.
 
-use cirrus_lua::extension::{Access, Answer, MANY, Operation, Raised, check_budget, expect_text, list, one, string};
+use cirrus_lua::extension::{
+    Access, Answer, MANY, Operation, Raised, check_budget, expect_text, list, one, string,
+};
 use mlua::{Lua, Table, Value};
 
 use super::number;
 use super::output::Output;
 
-pub(super) const OPERATIONS: &[Operation] =
-    &[Operation::global("_pack", 1..=MANY, pack), Operation::global("_unpack", 2..=2, unpack)];
+pub(super) const OPERATIONS: &[Operation] = &[
+    Operation::global("_pack", 1..=MANY, pack),
+    Operation::global("_unpack", 2..=2, unpack),
+];
 
 /// Number of values that are processed between two checks of the clock.
 const CHECK_VALUES: usize = 4096;
@@ -83,7 +87,11 @@ fn put(out: &mut Output<'_>, letter: u8, number: f64) -> Result<(), Raised> {
 
 /// Converts a number to 64 bits. Negative numbers are in two's complement; numbers that are too large become the largest possible one.
 fn wrapped(number: f64) -> u64 {
-    if number < 0.0 { number as i64 as u64 } else { number as u64 }
+    if number < 0.0 {
+        number as i64 as u64
+    } else {
+        number as u64
+    }
 }
 
 /// `_unpack(format, bytes)`: returns an array of numbers. For nil, which `_get` returns if there is no value, the array is empty.
@@ -170,9 +178,11 @@ fn formats(mut format: &[u8]) -> impl Iterator<Item = (u8, usize)> {
             return Some((letter, usize::MAX));
         }
         let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
-        let count = rest[..digits]
-            .iter()
-            .fold(0_usize, |count, digit| count.saturating_mul(10).saturating_add(usize::from(digit - b'0')));
+        let count = rest[..digits].iter().fold(0_usize, |count, digit| {
+            count
+                .saturating_mul(10)
+                .saturating_add(usize::from(digit - b'0'))
+        });
         format = &rest[digits..];
         Some((letter, if digits == 0 { 1 } else { count }))
     })

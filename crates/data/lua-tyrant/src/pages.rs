@@ -10,8 +10,10 @@ use mlua::{Lua, Value};
 
 use crate::state::State;
 
-pub(super) const OPERATIONS: &[Operation] =
-    &[Operation::internal("is_stale", 2..=2, 1, is_stale), Operation::internal("leave", 1..=1, 1, leave)];
+pub(super) const OPERATIONS: &[Operation] = &[
+    Operation::internal("is_stale", 2..=2, 1, is_stale),
+    Operation::internal("leave", 1..=1, 1, leave),
+];
 
 /// Maximum number of pairs in a page.
 pub(super) const PAGE_PAIRS: usize = 128;
@@ -50,13 +52,25 @@ struct Page {
 
 impl Pages {
     /// Starts to track a page that a loop has read, instead of the loop's previous page `before`. Returns the new page's number.
-    pub(super) fn enter(&mut self, before: i64, space: Space, after: Option<Bytes>, last: Bytes) -> i64 {
+    pub(super) fn enter(
+        &mut self,
+        before: i64,
+        space: Space,
+        after: Option<Bytes>,
+        last: Bytes,
+    ) -> i64 {
         self.leave(before);
         if self.watched.len() == WATCHED_MAX {
             self.watched.remove(0);
         }
         self.number += 1;
-        self.watched.push(Page { number: self.number, space, after, last, written: None });
+        self.watched.push(Page {
+            number: self.number,
+            space,
+            after,
+            last,
+            written: None,
+        });
         self.number
     }
 
@@ -67,7 +81,8 @@ impl Pages {
     /// Records that a key was written or removed.
     pub(crate) fn write(&mut self, space: Space, key: &[u8]) {
         for page in self.watched.iter_mut().filter(|page| page.space == space) {
-            let is_in_page = page.after.as_ref().is_none_or(|after| key > after) && key <= &page.last[..];
+            let is_in_page =
+                page.after.as_ref().is_none_or(|after| key > after) && key <= &page.last[..];
             if is_in_page && page.written.as_ref().is_none_or(|written| key > written) {
                 page.written = Some(Bytes::copy_from_slice(key));
             }
@@ -97,7 +112,11 @@ impl PageRequest {
     pub(super) fn new(lua: &Lua, arguments: &[Value]) -> Result<Self, Raised> {
         let number = |place: usize| arguments.get(place).and_then(integer);
         Ok(PageRequest {
-            after: arguments.first().map(|after| cirrus_lua::extension::text(lua, after)).transpose()?.flatten(),
+            after: arguments
+                .first()
+                .map(|after| cirrus_lua::extension::text(lua, after))
+                .transpose()?
+                .flatten(),
             pairs: number(1).map_or(PAGE_PAIRS, |pairs| (pairs as usize).clamp(1, PAGE_PAIRS)),
             before: number(2).unwrap_or(0),
         })
@@ -107,7 +126,10 @@ impl PageRequest {
 /// `is_stale(number, key)`: returns whether the page with this number is stale for a loop that has reached `key`.
 fn is_stale(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Answer {
     let stale = match (integer(&arguments[0]), &arguments[1]) {
-        (Some(number), Value::String(key)) => access.state::<State>()?.pages.is_stale(number, &key.as_bytes()),
+        (Some(number), Value::String(key)) => access
+            .state::<State>()?
+            .pages
+            .is_stale(number, &key.as_bytes()),
         _ => true,
     };
     one(Value::Boolean(stale))
@@ -115,7 +137,10 @@ fn is_stale(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Ans
 
 /// `leave(number)`: stops tracking a page, because the loop ended before visiting all its pairs.
 fn leave(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Answer {
-    access.state::<State>()?.pages.leave(integer(&arguments[0]).unwrap_or(0));
+    access
+        .state::<State>()?
+        .pages
+        .leave(integer(&arguments[0]).unwrap_or(0));
     one(None)
 }
 
@@ -131,8 +156,14 @@ mod tests {
     fn a_page_is_stale_once_a_key_ahead_in_it_was_written() {
         let mut pages = Pages::default();
         let number = page(&mut pages, Some("b"), "f");
-        for (written, stale_at_d) in [("a", false), ("b", false), ("d", false), ("g", false), ("e", true), ("c", true)]
-        {
+        for (written, stale_at_d) in [
+            ("a", false),
+            ("b", false),
+            ("d", false),
+            ("g", false),
+            ("e", true),
+            ("c", true),
+        ] {
             pages.write(Space::Stash, b"e");
             pages.write(Space::Keys, written.as_bytes());
             assert_eq!(pages.is_stale(number, b"d"), stale_at_d, "{written}");

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use cirrus_lua::extension::{
-    Access, Answer, Operation, Raised, check_budget, expect_text, get, integer, list, one, prefix_end, type_name,
+    Access, Answer, Operation, Raised, check_budget, expect_text, get, integer, list, one,
+    prefix_end, type_name,
 };
 use mlua::{Lua, Value};
 
@@ -46,7 +47,11 @@ pub(super) fn put_keep(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Valu
 }
 
 /// `_putcat(k, v)`: appends to the value, and keeps its expiry and flags. Returns true.
-pub(super) fn put_concatenated(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
+pub(super) fn put_concatenated(
+    access: &mut Access<'_, '_>,
+    lua: &Lua,
+    arguments: &[Value],
+) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     let tail = expect_text(lua, "value", &arguments[1])?;
     access.append(key, tail)?;
@@ -62,7 +67,10 @@ pub(super) fn out(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -
 /// `_vsiz(k)`: returns the value's size in bytes, or -1 if there is no value.
 fn value_size(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
-    let size = access.transaction.get(&key)?.map_or(-1, |found| found.value.len() as i64);
+    let size = access
+        .transaction
+        .get(&key)?
+        .map_or(-1, |found| found.value.len() as i64);
     one(Value::Integer(size))
 }
 
@@ -80,7 +88,12 @@ fn add_integer(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> A
         },
     };
     let sum = old.wrapping_add(addend);
-    access.put(key, Bytes::copy_from_slice(&sum.to_le_bytes()), expires_at_ms, flags)?;
+    access.put(
+        key,
+        Bytes::copy_from_slice(&sum.to_le_bytes()),
+        expires_at_ms,
+        flags,
+    )?;
     one(Value::Integer(i64::from(sum)))
 }
 
@@ -89,7 +102,9 @@ fn add_integer(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> A
 fn addend(value: &Value) -> Result<i32, Raised> {
     let number = expect_number(value)?.trunc();
     if !(f64::from(i32::MIN)..=f64::from(i32::MAX)).contains(&number) {
-        return Err(Raised::Misuse(format!("the number {number} does not fit in 32 bits")));
+        return Err(Raised::Misuse(format!(
+            "the number {number} does not fit in 32 bits"
+        )));
     }
     Ok(number as i32)
 }
@@ -111,7 +126,12 @@ fn add_double(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> An
     if sum.is_nan() {
         return one(None);
     }
-    access.put(key, Bytes::copy_from_slice(&sum.to_le_bytes()), expires_at_ms, flags)?;
+    access.put(
+        key,
+        Bytes::copy_from_slice(&sum.to_le_bytes()),
+        expires_at_ms,
+        flags,
+    )?;
     one(Value::Number(sum))
 }
 
@@ -122,8 +142,12 @@ fn forward_matching_keys(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Va
     let most = match arguments.get(1) {
         None | Some(Value::Nil) => None,
         Some(value) => {
-            let most = integer(value)
-                .ok_or_else(|| Raised::Misuse(format!("max must be a whole number, got {}", type_name(value))))?;
+            let most = integer(value).ok_or_else(|| {
+                Raised::Misuse(format!(
+                    "max must be a whole number, got {}",
+                    type_name(value)
+                ))
+            })?;
             usize::try_from(most).ok()
         }
     };
@@ -159,7 +183,9 @@ fn remove_all(access: &mut Access<'_, '_>) -> Result<(), Raised> {
             keys.push(key.to_vec());
             Ok(keys.len() < VANISH_PAGE_KEYS)
         })?;
-        let Some(last) = keys.last() else { return Ok(()) };
+        let Some(last) = keys.last() else {
+            return Ok(());
+        };
         start.clone_from(last);
         for key in &keys {
             check_budget(access.budget)?;

@@ -5,7 +5,9 @@
 //! takes at most about a second.
 
 use bytes::Bytes;
-use cirrus_lua::extension::{Access, Answer, Operation, Raised, check_budget, expect_text, one, string};
+use cirrus_lua::extension::{
+    Access, Answer, Operation, Raised, check_budget, expect_text, one, string,
+};
 use mlua::{Lua, Value};
 use regex::bytes::{Captures, Regex, RegexBuilder};
 
@@ -19,7 +21,11 @@ const PATTERN_BYTES_MAX: usize = 4096;
 
 /// Longer texts require smaller patterns. Each pair is a maximum length of the text, and the maximum size of the compiled pattern for texts
 /// up to this length, in bytes. Texts that exceed all of these lengths are refused.
-const SIZES: [(usize, usize); 3] = [(4 * 1024, 256 * 1024), (64 * 1024, 64 * 1024), (1024 * 1024, 16 * 1024)];
+const SIZES: [(usize, usize); 3] = [
+    (4 * 1024, 256 * 1024),
+    (64 * 1024, 64 * 1024),
+    (1024 * 1024, 16 * 1024),
+];
 
 /// A compiled pattern.
 pub(crate) struct Pattern {
@@ -45,7 +51,9 @@ fn regex(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
     let is_empty = source.strip_prefix(b"*").unwrap_or(&source).is_empty();
     while from < text.len() && !is_empty {
         check_budget(access.budget)?;
-        let Some(captures) = regex.captures_at(&text, from) else { break };
+        let Some(captures) = regex.captures_at(&text, from) else {
+            break;
+        };
         let found = captures.get_match();
         out.extend(&text[from..found.start()])?;
         replace(&captures, &replacement, &mut out)?;
@@ -60,7 +68,11 @@ fn regex(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
     one(string(lua, out.bytes())?)
 }
 
-fn replace(captures: &Captures<'_>, replacement: &[u8], out: &mut Output<'_>) -> Result<(), Raised> {
+fn replace(
+    captures: &Captures<'_>,
+    replacement: &[u8],
+    out: &mut Output<'_>,
+) -> Result<(), Raised> {
     let mut rest = replacement;
     loop {
         rest = match rest {
@@ -90,18 +102,28 @@ fn replace(captures: &Captures<'_>, replacement: &[u8], out: &mut Output<'_>) ->
 
 /// Returns the pattern, compiled for a text of `text_bytes` bytes. The latest pattern is cached, since scripts often search many texts for
 /// the same pattern.
-pub(super) fn compiled(access: &mut Access<'_, '_>, source: &Bytes, text_bytes: usize) -> Result<Regex, Raised> {
+pub(super) fn compiled(
+    access: &mut Access<'_, '_>,
+    source: &Bytes,
+    text_bytes: usize,
+) -> Result<Regex, Raised> {
     if let Some(pattern) = &access.state::<State>()?.pattern
         && pattern.source == source
         && text_bytes <= pattern.text_bytes_max
     {
         return Ok(pattern.regex.clone());
     }
-    let Some((text_bytes_max, size_max)) = SIZES.into_iter().find(|(most, _)| text_bytes <= *most) else {
-        return Err(Raised::Misuse(format!("a text of {text_bytes} bytes is too long to be searched")));
+    let Some((text_bytes_max, size_max)) = SIZES.into_iter().find(|(most, _)| text_bytes <= *most)
+    else {
+        return Err(Raised::Misuse(format!(
+            "a text of {text_bytes} bytes is too long to be searched"
+        )));
     };
     if source.len() > PATTERN_BYTES_MAX {
-        let problem = format!("a pattern of {} bytes is longer than {PATTERN_BYTES_MAX}", source.len());
+        let problem = format!(
+            "a pattern of {} bytes is longer than {PATTERN_BYTES_MAX}",
+            source.len()
+        );
         return Err(Raised::Misuse(problem));
     }
     let (posix, ignores_case) = match source.strip_prefix(b"*") {
@@ -118,16 +140,26 @@ pub(super) fn compiled(access: &mut Access<'_, '_>, source: &Bytes, text_bytes: 
     let regex = match compiled {
         Ok(regex) => regex,
         Err(regex::Error::CompiledTooBig(_)) => {
-            return Err(Raised::Misuse(format!("the pattern is too large for a text of {text_bytes} bytes")));
+            return Err(Raised::Misuse(format!(
+                "the pattern is too large for a text of {text_bytes} bytes"
+            )));
         }
         Err(error) => {
             // The last line of the message describes the problem. The lines above it only show the translated pattern.
             let text = error.to_string();
-            let problem = text.lines().last().unwrap_or_default().trim_start_matches("error: ");
+            let problem = text
+                .lines()
+                .last()
+                .unwrap_or_default()
+                .trim_start_matches("error: ");
             return Err(Raised::Misuse(format!("the pattern is invalid: {problem}")));
         }
     };
-    access.state::<State>()?.pattern = Some(Pattern { source: source.clone(), text_bytes_max, regex: regex.clone() });
+    access.state::<State>()?.pattern = Some(Pattern {
+        source: source.clone(),
+        text_bytes_max,
+        regex: regex.clone(),
+    });
     Ok(regex)
 }
 
@@ -138,7 +170,9 @@ fn translated(mut posix: &[u8]) -> Result<String, Raised> {
         posix = match posix {
             [] => return Ok(out),
             [b'\\', b'1'..=b'9', ..] => {
-                return Err(Raised::Misuse("a pattern cannot refer back to a group".to_owned()));
+                return Err(Raised::Misuse(
+                    "a pattern cannot refer back to a group".to_owned(),
+                ));
             }
             [b'\\', byte, rest @ ..] => {
                 // After a backslash, these characters have the same meaning in GNU's library and in the crate `regex`. A backslash before
@@ -151,10 +185,15 @@ fn translated(mut posix: &[u8]) -> Result<String, Raised> {
                 }
                 rest
             }
-            [b'(', b'?', ..] => return Err(Raised::Misuse("the pattern is invalid: ( is followed by ?".to_owned())),
+            [b'(', b'?', ..] => {
+                return Err(Raised::Misuse(
+                    "the pattern is invalid: ( is followed by ?".to_owned(),
+                ));
+            }
             [b'[', rest @ ..] => set(&mut out, rest)?,
             [
-                byte @ (b'.' | b'*' | b'+' | b'?' | b'{' | b'}' | b'(' | b')' | b'|' | b'^' | b'$' | b'\\' | b','),
+                byte @ (b'.' | b'*' | b'+' | b'?' | b'{' | b'}' | b'(' | b')' | b'|' | b'^' | b'$'
+                | b'\\' | b','),
                 rest @ ..,
             ] => {
                 out.push(char::from(*byte));
@@ -178,16 +217,25 @@ fn set<'a>(out: &mut String, mut posix: &'a [u8]) -> Result<&'a [u8], Raised> {
     let mut is_first = true;
     loop {
         posix = match posix {
-            [] => return Err(Raised::Misuse("the pattern is invalid: a set is not closed".to_owned())),
+            [] => {
+                return Err(Raised::Misuse(
+                    "the pattern is invalid: a set is not closed".to_owned(),
+                ));
+            }
             [b']', rest @ ..] if !is_first => {
                 out.push(']');
                 return Ok(rest);
             }
             [b'[', b':', rest @ ..] => {
-                let length = rest.iter().take_while(|byte| byte.is_ascii_lowercase()).count();
+                let length = rest
+                    .iter()
+                    .take_while(|byte| byte.is_ascii_lowercase())
+                    .count();
                 let (name, rest) = rest.split_at(length);
                 let Some(rest) = rest.strip_prefix(b":]") else {
-                    return Err(Raised::Misuse("the pattern is invalid: a class has no end".to_owned()));
+                    return Err(Raised::Misuse(
+                        "the pattern is invalid: a class has no end".to_owned(),
+                    ));
                 };
                 out.push_str(&format!("[:{}:]", String::from_utf8_lossy(name)));
                 rest

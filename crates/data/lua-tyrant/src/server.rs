@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use cirrus_lua::LogLevel;
 use cirrus_lua::extension::{
-    Access, Answer, Levels, Operation, Raised, Safepoints, bytecode, check_budget, expect_text, one, string, type_name,
-    write_line,
+    Access, Answer, Levels, Operation, Raised, Safepoints, bytecode, check_budget, expect_text,
+    one, string, type_name, write_line,
 };
 use mlua::chunk::ChunkMode;
 use mlua::{Lua, Value};
@@ -31,8 +31,16 @@ const SLEEP_SLICE: Duration = Duration::from_millis(5);
 /// `_time()`: returns the time of the node's clock, in seconds since 1970, with a fraction. Unlike `now()`, it advances while a call runs.
 fn time(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     // Keys that are made from the time must be the same in the next run of a transaction across shards.
-    let replayed = access.transaction.replay().and_then(|replay| replay.now_ms).map(Duration::from_millis);
-    one(Value::Number(replayed.unwrap_or_else(|| access.platform.now()).as_secs_f64()))
+    let replayed = access
+        .transaction
+        .replay()
+        .and_then(|replay| replay.now_ms)
+        .map(Duration::from_millis);
+    one(Value::Number(
+        replayed
+            .unwrap_or_else(|| access.platform.now())
+            .as_secs_f64(),
+    ))
 }
 
 /// `_sleep(seconds)`: sleeps, then returns true. Returns false immediately if the number is negative. The shard is blocked while the call
@@ -76,7 +84,9 @@ fn lock(_access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
 }
 
 fn refuse(_access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
-    Err(Raised::Misuse("refused: a procedure cannot touch the server's files".to_owned()))
+    Err(Raised::Misuse(
+        "refused: a procedure cannot touch the server's files".to_owned(),
+    ))
 }
 
 /// The first step of `_eval`: returns the source as a function in the call's environment, or nil and the error. The source may be as long
@@ -85,25 +95,46 @@ fn load(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     check_budget(access.budget)?;
     let source = match &arguments[0] {
         Value::String(source) => source.as_bytes(),
-        other => return Err(Raised::Misuse(format!("the chunk must be a string, got {}", type_name(other)))),
+        other => {
+            return Err(Raised::Misuse(format!(
+                "the chunk must be a string, got {}",
+                type_name(other)
+            )));
+        }
     };
     let limit = access.transaction.limits().library_bytes;
     if source.len() > limit {
-        return Err(Raised::Misuse(format!("the chunk has {} bytes, more than {limit}", source.len())));
+        return Err(Raised::Misuse(format!(
+            "the chunk has {} bytes, more than {limit}",
+            source.len()
+        )));
     }
     let Some(environment) = access.environment.clone() else {
         return Err(Raised::Misuse("there is no environment yet".to_owned()));
     };
     // Do not optimise. Otherwise, Luau would look up some global variables when it loads the chunk, and the chunk's functions would not see
     // later assignments to them.
-    let compiled = bytecode(&source, Levels { optimization: 0, safepoints: Safepoints::Dense });
+    let compiled = bytecode(
+        &source,
+        Levels {
+            optimization: 0,
+            safepoints: Safepoints::Dense,
+        },
+    );
     let bytecode = match compiled {
         Ok(bytecode) => bytecode,
         Err(mlua::Error::SyntaxError { message, .. }) => {
-            return Ok((Value::Nil, string(lua, format!("eval:{message}").as_bytes())?));
+            return Ok((
+                Value::Nil,
+                string(lua, format!("eval:{message}").as_bytes())?,
+            ));
         }
         Err(other) => return Err(other.into()),
     };
-    let chunk = lua.load(bytecode).set_mode(ChunkMode::Binary).set_name("=eval").set_environment(environment);
+    let chunk = lua
+        .load(bytecode)
+        .set_mode(ChunkMode::Binary)
+        .set_name("=eval")
+        .set_environment(environment);
     Ok((Value::Function(chunk.into_function()?), Value::Nil))
 }

@@ -120,7 +120,10 @@ enum Backend<'a, 'v> {
 impl Backend<'_, '_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
         match self {
-            Backend::Memory(stash) => Ok(stash.entries.get(key).map(|value| Bytes::copy_from_slice(value))),
+            Backend::Memory(stash) => Ok(stash
+                .entries
+                .get(key)
+                .map(|value| Bytes::copy_from_slice(value))),
             Backend::Stored(transaction) => stored::get(transaction, key),
         }
     }
@@ -129,8 +132,17 @@ impl Backend<'_, '_> {
         match self {
             Backend::Memory(stash) => stash.put(key, &value, append),
             Backend::Stored(transaction) => {
-                let old = if append { stored::get(transaction, &key)? } else { None };
-                stored::set(transaction, &key, Some([old.unwrap_or_default(), value].concat().into())).map(drop)
+                let old = if append {
+                    stored::get(transaction, &key)?
+                } else {
+                    None
+                };
+                stored::set(
+                    transaction,
+                    &key,
+                    Some([old.unwrap_or_default(), value].concat().into()),
+                )
+                .map(drop)
             }
         }
     }
@@ -145,8 +157,10 @@ impl Backend<'_, '_> {
     fn scan(&self, after: Option<&[u8]>, visit: Visit<'_>) -> Result<(), Failure> {
         match self {
             Backend::Memory(stash) => {
-                let mut later =
-                    stash.entries.range::<[u8], _>((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+                let mut later = stash.entries.range::<[u8], _>((
+                    after.map_or(Bound::Unbounded, Bound::Excluded),
+                    Bound::Unbounded,
+                ));
                 let _stopped = later.try_for_each(|(key, value)| visit(key, value));
                 Ok(())
             }
@@ -158,7 +172,10 @@ impl Backend<'_, '_> {
 /// Returns the stash. Read-only calls cannot use it, since they may run on any replica, whose memory has another stash or none.
 fn stash<'a, 'v>(access: &'a mut Access<'_, 'v>) -> Result<Backend<'a, 'v>, Failure> {
     if access.transaction.is_read_only() {
-        return Err(Failure::new(Reason::ReadOnly, "a read-only procedure cannot use the stash"));
+        return Err(Failure::new(
+            Reason::ReadOnly,
+            "a read-only procedure cannot use the stash",
+        ));
     }
     access.scope.check_stash()?;
     if access.transaction.has_other_shards() {
@@ -169,7 +186,10 @@ fn stash<'a, 'v>(access: &'a mut Access<'_, 'v>) -> Result<Backend<'a, 'v>, Fail
 
 fn too_large(what: &str, actual: usize, limit: usize) -> Failure {
     let message = format!("the stash would hold {actual} {what}, more than {limit}");
-    Failure::new(Reason::WriteSetTooLarge, message).with("field", "stash").with("actual", actual).with("limit", limit)
+    Failure::new(Reason::WriteSetTooLarge, message)
+        .with("field", "stash")
+        .with("actual", actual)
+        .with("limit", limit)
 }
 
 /// `_stashput(k, v)`: stores a value. Returns true.
@@ -249,6 +269,10 @@ fn page(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         pairs.raw_push(lua.create_string(text)?)?;
     }
     let last = found.pop().map(|[key, _]| key).unwrap_or_default();
-    let number = access.state::<State>()?.pages.enter(wanted.before, Space::Stash, wanted.after, last);
+    let number =
+        access
+            .state::<State>()?
+            .pages
+            .enter(wanted.before, Space::Stash, wanted.after, last);
     Ok((Value::Table(pairs), Value::Number(number as f64)))
 }

@@ -26,7 +26,11 @@ impl ExtensionState for State {
     }
 
     fn settle(&mut self, keeps: bool) {
-        if keeps { self.stash.keep() } else { self.stash.undo() }
+        if keeps {
+            self.stash.keep()
+        } else {
+            self.stash.undo()
+        }
     }
 
     fn end_call(&mut self) {

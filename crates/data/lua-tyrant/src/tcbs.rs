@@ -15,13 +15,24 @@ const UNIT: usize = 8192;
 /// Size in bits of the header, which holds the number of used bits in the last byte.
 const HEAD_BITS: u32 = 3;
 
-pub(super) fn encode(data: &[u8], budget: &CpuBudget, out: &mut Output<'_>) -> Result<bool, Raised> {
+pub(super) fn encode(
+    data: &[u8],
+    budget: &CpuBudget,
+    out: &mut Output<'_>,
+) -> Result<bool, Raised> {
     let mut list = MoveToFront::new();
-    let mut bits = BitWriter { out, last: 0, used: HEAD_BITS, head: None };
+    let mut bits = BitWriter {
+        out,
+        last: 0,
+        used: HEAD_BITS,
+        head: None,
+    };
     for unit in data.chunks(UNIT) {
         let rows = sorted_rotations(unit, budget)?;
         let plain = rows.iter().position(|&start| start == 0).unwrap_or(0) as u16;
-        let column = rows.iter().map(|&start| unit[(usize::from(start) + unit.len() - 1) % unit.len()]);
+        let column = rows
+            .iter()
+            .map(|&start| unit[(usize::from(start) + unit.len() - 1) % unit.len()]);
         for byte in plain.to_le_bytes().into_iter().chain(column) {
             bits.gamma(u32::from(list.place_of(byte)) + 1)?;
         }
@@ -31,14 +42,22 @@ pub(super) fn encode(data: &[u8], budget: &CpuBudget, out: &mut Output<'_>) -> R
 }
 
 /// Decodes data. Returns false if it is damaged.
-pub(super) fn decode(data: &[u8], budget: &CpuBudget, out: &mut Output<'_>) -> Result<bool, Raised> {
-    let Some(mut bits) = BitReader::new(data) else { return Ok(false) };
+pub(super) fn decode(
+    data: &[u8],
+    budget: &CpuBudget,
+    out: &mut Output<'_>,
+) -> Result<bool, Raised> {
+    let Some(mut bits) = BitReader::new(data) else {
+        return Ok(false);
+    };
     let mut list = MoveToFront::new();
     loop {
         check_budget(budget)?;
         let mut unit = Vec::with_capacity(2 + UNIT);
         while unit.len() < 2 + UNIT && !bits.is_at_end() {
-            let Some(place) = bits.gamma() else { return Ok(false) };
+            let Some(place) = bits.gamma() else {
+                return Ok(false);
+            };
             unit.push(list.byte_at(place));
         }
         match &*unit {
@@ -102,7 +121,11 @@ impl MoveToFront {
     }
 
     fn place_of(&mut self, byte: u8) -> u8 {
-        let place = self.0.iter().position(|&listed| listed == byte).unwrap_or(0);
+        let place = self
+            .0
+            .iter()
+            .position(|&listed| listed == byte)
+            .unwrap_or(0);
         self.0[..=place].rotate_right(1);
         place as u8
     }
@@ -174,7 +197,11 @@ struct BitReader<'a> {
 impl<'a> BitReader<'a> {
     fn new(data: &'a [u8]) -> Option<Self> {
         let end = (data.len().checked_sub(1)? * 8).checked_add(usize::from(data[0] & 7))?;
-        Some(BitReader { data, at: HEAD_BITS as usize, end })
+        Some(BitReader {
+            data,
+            at: HEAD_BITS as usize,
+            end,
+        })
     }
 
     fn is_at_end(&self) -> bool {

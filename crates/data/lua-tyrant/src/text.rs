@@ -1,7 +1,9 @@
 //! Functions for text: `_split`, `_strstr`, `_ucs`, `_dist`.
 
 use bytes::Bytes;
-use cirrus_lua::extension::{Access, Answer, Operation, Raised, check_budget, expect_text, list, one, string};
+use cirrus_lua::extension::{
+    Access, Answer, Operation, Raised, check_budget, expect_text, list, one, string,
+};
 use memchr::memmem;
 use mlua::{Lua, Value};
 
@@ -35,7 +37,10 @@ fn split(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
         }
     }
     let parts = list(lua)?;
-    for (index, part) in text.split(|&byte| is_delimiter[usize::from(byte)]).enumerate() {
+    for (index, part) in text
+        .split(|&byte| is_delimiter[usize::from(byte)])
+        .enumerate()
+    {
         if index % CHECK_ELEMENTS == 0 {
             check_budget(access.budget)?;
         }
@@ -97,10 +102,19 @@ fn code_units(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> An
 /// `_dist(a, b[, utf])`: returns the edit distance: how many bytes (with `utf`, how many characters) must be inserted, removed or replaced
 /// to turn one text into the other. (Tokyo Cabinet compares only the first 4,096.)
 fn distance(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
-    let texts = [text_to_compare(lua, "a", &arguments[0])?, text_to_compare(lua, "b", &arguments[1])?];
-    let is_utf = !matches!(arguments.get(2), None | Some(Value::Nil | Value::Boolean(false)));
+    let texts = [
+        text_to_compare(lua, "a", &arguments[0])?,
+        text_to_compare(lua, "b", &arguments[1])?,
+    ];
+    let is_utf = !matches!(
+        arguments.get(2),
+        None | Some(Value::Nil | Value::Boolean(false))
+    );
     let [a, b] = texts.map(|text| match is_utf {
-        true => String::from_utf8_lossy(&text).chars().map(u32::from).collect::<Vec<_>>(),
+        true => String::from_utf8_lossy(&text)
+            .chars()
+            .map(u32::from)
+            .collect::<Vec<_>>(),
         false => text.iter().map(|&byte| u32::from(byte)).collect(),
     });
     // `row` contains the distances between the part of `a` that was processed so far and each prefix of `b`. Each round processes one more
@@ -122,7 +136,10 @@ fn distance(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answ
 fn text_to_compare(lua: &Lua, name: &str, value: &Value) -> Result<Bytes, Raised> {
     let text = expect_text(lua, name, value)?;
     if text.len() > DISTANCE_BYTES_MAX {
-        let problem = format!("{name} has {} bytes, more than {DISTANCE_BYTES_MAX}", text.len());
+        let problem = format!(
+            "{name} has {} bytes, more than {DISTANCE_BYTES_MAX}",
+            text.len()
+        );
         return Err(Raised::Misuse(problem));
     }
     Ok(text)

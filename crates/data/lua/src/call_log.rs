@@ -65,7 +65,14 @@ impl<'a> CallLog<'a> {
         holds: bool,
     ) -> Self {
         let held = holds.then(Vec::new);
-        CallLog { library, version, function, sink, lines: 0, held }
+        CallLog {
+            library,
+            version,
+            function,
+            sink,
+            lines: 0,
+            held,
+        }
     }
 
     /// Counts a line, and returns whether the call may log it. The first line above the limit is replaced with a warning.
@@ -92,7 +99,12 @@ impl<'a> CallLog<'a> {
     }
 
     fn tell(&self, level: LogLevel, text: &str) {
-        let CallLog { library, version, function, .. } = *self;
+        let CallLog {
+            library,
+            version,
+            function,
+            ..
+        } = *self;
         match level {
             _ if self.sink.is_some_and(LogSink::is_exclusive) => {}
             LogLevel::Error => tracing::error!(library, function, "{text}"),
@@ -101,7 +113,13 @@ impl<'a> CallLog<'a> {
             LogLevel::Debug => tracing::debug!(library, function, "{text}"),
         }
         if let Some(sink) = self.sink {
-            sink.write(LogLine { library, version, function, level, text });
+            sink.write(LogLine {
+                library,
+                version,
+                function,
+                level,
+                text,
+            });
         }
     }
 }

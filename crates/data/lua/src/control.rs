@@ -54,7 +54,10 @@ impl CallControl {
             key: Bytes::new(),
             began: Instant::now(),
         };
-        CallControl { state: Mutex::new(State { runs: false, call }), killed: Arc::default() }
+        CallControl {
+            state: Mutex::new(State { runs: false, call }),
+            killed: Arc::default(),
+        }
     }
 
     /// Returns the call that is running now.

@@ -77,14 +77,27 @@ fn declaration(
     exports: &[String],
 ) -> Result<Option<ProcedureDeclaration>, Failure> {
     let mut declaration = ProcedureDeclaration::default();
-    let line_of = |wanted| block.iter().find(|(_, text)| tag(text).is_some_and(|(tag, _)| tag == wanted));
+    let line_of = |wanted| {
+        block
+            .iter()
+            .find(|(_, text)| tag(text).is_some_and(|(tag, _)| tag == wanted))
+    };
     if let Some((line, _)) = line_of("on").filter(|_| line_of("procedure").is_none()) {
-        return Err(invalid(library, *line, "@on needs @procedure NAME in the same comment"));
+        return Err(invalid(
+            library,
+            *line,
+            "@on needs @procedure NAME in the same comment",
+        ));
     }
     if line_of("procedure").is_none() {
         // Other tools use tags such as @param too, but only Cirrus has @reach.
-        let alone =
-            |(line, _): &(u32, &str)| Err(invalid(library, *line, "@reach needs @procedure NAME in the same comment"));
+        let alone = |(line, _): &(u32, &str)| {
+            Err(invalid(
+                library,
+                *line,
+                "@reach needs @procedure NAME in the same comment",
+            ))
+        };
         return line_of("reach").map_or(Ok(None), alone);
     }
     let mut description: Vec<&str> = Vec::new();
@@ -95,10 +108,18 @@ fn declaration(
             continue;
         };
         match tag {
-            "procedure" if !declaration.name.is_empty() => return Err(refused("a second @procedure in one comment")),
-            "procedure" if exports.binary_search_by(|export| (**export).cmp(rest)).is_err() => {
+            "procedure" if !declaration.name.is_empty() => {
+                return Err(refused("a second @procedure in one comment"));
+            }
+            "procedure"
+                if exports
+                    .binary_search_by(|export| (**export).cmp(rest))
+                    .is_err() =>
+            {
                 let shown: String = rest.chars().take(64).collect();
-                return Err(refused(&format!("@procedure {shown:?}, but the library exports no such function")));
+                return Err(refused(&format!(
+                    "@procedure {shown:?}, but the library exports no such function"
+                )));
             }
             "procedure" => declaration.name = rest.to_owned(),
             "read_only" if rest.is_empty() => declaration.read_only = true,
@@ -106,7 +127,9 @@ fn declaration(
             "reach" if rest == "shard" => declaration.reaches_shard = true,
             "on" if rest == "timer" => declaration.set_trigger(Trigger::Timer),
             "on" if rest == "message" => declaration.set_trigger(Trigger::Message),
-            "key" => declaration.keys.push(name(rest.split_whitespace().next().unwrap_or("")).map_err(refused)?),
+            "key" => declaration
+                .keys
+                .push(name(rest.split_whitespace().next().unwrap_or("")).map_err(refused)?),
             "param" => {
                 let parameter = parameter(rest).map_err(|problem| refused(&problem))?;
                 check_order(declaration.parameters.last(), &parameter).map_err(refused)?;
@@ -116,12 +139,17 @@ fn declaration(
             "limit" => limit(rest, &mut declaration).map_err(refused)?,
             _ => {
                 return Err(refused(
-                    "unknown tag; there are @procedure NAME, @read_only, @reach cluster, @reach shard, @on timer, @on message, @key NAME, @param NAME TYPE, @return TYPE, @limit NAME VALUE",
+                    "unknown tag; there are @procedure NAME, @read_only, @reach cluster, @reach \
+                     shard, @on timer, @on message, @key NAME, @param NAME TYPE, @return TYPE, \
+                     @limit NAME VALUE",
                 ));
             }
         }
-        if declaration.parameters.len() > PARAMETERS_MAX || declaration.keys.len() > PARAMETERS_MAX {
-            return Err(refused(&format!("more than {PARAMETERS_MAX} parameters or keys")));
+        if declaration.parameters.len() > PARAMETERS_MAX || declaration.keys.len() > PARAMETERS_MAX
+        {
+            return Err(refused(&format!(
+                "more than {PARAMETERS_MAX} parameters or keys"
+            )));
         }
     }
     if let Some((line, _)) = line_of("on").filter(|_| declaration.keys.len() > 1) {
@@ -130,7 +158,11 @@ fn declaration(
     declaration.description = description.join("\n").trim().to_owned();
     if declaration.description.len() > DESCRIPTION_BYTES_MAX {
         let line = block.first().map_or(0, |(line, _)| *line);
-        return Err(invalid(library, line, &format!("a description of more than {DESCRIPTION_BYTES_MAX} bytes")));
+        return Err(invalid(
+            library,
+            line,
+            &format!("a description of more than {DESCRIPTION_BYTES_MAX} bytes"),
+        ));
     }
     Ok(Some(declaration))
 }
@@ -159,10 +191,17 @@ fn parameter(text: &str) -> Result<ProcedureParameter, String> {
     let Some((_, parameter_type)) = TYPES.iter().find(|(known, _)| *known == type_text) else {
         let names: Vec<&str> = TYPES.iter().map(|(name, _)| *name).collect();
         let shown: String = type_text.chars().take(40).collect();
-        return Err(format!("@param NAME TYPE: the type is one of {}, not {shown:?}", names.join(", ")));
+        return Err(format!(
+            "@param NAME TYPE: the type is one of {}, not {shown:?}",
+            names.join(", ")
+        ));
     };
     Ok(ProcedureParameter {
-        name: if name_text == REST { REST.to_owned() } else { name(name_text)? },
+        name: if name_text == REST {
+            REST.to_owned()
+        } else {
+            name(name_text)?
+        },
         r#type: (*parameter_type).into(),
         optional: optional_name || optional_type,
         description: description.trim().to_owned(),
@@ -170,10 +209,14 @@ fn parameter(text: &str) -> Result<ProcedureParameter, String> {
 }
 
 fn optional(text: &str) -> (&str, bool) {
-    text.strip_suffix('?').map_or((text, false), |text| (text, true))
+    text.strip_suffix('?')
+        .map_or((text, false), |text| (text, true))
 }
 
-fn check_order(last: Option<&ProcedureParameter>, next: &ProcedureParameter) -> Result<(), &'static str> {
+fn check_order(
+    last: Option<&ProcedureParameter>,
+    next: &ProcedureParameter,
+) -> Result<(), &'static str> {
     match last {
         Some(last) if last.name == REST => Err("... must be the last parameter"),
         Some(last) if last.optional && !next.optional && next.name != REST => {
@@ -186,7 +229,12 @@ fn check_order(last: Option<&ProcedureParameter>, next: &ProcedureParameter) -> 
 /// Parses "name value".
 fn limit(text: &str, declaration: &mut ProcedureDeclaration) -> Result<(), &'static str> {
     let (name, value) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
-    let value = value.trim().parse().ok().filter(|&value| value > 0).ok_or("a limit is a whole number from 1")?;
+    let value = value
+        .trim()
+        .parse()
+        .ok()
+        .filter(|&value| value > 0)
+        .ok_or("a limit is a whole number from 1")?;
     match name {
         "cpu_ms" => declaration.cpu_ms = value,
         "memory_bytes" => declaration.memory_bytes = value,
@@ -228,13 +276,19 @@ function read() end
 ---@procedure read
 ---@read_only";
         let declared = declared(source).unwrap();
-        let parameter = |name: &str, parameter_type: ParameterType, optional, description: &str| ProcedureParameter {
-            name: name.to_owned(),
-            r#type: parameter_type.into(),
-            optional,
-            description: description.to_owned(),
+        let parameter = |name: &str, parameter_type: ParameterType, optional, description: &str| {
+            ProcedureParameter {
+                name: name.to_owned(),
+                r#type: parameter_type.into(),
+                optional,
+                description: description.to_owned(),
+            }
         };
-        let read = ProcedureDeclaration { name: "read".to_owned(), read_only: true, ..Default::default() };
+        let read = ProcedureDeclaration {
+            name: "read".to_owned(),
+            read_only: true,
+            ..Default::default()
+        };
         let reserve = ProcedureDeclaration {
             reaches_shard: false,
             reaches_cluster: false,
@@ -259,29 +313,73 @@ function read() end
     #[test]
     fn a_mistake_names_its_line() {
         for (source, message) in [
-            ("\n---@procedure gone", "lib:2: @procedure \"gone\", but the library exports no such function"),
-            ("---@procedure read\n---@procedure reserve", "lib:2: a second @procedure in one comment"),
-            ("---@procedure read\n\n---@procedure read", "lib:3: read is declared twice"),
+            (
+                "\n---@procedure gone",
+                "lib:2: @procedure \"gone\", but the library exports no such function",
+            ),
+            (
+                "---@procedure read\n---@procedure reserve",
+                "lib:2: a second @procedure in one comment",
+            ),
+            (
+                "---@procedure read\n\n---@procedure read",
+                "lib:3: read is declared twice",
+            ),
             ("\n---@reach shard", "lib:2: @reach needs @procedure"),
             ("\n---@on message", "lib:2: @on needs @procedure"),
             ("---@procedure read\n---@on mesage", "lib:2: unknown tag"),
-            ("---@procedure read\n---@on timer\n---@key a\n---@key b", "lib:2: a handler gets only one key"),
+            (
+                "---@procedure read\n---@on timer\n---@key a\n---@key b",
+                "lib:2: a handler gets only one key",
+            ),
             ("---@procedure read\n---@readonly", "lib:2: unknown tag"),
-            ("---@procedure read\n---@param x int", "lib:2: @param NAME TYPE: the type is one of any, boolean,"),
+            (
+                "---@procedure read\n---@param x int",
+                "lib:2: @param NAME TYPE: the type is one of any, boolean,",
+            ),
             ("---@procedure read\n---@param", "lib:2: @param NAME TYPE"),
-            ("---@procedure read\n---@param 1 any", "lib:2: a name is letters"),
+            (
+                "---@procedure read\n---@param 1 any",
+                "lib:2: a name is letters",
+            ),
             ("---@procedure read\n---@key", "lib:2: a name is letters"),
-            ("---@procedure read\n---@param ... any\n---@param x any", "lib:3: ... must be the last"),
-            ("---@procedure read\n---@param x any?\n---@param y any", "lib:3: a parameter that must be given"),
-            ("---@procedure read\n---@limit cpu_ms 0", "lib:2: a limit is a whole number from 1"),
-            ("---@procedure read\n---@limit writes 1", "lib:2: the limits are"),
+            (
+                "---@procedure read\n---@param ... any\n---@param x any",
+                "lib:3: ... must be the last",
+            ),
+            (
+                "---@procedure read\n---@param x any?\n---@param y any",
+                "lib:3: a parameter that must be given",
+            ),
+            (
+                "---@procedure read\n---@limit cpu_ms 0",
+                "lib:2: a limit is a whole number from 1",
+            ),
+            (
+                "---@procedure read\n---@limit writes 1",
+                "lib:2: the limits are",
+            ),
         ] {
             let problem = declared(source).unwrap_err();
             assert!(problem.starts_with(message), "{source:?}: {problem}");
         }
-        let many = format!("---@procedure read\n{}", "---@param x any\n".repeat(PARAMETERS_MAX + 1));
-        assert!(declared(&many).unwrap_err().contains("more than 32 parameters"));
-        let long = format!("--- {}\n---@procedure read", "x".repeat(DESCRIPTION_BYTES_MAX + 1));
-        assert!(declared(&long).unwrap_err().contains("a description of more than"));
+        let many = format!(
+            "---@procedure read\n{}",
+            "---@param x any\n".repeat(PARAMETERS_MAX + 1)
+        );
+        assert!(
+            declared(&many)
+                .unwrap_err()
+                .contains("more than 32 parameters")
+        );
+        let long = format!(
+            "--- {}\n---@procedure read",
+            "x".repeat(DESCRIPTION_BYTES_MAX + 1)
+        );
+        assert!(
+            declared(&long)
+                .unwrap_err()
+                .contains("a description of more than")
+        );
     }
 }

@@ -51,7 +51,9 @@ pub enum LuaErrorKind {
 /// Interprets the error with which a script of `library` ended.
 pub fn classify(error: &Error, library: &str) -> LuaErrorKind {
     match error {
-        Error::CallbackError { cause, .. } | Error::WithContext { cause, .. } => classify(cause, library),
+        Error::CallbackError { cause, .. } | Error::WithContext { cause, .. } => {
+            classify(cause, library)
+        }
         Error::MemoryError(_) => LuaErrorKind::OutOfMemory,
         Error::RuntimeError(text) => raised(text, library),
         other => raised(&other.to_string(), library),
@@ -65,22 +67,39 @@ fn raised(text: &str, library: &str) -> LuaErrorKind {
         return LuaErrorKind::OutOfMemory;
     }
     // Errors that Luau raises in this crate's own Lua code begin with `prelude:0: `. Remove this prefix, since it means nothing to users.
-    let message = message.strip_prefix(PRELUDE).and_then(|rest| rest.strip_prefix(":0: ")).unwrap_or(message);
+    let message = message
+        .strip_prefix(PRELUDE)
+        .and_then(|rest| rest.strip_prefix(":0: "))
+        .unwrap_or(message);
     let message = truncated(message);
     if let Some(line) = line_at(message, library) {
-        return LuaErrorKind::Raised { message: message.to_owned(), line: Some(line) };
+        return LuaErrorKind::Raised {
+            message: message.to_owned(),
+            line: Some(line),
+        };
     }
     // The error was raised by this crate's own Lua code, or has no position, so use the innermost stack frame that is in the library.
-    match stack.lines().find_map(|frame| line_at(frame.trim_start(), library)) {
-        Some(line) => LuaErrorKind::Raised { message: format!("{library}:{line}: {message}"), line: Some(line) },
-        None => LuaErrorKind::Raised { message: message.to_owned(), line: None },
+    match stack
+        .lines()
+        .find_map(|frame| line_at(frame.trim_start(), library))
+    {
+        Some(line) => LuaErrorKind::Raised {
+            message: format!("{library}:{line}: {message}"),
+            line: Some(line),
+        },
+        None => LuaErrorKind::Raised {
+            message: message.to_owned(),
+            line: None,
+        },
     }
 }
 
 /// Returns the line number if the text begins with `library:line`.
 fn line_at(text: &str, library: &str) -> Option<u32> {
     let rest = text.strip_prefix(library)?.strip_prefix(':')?;
-    let digits = rest.find(|char: char| !char.is_ascii_digit()).unwrap_or(rest.len());
+    let digits = rest
+        .find(|char: char| !char.is_ascii_digit())
+        .unwrap_or(rest.len());
     rest[..digits].parse().ok()
 }
 
@@ -95,8 +114,9 @@ fn truncated(message: &str) -> &str {
 /// Returns the failure for a library whose source cannot be used.
 pub fn library_invalid(library: &str, message: impl Into<String>, line: Option<u32>) -> Failure {
     let message = message.into();
-    let failure =
-        Failure::new(Reason::LibraryInvalid, message.clone()).with("library", library).with("message", message);
+    let failure = Failure::new(Reason::LibraryInvalid, message.clone())
+        .with("library", library)
+        .with("message", message);
     match line {
         Some(line) => failure.with("line", line),
         None => failure,
@@ -110,7 +130,11 @@ pub(crate) fn syntax_error(library: &str, message: &str) -> Failure {
         None => (None, message),
     };
     match line {
-        Some(line) => library_invalid(library, format!("{library}:{line}: {}", truncated(problem)), Some(line)),
+        Some(line) => library_invalid(
+            library,
+            format!("{library}:{line}: {}", truncated(problem)),
+            Some(line),
+        ),
         None => library_invalid(library, format!("{library}: {}", truncated(message)), None),
     }
 }
@@ -118,7 +142,8 @@ pub(crate) fn syntax_error(library: &str, message: &str) -> Failure {
 /// Returns the failure for a call that used up its CPU time.
 pub(crate) fn call_timeout(library: &str, function: &str, limit: Duration) -> Failure {
     let limit_ms = limit.as_millis();
-    let message = format!("{library}.{function} used more than {limit_ms} ms of CPU time and was killed");
+    let message =
+        format!("{library}.{function} used more than {limit_ms} ms of CPU time and was killed");
     Failure::new(Reason::CallTimeout, message)
         .with("library", library)
         .with("function", function)
@@ -127,14 +152,18 @@ pub(crate) fn call_timeout(library: &str, function: &str, limit: Duration) -> Fa
 
 /// Returns the failure for a call that somebody killed.
 pub(crate) fn call_killed(library: &str, function: &str) -> Failure {
-    Failure::new(Reason::CallKilled, format!("{library}.{function} was killed"))
-        .with("library", library)
-        .with("function", function)
+    Failure::new(
+        Reason::CallKilled,
+        format!("{library}.{function} was killed"),
+    )
+    .with("library", library)
+    .with("function", function)
 }
 
 /// Returns the failure for a call that used up its memory.
 pub fn call_memory(library: &str, function: &str, limit_bytes: usize) -> Failure {
-    let message = format!("{library}.{function} used more than {limit_bytes} bytes of memory and was killed");
+    let message =
+        format!("{library}.{function} used more than {limit_bytes} bytes of memory and was killed");
     Failure::new(Reason::CallMemory, message)
         .with("library", library)
         .with("function", function)
@@ -150,7 +179,8 @@ pub(crate) fn returned_nothing(nil: bool, in_table: bool) -> Failure {
         (false, true) => "a table that begins with false",
     };
     let message = format!(
-        "the procedure returned {returned}, which counts as a failure where the result is asked for as text; nothing was written"
+        "the procedure returned {returned}, which counts as a failure where the result is asked \
+         for as text; nothing was written"
     );
     Failure::new(Reason::ProcedureReturnedNothing, message).with("returned", returned)
 }
@@ -168,10 +198,22 @@ mod tests {
 
     #[test]
     fn a_message_names_the_librarys_line() {
-        assert_eq!(message("lib:3: bad\nstack traceback:\nlib:3"), ("lib:3: bad".to_owned(), Some(3)));
-        assert_eq!(message("bad\nstack traceback:\n[C] in ?\n  lib:7 in f\nlib:9"), ("lib:7: bad".to_owned(), Some(7)));
-        assert_eq!(message("library:3: bad"), ("library:3: bad".to_owned(), None));
-        assert_eq!(message("lib:3: not enough memory"), ("out of memory".to_owned(), None));
+        assert_eq!(
+            message("lib:3: bad\nstack traceback:\nlib:3"),
+            ("lib:3: bad".to_owned(), Some(3))
+        );
+        assert_eq!(
+            message("bad\nstack traceback:\n[C] in ?\n  lib:7 in f\nlib:9"),
+            ("lib:7: bad".to_owned(), Some(7))
+        );
+        assert_eq!(
+            message("library:3: bad"),
+            ("library:3: bad".to_owned(), None)
+        );
+        assert_eq!(
+            message("lib:3: not enough memory"),
+            ("out of memory".to_owned(), None)
+        );
     }
 
     #[test]

@@ -24,14 +24,22 @@ pub fn check_trigger(
     declaration: Option<&ProcedureDeclaration>,
     trigger: Trigger,
 ) -> Result<(), Failure> {
-    let problem = match (declaration.map_or(Trigger::Unspecified, ProcedureDeclaration::trigger), trigger) {
+    let problem = match (
+        declaration.map_or(Trigger::Unspecified, ProcedureDeclaration::trigger),
+        trigger,
+    ) {
         (declared, _) if declared == trigger => return Ok(()),
         (Trigger::Unspecified, Trigger::Timer) => return Ok(()),
-        (Trigger::Unspecified, _) => "takes no messages: declare it with \"---@procedure NAME\" and \"---@on message\"",
+        (Trigger::Unspecified, _) => {
+            "takes no messages: declare it with \"---@procedure NAME\" and \"---@on message\""
+        }
         (Trigger::Timer, _) => "is declared \"@on timer\", so only timers can call it",
         (Trigger::Message, _) => "is declared \"@on message\", so only messages can call it",
     };
-    Err(Failure::new(Reason::PermissionDenied, format!("{procedure} {problem}")))
+    Err(Failure::new(
+        Reason::PermissionDenied,
+        format!("{procedure} {problem}"),
+    ))
 }
 
 /// Leaves out the arguments of a timer's call that an ordinary function does not declare, since it would refuse them.

@@ -11,7 +11,9 @@ use mlua::{Table, Value};
 use crate::api::extension::Extension;
 use crate::declarations::declarations;
 use crate::errors::{LuaErrorKind, ScriptError, classify, library_invalid};
-use crate::library::{LibrarySource, Requirement, check_library_name, compile, is_export_name, parse_requirement};
+use crate::library::{
+    LibrarySource, Requirement, check_library_name, compile, is_export_name, parse_requirement,
+};
 use crate::platform::Platform;
 use crate::vm::machine::{Require, VirtualMachine};
 use crate::vm::modules::Modules;
@@ -68,17 +70,26 @@ fn load(
     resolve: &Resolve<'_>,
 ) -> Result<Inspected, Failure> {
     let bytecode = compile(name, source)?;
-    let machine = VirtualMachine::new(Arc::default(), Platform::default(), extension).map_err(Failure::internal)?;
-    machine.begin(limits, None).map_err(|error| invalid(name, &error))?;
+    let machine = VirtualMachine::new(Arc::default(), Platform::default(), extension)
+        .map_err(Failure::internal)?;
+    machine
+        .begin(limits, None)
+        .map_err(|error| invalid(name, &error))?;
     let mut modules = Modules::default();
     let mut requires: Vec<Requirement> = Vec::new();
     // Run the source until it requires a library that is not loaded yet. Find that library, then run the source again.
     let exports = loop {
-        let require = machine.require(&requires, &modules).map_err(|error| invalid(name, &error))?;
+        let require = machine
+            .require(&requires, &modules)
+            .map_err(|error| invalid(name, &error))?;
         let loaded = load_once(&machine, name, &bytecode, &require);
         if machine.budget().is_exhausted() {
             let limit = Duration::from_millis(limits.call_cpu_ms);
-            return Err(library_invalid(name, format!("{name} did not finish loading within {limit:?}"), None));
+            return Err(library_invalid(
+                name,
+                format!("{name} did not finish loading within {limit:?}"),
+                None,
+            ));
         }
         match require.missing().map_err(|error| invalid(name, &error))? {
             None => break loaded.map_err(|error| in_library(name, error))?,
@@ -87,12 +98,17 @@ fn load(
     };
     if exports.is_empty() {
         let message = format!(
-            "{name} exports nothing: return a table of functions, or define global functions whose names do not begin with _"
+            "{name} exports nothing: return a table of functions, or define global functions \
+             whose names do not begin with _"
         );
         return Err(library_invalid(name, message, None));
     }
     let declarations = declarations(name, source, &exports)?;
-    Ok(Inspected { functions: exports, requires, declarations })
+    Ok(Inspected {
+        functions: exports,
+        requires,
+        declarations,
+    })
 }
 
 fn load_once(
@@ -129,8 +145,10 @@ fn find(
             continue;
         }
         if modules.len() >= REQUIRED_MAX {
-            let message =
-                format!("{name} requires more than {REQUIRED_MAX} libraries, those that they require included");
+            let message = format!(
+                "{name} requires more than {REQUIRED_MAX} libraries, those that they require \
+                 included"
+            );
             return Err(library_invalid(name, message, None).with("limit", REQUIRED_MAX));
         }
         let bytecode = compile(&library.name, &library.source)?;
@@ -138,14 +156,27 @@ fn find(
             .load(&library.name, &bytecode)
             .map_err(ScriptError::Lua)
             .and_then(|main| machine.define_pinned(library, &main, modules));
-        modules.insert(library, defined.map_err(|error| about(in_library(&library.name, error)))?.exports);
+        modules.insert(
+            library,
+            defined
+                .map_err(|error| about(in_library(&library.name, error)))?
+                .exports,
+        );
     }
-    Ok(Requirement { written: written.to_owned(), name: required.to_owned(), version })
+    Ok(Requirement {
+        written: written.to_owned(),
+        name: required.to_owned(),
+        version,
+    })
 }
 
 fn invalid(name: &str, error: &mlua::Error) -> Failure {
     match classify(error, name) {
-        LuaErrorKind::OutOfMemory => library_invalid(name, format!("{name} uses up a call's memory as it loads"), None),
+        LuaErrorKind::OutOfMemory => library_invalid(
+            name,
+            format!("{name} uses up a call's memory as it loads"),
+            None,
+        ),
         LuaErrorKind::Raised { message, line } => library_invalid(name, message, line),
     }
 }
@@ -157,7 +188,11 @@ fn in_library(name: &str, error: ScriptError) -> Failure {
     }
 }
 
-fn functions_of(exports: &Table, library: &str, machine: &VirtualMachine) -> Result<Vec<String>, ScriptError> {
+fn functions_of(
+    exports: &Table,
+    library: &str,
+    machine: &VirtualMachine,
+) -> Result<Vec<String>, ScriptError> {
     let mut names = Vec::new();
     for pair in exports.pairs::<Value, Value>() {
         let (Value::String(name), Value::Function(_)) = pair? else {

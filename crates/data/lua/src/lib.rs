@@ -78,8 +78,8 @@ pub mod extension {
     pub use crate::api::log::write as write_line;
     pub use crate::api::pure::list;
     pub use crate::api::{
-        Access, Answer, MANY, Operation, PIECE_BYTES, Raised, Run, check_budget, expect_text, hex_value, in_pieces,
-        one, prefix_end, string,
+        Access, Answer, MANY, Operation, PIECE_BYTES, Raised, Run, check_budget, expect_text,
+        hex_value, in_pieces, one, prefix_end, string,
     };
     pub use crate::compiling::{Levels, Safepoints, bytecode};
     pub use crate::errors::call_memory;

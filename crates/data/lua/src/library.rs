@@ -37,8 +37,12 @@ pub fn parse_requirement(written: &str) -> Result<(&str, Option<u64>), Failure> 
         None => (written, None),
         Some((name, version)) => {
             let number = version.parse().ok().filter(|&number| number > 0);
-            let problem =
-                || Failure::invalid_field("version", format!("a version is a number from 1, not {version:?}"));
+            let problem = || {
+                Failure::invalid_field(
+                    "version",
+                    format!("a version is a number from 1, not {version:?}"),
+                )
+            };
             (name, Some(number.ok_or_else(problem)?))
         }
     };
@@ -50,8 +54,11 @@ pub fn parse_requirement(written: &str) -> Result<(&str, Option<u64>), Failure> 
 pub fn check_library_name(name: &str) -> Result<(), Failure> {
     if !is_name(name) {
         let problem = format!(
-            "a library's name is 1 to {NAME_CHARACTERS_MAX} characters, letters, digits, '_' and '-'; got {:?}",
-            name.chars().take(NAME_CHARACTERS_MAX + 1).collect::<String>()
+            "a library's name is 1 to {NAME_CHARACTERS_MAX} characters, letters, digits, '_' and \
+             '-'; got {:?}",
+            name.chars()
+                .take(NAME_CHARACTERS_MAX + 1)
+                .collect::<String>()
         );
         return Err(Failure::invalid_field("name", problem));
     }
@@ -63,18 +70,26 @@ pub(crate) fn is_export_name(name: &str) -> bool {
     name != "require"
         && name.len() <= NAME_CHARACTERS_MAX
         && name.starts_with(|char: char| char.is_ascii_alphabetic())
-        && name.chars().all(|char| char.is_ascii_alphanumeric() || char == '_')
+        && name
+            .chars()
+            .all(|char| char.is_ascii_alphanumeric() || char == '_')
 }
 
 /// Compiles a library's source to Luau's bytecode.
 pub fn compile(name: &str, source: &[u8]) -> Result<Vec<u8>, Failure> {
     if let Err(error) = std::str::from_utf8(source) {
         let offset = error.valid_up_to();
-        let line = 1 + source[..offset].iter().filter(|&&byte| byte == b'\n').count() as u32;
+        let line = 1 + source[..offset]
+            .iter()
+            .filter(|&&byte| byte == b'\n')
+            .count() as u32;
         let message = format!("{name}:{line}: the source is not UTF-8 at byte {offset}");
         return Err(library_invalid(name, message, Some(line)).with("offset", offset));
     }
-    let levels = Levels { optimization: 1, safepoints: Safepoints::Sparse };
+    let levels = Levels {
+        optimization: 1,
+        safepoints: Safepoints::Sparse,
+    };
     compiling::bytecode(source, levels).map_err(|error| match error {
         mlua::Error::SyntaxError { message, .. } => syntax_error(name, &message),
         other => library_invalid(name, other.to_string(), None),

@@ -5,7 +5,9 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use cirrus_kv::parse_integer;
 use cirrus_proto::v1::lua_value::Kind;
-use cirrus_proto::v1::{LuaValue, ParameterType, ProcedureDeclaration, ProcedureParameter, Trigger};
+use cirrus_proto::v1::{
+    LuaValue, ParameterType, ProcedureDeclaration, ProcedureParameter, Trigger,
+};
 use cirrus_proto::{Failure, counted};
 
 use crate::declarations::REST;
@@ -49,9 +51,18 @@ pub(crate) fn check<'a>(
     key_count: usize,
     arguments: Arguments<'a>,
 ) -> Result<Checked<'a>, Failure> {
-    let ProcedureDeclaration { name, keys, parameters, .. } = declaration;
+    let ProcedureDeclaration {
+        name,
+        keys,
+        parameters,
+        ..
+    } = declaration;
     if !keys.is_empty() && keys.len() != key_count {
-        let problem = format!("{name} takes {} ({}), got {key_count}", counted(keys.len(), "key"), keys.join(", "));
+        let problem = format!(
+            "{name} takes {} ({}), got {key_count}",
+            counted(keys.len(), "key"),
+            keys.join(", ")
+        );
         return Err(Failure::invalid_field("more_keys", problem));
     }
     if parameters.is_empty() {
@@ -70,9 +81,16 @@ pub(crate) fn check<'a>(
     Ok(Checked::Values(match arguments {
         Arguments::Values(values) => {
             for (index, value) in values.iter().enumerate() {
-                let Some(parameter) = parameter(index) else { continue };
+                let Some(parameter) = parameter(index) else {
+                    continue;
+                };
                 if !fits(parameter, value) {
-                    return Err(mismatch(declaration, parameter, format!("values[{index}]"), &shown(value)));
+                    return Err(mismatch(
+                        declaration,
+                        parameter,
+                        format!("values[{index}]"),
+                        &shown(value),
+                    ));
                 }
             }
             Cow::Borrowed(values)
@@ -92,7 +110,12 @@ pub(crate) fn check<'a>(
                 match (kind, parameter) {
                     (None, Some(parameter)) => {
                         let text = format!("the text {}", quoted(text));
-                        Err(mismatch(declaration, parameter, format!("args[{index}]"), &text))
+                        Err(mismatch(
+                            declaration,
+                            parameter,
+                            format!("args[{index}]"),
+                            &text,
+                        ))
                     }
                     (kind, _) => Ok(LuaValue { kind }),
                 }
@@ -102,12 +125,21 @@ pub(crate) fn check<'a>(
     }))
 }
 
-fn check_count(declaration: &ProcedureDeclaration, count: usize, arguments: Arguments<'_>) -> Result<(), Failure> {
-    let ProcedureDeclaration { name, parameters, .. } = declaration;
+fn check_count(
+    declaration: &ProcedureDeclaration,
+    count: usize,
+    arguments: Arguments<'_>,
+) -> Result<(), Failure> {
+    let ProcedureDeclaration {
+        name, parameters, ..
+    } = declaration;
     // A handler gets all its arguments, whether it declares them or not.
-    let has_rest =
-        parameters.last().is_some_and(|last| last.name == REST) || declaration.trigger() != Trigger::Unspecified;
-    let least = parameters.iter().filter(|parameter| !parameter.optional && parameter.name != REST).count();
+    let has_rest = parameters.last().is_some_and(|last| last.name == REST)
+        || declaration.trigger() != Trigger::Unspecified;
+    let least = parameters
+        .iter()
+        .filter(|parameter| !parameter.optional && parameter.name != REST)
+        .count();
     let most = parameters.len();
     if count >= least && (has_rest || count <= most) {
         return Ok(());
@@ -121,14 +153,22 @@ fn check_count(declaration: &ProcedureDeclaration, count: usize, arguments: Argu
         (least, false) if least == most => counted(least, "argument"),
         (least, false) => format!("{least} to {most} arguments"),
     };
-    let names: Vec<&str> = parameters.iter().map(|parameter| parameter.name.as_str()).collect();
-    let problem = format!("{name} takes {expected} behind its keys ({}), got {count}", names.join(", "));
+    let names: Vec<&str> = parameters
+        .iter()
+        .map(|parameter| parameter.name.as_str())
+        .collect();
+    let problem = format!(
+        "{name} takes {expected} behind its keys ({}), got {count}",
+        names.join(", ")
+    );
     Err(Failure::invalid_field(field, problem).with("actual", count))
 }
 
 fn fits(parameter: &ProcedureParameter, value: &LuaValue) -> bool {
     match (parameter.r#type(), &value.kind) {
-        (_, None | Some(Kind::Nil(_))) => parameter.optional || parameter.r#type() == ParameterType::Any,
+        (_, None | Some(Kind::Nil(_))) => {
+            parameter.optional || parameter.r#type() == ParameterType::Any
+        }
         (ParameterType::Any | ParameterType::Unspecified, _)
         | (ParameterType::Boolean, Some(Kind::Boolean(_)))
         | (ParameterType::Integer | ParameterType::Number, Some(Kind::Int64(_)))

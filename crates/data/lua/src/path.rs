@@ -32,7 +32,9 @@ impl fmt::Display for Path {
         for step in &self.0 {
             match step {
                 Step::Element(place) => write!(formatter, "[{place}]")?,
-                Step::Field(name) if is_identifier(name) => write!(formatter, ".{}", shortened(name))?,
+                Step::Field(name) if is_identifier(name) => {
+                    write!(formatter, ".{}", shortened(name))?
+                }
                 Step::Field(name) => write!(formatter, "[{:?}]", shortened(name))?,
             }
         }
@@ -42,10 +44,15 @@ impl fmt::Display for Path {
 
 fn is_identifier(name: &[u8]) -> bool {
     name.first().is_some_and(|first| !first.is_ascii_digit())
-        && name.iter().all(|&byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        && name
+            .iter()
+            .all(|&byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 pub(crate) fn shortened(name: &[u8]) -> String {
     // Convert no more bytes than necessary: a character takes at most 4.
-    String::from_utf8_lossy(&name[..name.len().min(NAME_CHARS * 4)]).chars().take(NAME_CHARS).collect()
+    String::from_utf8_lossy(&name[..name.len().min(NAME_CHARS * 4)])
+        .chars()
+        .take(NAME_CHARS)
+        .collect()
 }

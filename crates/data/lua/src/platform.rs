@@ -18,7 +18,10 @@ struct Simulated {
 impl Platform {
     /// Simulates a clock that only moves when it is set, and random numbers that depend only on the seed.
     pub fn simulated(now_ms: u64, seed: u64) -> Self {
-        Platform(Some(Arc::new(Simulated { now_ms: AtomicU64::new(now_ms), random: AtomicU64::new(seed) })))
+        Platform(Some(Arc::new(Simulated {
+            now_ms: AtomicU64::new(now_ms),
+            random: AtomicU64::new(seed),
+        })))
     }
 
     /// Whether the time and randomness are simulated for a test.
@@ -29,7 +32,9 @@ impl Platform {
     /// Returns the time since 1970.
     pub fn now(&self) -> Duration {
         match &self.0 {
-            None => SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+            None => SystemTime::now()
+                .duration_since(UNIX_EPOCH)
+                .unwrap_or_default(),
             Some(simulated) => Duration::from_millis(simulated.now_ms.load(Relaxed)),
         }
     }
@@ -66,10 +71,21 @@ mod tests {
     fn what_is_staged_repeats_and_stands_still() {
         let numbers = |seed| {
             let simulated = Platform::simulated(0, seed);
-            [simulated.random(), simulated.random(), simulated.clone().random()]
+            [
+                simulated.random(),
+                simulated.random(),
+                simulated.clone().random(),
+            ]
         };
         // The first outputs of the reference implementation for the seed 0.
-        assert_eq!(numbers(0), [0xe220_a839_7b1d_cdaf, 0x6e78_9e6a_a1b9_65f4, 0x06c4_5d18_8009_454f]);
+        assert_eq!(
+            numbers(0),
+            [
+                0xe220_a839_7b1d_cdaf,
+                0x6e78_9e6a_a1b9_65f4,
+                0x06c4_5d18_8009_454f
+            ]
+        );
         assert_ne!(numbers(1), numbers(2));
         let simulated = Platform::simulated(1500, 0);
         assert_eq!(simulated.now(), Duration::from_millis(1500));
@@ -82,6 +98,9 @@ mod tests {
         let real = Platform::default();
         real.set_now_ms(0);
         assert!(real.now() > Duration::from_secs(1_600_000_000));
-        assert_ne!([real.random(), real.random()], [real.random(), real.random()]);
+        assert_ne!(
+            [real.random(), real.random()],
+            [real.random(), real.random()]
+        );
     }
 }

@@ -86,7 +86,12 @@ impl Runtime {
     }
 
     /// Creates a runtime that takes its time and randomness from `platform`.
-    pub fn on_platform(platform: Platform, limits: Limits, extension: &'static Extension, sequence: u64) -> Self {
+    pub fn on_platform(
+        platform: Platform,
+        limits: Limits,
+        extension: &'static Extension,
+        sequence: u64,
+    ) -> Self {
         Runtime {
             limits,
             control: Arc::new(CallControl::new(sequence)),
@@ -105,7 +110,8 @@ impl Runtime {
     /// Creates the virtual machine in advance, so that the first call takes no longer than later ones.
     pub fn warm_up(&mut self) -> Result<(), Failure> {
         if self.machine.is_none() {
-            let machine = VirtualMachine::new(self.control.killed(), self.platform.clone(), self.extension);
+            let machine =
+                VirtualMachine::new(self.control.killed(), self.platform.clone(), self.extension);
             let machine = self.machine.insert(machine.map_err(Failure::internal)?);
             self.idle_bytes = machine.used_bytes();
         }
@@ -115,7 +121,10 @@ impl Runtime {
     /// Sends the log lines of the runtime's calls to `log`, in addition to the node's own log.
     #[must_use]
     pub fn with_log(self, log: Arc<dyn LogSink>) -> Self {
-        Runtime { log: Some(log), ..self }
+        Runtime {
+            log: Some(log),
+            ..self
+        }
     }
 
     /// Returns the handle with which other threads can watch and kill the running call.
@@ -150,13 +159,29 @@ impl Runtime {
         scope: &dyn KeyScope,
         databases: Option<&mut dyn SqlDatabases>,
     ) -> Result<CallOutcome, Failure> {
-        let Invocation { library, function, declaration, .. } = invocation;
+        let Invocation {
+            library,
+            function,
+            declaration,
+            ..
+        } = invocation;
         (self.cpu, self.memory_bytes) = (Duration::ZERO, 0);
         let checked = declaration
-            .map(|declaration| check(declaration, 1 + invocation.more_keys.len(), invocation.arguments))
+            .map(|declaration| {
+                check(
+                    declaration,
+                    1 + invocation.more_keys.len(),
+                    invocation.arguments,
+                )
+            })
             .transpose()?;
-        let arguments = checked.as_ref().map_or(invocation.arguments, Checked::arguments);
-        let invocation = Invocation { arguments, ..invocation };
+        let arguments = checked
+            .as_ref()
+            .map_or(invocation.arguments, Checked::arguments);
+        let invocation = Invocation {
+            arguments,
+            ..invocation
+        };
         transaction.set_read_only(declaration.is_some_and(|declaration| declaration.read_only));
         // A script may be hostile, and might find a bug in the virtual machine. A panic there must end only the call, not the shard.
         self.control.begin(&invocation);
@@ -165,13 +190,17 @@ impl Runtime {
         transaction.set_read_only(false);
         let outcome = called.unwrap_or_else(|_| {
             tracing::error!(library = library.name, function, "a call panicked");
-            Err(Failure::internal(format!("{}.{function} hit a fault in the Lua runtime", library.name)))
+            Err(Failure::internal(format!(
+                "{}.{function} hit a fault in the Lua runtime",
+                library.name
+            )))
         });
         let outcome = match self.control.end() {
             true => Err(call_killed(&library.name, function)),
             false => outcome,
         };
-        self.state.settle(outcome.is_ok() && !invocation.dry_run && !transaction.is_discarded());
+        self.state
+            .settle(outcome.is_ok() && !invocation.dry_run && !transaction.is_discarded());
         self.state.end_call();
         match &outcome {
             Err(failure) if is_kill(failure.reason) => self.discard_machine(),
@@ -187,44 +216,94 @@ impl Runtime {
         scope: &dyn KeyScope,
         databases: Option<&mut dyn SqlDatabases>,
     ) -> Result<CallOutcome, Failure> {
-        let Invocation { library, required, function, declaration, trace, .. } = invocation;
-        let limits = declaration.map_or(self.limits, |declaration| lowered(self.limits, declaration));
+        let Invocation {
+            library,
+            required,
+            function,
+            declaration,
+            trace,
+            ..
+        } = invocation;
+        let limits =
+            declaration.map_or(self.limits, |declaration| lowered(self.limits, declaration));
         for library in required.iter().chain([library]) {
             self.compiled_first(library)?;
         }
         self.warm_up()?;
-        let Some(machine) = &self.machine else { return Err(Failure::internal("the runtime has no machine")) };
+        let Some(machine) = &self.machine else {
+            return Err(Failure::internal("the runtime has no machine"));
+        };
         let libraries = &mut self.libraries;
         let budget = machine.budget();
         let sink = self.log.as_deref();
         let log = CallLog::new((&library.name, library.version), function, sink, true);
-        let mut access = Access::new(transaction, scope, budget, log, trace, self.extension, &mut *self.state);
+        let mut access = Access::new(
+            transaction,
+            scope,
+            budget,
+            log,
+            trace,
+            self.extension,
+            &mut *self.state,
+        );
         access.platform = self.platform.clone();
         access.memory_bytes = limits.call_memory_bytes;
-        access.timers =
-            invocation.handlers.map(|handlers| Timers { handlers, context: machine.context(), key: invocation.key });
+        access.timers = invocation.handlers.map(|handlers| Timers {
+            handlers,
+            context: machine.context(),
+            key: invocation.key,
+        });
         if let Some(databases) = databases {
             let others_wait = invocation.patience.is_some();
-            access.sql = Some(Sql { databases, context: machine.context(), key: Some(invocation.key), others_wait });
+            access.sql = Some(Sql {
+                databases,
+                context: machine.context(),
+                key: Some(invocation.key),
+                others_wait,
+            });
         }
-        machine.begin(&limits, invocation.patience).map_err(Failure::internal)?;
+        machine
+            .begin(&limits, invocation.patience)
+            .map_err(Failure::internal)?;
         if let Some(replay) = access.transaction.replay() {
             machine.seed_with(replay.seed).map_err(Failure::internal)?;
         }
         let result = (|| {
             let mut modules = Modules::default();
             for library in required {
-                let defined = machine.define_pinned(library, loaded(libraries, library, machine)?, &modules)?;
+                let defined = machine.define_pinned(
+                    library,
+                    loaded(libraries, library, machine)?,
+                    &modules,
+                )?;
                 modules.insert(library, defined.exports);
             }
-            let defined = machine.define_pinned(library, loaded(libraries, library, machine)?, &modules)?;
+            let defined =
+                machine.define_pinned(library, loaded(libraries, library, machine)?, &modules)?;
             let Some(function) = exported(&defined.exports, function)? else {
                 return Err(function_not_found(&library.name, function).into());
             };
-            let Invocation { key, more_keys, arguments, typed_result, .. } = invocation;
-            let parameters = Parameters { key, more_keys, arguments };
+            let Invocation {
+                key,
+                more_keys,
+                arguments,
+                typed_result,
+                ..
+            } = invocation;
+            let parameters = Parameters {
+                key,
+                more_keys,
+                arguments,
+            };
             let result_bytes_max = limits.call_reply_bytes;
-            machine.call(&function, &defined.environment, parameters, &mut access, typed_result, result_bytes_max)
+            machine.call(
+                &function,
+                &defined.environment,
+                parameters,
+                &mut access,
+                typed_result,
+                result_bytes_max,
+            )
         })();
         let cpu = budget.used();
         let memory_bytes = machine.taken_bytes();
@@ -242,21 +321,35 @@ impl Runtime {
             access.log.release();
         }
         if is_exhausted {
-            return Err(call_timeout(&library.name, function, Duration::from_millis(limits.call_cpu_ms)));
+            return Err(call_timeout(
+                &library.name,
+                function,
+                Duration::from_millis(limits.call_cpu_ms),
+            ));
         }
         if let Some(fault) = access.fault {
             return Err(fault);
         }
         match result {
-            Ok(result) => Ok(CallOutcome { result, cpu, memory_bytes }),
-            Err(ScriptError::Failure(failure)) => {
-                Err(failure.with("library", &library.name).with("function", function))
-            }
+            Ok(result) => Ok(CallOutcome {
+                result,
+                cpu,
+                memory_bytes,
+            }),
+            Err(ScriptError::Failure(failure)) => Err(failure
+                .with("library", &library.name)
+                .with("function", function)),
             Err(ScriptError::Lua(error)) => match classify(&error, &library.name) {
-                LuaErrorKind::OutOfMemory => Err(call_memory(&library.name, function, limits.call_memory_bytes)),
+                LuaErrorKind::OutOfMemory => Err(call_memory(
+                    &library.name,
+                    function,
+                    limits.call_memory_bytes,
+                )),
                 LuaErrorKind::Raised { message, line } => {
                     let failure = call_failed(&library.name, message, line, access.raised);
-                    Err(failure.with("library", &library.name).with("function", function))
+                    Err(failure
+                        .with("library", &library.name)
+                        .with("function", function))
                 }
             },
         }
@@ -265,7 +358,11 @@ impl Runtime {
     /// Whether all these libraries are already compiled and loaded. If not, a call may exceed its [`Invocation::patience`], which does not
     /// limit compiling and loading.
     pub fn has_loaded<'a>(&self, libraries: impl IntoIterator<Item = &'a LibrarySource>) -> bool {
-        let is_loaded = |library| self.libraries.iter().any(|kept| kept.is(library) && kept.main.is_some());
+        let is_loaded = |library| {
+            self.libraries
+                .iter()
+                .any(|kept| kept.is(library) && kept.main.is_some())
+        };
         libraries.into_iter().all(is_loaded)
     }
 
@@ -276,7 +373,12 @@ impl Runtime {
             return Ok(());
         }
         let bytecode = compile(&library.name, &library.source)?;
-        let compiled = Compiled { name: library.name.clone(), version: library.version, bytecode, main: None };
+        let compiled = Compiled {
+            name: library.name.clone(),
+            version: library.version,
+            bytecode,
+            main: None,
+        };
         self.libraries.insert(0, compiled);
         self.libraries.truncate(LIBRARIES_KEPT);
         let mut bytes = 0;
@@ -294,7 +396,9 @@ impl Runtime {
     fn collect_garbage_if_due(&mut self) {
         let Some(machine) = &self.machine else { return };
         let limit = self.limits.call_memory_bytes;
-        if !machine.is_collecting() && machine.used_bytes() <= self.idle_bytes + GARBAGE_BYTES.min(limit / 4) {
+        if !machine.is_collecting()
+            && machine.used_bytes() <= self.idle_bytes + GARBAGE_BYTES.min(limit / 4)
+        {
             return;
         }
         let collected = machine.collect_garbage();
@@ -308,7 +412,10 @@ impl Runtime {
     pub fn reset_after_abort(&mut self) {
         std::mem::forget(self.machine.take());
         std::mem::forget(std::mem::take(&mut self.libraries));
-        std::mem::forget(std::mem::replace(&mut self.state, (self.extension.new_state)()));
+        std::mem::forget(std::mem::replace(
+            &mut self.state,
+            (self.extension.new_state)(),
+        ));
         self.control.end();
     }
 
@@ -345,7 +452,10 @@ fn loaded<'a>(
     machine: &VirtualMachine,
 ) -> Result<&'a Function, ScriptError> {
     let Some(compiled) = libraries.iter_mut().find(|kept| kept.is(library)) else {
-        let problem = format!("{} and what it requires are too large to be kept compiled", library.name);
+        let problem = format!(
+            "{} and what it requires are too large to be kept compiled",
+            library.name
+        );
         return Err(Failure::internal(problem).into());
     };
     match &mut compiled.main {
@@ -357,17 +467,28 @@ fn loaded<'a>(
 /// Whether a call that failed for this reason may leave its virtual machine in a state that is unfit for the next call: with a full heap,
 /// or interrupted at any point.
 fn is_kill(reason: Reason) -> bool {
-    matches!(reason, Reason::CallTimeout | Reason::CallKilled | Reason::CallMemory | Reason::Internal)
+    matches!(
+        reason,
+        Reason::CallTimeout | Reason::CallKilled | Reason::CallMemory | Reason::Internal
+    )
 }
 
 /// Creates the failure of a call that ended with an uncaught error. If an operation on a key or a database raised the error, the call fails
 /// with that operation's reason, and the message names the script's line.
-fn call_failed(library: &str, message: String, line: Option<u32>, raised: Option<(String, Failure)>) -> Failure {
+fn call_failed(
+    library: &str,
+    message: String,
+    line: Option<u32>,
+    raised: Option<(String, Failure)>,
+) -> Failure {
     let failure = match (raised, line) {
         (Some((text, failure)), Some(line))
             if message.ends_with(&text) && failure.reason != Reason::ProcedureFailed =>
         {
-            Failure { message: format!("{library}:{line}: {}", failure.message), ..failure }
+            Failure {
+                message: format!("{library}:{line}: {}", failure.message),
+                ..failure
+            }
         }
         (Some((text, failure)), _) if message.ends_with(&text) => failure,
         _ => Failure::new(Reason::ProcedureFailed, message),
@@ -391,5 +512,8 @@ fn exported(exports: &mlua::Table, function: &str) -> mlua::Result<Option<Functi
 
 fn function_not_found(library: &str, function: &str) -> Failure {
     let name: String = function.chars().take(64).collect();
-    Failure::new(Reason::FunctionNotFound, format!("library {library} exports no function {name:?}"))
+    Failure::new(
+        Reason::FunctionNotFound,
+        format!("library {library} exports no function {name:?}"),
+    )
 }

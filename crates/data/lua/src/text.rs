@@ -18,7 +18,9 @@ pub fn text(lua: &Lua, value: &Value) -> mlua::Result<Option<Bytes>> {
         Value::Integer(integer) => Some(Bytes::from(integer.to_string())),
         // Write negative zero as 0, not as -0.
         Value::Number(0.0) => Some(Bytes::from_static(b"0")),
-        Value::Number(_) => lua.coerce_string(value.clone())?.map(|string| Bytes::copy_from_slice(&string.as_bytes())),
+        Value::Number(_) => lua
+            .coerce_string(value.clone())?
+            .map(|string| Bytes::copy_from_slice(&string.as_bytes())),
         _ => None,
     })
 }
@@ -72,7 +74,11 @@ mod tests {
             ("'a\\0b'", "a\0b"),
         ] {
             let value: Value = lua.load(format!("return {source}")).eval().unwrap();
-            assert_eq!(text(&lua, &value).unwrap().unwrap(), expected.as_bytes(), "{source}");
+            assert_eq!(
+                text(&lua, &value).unwrap().unwrap(),
+                expected.as_bytes(),
+                "{source}"
+            );
         }
         assert_eq!(text(&lua, &Value::Nil).unwrap(), None);
     }
@@ -81,7 +87,9 @@ mod tests {
     fn sixty_four_bit_numbers_reach_lua_exactly() {
         let lua = Lua::new();
         for exact in [0, 1, -1, EXACT_INTEGER_MAX, -EXACT_INTEGER_MAX] {
-            assert!(matches!(exact_integer(&lua, exact).unwrap(), Value::Integer(number) if number == exact));
+            assert!(
+                matches!(exact_integer(&lua, exact).unwrap(), Value::Integer(number) if number == exact)
+            );
         }
         for large in [EXACT_INTEGER_MAX + 1, i64::MAX, i64::MIN] {
             let value = exact_integer(&lua, large).unwrap();

@@ -40,7 +40,10 @@ pub struct Trace {
 impl Trace {
     /// Creates an empty record at the beginning of a call. Its steps are timed from this moment.
     pub fn begin() -> Self {
-        Trace { began: Instant::now(), steps: RefCell::new(Vec::new()) }
+        Trace {
+            began: Instant::now(),
+            steps: RefCell::new(Vec::new()),
+        }
     }
 
     /// Returns the steps, at most the first 1,000.
@@ -59,11 +62,20 @@ impl Trace {
         }
         let key = key.slice(..key.len().min(KEY_BYTES_MAX));
         let at = began.duration_since(self.began);
-        self.steps.borrow_mut().push(Step { operation, key, at, took: began.elapsed(), text });
+        self.steps.borrow_mut().push(Step {
+            operation,
+            key,
+            at,
+            took: began.elapsed(),
+            text,
+        });
     }
 }
 
 /// Returns an operation's first argument, if it is a string or a number.
 pub(crate) fn key(lua: &Lua, arguments: &[Value]) -> Bytes {
-    arguments.first().and_then(|argument| text(lua, argument).ok().flatten()).unwrap_or_default()
+    arguments
+        .first()
+        .and_then(|argument| text(lua, argument).ok().flatten())
+        .unwrap_or_default()
 }

@@ -34,7 +34,9 @@ pub fn to_lua(context: &Context, lua: &Lua, value: &LuaValue) -> mlua::Result<Re
     Ok(Returned::Value(match &value.kind {
         None | Some(Kind::Nil(_)) => Value::Nil,
         Some(Kind::Boolean(boolean)) => Value::Boolean(*boolean),
-        Some(Kind::Int64(integer)) if (-EXACT_INTEGER_MAX..=EXACT_INTEGER_MAX).contains(integer) => {
+        Some(Kind::Int64(integer))
+            if (-EXACT_INTEGER_MAX..=EXACT_INTEGER_MAX).contains(integer) =>
+        {
             Value::Integer(*integer)
         }
         Some(Kind::Int64(integer)) => return Ok(Returned::Integer(*integer)),
@@ -61,7 +63,9 @@ pub fn to_lua(context: &Context, lua: &Lua, value: &LuaValue) -> mlua::Result<Re
 
 /// Converts a value inside a list or a map. Nil becomes `json.null`, since Lua tables cannot contain nil.
 fn within(context: &Context, lua: &Lua, value: Option<&LuaValue>) -> mlua::Result<Returned> {
-    let value = value.map_or(Ok(Returned::Value(Value::Nil)), |value| to_lua(context, lua, value))?;
+    let value = value.map_or(Ok(Returned::Value(Value::Nil)), |value| {
+        to_lua(context, lua, value)
+    })?;
     Ok(match value {
         Returned::Value(Value::Nil) => Returned::Value(Value::NULL),
         other => other,
@@ -71,8 +75,17 @@ fn within(context: &Context, lua: &Lua, value: Option<&LuaValue>) -> mlua::Resul
 /// Converts a result. Its size must not exceed `bytes_max`: each value counts as 8 bytes, plus the length if it is a string.
 ///
 /// Fails with [`Reason::ResultTooLarge`], and with [`Reason::ProcedureFailed`] for values that cannot be converted, such as functions.
-pub fn from_lua(context: &Context, value: &Value, bytes_max: usize) -> Result<LuaValue, ScriptError> {
-    Reader { walk: Walk::new(context, VALUE_DEPTH_MAX), bytes: 0, bytes_max }.value(value)
+pub fn from_lua(
+    context: &Context,
+    value: &Value,
+    bytes_max: usize,
+) -> Result<LuaValue, ScriptError> {
+    Reader {
+        walk: Walk::new(context, VALUE_DEPTH_MAX),
+        bytes: 0,
+        bytes_max,
+    }
+    .value(value)
 }
 
 struct Reader<'a> {
@@ -92,13 +105,19 @@ impl Reader<'_> {
             Value::Number(number) => Kind::Double(*number),
             Value::String(string) => Kind::Bytes(self.bytes(&string.as_bytes())?),
             Value::Table(table) => self.table(table)?,
-            other => return Err(self.refused(format!("a {} cannot be converted", type_name(other)))),
+            other => {
+                return Err(self.refused(format!("a {} cannot be converted", type_name(other))));
+            }
         };
         Ok(LuaValue { kind: Some(kind) })
     }
 
     fn table(&mut self, table: &Table) -> Result<Kind, ScriptError> {
-        let kind = match self.walk.enter(table).map_err(|problem| self.refused(problem))? {
+        let kind = match self
+            .walk
+            .enter(table)
+            .map_err(|problem| self.refused(problem))?
+        {
             Shape::Map => self.map(table)?,
             Shape::List(length) => self.list(table, length)?,
         };
@@ -134,13 +153,18 @@ impl Reader<'_> {
         for pair in table.pairs::<Value, Value>() {
             self.walk.tick()?;
             let (key, value) = pair?;
-            let Value::String(key) = key else { return Err(self.stray(&key, "a map")) };
+            let Value::String(key) = key else {
+                return Err(self.stray(&key, "a map"));
+            };
             sorted.insert(self.bytes(&key.as_bytes())?, value);
         }
         let mut entries = Vec::with_capacity(sorted.len());
         for (key, value) in sorted {
             self.walk.path.push(Step::Field(key.to_vec()));
-            entries.push(LuaMapEntry { key, value: Some(self.value(&value)?) });
+            entries.push(LuaMapEntry {
+                key,
+                value: Some(self.value(&value)?),
+            });
             self.walk.path.pop();
         }
         Ok(Kind::Map(LuaMap { entries }))
@@ -162,7 +186,13 @@ impl Reader<'_> {
     fn check(&self, more_bytes: usize) -> Result<(), ScriptError> {
         let bytes = self.bytes.saturating_add(more_bytes);
         if bytes > self.bytes_max {
-            return Err(Failure::too_large(Reason::ResultTooLarge, "result", bytes, self.bytes_max).into());
+            return Err(Failure::too_large(
+                Reason::ResultTooLarge,
+                "result",
+                bytes,
+                self.bytes_max,
+            )
+            .into());
         }
         Ok(())
     }
@@ -177,7 +207,10 @@ impl Reader<'_> {
     }
 
     fn refused(&self, problem: impl std::fmt::Display) -> ScriptError {
-        let message = format!("the procedure's result has no form: {}: {problem}", self.walk.path);
+        let message = format!(
+            "the procedure's result has no form: {}: {problem}",
+            self.walk.path
+        );
         Failure::new(Reason::ProcedureFailed, message).into()
     }
 }

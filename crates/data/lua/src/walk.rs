@@ -29,7 +29,13 @@ pub(crate) enum Shape {
 
 impl<'a> Walk<'a> {
     pub(crate) fn new(context: &'a Context, depth_max: usize) -> Self {
-        Walk { context, path: Path::default(), open: Vec::new(), depth_max, ticks: Ticks::default() }
+        Walk {
+            context,
+            path: Path::default(),
+            open: Vec::new(),
+            depth_max,
+            ticks: Ticks::default(),
+        }
     }
 
     /// Counts a value, and checks the CPU time at regular intervals.
@@ -48,7 +54,9 @@ impl<'a> Walk<'a> {
             return Err(format!("nested deeper than {}", self.depth_max));
         }
         self.open.push(identity);
-        let is_array = table.metatable().is_some_and(|metatable| metatable == self.context.array);
+        let is_array = table
+            .metatable()
+            .is_some_and(|metatable| metatable == self.context.array);
         Ok(match table.raw_len() {
             0 if !is_array => Shape::Map,
             length => Shape::List(length),
@@ -67,6 +75,10 @@ pub(crate) struct Ticks(u32);
 impl Ticks {
     pub(crate) fn tick(&mut self, context: &Context) -> mlua::Result<()> {
         self.0 = self.0.wrapping_add(1);
-        if self.0.is_multiple_of(VALUES_A_LOOK) { context.check_budget() } else { Ok(()) }
+        if self.0.is_multiple_of(VALUES_A_LOOK) {
+            context.check_budget()
+        } else {
+            Ok(())
+        }
     }
 }

@@ -13,19 +13,27 @@ pub fn integer(text: &[u8]) -> Result<i64> {
 }
 
 pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
-    let is_canonical = text.len() <= 20 && matches!(text, b"0" | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    str::from_utf8(is_canonical.then_some(text)?).ok()?.parse().ok()
+    let is_canonical =
+        text.len() <= 20 && matches!(text, b"0" | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
+    str::from_utf8(is_canonical.then_some(text)?)
+        .ok()?
+        .parse()
+        .ok()
 }
 
 /// Reads a number, and fails with one message whatever is wrong.
 pub(crate) fn at_least(text: &[u8], least: i64, message: &str) -> Result<i64> {
-    parse_integer(text).filter(|number| *number >= least).ok_or_else(|| Error::new(message))
+    parse_integer(text)
+        .filter(|number| *number >= least)
+        .ok_or_else(|| Error::new(message))
 }
 
 pub(crate) fn within(text: &[u8], least: i64, most: i64) -> Result<i64> {
     match integer(text)? {
         number if (least..=most).contains(&number) => Ok(number),
-        _ => fail(format!("value is out of range, value must between {least} and {most}")),
+        _ => fail(format!(
+            "value is out of range, value must between {least} and {most}"
+        )),
     }
 }
 
@@ -37,7 +45,8 @@ pub(crate) fn pop_count(text: &Bytes) -> Result<u64> {
 /// Reads a number that may be infinite, but only if it says so.
 pub(crate) fn parse_double(text: &[u8]) -> Option<f64> {
     let number: f64 = str::from_utf8(text).ok()?.parse().ok()?;
-    (number.is_finite() || number.is_infinite() && !text.iter().any(u8::is_ascii_digit)).then_some(number)
+    (number.is_finite() || number.is_infinite() && !text.iter().any(u8::is_ascii_digit))
+        .then_some(number)
 }
 
 pub(crate) fn double(text: &[u8]) -> Result<f64> {
@@ -58,7 +67,13 @@ pub(crate) fn timeout_ms(text: &[u8]) -> Result<u64> {
 
 /// Converts two inclusive indexes, which count from the end if they are negative.
 pub(crate) fn ranks(first: i64, last: i64, length: u64) -> Range<u64> {
-    let absolute = |index: i64| if index < 0 { index + length as i64 } else { index };
+    let absolute = |index: i64| {
+        if index < 0 {
+            index + length as i64
+        } else {
+            index
+        }
+    };
     let end = absolute(last).saturating_add(1).clamp(0, length as i64);
     absolute(first).clamp(0, end) as u64..end as u64
 }
@@ -66,7 +81,11 @@ pub(crate) fn ranks(first: i64, last: i64, length: u64) -> Range<u64> {
 /// Returns at most `count` of these ranks, from their start or from their end.
 pub(crate) fn take(ranks: Range<u64>, count: u64, from_end: bool) -> Range<u64> {
     let count = count.min(ranks.end - ranks.start);
-    if from_end { ranks.end - count..ranks.end } else { ranks.start..ranks.start + count }
+    if from_end {
+        ranks.end - count..ranks.end
+    } else {
+        ranks.start..ranks.start + count
+    }
 }
 
 /// Returns the beginning of an argument, for a message.
@@ -86,7 +105,11 @@ pub fn is(word: &[u8], keyword: &str) -> bool {
 
 /// Reads one of two keywords, and returns whether it is the second.
 pub(crate) fn either(word: &[u8], keywords: [&str; 2]) -> Result<bool> {
-    keywords.iter().position(|keyword| is(word, keyword)).map(|index| index == 1).ok_or(Error::SYNTAX)
+    keywords
+        .iter()
+        .position(|keyword| is(word, keyword))
+        .map(|index| index == 1)
+        .ok_or(Error::SYNTAX)
 }
 
 /// Checks the options of a command that flushes.
@@ -130,6 +153,10 @@ impl<'a> Words<'a> {
 
     /// Fails if any are left.
     pub(crate) fn end(&self) -> Result<()> {
-        if self.0.is_empty() { Ok(()) } else { Err(Error::SYNTAX) }
+        if self.0.is_empty() {
+            Ok(())
+        } else {
+            Err(Error::SYNTAX)
+        }
     }
 }

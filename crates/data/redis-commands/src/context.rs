@@ -60,7 +60,10 @@ impl<'a, 'v> Context<'a, 'v> {
     /// Makes commands stop when their time is up.
     #[must_use]
     pub fn with_time_limit(self, time_limit: &'a dyn TimeLimit) -> Self {
-        Context { time_limit: Some(time_limit), ..self }
+        Context {
+            time_limit: Some(time_limit),
+            ..self
+        }
     }
 
     /// Returns the transaction.
@@ -73,8 +76,14 @@ impl<'a, 'v> Context<'a, 'v> {
     /// # Errors
     /// See [`Error`].
     pub fn call(&mut self, spec: &Spec, words: &[Bytes]) -> Result<Reply> {
-        let Some(run) = spec.run else { return fail("This Redis command is not allowed from script") };
-        if let Some(key) = spec.keys_of(words).next().filter(|_| spec.kind > Kind::Read) {
+        let Some(run) = spec.run else {
+            return fail("This Redis command is not allowed from script");
+        };
+        if let Some(key) = spec
+            .keys_of(words)
+            .next()
+            .filter(|_| spec.kind > Kind::Read)
+        {
             self.scope.check_write(&self.stored_key(key))?;
         }
         self.spend(words.len() * ELEMENT_WORK)?;
@@ -120,7 +129,11 @@ impl<'a, 'v> Context<'a, 'v> {
     }
 
     /// A stable sort that can be stopped. It sorts ever longer runs, in which the standard library finds and merges the shorter ones.
-    pub(crate) fn sort_by<T>(&self, elements: &mut [T], compare: impl Fn(&T, &T) -> Ordering) -> Result<()> {
+    pub(crate) fn sort_by<T>(
+        &self,
+        elements: &mut [T],
+        compare: impl Fn(&T, &T) -> Ordering,
+    ) -> Result<()> {
         let mut run_length = FIRST_RUN_ELEMENTS;
         loop {
             for run in elements.chunks_mut(run_length) {
@@ -136,7 +149,14 @@ impl<'a, 'v> Context<'a, 'v> {
 
     /// Returns the stored key with the messages or the functions that belong here.
     pub fn reserved_key(&self, name: &[u8]) -> Bytes {
-        names::stored(name, if self.prefix.is_empty() { &self.home } else { &self.prefix })
+        names::stored(
+            name,
+            if self.prefix.is_empty() {
+                &self.home
+            } else {
+                &self.prefix
+            },
+        )
     }
 
     pub(crate) fn stored_key(&self, key: &[u8]) -> Bytes {
@@ -192,9 +212,19 @@ impl<'a, 'v> Context<'a, 'v> {
     }
 
     /// Notes what a blocking command waits for, and returns its reply in case it does not wait.
-    pub(crate) fn block(&mut self, keys: &[Bytes], value_type: ValueType, timeout_ms: u64) -> Reply {
+    pub(crate) fn block(
+        &mut self,
+        keys: &[Bytes],
+        value_type: ValueType,
+        timeout_ms: u64,
+    ) -> Reply {
         let keys = keys.iter().map(|key| self.stored_key(key)).collect();
-        self.wait = Some(RedisWait { keys, value_type: value_type.into(), timeout_ms, command: Bytes::new() });
+        self.wait = Some(RedisWait {
+            keys,
+            value_type: value_type.into(),
+            timeout_ms,
+            command: Bytes::new(),
+        });
         Reply::NullArray
     }
 
@@ -210,5 +240,9 @@ impl<'a, 'v> Context<'a, 'v> {
 
 /// A collection's root is read with its key, and counts like any other page.
 pub(crate) fn reading_work(value: &Value) -> usize {
-    value.value.len() + value.collection.as_ref().map_or(0, |collection| collection.root.len() / 4)
+    value.value.len()
+        + value
+            .collection
+            .as_ref()
+            .map_or(0, |collection| collection.root.len() / 4)
 }

@@ -23,21 +23,32 @@ fn size((next_key, slots): &Position) -> usize {
 
 impl Cursors {
     /// Returns a cursor. It cannot be guessed, and JavaScript's and Lua 5.1's numbers print it exactly.
-    pub fn add(&mut self, tenant: Tenant, next_key: &[u8], slots: Vec<SlotRange>, now_ms: u64) -> u64 {
+    pub fn add(
+        &mut self,
+        tenant: Tenant,
+        next_key: &[u8],
+        slots: Vec<SlotRange>,
+        now_ms: u64,
+    ) -> u64 {
         let cursor = rand::random_range(1..100_000_000_000_000);
         let position = (Bytes::copy_from_slice(next_key), slots);
         let bytes = size(&position);
-        self.positions.insert(tenant, cursor, position, bytes, now_ms);
+        self.positions
+            .insert(tenant, cursor, position, bytes, now_ms);
         cursor
     }
 
     /// Drops the cursors that hold the name of an erased user's key.
     pub fn forget_users(&mut self, is_erased: &dyn Fn(&[u8]) -> bool) {
-        self.positions.remove_if(|(next_key, _)| is_erased(routing_key(next_key)));
+        self.positions
+            .remove_if(|(next_key, _)| is_erased(routing_key(next_key)));
     }
 
     /// Returns where a scan of a prefix goes on, if that is known.
     pub fn get(&self, cursor: u64, prefix: &[u8]) -> Option<Position> {
-        self.positions.get(cursor).filter(|(next_key, _)| next_key.starts_with(prefix)).cloned()
+        self.positions
+            .get(cursor)
+            .filter(|(next_key, _)| next_key.starts_with(prefix))
+            .cloned()
     }
 }

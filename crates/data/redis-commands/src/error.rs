@@ -20,8 +20,9 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Error {
     /// The options do not fit the command.
     pub const SYNTAX: Error = Error::Reply(Cow::Borrowed("ERR syntax error"));
-    pub(crate) const WRONG_TYPE: Error =
-        Error::Reply(Cow::Borrowed("WRONGTYPE Operation against a key holding the wrong kind of value"));
+    pub(crate) const WRONG_TYPE: Error = Error::Reply(Cow::Borrowed(
+        "WRONGTYPE Operation against a key holding the wrong kind of value",
+    ));
 
     /// Creates an error with the code ERR.
     pub fn new(message: impl Display) -> Error {

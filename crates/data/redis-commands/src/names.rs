@@ -38,11 +38,23 @@ pub fn database_of(prefix: &[u8]) -> Option<i64> {
 
 /// Returns the prefix after a SELECT. One user's Redis, and the whole keyspace, have only database 0.
 pub fn select(prefix: &Bytes, index: &[u8]) -> Result<Bytes> {
-    let (index, is_numbered) =
-        (arguments::within(index, i32::MIN.into(), i32::MAX.into())?, database_of(prefix).is_some());
-    ensure(index == 0 || !prefix.is_empty(), "SELECT is not allowed in cluster mode")?;
-    ensure(index == 0 || is_numbered && (0..DATABASES).contains(&index), "DB index is out of range")?;
-    Ok(if is_numbered { database_prefix(index) } else { prefix.clone() })
+    let (index, is_numbered) = (
+        arguments::within(index, i32::MIN.into(), i32::MAX.into())?,
+        database_of(prefix).is_some(),
+    );
+    ensure(
+        index == 0 || !prefix.is_empty(),
+        "SELECT is not allowed in cluster mode",
+    )?;
+    ensure(
+        index == 0 || is_numbered && (0..DATABASES).contains(&index),
+        "DB index is out of range",
+    )?;
+    Ok(if is_numbered {
+        database_prefix(index)
+    } else {
+        prefix.clone()
+    })
 }
 
 /// Returns a key as it is stored.

@@ -7,13 +7,19 @@ const STEPS_BETWEEN_CHECKS: usize = 16 << 10;
 
 /// Returns an upper bound on the steps of [`matches()`].
 pub fn cost(pattern: &[u8], text: &[u8]) -> usize {
-    let after_star = pattern.iter().position(|byte| *byte == b'*').map_or(0, |star| pattern.len() - star - 1);
+    let after_star = pattern
+        .iter()
+        .position(|byte| *byte == b'*')
+        .map_or(0, |star| pattern.len() - star - 1);
     pattern.len() + after_star * text.len()
 }
 
 /// Returns what every matching text begins with.
 pub fn literal_prefix(pattern: &[u8]) -> &[u8] {
-    &pattern[..pattern.iter().position(|byte| b"*?[\\".contains(byte)).unwrap_or(pattern.len())]
+    &pattern[..pattern
+        .iter()
+        .position(|byte| b"*?[\\".contains(byte))
+        .unwrap_or(pattern.len())]
 }
 
 /// Whether the whole text matches.
@@ -40,7 +46,9 @@ pub(crate) fn try_matches<E>(
         } else if let Some(more) = take(pattern, *byte) {
             (pattern, text) = (more, rest);
         } else {
-            let Some(resumed) = after_star else { return Ok(false) };
+            let Some(resumed) = after_star else {
+                return Ok(false);
+            };
             (pattern, text) = resumed;
             after_star = text.get(1..).map(|rest| (pattern, rest));
 
@@ -61,7 +69,9 @@ fn take(pattern: &[u8], byte: u8) -> Option<&[u8]> {
         [b'?', rest @ ..] => return Some(rest),
         [b'[', b'^', set @ ..] => (set, true),
         [b'[', set @ ..] => (set, false),
-        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => return (*literal == byte).then_some(rest),
+        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => {
+            return (*literal == byte).then_some(rest);
+        }
     };
     let mut is_member = false;
     loop {

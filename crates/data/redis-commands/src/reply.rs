@@ -64,7 +64,13 @@ pub(crate) fn write_bulk(out: &mut Vec<u8>, kind: u8, bytes: &[u8]) {
 
 fn write_line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
     out.push(kind);
-    out.extend(text.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte }));
+    out.extend(text.iter().map(|byte| {
+        if matches!(byte, b'\r' | b'\n') {
+            b' '
+        } else {
+            *byte
+        }
+    }));
     out.extend_from_slice(b"\r\n");
 }
 
@@ -86,7 +92,10 @@ impl Reply {
 
     /// Creates the reply to TIME: seconds and microseconds.
     pub fn time(now_ms: u64) -> Reply {
-        Reply::pair((now_ms / 1000).to_string(), (now_ms % 1000 * 1000).to_string())
+        Reply::pair(
+            (now_ms / 1000).to_string(),
+            (now_ms % 1000 * 1000).to_string(),
+        )
     }
 
     /// Creates an array.
@@ -101,7 +110,12 @@ impl Reply {
 
     /// Creates a map with fixed keys.
     pub fn record(fields: Vec<(&'static str, Reply)>) -> Reply {
-        Reply::Map(fields.into_iter().flat_map(|(name, value)| [name.into(), value]).collect())
+        Reply::Map(
+            fields
+                .into_iter()
+                .flat_map(|(name, value)| [name.into(), value])
+                .collect(),
+        )
     }
 
     /// Appends the reply in RESP.
@@ -113,14 +127,26 @@ impl Reply {
             (Reply::Status(text), _) => write_line(out, b'+', text),
             (Reply::Error(text), _) => write_line(out, b'-', text.as_bytes()),
             (Reply::Integer(number), _) => write_header(out, b':', *number),
-            (Reply::Boolean(is_true), true) => write_line(out, b'#', if *is_true { b"t" } else { b"f" }),
+            (Reply::Boolean(is_true), true) => {
+                write_line(out, b'#', if *is_true { b"t" } else { b"f" })
+            }
             (Reply::Boolean(is_true), false) => write_header(out, b':', (*is_true).into()),
             (Reply::Double(digits), true) => write_line(out, b',', digits),
             (Reply::BigNumber(digits), true) => write_line(out, b'(', digits),
-            (Reply::Bulk(bytes) | Reply::Double(bytes) | Reply::BigNumber(bytes), _) => write_bulk(out, b'$', bytes),
+            (Reply::Bulk(bytes) | Reply::Double(bytes) | Reply::BigNumber(bytes), _) => {
+                write_bulk(out, b'$', bytes)
+            }
             (Reply::Verbatim(text), true) => write_bulk(out, b'=', text),
-            (Reply::Verbatim(text), false) => write_bulk(out, b'$', text.get(4..).unwrap_or_default()),
-            (Reply::Array(elements) | Reply::Set(elements) | Reply::Map(elements) | Reply::Push(elements), _) => {
+            (Reply::Verbatim(text), false) => {
+                write_bulk(out, b'$', text.get(4..).unwrap_or_default())
+            }
+            (
+                Reply::Array(elements)
+                | Reply::Set(elements)
+                | Reply::Map(elements)
+                | Reply::Push(elements),
+                _,
+            ) => {
                 let (kind, width) = match (self, resp3) {
                     (Reply::Set(_), true) => (b'~', 1),
                     (Reply::Map(_), true) => (b'%', 2),
@@ -128,7 +154,9 @@ impl Reply {
                     _ => (b'*', 1),
                 };
                 write_header(out, kind, elements.len() as i64 / width);
-                elements.iter().for_each(|element| element.encode(resp3, out));
+                elements
+                    .iter()
+                    .for_each(|element| element.encode(resp3, out));
             }
         }
     }
@@ -158,7 +186,10 @@ impl Reply {
     /// Returns the elements of an array, a set, a map or a push. Other replies have none.
     pub fn elements(&self) -> &[Reply] {
         match self {
-            Reply::Array(elements) | Reply::Set(elements) | Reply::Map(elements) | Reply::Push(elements) => elements,
+            Reply::Array(elements)
+            | Reply::Set(elements)
+            | Reply::Map(elements)
+            | Reply::Push(elements) => elements,
             _ => &[],
         }
     }
@@ -175,15 +206,21 @@ impl Reply {
 
 fn decode(input: &mut Bytes, depth_left: usize) -> Option<Reply> {
     let take = |input: &mut Bytes, length: usize| {
-        let taken = input.get(length..)?.starts_with(b"\r\n").then(|| input.split_to(length))?;
+        let taken = input
+            .get(length..)?
+            .starts_with(b"\r\n")
+            .then(|| input.split_to(length))?;
         input.advance(2);
         Some(taken)
     };
     let kind = input.try_get_u8().ok()?;
     let line = take(input, input.iter().position(|byte| *byte == b'\r')?)?;
     let length = || usize::try_from(parse_integer(&line)?).ok();
-    let mut elements =
-        |width: usize| (0..length()? * width).map(|_| decode(input, depth_left.checked_sub(1)?)).collect::<Option<_>>();
+    let mut elements = |width: usize| {
+        (0..length()? * width)
+            .map(|_| decode(input, depth_left.checked_sub(1)?))
+            .collect::<Option<_>>()
+    };
     Some(match (kind, &line[..]) {
         (b'_', _) | (b'$', b"-1") => Reply::Null,
         (b'*', b"-1") => Reply::NullArray,

@@ -22,7 +22,9 @@ fn malformed<T>(problem: impl std::fmt::Display) -> Result<T> {
 /// Appends a command.
 pub fn encode(words: &[impl AsRef<[u8]>], out: &mut Vec<u8>) {
     write_header(out, b'*', words.len() as i64);
-    words.iter().for_each(|word| write_bulk(out, b'$', word.as_ref()));
+    words
+        .iter()
+        .for_each(|word| write_bulk(out, b'$', word.as_ref()));
 }
 
 /// Returns a command in RESP.
@@ -47,7 +49,10 @@ impl Framer {
     /// Redis's protocol errors, after which the connection must be closed.
     pub fn frame(&mut self, input: &[u8], bytes_max: usize) -> Result<Option<usize>> {
         if input.first() != Some(&b'*') {
-            let end = input[self.length..].iter().position(|byte| *byte == b'\n').map(|end| self.length + end + 1);
+            let end = input[self.length..]
+                .iter()
+                .position(|byte| *byte == b'\n')
+                .map(|end| self.length + end + 1);
             self.length = if end.is_some() { 0 } else { input.len() };
             return if end.unwrap_or(input.len()) > LINE_BYTES_MAX.min(bytes_max) {
                 malformed("too big inline request")
@@ -63,13 +68,16 @@ impl Framer {
                 }
                 _ => {}
             }
-            let Some((number, header_bytes)) = header(rest) else { break };
+            let Some((number, header_bytes)) = header(rest) else {
+                break;
+            };
             (self.arguments_left, self.length) = match (self.arguments_left, number) {
                 (None, Some(count @ ..=ARGUMENTS_MAX)) => (Some(count), header_bytes),
                 (None, _) => return malformed("invalid multibulk length"),
-                (Some(left), Some(bytes @ 0..=BULK_BYTES_MAX)) => {
-                    (Some(left - 1), self.length + header_bytes + bytes as usize + 2)
-                }
+                (Some(left), Some(bytes @ 0..=BULK_BYTES_MAX)) => (
+                    Some(left - 1),
+                    self.length + header_bytes + bytes as usize + 2,
+                ),
                 (Some(_), _) => return malformed("invalid bulk length"),
             };
             if self.length > bytes_max {
@@ -85,8 +93,18 @@ impl Framer {
 
 /// Returns the number in a header, if it is one, and the header's length; `None` if it is incomplete.
 fn header(input: &[u8]) -> Option<(Option<i64>, usize)> {
-    match input.iter().take(HEADER_BYTES_MAX).position(|byte| *byte == b'\n') {
-        Some(end) => Some((input.get(1..end)?.strip_suffix(b"\r").and_then(parse_integer), end + 1)),
+    match input
+        .iter()
+        .take(HEADER_BYTES_MAX)
+        .position(|byte| *byte == b'\n')
+    {
+        Some(end) => Some((
+            input
+                .get(1..end)?
+                .strip_suffix(b"\r")
+                .and_then(parse_integer),
+            end + 1,
+        )),
         None => (input.len() >= HEADER_BYTES_MAX).then_some((None, 0)),
     }
 }
@@ -121,9 +139,13 @@ pub(crate) fn announced_words(requests: &[u8]) -> usize {
 /// # Errors
 /// If it is malformed, incomplete or empty.
 pub fn take(requests: &mut Bytes) -> Result<Vec<Bytes>> {
-    let words =
-        Framer::default().frame(requests, usize::MAX)?.map(|length| words(&requests.split_to(length))).transpose()?;
-    words.filter(|words| !words.is_empty()).map_or_else(|| malformed("the command is empty or incomplete"), Ok)
+    let words = Framer::default()
+        .frame(requests, usize::MAX)?
+        .map(|length| words(&requests.split_to(length)))
+        .transpose()?;
+    words
+        .filter(|words| !words.is_empty())
+        .map_or_else(|| malformed("the command is empty or incomplete"), Ok)
 }
 
 fn inline_words(mut line: &[u8]) -> Option<Vec<Bytes>> {
@@ -141,17 +163,27 @@ fn inline_words(mut line: &[u8]) -> Option<Vec<Bytes>> {
                     continue;
                 }
                 (Some(opening), [closing, rest @ ..]) if opening == *closing => {
-                    line = rest.first().is_none_or(u8::is_ascii_whitespace).then_some(rest)?;
+                    line = rest
+                        .first()
+                        .is_none_or(u8::is_ascii_whitespace)
+                        .then_some(rest)?;
                     break;
                 }
-                (Some(b'"'), [b'\\', b'x', high, low, rest @ ..]) if digit(high).and(digit(low)).is_some() => {
+                (Some(b'"'), [b'\\', b'x', high, low, rest @ ..])
+                    if digit(high).and(digit(low)).is_some() =>
+                {
                     (digit(high)? * 16 + digit(low)?, rest)
                 }
                 (Some(b'"'), [b'\\', letter, rest @ ..]) => (
-                    b"nrtba".iter().position(|known| known == letter).map_or(*letter, |index| b"\n\r\t\x08\x07"[index]),
+                    b"nrtba"
+                        .iter()
+                        .position(|known| known == letter)
+                        .map_or(*letter, |index| b"\n\r\t\x08\x07"[index]),
                     rest,
                 ),
-                (Some(b'\''), [b'\\', byte @ b'\'', rest @ ..]) | (_, [byte, rest @ ..]) => (*byte, rest),
+                (Some(b'\''), [b'\\', byte @ b'\'', rest @ ..]) | (_, [byte, rest @ ..]) => {
+                    (*byte, rest)
+                }
             };
             word.push(byte);
             line = rest;
@@ -165,8 +197,9 @@ fn inline_words(mut line: &[u8]) -> Option<Vec<Bytes>> {
 #[doc(hidden)]
 pub fn fuzz(input: &[u8]) {
     let (mut framer, limit) = (Framer::default(), 1 << 12);
-    let in_pieces =
-        (0..=input.len()).map(|end| framer.frame(&input[..end], limit).ok()).find(|found| *found != Some(None));
+    let in_pieces = (0..=input.len())
+        .map(|end| framer.frame(&input[..end], limit).ok())
+        .find(|found| *found != Some(None));
     let whole = Framer::default().frame(input, limit).ok();
     assert_eq!(in_pieces.unwrap_or(Some(None)), whole);
     let mut input = Bytes::copy_from_slice(input);

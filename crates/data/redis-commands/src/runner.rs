@@ -7,7 +7,9 @@ use cirrus_kv::{KeyScope, Savepoint, Transaction};
 use cirrus_proto::internal::v1::Table;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::routing::routing_key;
-use cirrus_proto::v1::{RedisExecuteRequest, RedisExecuteResponse, RedisResult, RedisScript, RedisUnit};
+use cirrus_proto::v1::{
+    RedisExecuteRequest, RedisExecuteResponse, RedisResult, RedisScript, RedisUnit,
+};
 use cirrus_proto::{Failure, Reason};
 
 use crate::context::ELEMENT_WORK;
@@ -164,11 +166,24 @@ impl<S: Scripts> Runner<S> {
         pace: Pace,
         supervisor: &dyn ScriptSupervisor,
     ) -> std::result::Result<RedisExecuteResponse, Failure> {
-        let prefix = request.key.slice(..if request.within_user { routing_key(&request.key).len() + 2 } else { 0 });
-        let work_max =
-            if pace != Pace::Patient { WORK_TARGET } else { tx.limits().write_set_bytes * WORK_PER_WRITTEN_BYTE };
-        let (mut results, mut work, mut reply_bytes, start) =
-            (Vec::with_capacity(request.units.len()), 0, 0, tx.savepoint());
+        let prefix = request.key.slice(
+            ..if request.within_user {
+                routing_key(&request.key).len() + 2
+            } else {
+                0
+            },
+        );
+        let work_max = if pace != Pace::Patient {
+            WORK_TARGET
+        } else {
+            tx.limits().write_set_bytes * WORK_PER_WRITTEN_BYTE
+        };
+        let (mut results, mut work, mut reply_bytes, start) = (
+            Vec::with_capacity(request.units.len()),
+            0,
+            0,
+            tx.savepoint(),
+        );
         let clock = &RequestClock::default();
         clock.allow(SHARED_THREAD_TIME);
         for unit in &request.units {
@@ -177,15 +192,27 @@ impl<S: Scripts> Runner<S> {
             }
             let (before, is_first) = (tx.savepoint(), results.is_empty());
             let mut cx = Context::new(tx, scope, work_max).with_time_limit(clock);
-            (cx.prefix, cx.resp3, cx.cursors) = (prefix.clone(), unit.resp3, Some(&mut self.cursors));
+            (cx.prefix, cx.resp3, cx.cursors) =
+                (prefix.clone(), unit.resp3, Some(&mut self.cursors));
             let scripts = (pace == Pace::Patient).then_some(&mut self.scripts as &mut dyn Scripts);
-            let outcome = Unit { request, unit, scope, scripts, supervisor, missing: &mut self.missing, clock, start }
-                .run(&mut cx);
+            let outcome = Unit {
+                request,
+                unit,
+                scope,
+                scripts,
+                supervisor,
+                missing: &mut self.missing,
+                clock,
+                start,
+            }
+            .run(&mut cx);
             work = cx.work.get().saturating_add(work);
             let result = match outcome.inspect_err(|_| tx.rollback_to(before)) {
                 Ok(result) => result,
                 Err(Error::Failure(failure)) => match failure.reason {
-                    _ if pace == Pace::Read || tx.scheduling().needs_own_thread() => return Err(*failure),
+                    _ if pace == Pace::Read || tx.scheduling().needs_own_thread() => {
+                        return Err(*failure);
+                    }
                     Reason::Internal | Reason::NotReady => return Err(*failure),
                     // Earlier units must not make it fail, so it begins the next request.
                     Reason::WriteSetTooLarge | Reason::ConditionFailed if !is_first => break,
@@ -195,13 +222,18 @@ impl<S: Scripts> Runner<S> {
             };
             reply_bytes += result.replies.iter().map(Bytes::len).sum::<usize>();
             results.push(result);
-            if work >= WORK_TARGET || reply_bytes + tx.write_set_bytes() >= BYTES_TARGET || clock.used() >= TIME_TARGET
+            if work >= WORK_TARGET
+                || reply_bytes + tx.write_set_bytes() >= BYTES_TARGET
+                || clock.used() >= TIME_TARGET
             {
                 break;
             }
         }
         if pace == Pace::Read && !self.missing.is_empty() {
-            return Err(Failure::new(Reason::ConditionFailed, "only the executor can watch a missing key"));
+            return Err(Failure::new(
+                Reason::ConditionFailed,
+                "only the executor can watch a missing key",
+            ));
         }
         Ok(RedisExecuteResponse { results })
     }
@@ -224,13 +256,23 @@ fn script_id(spec: &Spec, words: &[Bytes]) -> Option<Vec<u8>> {
 
 fn check_reply_bytes(bytes: usize, limits: &Limits) -> Result<()> {
     if bytes > limits.call_reply_bytes {
-        return Err(Failure::too_large(Reason::ResultTooLarge, "reply", bytes, limits.call_reply_bytes).into());
+        return Err(Failure::too_large(
+            Reason::ResultTooLarge,
+            "reply",
+            bytes,
+            limits.call_reply_bytes,
+        )
+        .into());
     }
     Ok(())
 }
 
 fn aborted(reply: &Reply, unit: &RedisUnit) -> RedisResult {
-    RedisResult { replies: vec![reply.to_bytes(unit.resp3)], is_aborted: true, wait: None }
+    RedisResult {
+        replies: vec![reply.to_bytes(unit.resp3)],
+        is_aborted: true,
+        wait: None,
+    }
 }
 
 impl Unit<'_> {
@@ -245,7 +287,8 @@ impl Unit<'_> {
                 return Ok(aborted(&Reply::NullArray, self.unit));
             }
         }
-        let (mut commands, mut replies, mut bytes) = (self.unit.commands.clone(), Vec::with_capacity(1), 0);
+        let (mut commands, mut replies, mut bytes) =
+            (self.unit.commands.clone(), Vec::with_capacity(1), 0);
         while !commands.is_empty() {
             // Splitting is work beside the command's own, and cannot be stopped. Counted in advance, it runs on the clock, and a long
             // one never on a shared thread.
@@ -264,20 +307,27 @@ impl Unit<'_> {
             check_reply_bytes(bytes, cx.tx.limits())?;
             replies.push(reply);
         }
-        Ok(RedisResult { replies, is_aborted: false, wait: cx.wait.take() })
+        Ok(RedisResult {
+            replies,
+            is_aborted: false,
+            wait: cx.wait.take(),
+        })
     }
 
     fn command(&mut self, cx: &mut Context<'_, '_>, words: &[Bytes]) -> Result<Reply> {
         cx.wait = None;
         let spec = table::find(words)?;
         match (spec.kind, &mut self.scripts) {
-            (Kind::Write, _) if self.request.needs_no_space => {
-                Err(Failure::invalid_field("needs_no_space", format!("{} needs space", spec.name)).into())
-            }
+            (Kind::Write, _) if self.request.needs_no_space => Err(Failure::invalid_field(
+                "needs_no_space",
+                format!("{} needs space", spec.name),
+            )
+            .into()),
             _ if spec.is_callable() => cx.call(spec, words),
-            (Kind::Local, _) => {
-                crate::fail(format!("'{}' needs a connection to the port for Redis's clients", spec.name))
-            }
+            (Kind::Local, _) => crate::fail(format!(
+                "'{}' needs a connection to the port for Redis's clients",
+                spec.name
+            )),
             _ if spec.name == "watch" => words[1..]
                 .iter()
                 .map(|key| self.token(cx, &cx.stored_key(key)))
@@ -295,12 +345,20 @@ impl Unit<'_> {
                     None => cx.prefix.clone(),
                 };
                 self.scope.check_scripts(&key)?;
-                let script_time = Duration::from_millis(cx.tx.limits().call_cpu_ms * SCRIPT_CPU_FACTOR);
-                self.clock.raise_limit(unit_time(cx.tx.limits()) + script_time);
+                let script_time =
+                    Duration::from_millis(cx.tx.limits().call_cpu_ms * SCRIPT_CPU_FACTOR);
+                self.clock
+                    .raise_limit(unit_time(cx.tx.limits()) + script_time);
                 let prefix = cx.prefix.clone();
                 let mut outcome = None;
                 let mut run = || {
-                    outcome = Some(scripts.run(cx, self.scope.script_owner(), spec, words, &self.request.scripts));
+                    outcome = Some(scripts.run(
+                        cx,
+                        self.scope.script_owner(),
+                        spec,
+                        words,
+                        &self.request.scripts,
+                    ));
                 };
                 match script_id(spec, words) {
                     Some(script) => self.supervisor.supervise(&script, &mut run)?,
@@ -319,8 +377,16 @@ impl Unit<'_> {
         }
         // The tokens learn of this request's writes only when it has ended.
         cx.spend(cx.tx.write_set_bytes() / 16)?;
-        if cx.tx.written_after(self.start, Table::Data).any(|(written, _)| written == key) {
-            return Err(Failure::new(Reason::ConditionFailed, "a unit cannot watch a key that it has deleted").into());
+        if cx
+            .tx
+            .written_after(self.start, Table::Data)
+            .any(|(written, _)| written == key)
+        {
+            return Err(Failure::new(
+                Reason::ConditionFailed,
+                "a unit cannot watch a key that it has deleted",
+            )
+            .into());
         }
         Ok(self.missing.token(key))
     }

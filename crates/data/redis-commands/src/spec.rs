@@ -58,20 +58,34 @@ pub enum Keys {
 impl Spec {
     /// Returns a command's keys, as far as it is well-formed. Those in options, as after STORE, are left out.
     pub fn keys_of<'a>(&self, words: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
-        let counted = |at: usize| (at + 1, parse_integer(&words[at]).map_or(0, |count| count.max(0) as usize), 1);
+        let counted = |at: usize| {
+            (
+                at + 1,
+                parse_integer(&words[at]).map_or(0, |count| count.max(0) as usize),
+                1,
+            )
+        };
         let (first, count, step) = match self.keys {
             Keys::None => (0, 0, 1),
-            Keys::Range(first, last, step) => (first, last.rem_euclid(words.len() as isize) as usize + 1 - first, step),
+            Keys::Range(first, last, step) => (
+                first,
+                last.rem_euclid(words.len() as isize) as usize + 1 - first,
+                step,
+            ),
             Keys::Counted(at) => counted(at),
             Keys::Store => counted(2),
             Keys::Streams => {
                 let from = if is(&words[1], "group") { 4 } else { 1 };
-                let first = (from..words.len()).find(|at| is(&words[*at], "streams")).map_or(words.len(), |at| at + 1);
+                let first = (from..words.len())
+                    .find(|at| is(&words[*at], "streams"))
+                    .map_or(words.len(), |at| at + 1);
                 (first, (words.len() - first) / 2, 1)
             }
         };
         let destination = words.get(1).filter(|_| self.keys == Keys::Store);
-        destination.into_iter().chain(words[first..].iter().take(count).step_by(step))
+        destination
+            .into_iter()
+            .chain(words[first..].iter().take(count).step_by(step))
     }
 
     /// Whether scripts and procedures can call it.

@@ -315,8 +315,14 @@ table! {
 
 /// `None` stands for a command with subcommands.
 static BY_NAME: LazyLock<HashMap<&'static [u8], Option<&'static Spec>>> = LazyLock::new(|| {
-    let containers = COMMANDS.iter().filter_map(|spec| Some((spec.name.split_once('|')?.0.as_bytes(), None)));
-    COMMANDS.iter().map(|spec| (spec.name.as_bytes(), Some(spec))).chain(containers).collect()
+    let containers = COMMANDS
+        .iter()
+        .filter_map(|spec| Some((spec.name.split_once('|')?.0.as_bytes(), None)));
+    COMMANDS
+        .iter()
+        .map(|spec| (spec.name.as_bytes(), Some(spec)))
+        .chain(containers)
+        .collect()
 });
 
 /// Finds a command's row, and checks the number of its words, which must not be 0.
@@ -326,31 +332,48 @@ static BY_NAME: LazyLock<HashMap<&'static [u8], Option<&'static Spec>>> = LazyLo
 pub fn find(words: &[Bytes]) -> Result<&'static Spec> {
     let mut buffer = [0; 32];
     let name = &mut buffer[..words[0].len().min(32)];
-    name.iter_mut().zip(&words[0][..]).for_each(|(lower, byte)| *lower = byte.to_ascii_lowercase());
-    let spec = match (BY_NAME.get(&*name).filter(|_| !name.contains(&b'|')), words.get(1)) {
+    name.iter_mut()
+        .zip(&words[0][..])
+        .for_each(|(lower, byte)| *lower = byte.to_ascii_lowercase());
+    let spec = match (
+        BY_NAME.get(&*name).filter(|_| !name.contains(&b'|')),
+        words.get(1),
+    ) {
         (Some(Some(spec)), _) => *spec,
-        (Some(None), None) => {
-            COMMANDS.iter().find(|spec| spec.name.as_bytes() == name).ok_or_else(|| Error::arity(&lower(name)))?
-        }
-        (Some(None), Some(second)) => match BY_NAME.get(format!("{}|{}", lower(name), lower(second)).as_bytes()) {
-            Some(Some(spec)) => *spec,
-            _ => {
-                return fail(format!(
-                    "unknown subcommand '{}'. Try {} HELP.",
-                    shown(second),
-                    shown(name).to_uppercase()
-                ));
+        (Some(None), None) => COMMANDS
+            .iter()
+            .find(|spec| spec.name.as_bytes() == name)
+            .ok_or_else(|| Error::arity(&lower(name)))?,
+        (Some(None), Some(second)) => {
+            match BY_NAME.get(format!("{}|{}", lower(name), lower(second)).as_bytes()) {
+                Some(Some(spec)) => *spec,
+                _ => {
+                    return fail(format!(
+                        "unknown subcommand '{}'. Try {} HELP.",
+                        shown(second),
+                        shown(name).to_uppercase()
+                    ));
+                }
             }
-        },
+        }
         (None, _) => {
             let mut listed = String::new();
             for word in &words[1..] {
-                let Some(room @ 1..) = 128usize.checked_sub(listed.len()) else { break };
+                let Some(room @ 1..) = 128usize.checked_sub(listed.len()) else {
+                    break;
+                };
                 listed += &format!("'{:.room$}' ", shown(word));
             }
-            return fail(format!("unknown command '{}', with args beginning with: {listed}", shown(&words[0])));
+            return fail(format!(
+                "unknown command '{}', with args beginning with: {listed}",
+                shown(&words[0])
+            ));
         }
     };
     let count = words.len() as i64;
-    if count == spec.arity || spec.arity < 0 && count >= -spec.arity { Ok(spec) } else { Err(Error::arity(spec.name)) }
+    if count == spec.arity || spec.arity < 0 && count >= -spec.arity {
+        Ok(spec)
+    } else {
+        Err(Error::arity(spec.name))
+    }
 }

@@ -61,15 +61,21 @@ impl RequestClock {
         self.work_since_reading.set(0);
 
         self.used.set(now.saturating_sub(first));
-        self.is_exceeded.set(self.used.get() > self.excused.get() + self.limit.get());
+        self.is_exceeded
+            .set(self.used.get() > self.excused.get() + self.limit.get());
     }
 
     #[cold]
     fn failure(&self) -> Failure {
-        let actual_ms = self.used.get().saturating_sub(self.excused.get()).as_millis();
+        let actual_ms = self
+            .used
+            .get()
+            .saturating_sub(self.excused.get())
+            .as_millis();
         let limit_ms = self.limit.get().as_millis();
         let message = format!(
-            "the request was stopped after {actual_ms} ms of CPU time, at the limit of {limit_ms} ms (see limits.call_cpu_ms)"
+            "the request was stopped after {actual_ms} ms of CPU time, at the limit of {limit_ms} \
+             ms (see limits.call_cpu_ms)"
         );
         Failure::new(Reason::ResultTooLarge, message)
             .with("field", "cpu_ms")
@@ -80,12 +86,19 @@ impl RequestClock {
 
 impl TimeLimit for RequestClock {
     fn check(&self, work: usize) -> Result<(), Failure> {
-        let work = self.work_since_reading.get().saturating_add(work.max(STEP_WORK_MIN));
+        let work = self
+            .work_since_reading
+            .get()
+            .saturating_add(work.max(STEP_WORK_MIN));
         self.work_since_reading.set(work);
         if work >= WORK_BETWEEN_READINGS {
             self.read();
         }
-        if self.is_exceeded.get() { Err(self.failure()) } else { Ok(()) }
+        if self.is_exceeded.get() {
+            Err(self.failure())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -101,7 +114,10 @@ mod tests {
 
         let began = threads::cpu_time();
         while clock.check(0).is_ok() {
-            assert!(threads::cpu_time() - began < Duration::from_secs(10), "never stopped");
+            assert!(
+                threads::cpu_time() - began < Duration::from_secs(10),
+                "never stopped"
+            );
         }
         assert!(threads::cpu_time() - began >= limit);
         assert!(clock.check(0).is_err());

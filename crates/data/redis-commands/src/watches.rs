@@ -29,8 +29,18 @@ impl MissingKeys {
 
     pub(crate) fn token(&mut self, key: &[u8]) -> i64 {
         let hash = self.hasher.hash_one(key);
-        let token = self.tokens.get(hash).copied().unwrap_or_else(|| rand::random_range(i64::MIN..0));
-        self.tokens.insert(Tenant::of_user(routing_key(key)), hash, token, 1, self.now_ms);
+        let token = self
+            .tokens
+            .get(hash)
+            .copied()
+            .unwrap_or_else(|| rand::random_range(i64::MIN..0));
+        self.tokens.insert(
+            Tenant::of_user(routing_key(key)),
+            hash,
+            token,
+            1,
+            self.now_ms,
+        );
         token
     }
 

@@ -23,24 +23,43 @@ struct Shard {
 
 impl Shard {
     fn new(page_bytes: usize) -> Shard {
-        let limits = SqlLimits { page_bytes, cpu_ms: 60_000, ..SqlLimits::DEFAULT };
+        let limits = SqlLimits {
+            page_bytes,
+            cpu_ms: 60_000,
+            ..SqlLimits::DEFAULT
+        };
         let databases = Databases::new(limits).unwrap();
-        Shard { state: MemoryView::new(), databases, id: DatabaseId::new(0, "user:1234567", "addrbook") }
+        Shard {
+            state: MemoryView::new(),
+            databases,
+            id: DatabaseId::new(0, "user:1234567", "addrbook"),
+        }
     }
 
     /// Executes a statement. Returns the size of its effects' keys and values, and the number of effects.
     fn execute(&mut self, statement: Statement) -> (usize, usize) {
-        let limits = Limits { write_set_bytes: 1 << 30, ..Limits::DEFAULT };
+        let limits = Limits {
+            write_set_bytes: 1 << 30,
+            ..Limits::DEFAULT
+        };
         let mut transaction = Transaction::new(&self.state, ShardHead::default(), &limits);
-        self.databases.execute(&mut transaction, Request::new(&self.id, &[statement])).unwrap();
+        self.databases
+            .execute(&mut transaction, Request::new(&self.id, &[statement]))
+            .unwrap();
         let (effects, _) = transaction.finish();
         self.state.apply(&effects);
         (effects.iter().map(bytes).sum(), effects.len())
     }
 
     fn insert(&mut self, n: i64) -> (usize, usize) {
-        let cells = [Cell::Integer(n % 5), Cell::Text(format!("someone.{n}@mail.example.org"))];
-        self.execute(Statement::with_parameters("INSERT INTO addrbook(gid, addr, freq) VALUES (?, ?, 0)", cells))
+        let cells = [
+            Cell::Integer(n % 5),
+            Cell::Text(format!("someone.{n}@mail.example.org")),
+        ];
+        self.execute(Statement::with_parameters(
+            "INSERT INTO addrbook(gid, addr, freq) VALUES (?, ?, 0)",
+            cells,
+        ))
     }
 }
 
@@ -88,10 +107,19 @@ fn main() {
             };
             (0..20).map(|_| round()).fold(f64::INFINITY, f64::min)
         };
-        let select = [Statement::with_parameters("SELECT * FROM addrbook WHERE id = ?", [Cell::Integer(7)])];
+        let select = [Statement::with_parameters(
+            "SELECT * FROM addrbook WHERE id = ?",
+            [Cell::Integer(7)],
+        )];
         let query = |shard: &mut Shard| {
-            let Shard { state, databases, id } = shard;
-            databases.query(state, 0, Request::new(id, &select)).unwrap();
+            let Shard {
+                state,
+                databases,
+                id,
+            } = shard;
+            databases
+                .query(state, 0, Request::new(id, &select))
+                .unwrap();
         };
         let insert_us = time(&mut shard, &mut |shard, n| _ = shard.insert(n));
         let select_us = time(&mut shard, &mut |shard, _| query(shard));
@@ -107,7 +135,8 @@ fn main() {
         let large: usize = (0..100).map(|n| shard.insert(100_000 + n).0).sum();
         let large_us = time(&mut shard, &mut |shard, n| _ = shard.insert(n));
         println!(
-            "{page_bytes:>6} {empty:>9} {full:>9} {keys:>6} {:>10} {insert_us:>10.1} {select_us:>11.1} {cold_us:>10.1} {:>10} {large_us:>10.1} {held_bytes:>10}",
+            "{page_bytes:>6} {empty:>9} {full:>9} {keys:>6} {:>10} {insert_us:>10.1} \
+             {select_us:>11.1} {cold_us:>10.1} {:>10} {large_us:>10.1} {held_bytes:>10}",
             inserted / 50,
             large / 100
         );

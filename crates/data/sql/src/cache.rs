@@ -28,7 +28,12 @@ pub(crate) struct OpenDatabases {
 impl OpenDatabases {
     pub(crate) fn new(count_max: usize, bytes_max: usize) -> Self {
         let bytes_max = i64::try_from(bytes_max).unwrap_or(i64::MAX);
-        OpenDatabases { open: LinkedHashMap::new(), held_bytes: 0, count_max, bytes_max }
+        OpenDatabases {
+            open: LinkedHashMap::new(),
+            held_bytes: 0,
+            count_max,
+            bytes_max,
+        }
     }
 
     /// Removes a database from the cache, and returns it if it has this generation. Otherwise closes it.
@@ -45,7 +50,9 @@ impl OpenDatabases {
             self.held_bytes -= older.held_bytes;
         }
         while self.open.len() > self.count_max || self.held_bytes > self.bytes_max {
-            let Some((_, closed)) = self.open.pop_front() else { break };
+            let Some((_, closed)) = self.open.pop_front() else {
+                break;
+            };
             self.held_bytes -= closed.held_bytes;
         }
     }
@@ -76,7 +83,11 @@ mod tests {
     use super::*;
 
     fn open(generation: u64, held_bytes: i64) -> Open {
-        Open { connection: rusqlite::Connection::open_in_memory().unwrap().into(), generation, held_bytes }
+        Open {
+            connection: rusqlite::Connection::open_in_memory().unwrap().into(),
+            generation,
+            held_bytes,
+        }
     }
 
     fn id(number: u32) -> DatabaseId {
@@ -98,9 +109,17 @@ mod tests {
         assert!(databases.take(&id(0), 1).is_some() && databases.take(&id(2), 1).is_some());
 
         databases.put(&id(9), open(1, 990));
-        assert_eq!((databases.count(), databases.held_bytes()), (2, 1000), "only as many are closed as it takes");
+        assert_eq!(
+            (databases.count(), databases.held_bytes()),
+            (2, 1000),
+            "only as many are closed as it takes"
+        );
         databases.put(&id(10), open(1, 1001));
-        assert_eq!((databases.count(), databases.held_bytes()), (0, 0), "one that holds too much is not kept");
+        assert_eq!(
+            (databases.count(), databases.held_bytes()),
+            (0, 0),
+            "one that holds too much is not kept"
+        );
     }
 
     #[test]

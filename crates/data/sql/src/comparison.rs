@@ -22,20 +22,30 @@ impl Databases {
         let mut tables: BTreeMap<String, BTreeMap<u64, i64>> = BTreeMap::new();
         let hasher = RandomState::new();
         let names = [Statement::new(
-            "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\'",
+            "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite\\_%' \
+             ESCAPE '\\'",
         )];
-        for ((view, id), gain) in
-            [(present, -1), (restored, 1)].into_iter().filter_map(|(side, gain)| Some((side?, gain)))
+        for ((view, id), gain) in [(present, -1), (restored, 1)]
+            .into_iter()
+            .filter_map(|(side, gain)| Some((side?, gain)))
         {
-            for row in self.query(view, 0, Request::new(id, &names))?.into_iter().flat_map(|result| result.rows) {
-                let [Cell::Text(name)] = &row[..] else { continue };
+            for row in self
+                .query(view, 0, Request::new(id, &names))?
+                .into_iter()
+                .flat_map(|result| result.rows)
+            {
+                let [Cell::Text(name)] = &row[..] else {
+                    continue;
+                };
                 let (rows, all) = (
                     tables.entry(name.clone()).or_default(),
                     [Statement::new(format!("SELECT * FROM {}", quoted(name)))],
                 );
                 self.stream(view, 0, Request::new(id, &all), &mut |part| {
                     if let Part::Row(cells) = part {
-                        *rows.entry(hasher.hash_one(format!("{cells:?}"))).or_default() += gain;
+                        *rows
+                            .entry(hasher.hash_one(format!("{cells:?}")))
+                            .or_default() += gain;
                     }
                     ControlFlow::Continue(())
                 })?;
@@ -43,8 +53,16 @@ impl Databases {
         }
         let difference = |(table, rows): (String, BTreeMap<u64, i64>)| {
             let count = |sign: i64| rows.values().map(|gain| (gain * sign).max(0) as u64).sum();
-            TableDifference { table, rows_going: count(-1), rows_returning: count(1) }
+            TableDifference {
+                table,
+                rows_going: count(-1),
+                rows_returning: count(1),
+            }
         };
-        Ok(tables.into_iter().map(difference).filter(|table| table.rows_going + table.rows_returning > 0).collect())
+        Ok(tables
+            .into_iter()
+            .map(difference)
+            .filter(|table| table.rows_going + table.rows_returning > 0)
+            .collect())
     }
 }

@@ -26,7 +26,9 @@ use crate::sqlite::running::{Committed, Reads, Running, run};
 use crate::statement::{ResultSet, TakeParts};
 use crate::statistics::Statistics;
 use crate::storage::keys::{entry_key, page_prefix};
-use crate::storage::stored::{Stored, live_entry, new_entry, new_generation, not_found, size_bytes, store};
+use crate::storage::stored::{
+    Stored, live_entry, new_entry, new_generation, not_found, size_bytes, store,
+};
 
 /// The outcome of [`Databases::execute`].
 #[derive(Clone, Debug, PartialEq)]
@@ -80,7 +82,10 @@ impl Databases {
     pub fn new(limits: SqlLimits) -> Result<Databases, Failure> {
         crate::initialize()?;
         if !limits.page_bytes.is_power_of_two() || !(512..=65_536).contains(&limits.page_bytes) {
-            let problem = format!("must be a power of two from 512 to 65536, not {}", limits.page_bytes);
+            let problem = format!(
+                "must be a power of two from 512 to 65536, not {}",
+                limits.page_bytes
+            );
             return Err(Failure::invalid_field("page_bytes", problem));
         }
         let open = OpenDatabases::new(limits.open_databases, limits.open_bytes);
@@ -149,7 +154,11 @@ impl Databases {
 
     /// Returns the databases' statistics.
     pub fn statistics(&self) -> Statistics {
-        Statistics { open: self.open.count(), open_bytes: self.open.held_bytes(), ..self.counted }
+        Statistics {
+            open: self.open.count(),
+            open_bytes: self.open.held_bytes(),
+            ..self.counted
+        }
     }
 
     /// Closes a database whose stored pages are about to be replaced.
@@ -168,22 +177,30 @@ impl Databases {
     ///
     /// If this fails, nothing is written. The reason is one of `SQL_*`, `DATABASE_*`, `INVALID_FIELD`, `WRITE_SET_TOO_LARGE` or
     /// `SCHEMA_UPGRADE_FAILED`. After `SCHEMA_UPGRADE_FAILED`, call [`Databases::record_upgrade_failure`].
-    pub fn execute(&mut self, transaction: &mut Transaction<'_>, request: Request<'_>) -> Result<Executed, Failure> {
+    pub fn execute(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        request: Request<'_>,
+    ) -> Result<Executed, Failure> {
         self.spent = Spent::default();
         request.check(&self.limits)?;
         if request.staging == Staging::Request && request.is_vacuum() {
             return Err(self.defer(Staging::Request));
         }
         let before = live_entry(transaction, request.database)?;
-        self.write(transaction, before.as_ref(), request).map_err(|failure| {
-            let gets_more = before.is_some_and(|entry| self.limits.scaled_to(size_bytes(&entry)) != self.limits);
-            match failure.reason {
-                Reason::SqlTimeout | Reason::SqlMemory if gets_more && request.staging == Staging::Request => {
-                    self.defer(Staging::Request)
+        self.write(transaction, before.as_ref(), request)
+            .map_err(|failure| {
+                let gets_more = before
+                    .is_some_and(|entry| self.limits.scaled_to(size_bytes(&entry)) != self.limits);
+                match failure.reason {
+                    Reason::SqlTimeout | Reason::SqlMemory
+                        if gets_more && request.staging == Staging::Request =>
+                    {
+                        self.defer(Staging::Request)
+                    }
+                    _ => failure,
                 }
-                _ => failure,
-            }
-        })
+            })
     }
 
     fn write(
@@ -193,27 +210,53 @@ impl Databases {
         request: Request<'_>,
     ) -> Result<Executed, Failure> {
         let id = request.database;
-        let evaluated = self.evaluate(transaction, before, request, Access::Execute, transaction.now_ms())?;
-        let large = if evaluated.upgraded { Staging::Upgrade } else { Staging::Request };
+        let evaluated = self.evaluate(
+            transaction,
+            before,
+            request,
+            Access::Execute,
+            transaction.now_ms(),
+        )?;
+        let large = if evaluated.upgraded {
+            Staging::Upgrade
+        } else {
+            Staging::Request
+        };
         if large <= request.staging
-            && !evaluated.written.fits(id, &evaluated.entry, transaction.limits().write_set_bytes)
+            && !evaluated
+                .written
+                .fits(id, &evaluated.entry, transaction.limits().write_set_bytes)
         {
             return Err(self.defer(large));
         }
-        let (generation, stored) =
-            store(transaction, id, before, evaluated.entry, (&evaluated.written, evaluated.generation))?;
+        let (generation, stored) = store(
+            transaction,
+            id,
+            before,
+            evaluated.entry,
+            (&evaluated.written, evaluated.generation),
+        )?;
         self.count(stored, evaluated.upgraded);
         if let Some(open) = evaluated.open {
             self.open.put(id, Open { generation, ..open });
         }
-        Ok(Executed { results: evaluated.results, stored, upgraded: evaluated.upgraded })
+        Ok(Executed {
+            results: evaluated.results,
+            stored,
+            upgraded: evaluated.upgraded,
+        })
     }
 
     /// Runs read-only statements on committed state. `now_ms` is the time that `datetime('now')` returns. If the database has an older
     /// schema version, it is upgraded for this query only. If that fails, the query reads the old version.
     ///
     /// Fails like [`Databases::execute`], with `DATABASE_NOT_FOUND`, and with `SQL_READ_ONLY` if a statement writes.
-    pub fn query(&mut self, view: &dyn View, now_ms: u64, request: Request<'_>) -> Result<Vec<ResultSet>, Failure> {
+    pub fn query(
+        &mut self,
+        view: &dyn View,
+        now_ms: u64,
+        request: Request<'_>,
+    ) -> Result<Vec<ResultSet>, Failure> {
         self.query_over(&Committed(view), now_ms, request, None)
     }
 
@@ -227,7 +270,8 @@ impl Databases {
         request: Request<'_>,
         parts: &mut TakeParts<'_>,
     ) -> Result<(), Failure> {
-        self.query_over(&Committed(view), now_ms, request, Some(parts)).map(drop)
+        self.query_over(&Committed(view), now_ms, request, Some(parts))
+            .map(drop)
     }
 
     /// Like [`Databases::query`], but reads a transaction's view, including its own writes. Like [`Databases::execute`], it treats a
@@ -240,7 +284,14 @@ impl Databases {
         self.spent = Spent::default();
         request.check(&self.limits)?;
         let before = live_entry(transaction, request.database)?;
-        self.read(transaction, before.as_ref(), transaction.now_ms(), request, None, self.limits.cpu_ms)
+        self.read(
+            transaction,
+            before.as_ref(),
+            transaction.now_ms(),
+            request,
+            None,
+            self.limits.cpu_ms,
+        )
     }
 
     fn query_over(
@@ -256,12 +307,18 @@ impl Databases {
         if before.is_none() && request.schema.is_none() {
             return Err(not_found(request.database));
         }
-        let stored = request.schema.zip(before.as_ref()).filter(|_| request.staging >= Staging::Upgrade);
+        let stored = request
+            .schema
+            .zip(before.as_ref())
+            .filter(|_| request.staging >= Staging::Upgrade);
         if stored.is_some_and(|(schema, entry)| schema.needs_stored_upgrade(entry, now_ms)) {
             return Err(self.defer(Staging::Upgrade));
         }
         // No shard waits for a query, so it gets time by the size of its database.
-        let cpu_ms = self.limits.scaled_to(before.as_ref().map_or(0, size_bytes)).cpu_ms;
+        let cpu_ms = self
+            .limits
+            .scaled_to(before.as_ref().map_or(0, size_bytes))
+            .cpu_ms;
         self.read(reads, before.as_ref(), now_ms, request, parts, cpu_ms)
     }
 
@@ -274,10 +331,22 @@ impl Databases {
         mut parts: Option<&mut TakeParts<'_>>,
         cpu_ms: u64,
     ) -> Result<Vec<ResultSet>, Failure> {
-        let access = Access::Query { parts: parts.as_deref_mut(), cpu_ms };
+        let access = Access::Query {
+            parts: parts.as_deref_mut(),
+            cpu_ms,
+        };
         let evaluated = match self.evaluate(reads, before, request, access, now_ms) {
             Err(upgrade) if upgrade.reason == Reason::SchemaUpgradeFailed => self
-                .evaluate(reads, before, Request { schema: None, ..request }, Access::Query { parts, cpu_ms }, now_ms)
+                .evaluate(
+                    reads,
+                    before,
+                    Request {
+                        schema: None,
+                        ..request
+                    },
+                    Access::Query { parts, cpu_ms },
+                    now_ms,
+                )
                 .map_err(|failure| failure::blame_upgrade(upgrade, failure)),
             outcome => outcome,
         }?;
@@ -298,11 +367,21 @@ impl Databases {
         schema: &Schema,
         staging: Staging,
     ) -> Result<bool, Failure> {
-        let Some(before) = live_entry(transaction, id)? else { return Err(not_found(id)) };
+        let Some(before) = live_entry(transaction, id)? else {
+            return Err(not_found(id));
+        };
         if before.schema_version >= schema.version() {
             return Ok(false);
         }
-        self.write(transaction, Some(&before), Request { schema: Some(schema), staging, ..Request::new(id, &[]) })?;
+        self.write(
+            transaction,
+            Some(&before),
+            Request {
+                schema: Some(schema),
+                staging,
+                ..Request::new(id, &[])
+            },
+        )?;
         Ok(true)
     }
 
@@ -317,13 +396,19 @@ impl Databases {
         if failure.reason != Reason::SchemaUpgradeFailed {
             return Ok(());
         }
-        let Some(mut entry) = live_entry(transaction, id)? else { return Ok(()) };
+        let Some(mut entry) = live_entry(transaction, id)? else {
+            return Ok(());
+        };
         let record = failure::record(failure, entry.generation, transaction.now_ms());
         if failure::recent(&entry, record.schema_version, transaction.now_ms()).is_some() {
             return Ok(());
         }
         entry.schema_failure = Some(record);
-        transaction.write(Table::Sql, entry_key(id).into(), entry.encode_to_vec().into())
+        transaction.write(
+            Table::Sql,
+            entry_key(id).into(),
+            entry.encode_to_vec().into(),
+        )
     }
 
     pub(crate) fn count(&mut self, stored: Stored, upgraded: bool) {
@@ -340,7 +425,9 @@ impl Databases {
         now_ms: u64,
     ) -> Result<Evaluated, Failure> {
         let mut entry = before.cloned().unwrap_or_else(|| new_entry(&self.limits));
-        let schema = request.schema.filter(|schema| schema.version() > entry.schema_version);
+        let schema = request
+            .schema
+            .filter(|schema| schema.version() > entry.schema_version);
         if let Some(schema) = schema {
             failure::recent(&entry, schema.version(), now_ms).map_or(Ok(()), Err)?;
             if request.staging >= Staging::Upgrade && schema.needs_large_upgrade(&entry, now_ms) {
@@ -349,7 +436,10 @@ impl Databases {
         }
         let basis = || Basis::new(request.database, before, schema.map(Schema::version));
         let prepared = match &mut self.preparation {
-            Preparation::Replaying(prepared) => prepared.0.pop_front().filter(|outcome| outcome.basis == basis()),
+            Preparation::Replaying(prepared) => prepared
+                .0
+                .pop_front()
+                .filter(|outcome| outcome.basis == basis()),
             Preparation::None | Preparation::Recording(_) => None,
         };
         let (mut generation, mut open) = (None, None);
@@ -357,22 +447,36 @@ impl Databases {
             (self.spent, generation) = (outcome.spent, Some(outcome.generation));
             outcome.result
         } else {
-            self.run(reads, &entry, request, access, now_ms).map(|(results, written, kept)| {
-                open = kept;
-                (results, written)
-            })
+            self.run(reads, &entry, request, access, now_ms)
+                .map(|(results, written, kept)| {
+                    open = kept;
+                    (results, written)
+                })
         };
         if let Preparation::Recording(prepared) = &mut self.preparation {
             let generation = *generation.insert(new_generation());
-            prepared.0.push_back(Outcome { basis: basis(), result: result.clone(), spent: self.spent, generation });
+            prepared.0.push_back(Outcome {
+                basis: basis(),
+                result: result.clone(),
+                spent: self.spent,
+                generation,
+            });
         }
         let (results, written) = result.inspect_err(|failure| {
-            self.counted.failed_upgrades += u64::from(failure.reason == Reason::SchemaUpgradeFailed);
+            self.counted.failed_upgrades +=
+                u64::from(failure.reason == Reason::SchemaUpgradeFailed);
         })?;
         if let Some(schema) = schema {
             schema.stamp(&mut entry);
         }
-        Ok(Evaluated { results, entry, written, open, upgraded: schema.is_some(), generation })
+        Ok(Evaluated {
+            results,
+            entry,
+            written,
+            open,
+            upgraded: schema.is_some(),
+            generation,
+        })
     }
 
     /// Runs a request in SQLite.
@@ -384,22 +488,50 @@ impl Databases {
         access: Access<'_, '_>,
         now_ms: u64,
     ) -> Result<(Vec<ResultSet>, Written, Option<Open>), Failure> {
-        let (id, schema) = (request.database, request.schema.filter(|schema| schema.version() > entry.schema_version));
+        let (id, schema) = (
+            request.database,
+            request
+                .schema
+                .filter(|schema| schema.version() > entry.schema_version),
+        );
         let upgrades_for_query = schema.is_some() && matches!(access, Access::Query { .. });
-        let limits = if upgrades_for_query { &self.limits.scaled_to(size_bytes(entry)) } else { &self.limits };
-        let cpu_ms = if let Access::Query { cpu_ms, .. } = access { cpu_ms } else { self.limits.cpu_ms };
+        let limits = if upgrades_for_query {
+            &self.limits.scaled_to(size_bytes(entry))
+        } else {
+            &self.limits
+        };
+        let cpu_ms = if let Access::Query { cpu_ms, .. } = access {
+            cpu_ms
+        } else {
+            self.limits.cpu_ms
+        };
         let limit = Duration::from_millis(cpu_ms).saturating_sub(request.spent.cpu);
-        let slice = self.slice.or(self.upgrade_slice.filter(|_| schema.is_some() && entry.page_count > 0));
+        let slice = self.slice.or(self
+            .upgrade_slice
+            .filter(|_| schema.is_some() && entry.page_count > 0));
         let running = Running {
             reads,
-            file: File::pages(page_prefix(id, entry.page_set), entry.page_bytes as usize, entry.page_count).into(),
-            budget: Budget::new(request.cpu.map_or(limit, |cpu| cpu.min(limit)), request.killed).with_slice(slice),
+            file: File::pages(
+                page_prefix(id, entry.page_set),
+                entry.page_bytes as usize,
+                entry.page_count,
+            )
+            .into(),
+            budget: Budget::new(
+                request.cpu.map_or(limit, |cpu| cpu.min(limit)),
+                request.killed,
+            )
+            .with_slice(slice),
             authorizer: Authorizer::new(),
             now_ms,
             spent: Cell::default(),
         };
         let (kept, held_before) = match self.open.take(id, entry.generation) {
-            Some(Open { connection, held_bytes, .. }) => (Some(connection), held_bytes),
+            Some(Open {
+                connection,
+                held_bytes,
+                ..
+            }) => (Some(connection), held_bytes),
             None => (None, 0),
         };
         match &kept {
@@ -410,16 +542,29 @@ impl Databases {
         // A lot of code processes input from clients and imported files, which may be hostile. A panic there must only fail the request,
         // not stop the shard.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
-            run(&running, || run_statements(kept, &running, request, access, schema, entry, limits))
+            run(&running, || {
+                run_statements(kept, &running, request, access, schema, entry, limits)
+            })
         }));
         let (results, connection) = outcome.unwrap_or_else(|_| {
             tracing::error!(dbname = id.dbname, "a SQL request panicked");
-            (Err(Failure::internal("the request hit a fault in the SQL runtime")), None)
+            (
+                Err(Failure::internal(
+                    "the request hit a fault in the SQL runtime",
+                )),
+                None,
+            )
         });
         self.spent = running.spent.get();
         let held_bytes = held_before + allowance.held();
-        let open = connection.map(|connection| Open { connection, generation: entry.generation, held_bytes });
-        self.slice = self.slice.map(|slice| slice.saturating_sub(self.spent.cpu + self.spent.upgrade));
+        let open = connection.map(|connection| Open {
+            connection,
+            generation: entry.generation,
+            held_bytes,
+        });
+        self.slice = self
+            .slice
+            .map(|slice| slice.saturating_sub(self.spent.cpu + self.spent.upgrade));
         if running.budget.stopped() == Some(Stop::Yielded) {
             self.has_yielded = true;
             return Err(errors::yielded());

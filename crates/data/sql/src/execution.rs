@@ -55,22 +55,34 @@ pub(crate) fn run_statements(
         request.spent,
     );
     let session = session.with_parts(parts.map(|parts| parts as &mut TakeParts<'_>));
-    if let Err(failure) =
-        session.enforce_foreign_keys(request.schema.is_some_and(|schema| schema.has_foreign_keys(entry)))
-    {
+    if let Err(failure) = session.enforce_foreign_keys(
+        request
+            .schema
+            .is_some_and(|schema| schema.has_foreign_keys(entry)),
+    ) {
         return (Err(failure), None);
     }
     let results = session.run(request.statements, read_only, |session| {
         let Some(schema) = schema else { return Ok(()) };
         let statements_limit = running.budget.limit();
-        running.budget.restart(Duration::from_millis(limits.upgrade_cpu_ms).saturating_sub(request.spent.upgrade));
+        running.budget.restart(
+            Duration::from_millis(limits.upgrade_cpu_ms).saturating_sub(request.spent.upgrade),
+        );
         let upgraded = schema.upgrade(session, entry);
-        running.spent.set(Spent { upgrade: running.budget.used(), ..running.spent.get() });
+        running.spent.set(Spent {
+            upgrade: running.budget.used(),
+            ..running.spent.get()
+        });
         running.budget.restart(statements_limit);
         upgraded
     });
     let (rows, bytes) = session.reply();
-    running.spent.set(Spent { cpu: running.budget.used(), rows, bytes, ..running.spent.get() });
+    running.spent.set(Spent {
+        cpu: running.budget.used(),
+        rows,
+        bytes,
+        ..running.spent.get()
+    });
     running.authorizer.enter(Mode::Internal);
     connection::set_last_insert_rowid(&connection, 0);
     // If a statement fails after SQLite has committed the upgrade, the connection contains pages that were never stored.

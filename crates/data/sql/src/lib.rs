@@ -67,7 +67,9 @@ pub use cirrus_kv::tables::database_keys::{
 pub use copy::{Described, PendingChange, PrivateCopy, TemporaryTables};
 pub use databases::{Databases, Executed};
 pub use limits::spent::Spent;
-pub use listing::{DatabaseInfo, Description, ListFilter, ListPage, SchemaObject, UpgradeFailure, list};
+pub use listing::{
+    DatabaseInfo, Description, ListFilter, ListPage, SchemaObject, UpgradeFailure, list,
+};
 pub use prepared::Prepared;
 pub use removal::Removal;
 pub use request::{Request, Staging};

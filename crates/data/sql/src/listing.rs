@@ -102,8 +102,13 @@ impl ListFilter {
     fn matches(&self, id: &DatabaseId) -> bool {
         self.dbfile.is_none_or(|dbfile| id.dbfile == dbfile)
             && id.user.starts_with(&self.user_prefix)
-            && self.dbname.as_ref().is_none_or(|dbname| id.dbname == *dbname)
-            && self.slots.is_none_or(|slots| slots.covers(SlotRange::of_user(&id.user)))
+            && self
+                .dbname
+                .as_ref()
+                .is_none_or(|dbname| id.dbname == *dbname)
+            && self
+                .slots
+                .is_none_or(|slots| slots.covers(SlotRange::of_user(&id.user)))
     }
 }
 
@@ -117,32 +122,40 @@ pub fn list(
 ) -> Result<ListPage, Failure> {
     let prefix = entries_prefix(filter.dbfile, &filter.user_prefix);
     // Begin with the first key after the entry of `after`.
-    let start = after.map(|id| [&entry_key(id)[..], &[0]].concat()).filter(|start| *start > prefix);
+    let start = after
+        .map(|id| [&entry_key(id)[..], &[0]].concat())
+        .filter(|start| *start > prefix);
     let count_max = count_max.min(limits.list_databases).max(1);
     let mut page = ListPage::default();
     let mut examined = 0;
     let mut failed = None;
-    Committed(view).scan(start.as_ref().unwrap_or(&prefix), &past(&prefix), &mut |key, stored| {
-        let Some(id) = database_of_entry(key) else {
-            failed = Some(Failure::internal("the key of a database's entry names no database"));
-            return ControlFlow::Break(());
-        };
-        if filter.matches(&id) {
-            match decode_entry(stored) {
-                Ok(entry) => page.databases.push(info(id.clone(), &entry)),
-                Err(failure) => {
-                    failed = Some(failure);
-                    return ControlFlow::Break(());
+    Committed(view).scan(
+        start.as_ref().unwrap_or(&prefix),
+        &past(&prefix),
+        &mut |key, stored| {
+            let Some(id) = database_of_entry(key) else {
+                failed = Some(Failure::internal(
+                    "the key of a database's entry names no database",
+                ));
+                return ControlFlow::Break(());
+            };
+            if filter.matches(&id) {
+                match decode_entry(stored) {
+                    Ok(entry) => page.databases.push(info(id.clone(), &entry)),
+                    Err(failure) => {
+                        failed = Some(failure);
+                        return ControlFlow::Break(());
+                    }
                 }
             }
-        }
-        examined += 1;
-        if page.databases.len() == count_max || examined == ENTRIES_EXAMINED_MAX {
-            page.next = Some(id);
-            return ControlFlow::Break(());
-        }
-        ControlFlow::Continue(())
-    })?;
+            examined += 1;
+            if page.databases.len() == count_max || examined == ENTRIES_EXAMINED_MAX {
+                page.next = Some(id);
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
+        },
+    )?;
     failed.map_or(Ok(page), Err)
 }
 
@@ -161,7 +174,10 @@ fn info(id: DatabaseId, entry: &StoredDatabase) -> DatabaseInfo {
             message: failure.message.clone(),
             failed_at_ms: failure.failed_at_ms,
         }),
-        busy: matches!(entry.stage(), DatabaseStage::Importing | DatabaseStage::Removing),
+        busy: matches!(
+            entry.stage(),
+            DatabaseStage::Importing | DatabaseStage::Removing
+        ),
     }
 }
 
@@ -170,8 +186,9 @@ impl Databases {
     pub fn describe(&mut self, view: &dyn View, id: &DatabaseId) -> Result<Description, Failure> {
         id.check(self.limits())?;
         let entry = live_entry(&Committed(view), id)?.ok_or_else(|| not_found(id))?;
-        let statements =
-            [Statement::new("SELECT type, name, tbl_name, coalesce(sql, '') FROM sqlite_schema ORDER BY rowid")];
+        let statements = [Statement::new(
+            "SELECT type, name, tbl_name, coalesce(sql, '') FROM sqlite_schema ORDER BY rowid",
+        )];
         let mut results = self.query(view, entry.changed_at_ms, Request::new(id, &statements))?;
         let text = |cell: Cell| match cell {
             Cell::Text(text) => text,
@@ -179,9 +196,22 @@ impl Databases {
         };
         let object = |row: Vec<Cell>| -> Option<SchemaObject> {
             let [kind, name, table, sql] = row.try_into().ok()?;
-            Some(SchemaObject { kind: text(kind), name: text(name), table: text(table), sql: text(sql) })
+            Some(SchemaObject {
+                kind: text(kind),
+                name: text(name),
+                table: text(table),
+                sql: text(sql),
+            })
         };
-        let objects = results.swap_remove(0).rows.into_iter().filter_map(object).collect();
-        Ok(Description { info: info(id.clone(), &entry), objects })
+        let objects = results
+            .swap_remove(0)
+            .rows
+            .into_iter()
+            .filter_map(object)
+            .collect();
+        Ok(Description {
+            info: info(id.clone(), &entry),
+            objects,
+        })
     }
 }

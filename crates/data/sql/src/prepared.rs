@@ -28,9 +28,24 @@ pub(crate) struct Basis {
 }
 
 impl Basis {
-    pub(crate) fn new(database: &DatabaseId, entry: Option<&StoredDatabase>, schema_version: Option<u64>) -> Basis {
-        let stored = entry.map(|entry| (entry.generation, entry.page_set, entry.schema_version, entry.migration));
-        Basis { database: database.clone(), stored, schema_version }
+    pub(crate) fn new(
+        database: &DatabaseId,
+        entry: Option<&StoredDatabase>,
+        schema_version: Option<u64>,
+    ) -> Basis {
+        let stored = entry.map(|entry| {
+            (
+                entry.generation,
+                entry.page_set,
+                entry.schema_version,
+                entry.migration,
+            )
+        });
+        Basis {
+            database: database.clone(),
+            stored,
+            schema_version,
+        }
     }
 }
 

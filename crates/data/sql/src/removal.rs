@@ -29,9 +29,12 @@ impl Databases {
         generation: u64,
     ) -> Result<Removal, Failure> {
         id.check(self.limits())?;
-        let entry = entry(transaction, id)?.filter(|entry| generation == 0 || entry.generation == generation);
+        let entry = entry(transaction, id)?
+            .filter(|entry| generation == 0 || entry.generation == generation);
         match entry.map(|entry| entry.stage()) {
-            Some(DatabaseStage::Importing | DatabaseStage::Removing) => self.remove(transaction, id),
+            Some(DatabaseStage::Importing | DatabaseStage::Removing) => {
+                self.remove(transaction, id)
+            }
             _ => Ok(Removal::Done),
         }
     }
@@ -39,17 +42,28 @@ impl Databases {
     /// Removes a database in any stage, even during an import.
     ///
     /// Fails with `DATABASE_NOT_FOUND`.
-    pub fn remove(&mut self, transaction: &mut Transaction<'_>, id: &DatabaseId) -> Result<Removal, Failure> {
+    pub fn remove(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        id: &DatabaseId,
+    ) -> Result<Removal, Failure> {
         id.check(self.limits())?;
-        let Some(mut entry) = entry(transaction, id)? else { return Err(not_found(id)) };
+        let Some(mut entry) = entry(transaction, id)? else {
+            return Err(not_found(id));
+        };
         self.close(id);
         let prefix = page_prefix(id, entry.page_set);
         let page_key_bytes = prefix.len() + size_of::<u32>();
         // In the write set, the removal of a page takes as many bytes as the page's key. A tenth of the room is reserved for the entry, and
         // for the command's other writes.
-        let room = transaction.limits().write_set_bytes.saturating_sub(transaction.write_set_bytes());
+        let room = transaction
+            .limits()
+            .write_set_bytes
+            .saturating_sub(transaction.write_set_bytes());
         let pages_max = (room * 9 / 10 / page_key_bytes).max(1);
-        let first = entry.page_count.saturating_sub(u32::try_from(pages_max).unwrap_or(u32::MAX));
+        let first = entry
+            .page_count
+            .saturating_sub(u32::try_from(pages_max).unwrap_or(u32::MAX));
         let mut changes = Changes::default();
         for number in first + 1..=entry.page_count {
             let key = page_key(&prefix, number);
@@ -63,9 +77,15 @@ impl Databases {
         }
         entry.set_stage(DatabaseStage::Removing);
         entry.page_count = first;
-        entry.stored_bytes = entry.stored_bytes.saturating_add_signed(changes.stored_bytes());
+        entry.stored_bytes = entry
+            .stored_bytes
+            .saturating_add_signed(changes.stored_bytes());
         entry.changed_at_ms = transaction.now_ms();
-        changes.add(entry_key(id).into(), None, Some(entry.encode_to_vec().into()));
+        changes.add(
+            entry_key(id).into(),
+            None,
+            Some(entry.encode_to_vec().into()),
+        );
         changes.write(transaction)?;
         Ok(Removal::More)
     }

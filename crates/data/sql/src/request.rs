@@ -78,12 +78,20 @@ impl<'a> Request<'a> {
         self.database.check(limits)?;
         let (count, limit) = (self.statements.len(), limits.statements);
         if count == 0 {
-            return Err(Failure::invalid_field("statements", "a request needs at least one"));
+            return Err(Failure::invalid_field(
+                "statements",
+                "a request needs at least one",
+            ));
         }
         if count > limit {
-            let failure =
-                Failure::new(Reason::TooManyOperations, format!("{count} statements, above the limit of {limit}"));
-            return Err(failure.with("field", "statements").with("actual", count).with("limit", limit));
+            let failure = Failure::new(
+                Reason::TooManyOperations,
+                format!("{count} statements, above the limit of {limit}"),
+            );
+            return Err(failure
+                .with("field", "statements")
+                .with("actual", count)
+                .with("limit", limit));
         }
         for (index, statement) in self.statements.iter().enumerate() {
             check_statement(index, statement, limits)?;
@@ -95,7 +103,12 @@ impl<'a> Request<'a> {
 fn check_statement(index: usize, statement: &Statement, limits: &SqlLimits) -> Result<(), Failure> {
     let (actual, limit) = (statement.sql.len(), limits.sql_bytes);
     if actual > limit {
-        return Err(Failure::too_large(Reason::SqlTooLarge, &format!("statements[{index}].sql"), actual, limit));
+        return Err(Failure::too_large(
+            Reason::SqlTooLarge,
+            &format!("statements[{index}].sql"),
+            actual,
+            limit,
+        ));
     }
     let given = match &statement.parameters {
         Parameters::Positional(cells) => cells.len(),
@@ -103,7 +116,10 @@ fn check_statement(index: usize, statement: &Statement, limits: &SqlLimits) -> R
     };
     if statement.script && given > 0 {
         let field = format!("statements[{index}].parameters");
-        return Err(Failure::invalid_field(&field, "several statements in one text take none"));
+        return Err(Failure::invalid_field(
+            &field,
+            "several statements in one text take none",
+        ));
     }
     Ok(())
 }

@@ -38,22 +38,31 @@ impl SphivedbConfig {
         for line in text.lines() {
             if let Some(name) = section_name(line) {
                 section = name.to_ascii_lowercase();
-                if let Some(dbname) = section.strip_prefix("ddl.").filter(|dbname| !dbname.is_empty())
+                if let Some(dbname) = section
+                    .strip_prefix("ddl.")
+                    .filter(|dbname| !dbname.is_empty())
                     && ddl.insert(dbname.to_owned(), String::new()).is_some()
                 {
                     return Err(Failure::invalid_field(&section, "stands twice"));
                 }
                 continue;
             }
-            if let Some(text) = section.strip_prefix("ddl.").and_then(|dbname| ddl.get_mut(dbname)) {
+            if let Some(text) = section
+                .strip_prefix("ddl.")
+                .and_then(|dbname| ddl.get_mut(dbname))
+            {
                 if !is_comment(line) {
                     text.push_str(line);
                     text.push('\n');
                 }
             } else if section == "database" && !is_comment(line) {
                 match setting(line) {
-                    Some(("dbfilebegin", value)) => dbfiles.0 = Some(number("Database.DBFileBegin", &value)?),
-                    Some(("dbfileend", value)) => dbfiles.1 = Some(number("Database.DBFileEnd", &value)?),
+                    Some(("dbfilebegin", value)) => {
+                        dbfiles.0 = Some(number("Database.DBFileBegin", &value)?)
+                    }
+                    Some(("dbfileend", value)) => {
+                        dbfiles.1 = Some(number("Database.DBFileEnd", &value)?)
+                    }
                     _ => {}
                 }
             }
@@ -62,12 +71,18 @@ impl SphivedbConfig {
         let begin = dbfiles.0.ok_or_else(|| missing("Database.DBFileBegin"))?;
         let end = dbfiles.1.ok_or_else(|| missing("Database.DBFileEnd"))?;
         if begin > end {
-            return Err(Failure::invalid_field("Database.DBFileEnd", format!("{end} is below the first, {begin}")));
+            return Err(Failure::invalid_field(
+                "Database.DBFileEnd",
+                format!("{end} is below the first, {begin}"),
+            ));
         }
         if let Some((dbname, _)) = ddl.iter().find(|(_, text)| text.trim().is_empty()) {
             return Err(Failure::invalid_field(&format!("ddl.{dbname}"), "is empty"));
         }
-        Ok(SphivedbConfig { dbfiles: begin..=end, ddl })
+        Ok(SphivedbConfig {
+            dbfiles: begin..=end,
+            ddl,
+        })
     }
 
     /// Returns the schemas of all dbnames, each in its first version. Fails like [`Schema::declare`], and names the section.
@@ -97,12 +112,27 @@ fn is_comment(line: &str) -> bool {
 /// Returns the setting's name in lower case, and its value without a trailing comment.
 fn setting(line: &str) -> Option<(&'static str, String)> {
     let (name, value) = line.split_once('=')?;
-    let name = ["dbfilebegin", "dbfileend"].into_iter().find(|known| known.eq_ignore_ascii_case(name.trim()))?;
-    Some((name, value.split([';', '#']).next().unwrap_or_default().trim().to_owned()))
+    let name = ["dbfilebegin", "dbfileend"]
+        .into_iter()
+        .find(|known| known.eq_ignore_ascii_case(name.trim()))?;
+    Some((
+        name,
+        value
+            .split([';', '#'])
+            .next()
+            .unwrap_or_default()
+            .trim()
+            .to_owned(),
+    ))
 }
 
 fn number(field: &str, value: &str) -> Result<u32, Failure> {
-    value.parse().map_err(|_| Failure::invalid_field(field, format!("{value:?} is no number from 0 to {}", u32::MAX)))
+    value.parse().map_err(|_| {
+        Failure::invalid_field(
+            field,
+            format!("{value:?} is no number from 0 to {}", u32::MAX),
+        )
+    })
 }
 
 #[cfg(test)]
@@ -134,13 +164,25 @@ create table addrbook ( id INTEGER PRIMARY KEY AUTOINCREMENT, gid int, addr varc
         assert_eq!(config.dbfiles, 0..=999);
         let schemas = config.schemas(&SqlLimits::DEFAULT).unwrap();
         assert_eq!(schemas.keys().collect::<Vec<_>>(), ["addrbook"]);
-        assert_eq!(schemas["addrbook"].tables().collect::<Vec<_>>(), ["addrgroup", "addrbook"]);
+        assert_eq!(
+            schemas["addrbook"].tables().collect::<Vec<_>>(),
+            ["addrgroup", "addrbook"]
+        );
     }
 
     #[test]
     fn ddl_is_text_with_equal_signs_semicolons_and_brackets() {
-        let text = "[database]\r\nDBFileEnd=7\r\nDBFileBegin = 3\r\n[DDL.Notes]\r\n# a comment\r\n; another\r\ncreate table n (\r\n\
-             [id] INTEGER PRIMARY KEY,\r\n  body text default 'a = b; c',\r\n  -- not the ini's comment\r\n  x int )\r\n;\r\ncreate index i on n(body)";
+        let text = "[database]\r\n\
+                    DBFileEnd=7\r\n\
+                    DBFileBegin = 3\r\n\
+                    [DDL.Notes]\r\n\
+                    # a comment\r\n\
+                    ; another\r\n\
+                    create table n (\r\n\
+                    [id] INTEGER PRIMARY KEY,\r\n  body text default 'a = b; c',\r\n  -- not the \
+                    ini's comment\r\n  x int )\r\n\
+                    ;\r\n\
+                    create index i on n(body)";
         let config = SphivedbConfig::parse(text).unwrap();
         assert_eq!(config.dbfiles, 3..=7);
         let schemas = config.schemas(&SqlLimits::DEFAULT).unwrap();
@@ -152,14 +194,23 @@ create table addrbook ( id INTEGER PRIMARY KEY AUTOINCREMENT, gid int, addr varc
         let with = |ddl: &str| format!("[Database]\nDBFileBegin = 0\nDBFileEnd = 9\n{ddl}");
         for (text, message) in [
             (String::new(), "Database.DBFileBegin: is missing"),
-            ("[Database]\nDBFileBegin = 0".to_owned(), "Database.DBFileEnd: is missing"),
+            (
+                "[Database]\nDBFileBegin = 0".to_owned(),
+                "Database.DBFileEnd: is missing",
+            ),
             (
                 "[Database]\nDBFileBegin = -1\n".to_owned(),
                 "Database.DBFileBegin: \"-1\" is no number from 0 to 4294967295",
             ),
-            ("[Database]\nDBFileBegin = 5\nDBFileEnd = 4".to_owned(), "Database.DBFileEnd: 4 is below the first, 5"),
+            (
+                "[Database]\nDBFileBegin = 5\nDBFileEnd = 4".to_owned(),
+                "Database.DBFileEnd: 4 is below the first, 5",
+            ),
             (with("[ddl.a]\n\n# nothing\n"), "ddl.a: is empty"),
-            (with("[ddl.a]\ncreate table t(x)\n[DDL.A]\ncreate table u(x)"), "ddl.a: stands twice"),
+            (
+                with("[ddl.a]\ncreate table t(x)\n[DDL.A]\ncreate table u(x)"),
+                "ddl.a: stands twice",
+            ),
         ] {
             assert_eq!(SphivedbConfig::parse(&text).unwrap_err().message, message);
         }

@@ -76,17 +76,30 @@ pub struct Statement {
 impl Statement {
     /// Creates a statement without parameters.
     pub fn new(sql: impl Into<String>) -> Statement {
-        Statement { sql: sql.into(), parameters: Parameters::Positional(Vec::new()), script: false }
+        Statement {
+            sql: sql.into(),
+            parameters: Parameters::Positional(Vec::new()),
+            script: false,
+        }
     }
 
     /// Creates a statement with values for `?`, in order.
-    pub fn with_parameters(sql: impl Into<String>, cells: impl IntoIterator<Item = Cell>) -> Statement {
-        Statement { parameters: Parameters::Positional(cells.into_iter().collect()), ..Statement::new(sql) }
+    pub fn with_parameters(
+        sql: impl Into<String>,
+        cells: impl IntoIterator<Item = Cell>,
+    ) -> Statement {
+        Statement {
+            parameters: Parameters::Positional(cells.into_iter().collect()),
+            ..Statement::new(sql)
+        }
     }
 
     /// Creates a script, which may contain several statements, but no parameters.
     pub fn script(sql: impl Into<String>) -> Statement {
-        Statement { script: true, ..Statement::new(sql) }
+        Statement {
+            script: true,
+            ..Statement::new(sql)
+        }
     }
 }
 

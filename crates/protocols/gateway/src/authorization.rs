@@ -49,10 +49,19 @@ pub(crate) struct Authorizer {
 }
 
 impl Authorizer {
-    pub(crate) fn new(cluster: &Arc<ClusterView>, evaluators: &Arc<Evaluators>, security: &Security) -> Authorizer {
+    pub(crate) fn new(
+        cluster: &Arc<ClusterView>,
+        evaluators: &Arc<Evaluators>,
+        security: &Security,
+    ) -> Authorizer {
         let records = security.records().clone();
         let state = security.state().clone();
-        Authorizer { cluster: cluster.clone(), evaluators: evaluators.clone(), records, state }
+        Authorizer {
+            cluster: cluster.clone(),
+            evaluators: evaluators.clone(),
+            records,
+            state,
+        }
     }
 
     pub(crate) fn rights(&self) -> &Rights {
@@ -69,18 +78,22 @@ impl Authorizer {
         Box::pin(async move {
             let rights = self.rights();
             let resource = Resource::Request(method);
-            let quietly = |action| rights.check_quietly(&rights.policy(), caller, |check| check(action, resource));
-            let looked = |action: Action| self.note(AuditLevel::Reads, caller, action.name(), resource);
+            let quietly = |action| {
+                rights.check_quietly(&rights.policy(), caller, |check| check(action, resource))
+            };
+            let looked =
+                |action: Action| self.note(AuditLevel::Reads, caller, action.name(), resource);
             match need {
                 Need::Nothing | Need::Data => Ok(()),
-                Need::Identity | Need::Credentials => match rights.check_caller(&rights.policy(), caller, method) {
-                    Err(Failure { reason: Reason::NotReady, .. })
-                        if matches!(need, Need::Identity) && !caller.is_anonymous() =>
-                    {
-                        Ok(())
+                Need::Identity | Need::Credentials => {
+                    match rights.check_caller(&rights.policy(), caller, method) {
+                        Err(Failure {
+                            reason: Reason::NotReady,
+                            ..
+                        }) if matches!(need, Need::Identity) && !caller.is_anonymous() => Ok(()),
+                        checked => checked.map(|()| looked(Action::Read)),
                     }
-                    checked => checked.map(|()| looked(Action::Read)),
-                },
+                }
                 Need::RightOrFirstAdministrator(_)
                     if (self.cluster.info().is_none() || self.state.awaits_finalization())
                         && is_first_administrator(caller) =>
@@ -105,7 +118,10 @@ impl Authorizer {
     pub(crate) fn allows(&self, caller: &Caller, action: Action, method: &str) -> bool {
         let policy = self.rights().policy();
         self.rights().check_caller(&policy, caller, method).is_ok()
-            && (!policy.is_enforced() || policy.decide(caller, action, &Resource::Request(method)).allowed)
+            && (!policy.is_enforced()
+                || policy
+                    .decide(caller, action, &Resource::Request(method))
+                    .allowed)
     }
 
     /// Checks a request that no shard's leader checks again, with all changes of rights that have been acknowledged.
@@ -116,7 +132,10 @@ impl Authorizer {
         resource: Resource<'_>,
     ) -> Result<(), Failure> {
         // Whoever is denied here must not make the catalog's leader work.
-        self.rights().check_quietly(&self.rights().policy(), caller, |check| check(action, resource))?;
+        self.rights()
+            .check_quietly(&self.rights().policy(), caller, |check| {
+                check(action, resource)
+            })?;
         self.learn_rights(caller).await?;
         self.rights().check(caller, |check| check(action, resource))
     }
@@ -124,7 +143,9 @@ impl Authorizer {
     /// Waits until this node has all changes of rights that have been acknowledged.
     pub(crate) async fn learn_rights(&self, caller: &Caller) -> Result<(), Failure> {
         if self.is_checked(caller) {
-            self.records.learn_rights(Instant::now() + LEARN_TIMEOUT).await?;
+            self.records
+                .learn_rights(Instant::now() + LEARN_TIMEOUT)
+                .await?;
         }
         Ok(())
     }
@@ -134,7 +155,13 @@ impl Authorizer {
     }
 
     /// Records something that a client was allowed to do, where no decision has recorded it.
-    pub(crate) fn note(&self, level: AuditLevel, caller: &Caller, action: &str, resource: Resource<'_>) {
+    pub(crate) fn note(
+        &self,
+        level: AuditLevel,
+        caller: &Caller,
+        action: &str,
+        resource: Resource<'_>,
+    ) {
         if self.is_checked(caller) {
             self.rights().audit().record(level, caller, || AuditEvent {
                 at_ms: self.cluster.now_ms(),

@@ -56,7 +56,10 @@ impl Capacity {
             log_subscribers: Limiter::with_metric("log followers", settings.log_subscribers),
             audit_subscribers: Limiter::with_metric("audit followers", AUDIT_SUBSCRIBERS_MAX),
             metrics: Limiter::with_metric("reads of metrics", READS_OF_METRICS_MAX),
-            converted_answers: Limiter::with_metric("KiB of converted answers", settings.answer_bytes.div_ceil(1024)),
+            converted_answers: Limiter::with_metric(
+                "KiB of converted answers",
+                settings.answer_bytes.div_ceil(1024),
+            ),
             live_results: Limiter::with_metric(
                 "KiB of live queries and their results",
                 settings.answer_bytes.div_ceil(1024),
@@ -66,7 +69,27 @@ impl Capacity {
 
     /// Returns how much work must still end before the node can stop. A cancelled restore must first empty the cluster.
     pub(crate) fn under_way(&self) -> usize {
-        let Capacity { requests, scans, pipelines, imports, exports, query_streams, restores, .. } = self;
-        [requests, scans, pipelines, imports, exports, query_streams, restores].map(Limiter::in_use).iter().sum()
+        let Capacity {
+            requests,
+            scans,
+            pipelines,
+            imports,
+            exports,
+            query_streams,
+            restores,
+            ..
+        } = self;
+        [
+            requests,
+            scans,
+            pipelines,
+            imports,
+            exports,
+            query_streams,
+            restores,
+        ]
+        .map(Limiter::in_use)
+        .iter()
+        .sum()
     }
 }

@@ -39,7 +39,9 @@ impl Deadlines {
     /// before it stops waiting.
     #[inline]
     pub fn deadline(&self, now: Instant, timeout: Option<Duration>) -> Instant {
-        let Some(timeout) = timeout.map(|timeout| timeout.min(self.longest)) else { return now + self.default };
+        let Some(timeout) = timeout.map(|timeout| timeout.min(self.longest)) else {
+            return now + self.default;
+        };
         now + (timeout - (timeout / 10).min(Duration::from_millis(5)))
     }
 }
@@ -64,7 +66,11 @@ pub struct RequestContext {
 impl RequestContext {
     /// Returns the deadline of a request that takes longer than most: the client's, or else the maximum.
     pub(crate) fn long_deadline(&self, deadlines: &Deadlines) -> Instant {
-        if self.has_stated_deadline { self.deadline } else { self.started + deadlines.longest }
+        if self.has_stated_deadline {
+            self.deadline
+        } else {
+            self.started + deadlines.longest
+        }
     }
 }
 
@@ -74,9 +80,19 @@ mod tests {
 
     #[test]
     fn a_stated_timeout_is_bounded_and_ends_before_the_client_gives_up() {
-        let (deadlines, now) =
-            (Deadlines { default: Duration::from_secs(5), longest: Duration::from_secs(60) }, Instant::now());
-        for (stated_ms, expected_ms) in [(None, 5000), (Some(1000), 995), (Some(10), 9), (Some(u64::MAX), 59_995)] {
+        let (deadlines, now) = (
+            Deadlines {
+                default: Duration::from_secs(5),
+                longest: Duration::from_secs(60),
+            },
+            Instant::now(),
+        );
+        for (stated_ms, expected_ms) in [
+            (None, 5000),
+            (Some(1000), 995),
+            (Some(10), 9),
+            (Some(u64::MAX), 59_995),
+        ] {
             assert_eq!(
                 deadlines.deadline(now, stated_ms.map(Duration::from_millis)) - now,
                 Duration::from_millis(expected_ms)

@@ -73,9 +73,16 @@ impl Gateway {
         for method in operations::methods() {
             method.metrics.seconds();
         }
-        let (cluster, evaluators, deadlines) = (node.cluster(), node.evaluators(), settings.deadlines);
+        let (cluster, evaluators, deadlines) =
+            (node.cluster(), node.evaluators(), settings.deadlines);
         let (capacity, stopping) = (Capacity::new(&settings), Stopping::new(stopping));
-        let shards = Arc::new(Shards::new(cluster, node.router(), evaluators, deadlines, capacity.requests.clone()));
+        let shards = Arc::new(Shards::new(
+            cluster,
+            node.router(),
+            evaluators,
+            deadlines,
+            capacity.requests.clone(),
+        ));
         let authorizer = Authorizer::new(cluster, evaluators, node.security());
         Gateway {
             watchers: Watchers::new(
@@ -125,7 +132,11 @@ impl Gateway {
     ///
     /// # Errors
     /// UNAUTHENTICATED, NOT_READY; TOO_MANY_REQUESTS if too many passwords wait to be verified.
-    pub async fn authenticate(&self, shown: &impl Credentials, request: &str) -> Result<Authenticated, Failure> {
+    pub async fn authenticate(
+        &self,
+        shown: &impl Credentials,
+        request: &str,
+    ) -> Result<Authenticated, Failure> {
         self.authenticator.client(shown, request).await
     }
 
@@ -133,7 +144,11 @@ impl Gateway {
     ///
     /// # Errors
     /// UNAUTHENTICATED, NOT_READY.
-    pub fn try_authenticate(&self, shown: &impl Credentials, request: &str) -> Result<Option<Authenticated>, Failure> {
+    pub fn try_authenticate(
+        &self,
+        shown: &impl Credentials,
+        request: &str,
+    ) -> Result<Option<Authenticated>, Failure> {
         self.authenticator.try_client(shown, request)
     }
 
@@ -141,7 +156,11 @@ impl Gateway {
     ///
     /// # Errors
     /// UNAUTHENTICATED.
-    pub fn stranger(&self, shown: Option<&impl Credentials>, request: &str) -> Result<Authenticated, Failure> {
+    pub fn stranger(
+        &self,
+        shown: Option<&impl Credentials>,
+        request: &str,
+    ) -> Result<Authenticated, Failure> {
         self.authenticator.stranger(shown, request)
     }
 
@@ -149,7 +168,12 @@ impl Gateway {
     ///
     /// # Errors
     /// UNAUTHENTICATED, PERMISSION_DENIED, WRONG_CLUSTER.
-    pub fn authenticate_peer(&self, shown: &impl Credentials, peer: Peer, request: &str) -> Result<(), Failure> {
+    pub fn authenticate_peer(
+        &self,
+        shown: &impl Credentials,
+        peer: Peer,
+        request: &str,
+    ) -> Result<(), Failure> {
         self.authenticator.peer(shown, peer, request)
     }
 
@@ -169,7 +193,9 @@ impl Gateway {
         }
         let deadline = self.deadlines.deadline(Instant::now(), head.timeout);
         let (job, parsed) = parsing::job(parse);
-        self.parsers.run_for_request(&head.client, bytes, deadline, job).await?;
+        self.parsers
+            .run_for_request(&head.client, bytes, deadline, job)
+            .await?;
         parsed.await.map_err(Failure::internal)
     }
 
@@ -191,9 +217,25 @@ impl Gateway {
     ///
     /// # Errors
     /// TOO_MANY_REQUESTS, SHARE_EXCEEDED, UNAUTHENTICATED, PERMISSION_DENIED, and those of the operation.
-    pub async fn serve<O: Operation>(&self, head: RequestHead, operation: O) -> Result<Routed<O::Response>, Failure> {
-        let (method, RequestHead { client, timeout, is_forwarded, origin, trace }) = (O::method(), head);
-        let (observation, span) = (method.metrics.begin(), trace::span(method.metrics.name(), trace));
+    pub async fn serve<O: Operation>(
+        &self,
+        head: RequestHead,
+        operation: O,
+    ) -> Result<Routed<O::Response>, Failure> {
+        let (
+            method,
+            RequestHead {
+                client,
+                timeout,
+                is_forwarded,
+                origin,
+                trace,
+            },
+        ) = (O::method(), head);
+        let (observation, span) = (
+            method.metrics.begin(),
+            trace::span(method.metrics.name(), trace),
+        );
         let context = RequestContext {
             method: method.metrics.name(),
             caller: client.caller,
@@ -208,17 +250,27 @@ impl Gateway {
         let outcome = async {
             let _permit = self.capacity.requests.try_acquire(context.tenant)?;
             if !matches!(method.need, Need::Data) {
-                self.authorizer.check_method(&context.caller, context.method, method.need).await?;
+                self.authorizer
+                    .check_method(&context.caller, context.method, method.need)
+                    .await?;
             }
             let routed = operation.run(self, &context).await?;
-            match context.origin.as_ref().and_then(|origin| origin.answers.dropped(|| O::answer_bytes(&routed.value))) {
+            match context
+                .origin
+                .as_ref()
+                .and_then(|origin| origin.answers.dropped(|| O::answer_bytes(&routed.value)))
+            {
                 None => Ok(routed),
                 Some(failure) => Err(failure),
             }
         }
         .instrument(span.clone())
         .await;
-        if let Err(Failure { reason: Reason::ShareExceeded, .. }) = &outcome {
+        if let Err(Failure {
+            reason: Reason::ShareExceeded,
+            ..
+        }) = &outcome
+        {
             // A client that ignores the retry delay must not keep the node busy with refusing it.
             Box::pin(tokio::time::sleep_until(context.started + REFUSAL_DELAY)).await;
         }
@@ -245,28 +297,46 @@ impl Gateway {
         if bytes < CONVERTED_APART_FROM_BYTES {
             return Ok((convert(), None));
         }
-        let permit = self.capacity.converted_answers.try_acquire_many(client.tenant, bytes.div_ceil(1024)).map_err(
-            |refusal| {
+        let permit = self
+            .capacity
+            .converted_answers
+            .try_acquire_many(client.tenant, bytes.div_ceil(1024))
+            .map_err(|refusal| {
                 let message = format!(
-                    "the answer of about {bytes} bytes was dropped, since {}; what the request changed is done",
+                    "the answer of about {bytes} bytes was dropped, since {}; what the request \
+                     changed is done",
                     refusal.message
                 );
                 Failure::new(Reason::OutcomeUnknown, message)
-            },
-        )?;
+            })?;
         let meter = Meter::new(self.node.evaluators(), &client.caller, user);
-        threads::spawn_blocking(move || (meter.measure(convert), Some(permit))).await.map_err(Failure::internal)
+        threads::spawn_blocking(move || (meter.measure(convert), Some(permit)))
+            .await
+            .map_err(Failure::internal)
     }
 
     /// Returns the keys for a client's batons for a resource. They are the same on all nodes.
     ///
     /// # Errors
     /// NOT_READY; those of a change to the catalog, if the cluster has never signed anything.
-    pub async fn baton_keys(&self, client: &Authenticated, resource: &[u8]) -> Result<BatonKeys, Failure> {
-        let (security, deadline) = (self.node.security(), Instant::now() + self.deadlines.default);
-        let (key, previous) =
-            (security.access().signing_key(deadline).await?, security.records().secrets()?.previous_token_key);
-        let scope = [&cirrus_auth::sha256(resource), client.caller.label().as_bytes()].concat();
+    pub async fn baton_keys(
+        &self,
+        client: &Authenticated,
+        resource: &[u8],
+    ) -> Result<BatonKeys, Failure> {
+        let (security, deadline) = (
+            self.node.security(),
+            Instant::now() + self.deadlines.default,
+        );
+        let (key, previous) = (
+            security.access().signing_key(deadline).await?,
+            security.records().secrets()?.previous_token_key,
+        );
+        let scope = [
+            &cirrus_auth::sha256(resource),
+            client.caller.label().as_bytes(),
+        ]
+        .concat();
         Ok(BatonKeys::new([&key, &previous], &scope))
     }
 
@@ -312,8 +382,12 @@ impl Gateway {
     /// Takes the samples that `Cluster.GetMetrics` returns, until the future is dropped.
     pub async fn sample_metrics(self: Arc<Self>) {
         let methods = operations::methods().chain([operations::sql::SphivedbCall::method()]);
-        let for_data = methods.filter(|method| matches!(method.need, Need::Data)).map(|method| &method.metrics);
-        self.recent_metrics.sample(for_data.chain(&pipeline::METRICS).collect()).await;
+        let for_data = methods
+            .filter(|method| matches!(method.need, Need::Data))
+            .map(|method| &method.metrics);
+        self.recent_metrics
+            .sample(for_data.chain(&pipeline::METRICS).collect())
+            .await;
     }
 
     /// Keeps the identity provider's keys current, until the future is dropped.

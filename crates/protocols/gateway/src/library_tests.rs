@@ -10,7 +10,8 @@ use cirrus_proto::internal::v1::{TestJob, TestWorkerMessage};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{
-    GetLibraryResponse, SqlGetSchemaRequest, SqlListSchemasRequest, TestLibraryRequest, TestLibraryResponse, TestResult,
+    GetLibraryResponse, SqlGetSchemaRequest, SqlListSchemasRequest, TestLibraryRequest,
+    TestLibraryResponse, TestResult,
 };
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
@@ -34,18 +35,37 @@ pub(crate) async fn run(
     check_name("name", &request.name)?;
     limits.check_source("source", &request.source)?;
     limits.check_source("tests", &request.tests)?;
-    let mut job = TestJob { request: Some(request), schemas: Vec::new() };
-    for listed in definitions.list_schemas(SqlListSchemasRequest {}, deadline).await?.schemas {
-        job.schemas
-            .extend(definitions.get_schema(SqlGetSchemaRequest { dbname: listed.dbname }, deadline).await?.schema);
+    let mut job = TestJob {
+        request: Some(request),
+        schemas: Vec::new(),
+    };
+    for listed in definitions
+        .list_schemas(SqlListSchemasRequest {}, deadline)
+        .await?
+        .schemas
+    {
+        job.schemas.extend(
+            definitions
+                .get_schema(
+                    SqlGetSchemaRequest {
+                        dbname: listed.dbname,
+                    },
+                    deadline,
+                )
+                .await?
+                .schema,
+        );
     }
     let (mut worker, mut results) = (Worker::start().map_err(broken)?, Vec::new());
     // The results so far should still reach the client.
     let time = TIME_MAX.min(deadline.saturating_duration_since(Instant::now()) * 9 / 10);
-    let problem = match tokio::time::timeout(time, worker.run(&job, definitions, deadline, &mut results)).await {
-        Ok(problem) => problem?,
-        Err(_) => format!("the tests took more than {} ms", time.as_millis()),
-    };
+    let problem =
+        match tokio::time::timeout(time, worker.run(&job, definitions, deadline, &mut results))
+            .await
+        {
+            Ok(problem) => problem?,
+            Err(_) => format!("the tests took more than {} ms", time.as_millis()),
+        };
     Ok(TestLibraryResponse { results, problem })
 }
 
@@ -65,13 +85,27 @@ impl Worker {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        let (input, output) = process.stdin.take().zip(process.stdout.take()).ok_or(io::ErrorKind::BrokenPipe)?;
-        Ok(Worker { process, input, output })
+        let (input, output) = process
+            .stdin
+            .take()
+            .zip(process.stdout.take())
+            .ok_or(io::ErrorKind::BrokenPipe)?;
+        Ok(Worker {
+            process,
+            input,
+            output,
+        })
     }
 
     async fn send(&mut self, message: &impl Message) -> Result<(), Failure> {
-        self.input.write_u32(message.encoded_len() as u32).await.map_err(broken)?;
-        self.input.write_all(&message.encode_to_vec()).await.map_err(broken)
+        self.input
+            .write_u32(message.encoded_len() as u32)
+            .await
+            .map_err(broken)?;
+        self.input
+            .write_all(&message.encode_to_vec())
+            .await
+            .map_err(broken)
     }
 
     /// Collects the results. Returns why they are incomplete, or an empty text.
@@ -87,7 +121,10 @@ impl Worker {
         while let Ok(length) = self.output.read_u32().await {
             received_bytes += length as usize;
             if received_bytes > REPORT_BYTES_MAX {
-                return Ok(format!("the tests reported {received_bytes} bytes, above the limit of {REPORT_BYTES_MAX}"));
+                return Ok(format!(
+                    "the tests reported {received_bytes} bytes, above the limit of \
+                     {REPORT_BYTES_MAX}"
+                ));
             }
             let mut encoded = vec![0; length as usize];
             self.output.read_exact(&mut encoded).await.map_err(broken)?;
@@ -96,17 +133,22 @@ impl Worker {
                 .kind
                 .ok_or_else(|| broken("an empty message"))?
             {
-                Kind::GetLibrary(request) => match definitions.get_library(request, deadline).await {
-                    Err(Failure { reason: Reason::LibraryNotFound, .. }) => {
-                        self.send(&GetLibraryResponse::default()).await?
-                    }
+                Kind::GetLibrary(request) => match definitions.get_library(request, deadline).await
+                {
+                    Err(Failure {
+                        reason: Reason::LibraryNotFound,
+                        ..
+                    }) => self.send(&GetLibraryResponse::default()).await?,
                     found => self.send(&found?).await?,
                 },
                 Kind::Result(result) => results.push(result),
                 Kind::End(problem) => return Ok(problem),
             }
         }
-        Ok(format!("the tests' process ended with {}", self.process.wait().await.map_err(broken)?))
+        Ok(format!(
+            "the tests' process ended with {}",
+            self.process.wait().await.map_err(broken)?
+        ))
     }
 }
 

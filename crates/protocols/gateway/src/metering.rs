@@ -26,8 +26,16 @@ impl Meter {
     /// `user` owns the request's data; empty if there is no single one.
     pub(crate) fn new(evaluators: &Arc<Evaluators>, caller: &Caller, user: &[u8]) -> Meter {
         // A request that was refused has an answer, too. Whom it has named must not pay for that.
-        let user = if caller.only_user.is_empty() { user } else { &caller.only_user };
-        Meter { evaluators: evaluators.clone(), caller: caller.clone(), user: Bytes::copy_from_slice(user) }
+        let user = if caller.only_user.is_empty() {
+            user
+        } else {
+            &caller.only_user
+        };
+        Meter {
+            evaluators: evaluators.clone(),
+            caller: caller.clone(),
+            user: Bytes::copy_from_slice(user),
+        }
     }
 
     fn claim(&self) -> Claim<'_> {
@@ -36,7 +44,10 @@ impl Meter {
 
     /// Counts the request, after waiting for any debt to be paid. Fails with QUOTA_EXCEEDED or SHARE_EXCEEDED.
     pub(crate) async fn enter(&self, deadline: Instant) -> Result<Running, Failure> {
-        self.evaluators.shares().enter(self.claim(), &self.evaluators.rights().policy(), deadline).await
+        self.evaluators
+            .shares()
+            .enter(self.claim(), &self.evaluators.rights().policy(), deadline)
+            .await
     }
 
     /// Returns how long work must wait until the debt is paid, and the quota of processor time allows more.
@@ -50,7 +61,10 @@ impl Meter {
     }
 
     /// Like [`Self::measure`], for work that runs the caller's SQL on connections of its own. It may also fail with QUARANTINED.
-    pub(crate) fn run_sql<T>(&self, work: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
+    pub(crate) fn run_sql<T>(
+        &self,
+        work: impl FnOnce() -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         let suspect = self.claim().suspect(Code::Sql(&[]));
         self.measure(|| self.evaluators.quarantine().run(&suspect, work))?
     }
@@ -70,14 +84,23 @@ impl Meter {
 
     /// Charges the bytes of an answer.
     pub(crate) fn charge_answer(&self, bytes: usize) {
-        self.evaluators.shares().charge_bytes(self.claim(), bytes, false);
+        self.evaluators
+            .shares()
+            .charge_bytes(self.claim(), bytes, false);
     }
 }
 
 /// Counts a request that names no data towards the quota of the token's user, if it has one.
-pub(crate) async fn charge_own_user(evaluators: &Arc<Evaluators>, context: &RequestContext) -> Result<(), Failure> {
+pub(crate) async fn charge_own_user(
+    evaluators: &Arc<Evaluators>,
+    context: &RequestContext,
+) -> Result<(), Failure> {
     if !context.caller.only_user.is_empty() {
-        drop(Meter::new(evaluators, &context.caller, &context.caller.only_user).enter(context.deadline).await?);
+        drop(
+            Meter::new(evaluators, &context.caller, &context.caller.only_user)
+                .enter(context.deadline)
+                .await?,
+        );
     }
     Ok(())
 }

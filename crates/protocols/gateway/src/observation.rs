@@ -52,24 +52,37 @@ impl MethodMetrics {
     /// Begins to measure a request. If the client disconnects before it gets the answer, the request counts as cancelled.
     #[inline]
     pub fn begin(&self) -> Observation<'_> {
-        Observation { metrics: self, started: Instant::now(), is_open: true }
+        Observation {
+            metrics: self,
+            started: Instant::now(),
+            is_open: true,
+        }
     }
 
     /// Returns the histogram. The first call makes it appear in the node's metrics.
     pub(crate) fn seconds(&self) -> &Histogram {
-        self.seconds.get_or_init(|| metrics::histogram!("cirrus_request_seconds", "rpc" => self.name))
+        self.seconds
+            .get_or_init(|| metrics::histogram!("cirrus_request_seconds", "rpc" => self.name))
     }
 
     /// Records an answer. `code` is a number of `google.rpc.Code`.
     pub(crate) fn record(&self, code: i32, took: Duration) {
-        let index = usize::try_from(code).ok().filter(|index| *index < CODE_NAMES.len()).unwrap_or(UNKNOWN);
+        let index = usize::try_from(code)
+            .ok()
+            .filter(|index| *index < CODE_NAMES.len())
+            .unwrap_or(UNKNOWN);
         self.codes[index]
             .get_or_init(|| metrics::counter!("cirrus_requests_total", "rpc" => self.name, "code" => CODE_NAMES[index]))
             .increment(1);
         self.seconds().record(took.as_secs_f64());
-        self.latency_counts[((took.as_micros() | 1).ilog2() as usize).min(LATENCY_BUCKETS - 1)].fetch_add(1, Relaxed);
+        self.latency_counts[((took.as_micros() | 1).ilog2() as usize).min(LATENCY_BUCKETS - 1)]
+            .fetch_add(1, Relaxed);
         if code != OK && code != CANCELLED {
-            let errors = if SERVER_ERRORS.contains(&index) { &self.server_errors } else { &self.client_errors };
+            let errors = if SERVER_ERRORS.contains(&index) {
+                &self.server_errors
+            } else {
+                &self.client_errors
+            };
             errors.fetch_add(1, Relaxed);
         }
     }
@@ -78,7 +91,10 @@ impl MethodMetrics {
     pub(crate) fn take_sample(&self) -> MetricsSample {
         let take = |count: &AtomicU64| count.swap(0, Relaxed);
         let counts = self.latency_counts.each_ref().map(take);
-        let used = counts.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1);
+        let used = counts
+            .iter()
+            .rposition(|count| *count > 0)
+            .map_or(0, |last| last + 1);
         MetricsSample {
             requests: counts.iter().sum(),
             server_errors: take(&self.server_errors),
@@ -106,8 +122,12 @@ impl Observation<'_> {
     /// Records the answer.
     pub fn answer<T>(mut self, outcome: &Result<T, Failure>) {
         self.is_open = false;
-        self.metrics
-            .record(outcome.as_ref().map_or_else(|failure| failure.code().into(), |_| OK), self.started.elapsed());
+        self.metrics.record(
+            outcome
+                .as_ref()
+                .map_or_else(|failure| failure.code().into(), |_| OK),
+            self.started.elapsed(),
+        );
     }
 
     /// Records nothing, since the request is counted elsewhere.

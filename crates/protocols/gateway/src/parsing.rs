@@ -28,7 +28,9 @@ const PARSERS_MAX: usize = 4;
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
 /// Returns a job, and where its result will be.
-pub(crate) fn job<T: Send + 'static>(parse: impl FnOnce() -> T + Send + 'static) -> (Job, oneshot::Receiver<T>) {
+pub(crate) fn job<T: Send + 'static>(
+    parse: impl FnOnce() -> T + Send + 'static,
+) -> (Job, oneshot::Receiver<T>) {
     let (sender, result) = oneshot::channel();
     // Sending fails if the client has left.
     (Box::new(move || drop(sender.send(parse()))), result)
@@ -60,18 +62,31 @@ impl ParserPool {
         job: Job,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let _memory = self.memory.try_acquire_many(client.tenant, bytes.div_ceil(1024))?;
+            let _memory = self
+                .memory
+                .try_acquire_many(client.tenant, bytes.div_ceil(1024))?;
             let meter = self.meter(&client.caller);
             meter.enter(deadline).await?.refund();
 
-            let late = || Failure::new(Reason::DeadlineExceeded, "the deadline passed before the request was parsed");
-            timeout_at(deadline, self.run(&client.caller, meter, job)).await.map_err(|_| late())?
+            let late = || {
+                Failure::new(
+                    Reason::DeadlineExceeded,
+                    "the deadline passed before the request was parsed",
+                )
+            };
+            timeout_at(deadline, self.run(&client.caller, meter, job))
+                .await
+                .map_err(|_| late())?
         })
     }
 
     /// Runs the job for a message in a stream. A refusal would end the whole stream, so the message only waits for its caller's debt.
     /// A stream has one such message at a time, so the limit on streams bounds their memory.
-    pub(crate) fn run_for_stream<'a>(&'a self, caller: &'a Caller, job: Job) -> BoxFuture<'a, Result<(), Failure>> {
+    pub(crate) fn run_for_stream<'a>(
+        &'a self,
+        caller: &'a Caller,
+        job: Job,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let meter = self.meter(caller);
             let pause = meter.pause_owed();
@@ -102,6 +117,9 @@ impl ParserPool {
             });
             parsing.await.map_err(Failure::internal)
         });
-        task.join_next().await.expect("the set has a task").map_err(Failure::internal)?
+        task.join_next()
+            .await
+            .expect("the set has a task")
+            .map_err(Failure::internal)?
     }
 }

@@ -29,10 +29,16 @@ impl Series {
         sum.requests += more.requests;
         sum.server_errors += more.server_errors;
         sum.client_errors += more.client_errors;
-        sum.latency_counts.resize(sum.latency_counts.len().max(more.latency_counts.len()), 0);
-        sum.latency_counts.iter_mut().zip(more.latency_counts).for_each(|(sum, more)| *sum += more);
+        sum.latency_counts
+            .resize(sum.latency_counts.len().max(more.latency_counts.len()), 0);
+        sum.latency_counts
+            .iter_mut()
+            .zip(more.latency_counts)
+            .for_each(|(sum, more)| *sum += more);
         for more in more.calls {
-            match sum.calls.binary_search_by(|sum| (&sum.library, sum.version).cmp(&(&more.library, more.version))) {
+            match sum.calls.binary_search_by(|sum| {
+                (&sum.library, sum.version).cmp(&(&more.library, more.version))
+            }) {
                 Ok(index) => {
                     sum.calls[index].calls += more.calls;
                     sum.calls[index].failures += more.failures;
@@ -44,16 +50,30 @@ impl Series {
 
     /// Drops the old samples, and those from before the clock was set back.
     fn prune(&mut self, now_ms: u64) {
-        self.0.retain(|at_ms, _| now_ms.checked_sub(*at_ms).is_some_and(|age_ms| age_ms < KEPT_MS));
+        self.0.retain(|at_ms, _| {
+            now_ms
+                .checked_sub(*at_ms)
+                .is_some_and(|age_ms| age_ms < KEPT_MS)
+        });
     }
 
     fn select(&self, request: &GetMetricsRequest) -> Series {
         let copy = |sample: &MetricsSample| MetricsSample {
-            calls: sample.calls.iter().filter(|count| count.library == request.library).cloned().collect(),
+            calls: sample
+                .calls
+                .iter()
+                .filter(|count| count.library == request.library)
+                .cloned()
+                .collect(),
             latency_counts: sample.latency_counts.clone(),
             ..*sample
         };
-        Series(self.0.range(request.since_ms..).map(|(at_ms, sample)| (*at_ms, copy(sample))).collect())
+        Series(
+            self.0
+                .range(request.since_ms..)
+                .map(|(at_ms, sample)| (*at_ms, copy(sample)))
+                .collect(),
+        )
     }
 }
 
@@ -65,7 +85,11 @@ pub(crate) struct RecentMetrics {
 }
 
 impl RecentMetrics {
-    pub(crate) fn new(cluster: &Arc<ClusterView>, evaluators: &Arc<Evaluators>, surveyor: &Arc<Surveyor>) -> Self {
+    pub(crate) fn new(
+        cluster: &Arc<ClusterView>,
+        evaluators: &Arc<Evaluators>,
+        surveyor: &Arc<Surveyor>,
+    ) -> Self {
         RecentMetrics {
             cluster: cluster.clone(),
             evaluators: evaluators.clone(),
@@ -81,21 +105,41 @@ impl RecentMetrics {
             let at_ms = (now_ms + 1).next_multiple_of(INTERVAL_MS);
             tokio::time::sleep(Duration::from_millis(at_ms - now_ms)).await;
             let mut series = self.series.lock();
-            series.add(MetricsSample { at_ms, calls: self.evaluators.take_call_counts(), ..MetricsSample::default() });
-            methods.iter().for_each(|method| series.add(MetricsSample { at_ms, ..method.take_sample() }));
+            series.add(MetricsSample {
+                at_ms,
+                calls: self.evaluators.take_call_counts(),
+                ..MetricsSample::default()
+            });
+            methods.iter().for_each(|method| {
+                series.add(MetricsSample {
+                    at_ms,
+                    ..method.take_sample()
+                })
+            });
             series.prune(at_ms);
         }
     }
 
-    pub(crate) async fn get(&self, request: GetMetricsRequest) -> Result<GetMetricsResponse, Failure> {
+    pub(crate) async fn get(
+        &self,
+        request: GetMetricsRequest,
+    ) -> Result<GetMetricsResponse, Failure> {
         if !request.library.is_empty() {
             check_name("library", &request.library)?;
         }
-        let others = if request.local { Vec::new() } else { self.surveyor.metrics_of_others(&request).await };
-        let (mut sums, mut unreachable_node_ids) = (self.series.lock().select(&request), Vec::new());
+        let others = if request.local {
+            Vec::new()
+        } else {
+            self.surveyor.metrics_of_others(&request).await
+        };
+        let (mut sums, mut unreachable_node_ids) =
+            (self.series.lock().select(&request), Vec::new());
         for (node_id, answer) in others {
             match answer {
-                Some(answer) => answer.samples.into_iter().for_each(|sample| sums.add(sample)),
+                Some(answer) => answer
+                    .samples
+                    .into_iter()
+                    .for_each(|sample| sums.add(sample)),
                 None => unreachable_node_ids.push(node_id),
             }
         }
@@ -115,8 +159,12 @@ mod tests {
 
     #[test]
     fn samples_of_one_time_add_up_and_list_only_the_wanted_library() {
-        let count =
-            |library: &str, version, calls| CallCount { library: library.into(), version, calls, failures: calls / 2 };
+        let count = |library: &str, version, calls| CallCount {
+            library: library.into(),
+            version,
+            calls,
+            failures: calls / 2,
+        };
         let (method, mut series) = (MethodMetrics::new("Test/Sampled"), Series::default());
         for (code, took_us, calls) in [
             (0, 0, count("shop", 2, 2)),
@@ -125,7 +173,11 @@ mod tests {
             (1, 2, count("other", 1, 2)),
         ] {
             method.record(code, Duration::from_micros(took_us));
-            series.add(MetricsSample { at_ms: 2000, calls: vec![calls], ..method.take_sample() });
+            series.add(MetricsSample {
+                at_ms: 2000,
+                calls: vec![calls],
+                ..method.take_sample()
+            });
         }
         let expected = MetricsSample {
             at_ms: 2000,
@@ -135,15 +187,24 @@ mod tests {
             latency_counts: vec![1, 1, 0, 2],
             calls: vec![count("shop", 1, 2), count("shop", 2, 6)],
         };
-        let selected = series.select(&GetMetricsRequest { library: "shop".into(), ..Default::default() });
+        let selected = series.select(&GetMetricsRequest {
+            library: "shop".into(),
+            ..Default::default()
+        });
         assert_eq!(Vec::from_iter(selected.0.into_values()), [expected]);
     }
 
     #[test]
     fn the_samples_stay_few_even_if_the_clock_goes_back() {
         let mut series = Series::default();
-        for at_ms in (5000..6000).chain(0..1000).map(|number| number * INTERVAL_MS) {
-            series.add(MetricsSample { at_ms, ..Default::default() });
+        for at_ms in (5000..6000)
+            .chain(0..1000)
+            .map(|number| number * INTERVAL_MS)
+        {
+            series.add(MetricsSample {
+                at_ms,
+                ..Default::default()
+            });
             series.prune(at_ms);
         }
         assert_eq!(series.0.len() as u64, KEPT_MS / INTERVAL_MS);

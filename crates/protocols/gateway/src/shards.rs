@@ -41,7 +41,13 @@ impl Shards {
         deadlines: Deadlines,
         requests: Limiter,
     ) -> Shards {
-        Shards { cluster: cluster.clone(), router: router.clone(), evaluators: evaluators.clone(), deadlines, requests }
+        Shards {
+            cluster: cluster.clone(),
+            router: router.clone(),
+            evaluators: evaluators.clone(),
+            deadlines,
+            requests,
+        }
     }
 
     pub(crate) fn router(&self) -> &Router {
@@ -67,7 +73,8 @@ impl Shards {
     /// Validates a command, and decides whether the caller may send it. Returns its shard.
     pub(crate) fn check_command(&self, caller: &Caller, command: &Command) -> Result<u32, Failure> {
         cirrus_kv::validate(command, &self.limits())?;
-        self.rights().check(caller, |check| needs::of_command(command, check))?;
+        self.rights()
+            .check(caller, |check| needs::of_command(command, check))?;
         self.router.shard_of_command(command)
     }
 
@@ -92,7 +99,10 @@ impl Shards {
             .command_inline(shard_id, command, context.deadline, !context.is_forwarded)
             .instrument(span)
             .await?;
-        Ok(Routed { value: reply_kind(routed.value.reply)?, leader_address: routed.leader_address })
+        Ok(Routed {
+            value: reply_kind(routed.value.reply)?,
+            leader_address: routed.leader_address,
+        })
     }
 
     /// Decides whether the caller may send a validated query, and runs it on one shard.
@@ -104,9 +114,16 @@ impl Shards {
         consistency: i32,
     ) -> Result<Routed<query_result::Kind>, Failure> {
         let query = Query::of(&context.caller, kind, consistency);
-        self.rights().check(&context.caller, |check| needs::of_query(&query, check))?;
-        let routed = self.read(context, shard_id, &query).instrument(read_span(context.method, shard_id)).await?;
-        Ok(Routed { value: routed.value.kind.ok_or_else(mismatched_reply)?, leader_address: routed.leader_address })
+        self.rights()
+            .check(&context.caller, |check| needs::of_query(&query, check))?;
+        let routed = self
+            .read(context, shard_id, &query)
+            .instrument(read_span(context.method, shard_id))
+            .await?;
+        Ok(Routed {
+            value: routed.value.kind.ok_or_else(mismatched_reply)?,
+            leader_address: routed.leader_address,
+        })
     }
 
     /// Runs a query that was authorized. If the connection has no room for a large answer, drops it, and reads again when there is room.
@@ -116,7 +133,10 @@ impl Shards {
         shard_id: u32,
         query: &Query,
     ) -> Result<Routed<QueryResult>, Failure> {
-        let routed = self.router.query_inline(shard_id, query, context.deadline, !context.is_forwarded).await?;
+        let routed = self
+            .router
+            .query_inline(shard_id, query, context.deadline, !context.is_forwarded)
+            .await?;
         match &context.origin {
             Some(origin) if origin.lacks_room_for(|| routed.value.encoded_len()) => {
                 drop(routed);
@@ -143,15 +163,21 @@ impl Shards {
                 (origin.room().await, Instant::now() + self.deadlines.default)
             };
             drop(aside);
-            self.router.query(shard_id, query, deadline, !context.is_forwarded).await
+            self.router
+                .query(shard_id, query, deadline, !context.is_forwarded)
+                .await
         })
     }
 }
 
 /// Refuses an unknown value for the consistency.
 pub(crate) fn check_consistency(consistency: i32) -> Result<ReadConsistency, Failure> {
-    ReadConsistency::try_from(consistency)
-        .map_err(|_| Failure::invalid_field("consistency", format!("{consistency} is not a ReadConsistency")))
+    ReadConsistency::try_from(consistency).map_err(|_| {
+        Failure::invalid_field(
+            "consistency",
+            format!("{consistency} is not a ReadConsistency"),
+        )
+    })
 }
 
 /// Returns the reply's contents. If the reply contains a failure, returns that as an error.
@@ -167,9 +193,15 @@ pub(crate) fn reply_kind(reply: Reply) -> Result<reply::Kind, Failure> {
 ///
 /// # Errors
 /// INTERNAL if the shard's answer has another type.
-pub(crate) fn fitting<T, R>(routed: Routed<T>, unwrap: impl FnOnce(T) -> Option<R>) -> Result<Routed<R>, Failure> {
+pub(crate) fn fitting<T, R>(
+    routed: Routed<T>,
+    unwrap: impl FnOnce(T) -> Option<R>,
+) -> Result<Routed<R>, Failure> {
     let value = unwrap(routed.value).ok_or_else(mismatched_reply)?;
-    Ok(Routed { value, leader_address: routed.leader_address })
+    Ok(Routed {
+        value,
+        leader_address: routed.leader_address,
+    })
 }
 
 /// Returns the failure for a shard's reply that has the wrong type.
@@ -215,8 +247,14 @@ mod tests {
 
     fn kept(reason: &str) -> Reply {
         let metadata = [("line".to_owned(), "3".to_owned())].into();
-        let failure = CommandFailure { reason: reason.to_owned(), message: "went wrong".to_owned(), metadata };
-        Reply { kind: Some(reply::Kind::Failure(failure)) }
+        let failure = CommandFailure {
+            reason: reason.to_owned(),
+            message: "went wrong".to_owned(),
+            metadata,
+        };
+        Reply {
+            kind: Some(reply::Kind::Failure(failure)),
+        }
     }
 
     #[test]
@@ -236,7 +274,10 @@ mod tests {
 
     #[test]
     fn an_empty_reply_is_the_nodes_fault() {
-        assert_eq!(reply_kind(Reply { kind: None }).unwrap_err().reason, Reason::Internal);
+        assert_eq!(
+            reply_kind(Reply { kind: None }).unwrap_err().reason,
+            Reason::Internal
+        );
     }
 
     #[test]
@@ -244,6 +285,9 @@ mod tests {
         for consistency in 0..=3 {
             assert!(check_consistency(consistency).is_ok());
         }
-        assert_eq!(check_consistency(4).unwrap_err().metadata["field"], "consistency");
+        assert_eq!(
+            check_consistency(4).unwrap_err().metadata["field"],
+            "consistency"
+        );
     }
 }

@@ -20,14 +20,24 @@ impl TraceParent {
             return None;
         }
         let found = |name: &'static str| Some((name.to_owned(), header(name)?.to_owned()));
-        let headers: HashMap<String, String> = ["traceparent", "tracestate"].into_iter().filter_map(found).collect();
-        Some(TraceParent(Box::new(get_text_map_propagator(|propagator| propagator.extract(&headers)))))
+        let headers: HashMap<String, String> = ["traceparent", "tracestate"]
+            .into_iter()
+            .filter_map(found)
+            .collect();
+        Some(TraceParent(Box::new(get_text_map_propagator(
+            |propagator| propagator.extract(&headers),
+        ))))
     }
 }
 
 /// Returns the span for a request that has just arrived.
 pub fn span(method: &'static str, parent: Option<TraceParent>) -> Span {
-    let span = tracing::debug_span!("rpc", otel.name = method, otel.kind = "server", otel.status_description = Empty);
+    let span = tracing::debug_span!(
+        "rpc",
+        otel.name = method,
+        otel.kind = "server",
+        otel.status_description = Empty
+    );
     if let Some(TraceParent(parent)) = parent {
         // This fails if the span exists only for the log.
         let _ = span.set_parent(*parent);

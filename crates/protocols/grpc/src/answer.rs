@@ -33,20 +33,34 @@ pub(crate) enum AnswerBody {
 
 /// Returns an answer with one message.
 pub(super) fn message(routed: Routed<impl Message>) -> Result<Answer, Status> {
-    with_headers(AnswerBody::Message(framing::encode(&routed.value)?), routed.leader_address)
+    with_headers(
+        AnswerBody::Message(framing::encode(&routed.value)?),
+        routed.leader_address,
+    )
 }
 
 /// Returns an answer with any number of messages.
 pub(super) fn stream<M: Message + 'static>(routed: Routed<Messages<M>>) -> Result<Answer, Status> {
-    let body = EncodeBody::new_server(SizedEncoder::default(), routed.value.err_into(), None, Default::default(), None);
-    with_headers(AnswerBody::Stream(tonic::body::Body::new(body)), routed.leader_address)
+    let body = EncodeBody::new_server(
+        SizedEncoder::default(),
+        routed.value.err_into(),
+        None,
+        Default::default(),
+        None,
+    );
+    with_headers(
+        AnswerBody::Stream(tonic::body::Body::new(body)),
+        routed.leader_address,
+    )
 }
 
 fn with_headers(body: AnswerBody, leader_address: Option<String>) -> Result<Answer, Status> {
     let mut answer = Response::new(body);
     answer.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     if let Some(address) = leader_address {
-        let address = address.parse().map_err(|_| Failure::internal("the leader's address is not ASCII"))?;
+        let address = address
+            .parse()
+            .map_err(|_| Failure::internal("the leader's address is not ASCII"))?;
         answer.headers_mut().insert(LEADER_METADATA, address);
     }
     Ok(answer)
@@ -56,9 +70,14 @@ impl Body for AnswerBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let (frame, rest) = match &mut *self {
-            AnswerBody::Message(message) => (Frame::data(std::mem::take(message)), AnswerBody::Trailers),
+            AnswerBody::Message(message) => {
+                (Frame::data(std::mem::take(message)), AnswerBody::Trailers)
+            }
             AnswerBody::Trailers => {
                 let mut trailers = HeaderMap::with_capacity(1);
                 trailers.insert(Status::GRPC_STATUS, const { HeaderValue::from_static("0") });
@@ -86,8 +105,17 @@ mod tests {
 
     #[test]
     fn a_response_names_the_leader_where_it_was_forwarded() {
-        let forwarded = message(Routed { value: (), leader_address: Some("node-2:7100".to_owned()) }).unwrap();
+        let forwarded = message(Routed {
+            value: (),
+            leader_address: Some("node-2:7100".to_owned()),
+        })
+        .unwrap();
         assert_eq!(forwarded.headers()[LEADER_METADATA], "node-2:7100");
-        assert!(!message(Routed::anywhere(())).unwrap().headers().contains_key(LEADER_METADATA));
+        assert!(
+            !message(Routed::anywhere(()))
+                .unwrap()
+                .headers()
+                .contains_key(LEADER_METADATA)
+        );
     }
 }

@@ -74,7 +74,10 @@ enum Sender {
 }
 
 fn credentials<'r>(headers: &'r HeaderMap, info: &'r RequestInfo) -> HeaderCredentials<'r> {
-    HeaderCredentials { headers, connection: info.connection.as_deref() }
+    HeaderCredentials {
+        headers,
+        connection: info.connection.as_deref(),
+    }
 }
 
 impl Dispatcher {
@@ -87,13 +90,18 @@ impl Dispatcher {
         hosts: HttpHosts,
     ) -> Result<Dispatcher, tonic_reflection::server::Error> {
         let others = peers
-            .add_service(HealthServer::new(HealthService::from_health_reporter(health)))
+            .add_service(HealthServer::new(HealthService::from_health_reporter(
+                health,
+            )))
             .add_service(reflection().build_v1()?)
             // Most released clients of the reflection service still use v1alpha.
             .add_service(reflection().build_v1alpha()?);
         Ok(Dispatcher {
             gateway: gateway.clone(),
-            open_streams: Limiter::with_metric("health watches and reflection streams", OPEN_STREAMS_MAX),
+            open_streams: Limiter::with_metric(
+                "health watches and reflection streams",
+                OPEN_STREAMS_MAX,
+            ),
             transit,
             methods: methods::all(),
             others: others.prepare(),
@@ -107,7 +115,9 @@ impl Dispatcher {
         info: RequestInfo,
         request: Request,
     ) -> impl Future<Output = Answer> + use<> {
-        let answer = self.begin(info, request).unwrap_or_else(|refusal| Box::pin(std::future::ready(Err(refusal))));
+        let answer = self
+            .begin(info, request)
+            .unwrap_or_else(|refusal| Box::pin(std::future::ready(Err(refusal))));
         answer.map(|answer| answer.unwrap_or_else(Status::into_http))
     }
 
@@ -115,13 +125,20 @@ impl Dispatcher {
         let (shown, path) = (credentials(request.headers(), &info), request.uri().path());
         // With TLS, a browser speaks HTTP/2 and so reaches this port, too.
         if HttpHosts::is_from_browser(request.headers()) {
-            self.hosts.admit(request.headers(), shown.connection.and_then(|connection| connection.certificate()))?;
+            self.hosts.admit(
+                request.headers(),
+                shown
+                    .connection
+                    .and_then(|connection| connection.certificate()),
+            )?;
         }
         // This comes before authentication, whose refusal would not tell a node that has reached the wrong one to drop its connection.
         if let Some(to) = self.transit.next_node(request.headers())? {
             self.peer(&shown, Peer::Member, path)?;
             let (transit, request) = (self.transit.clone(), request.map(Body::new));
-            return Ok(Box::pin(async move { Ok(transit.pass_on(&to, request).await?.map(AnswerBody::Stream)) }));
+            return Ok(Box::pin(async move {
+                Ok(transit.pass_on(&to, request).await?.map(AnswerBody::Stream))
+            }));
         }
         match self.sender(&shown, path)? {
             Sender::Client(client) => self.dispatch(Some(client), info, request),
@@ -130,9 +147,14 @@ impl Dispatcher {
                 let (dispatcher, (head, body)) = (self.clone(), request.into_parts());
                 Ok(Box::pin(async move {
                     let shown = credentials(&head.headers, &info);
-                    let client = dispatcher.gateway.authenticate(&shown, head.uri.path()).await?;
+                    let client = dispatcher
+                        .gateway
+                        .authenticate(&shown, head.uri.path())
+                        .await?;
                     claim_connection(&shown, &client);
-                    dispatcher.dispatch(Some(client), info, Request::from_parts(head, body))?.await
+                    dispatcher
+                        .dispatch(Some(client), info, Request::from_parts(head, body))?
+                        .await
                 }))
             }
         }
@@ -140,35 +162,67 @@ impl Dispatcher {
 
     /// Finds out who sends a request. What the sender may do is not decided here, but by each operation.
     fn sender(&self, shown: &HeaderCredentials<'_>, path: &str) -> Result<Sender, Failure> {
-        match path.trim_start_matches('/').split_once('/').unwrap_or_default() {
-            ("cirrus.internal.v1.Node", "Greet" | "Join") => self.peer(shown, Peer::Candidate, path),
-            ("cirrus.internal.v1.Node", _) => self.peer(shown, Peer::Member, path),
-            ("grpc.health.v1.Health", _) => {
-                self.gateway.stranger(None::<&HeaderCredentials<'_>>, path).map(Sender::Client)
+        match path
+            .trim_start_matches('/')
+            .split_once('/')
+            .unwrap_or_default()
+        {
+            ("cirrus.internal.v1.Node", "Greet" | "Join") => {
+                self.peer(shown, Peer::Candidate, path)
             }
-            ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _)
-            | ("cirrus.v1.Security", "Enroll") => self.gateway.stranger(Some(shown), path).map(Sender::Client),
+            ("cirrus.internal.v1.Node", _) => self.peer(shown, Peer::Member, path),
+            ("grpc.health.v1.Health", _) => self
+                .gateway
+                .stranger(None::<&HeaderCredentials<'_>>, path)
+                .map(Sender::Client),
+            (
+                "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
+                _,
+            )
+            | ("cirrus.v1.Security", "Enroll") => {
+                self.gateway.stranger(Some(shown), path).map(Sender::Client)
+            }
             _ => {
                 let client = self.gateway.try_authenticate(shown, path)?;
-                Ok(client.inspect(|client| claim_connection(shown, client)).map_or(Sender::Unverified, Sender::Client))
+                Ok(client
+                    .inspect(|client| claim_connection(shown, client))
+                    .map_or(Sender::Unverified, Sender::Client))
             }
         }
     }
 
-    fn peer(&self, shown: &HeaderCredentials<'_>, peer: Peer, path: &str) -> Result<Sender, Failure> {
+    fn peer(
+        &self,
+        shown: &HeaderCredentials<'_>,
+        peer: Peer,
+        path: &str,
+    ) -> Result<Sender, Failure> {
         self.gateway.authenticate_peer(shown, peer, path)?;
-        shown.connection.inspect(|connection| connection.belongs_to(Tenant::NONE));
+        shown
+            .connection
+            .inspect(|connection| connection.belongs_to(Tenant::NONE));
         Ok(Sender::Peer)
     }
 
     /// Passes an authenticated request to its method. Without a client, it comes from another node.
-    fn dispatch(&self, client: Option<Authenticated>, info: RequestInfo, request: Request) -> Result<Pending, Status> {
+    fn dispatch(
+        &self,
+        client: Option<Authenticated>,
+        info: RequestInfo,
+        request: Request,
+    ) -> Result<Pending, Status> {
         if let Some(meant) = request.headers().get(CLUSTER) {
             self.gateway.check_cluster(meant.as_bytes())?;
         }
         let (method, client) = match (self.methods.get(request.uri().path()), client) {
             (Some(method), Some(client)) => (method, client),
-            (_, client) => return self.dispatch_other(client.as_ref().map(Authenticated::tenant), info, request),
+            (_, client) => {
+                return self.dispatch_other(
+                    client.as_ref().map(Authenticated::tenant),
+                    info,
+                    request,
+                );
+            }
         };
         let (headers, tenant) = (request.headers(), client.tenant());
         check_encoding(headers)?;
@@ -179,9 +233,19 @@ impl Dispatcher {
             origin: info.origin(),
             trace: TraceParent::read(|name| headers.get(name)?.to_str().ok()),
         };
-        let body = RequestBody::new(request.into_body(), self.gateway.bodies().clone(), tenant, method.expected);
+        let body = RequestBody::new(
+            request.into_body(),
+            self.gateway.bodies().clone(),
+            tenant,
+            method.expected,
+        );
         let (gateway, message_bytes_max) = (self.gateway.clone(), method.message_bytes_max);
-        Ok((method.serve)(Call { gateway, head, body: CallBody::Arriving(body), message_bytes_max }))
+        Ok((method.serve)(Call {
+            gateway,
+            head,
+            body: CallBody::Arriving(body),
+            message_bytes_max,
+        }))
     }
 
     /// Passes a request to tonic's router, which also refuses unknown methods. Without a tenant, it comes from another node.
@@ -198,15 +262,25 @@ impl Dispatcher {
             Some(_) => Expected::One,
         };
         let is_open_stream = path.starts_with("/grpc.") && !path.ends_with("/Check");
-        let permit = is_open_stream.then(|| self.open_streams.try_acquire(Tenant::NONE)).transpose()?;
+        let permit = is_open_stream
+            .then(|| self.open_streams.try_acquire(Tenant::NONE))
+            .transpose()?;
         request.extensions_mut().insert(info);
-        let (bodies, tenant) = (self.gateway.bodies().clone(), tenant.unwrap_or(Tenant::NONE));
-        let answer = self.others.clone().call(request.map(|body| RequestBody::new(body, bodies, tenant, expected)));
+        let (bodies, tenant) = (
+            self.gateway.bodies().clone(),
+            tenant.unwrap_or(Tenant::NONE),
+        );
+        let answer = self
+            .others
+            .clone()
+            .call(request.map(|body| RequestBody::new(body, bodies, tenant, expected)));
         Ok(Box::pin(answer.map(|Ok(answer)| {
             Ok(answer.map(|body| match permit {
                 None => AnswerBody::Stream(body),
                 // The answer's body keeps the permit until the stream ends.
-                Some(permit) => AnswerBody::Stream(Body::new(body.map_frame(move |frame| (frame, &permit).0))),
+                Some(permit) => {
+                    AnswerBody::Stream(Body::new(body.map_frame(move |frame| (frame, &permit).0)))
+                }
             }))
         })))
     }
@@ -214,17 +288,34 @@ impl Dispatcher {
 
 /// Refuses compressed requests, as "gRPC Compression" demands of a server that does not know the algorithm.
 pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
-    let Some(encoding) = headers.get(ENCODING).filter(|encoding| *encoding != "identity") else { return Ok(()) };
-    let mut status = Status::unimplemented(format!("grpc-encoding: {encoding:?} is not supported, only \"identity\""));
-    status.metadata_mut().insert("grpc-accept-encoding", MetadataValue::from_static("identity"));
+    let Some(encoding) = headers
+        .get(ENCODING)
+        .filter(|encoding| *encoding != "identity")
+    else {
+        return Ok(());
+    };
+    let mut status = Status::unimplemented(format!(
+        "grpc-encoding: {encoding:?} is not supported, only \"identity\""
+    ));
+    status.metadata_mut().insert(
+        "grpc-accept-encoding",
+        MetadataValue::from_static("identity"),
+    );
     Err(status)
 }
 
 /// Counts the connection for its client. Another node's connection carries many clients' requests, and belongs to none of them.
 fn claim_connection(shown: &HeaderCredentials<'_>, client: &Authenticated) {
     if let Some(connection) = shown.connection {
-        let is_nodes = client.is_node() || connection.certificate().is_some_and(|own| own.node_id().is_some());
-        connection.belongs_to(if is_nodes { Tenant::NONE } else { client.tenant() });
+        let is_nodes = client.is_node()
+            || connection
+                .certificate()
+                .is_some_and(|own| own.node_id().is_some());
+        connection.belongs_to(if is_nodes {
+            Tenant::NONE
+        } else {
+            client.tenant()
+        });
     }
 }
 

@@ -4,7 +4,9 @@ use std::future::ready;
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
-use cirrus_gateway::{Authenticated, Gateway, Import, LARGE_REQUEST_BYTES, Messages, Operation, Pipeline, RequestHead};
+use cirrus_gateway::{
+    Authenticated, Gateway, Import, LARGE_REQUEST_BYTES, Messages, Operation, Pipeline, RequestHead,
+};
 use cirrus_proto::codec::framing::OneMessage;
 use cirrus_proto::codec::{Shaped, decode_request};
 use cirrus_proto::{Failure, v1};
@@ -85,8 +87,15 @@ pub(super) fn all() -> HashMap<String, Method> {
             SqlMigrateDatabasesRequest, VerifyRequest, RestoreUsersRequest, RestoreRequest, FollowAuditRequest,
             SubscribeRequest,
     };
-    let uploading = [method::<Pipeline>(Expected::Stream, pipeline), method::<Import>(Expected::Stream, import)];
-    unary.into_iter().chain(streaming).chain(uploading).collect()
+    let uploading = [
+        method::<Pipeline>(Expected::Stream, pipeline),
+        method::<Import>(Expected::Stream, import),
+    ];
+    unary
+        .into_iter()
+        .chain(streaming)
+        .chain(uploading)
+        .collect()
 }
 
 fn method<O: Operation>(expected: Expected, serve: fn(Call) -> Pending) -> (String, Method) {
@@ -95,7 +104,14 @@ fn method<O: Operation>(expected: Expected, serve: fn(Call) -> Pending) -> (Stri
         Some("Security") => SECURITY_MESSAGE_BYTES_MAX,
         _ => ADMIN_MESSAGE_BYTES_MAX,
     };
-    (format!("/cirrus.v1.{}", O::NAME), Method { expected, message_bytes_max, serve })
+    (
+        format!("/cirrus.v1.{}", O::NAME),
+        Method {
+            expected,
+            message_bytes_max,
+            serve,
+        },
+    )
 }
 
 fn unary<O, R>(mut call: Call) -> Pending
@@ -138,22 +154,40 @@ fn decode_large<'a, M: Message + Default + Shaped + 'static>(
 ) -> BoxFuture<'a, Result<M, Status>> {
     Box::pin(async move {
         let began = Instant::now();
-        let request = gateway.parse_request(head, message.len(), move || decode_request(message)).await??;
+        let request = gateway
+            .parse_request(head, message.len(), move || decode_request(message))
+            .await??;
 
         // The client's time has been running meanwhile.
-        head.timeout = head.timeout.map(|timeout| timeout.saturating_sub(began.elapsed()));
+        head.timeout = head
+            .timeout
+            .map(|timeout| timeout.saturating_sub(began.elapsed()));
         Ok(request)
     })
 }
 
-fn pipeline(Call { gateway, head, body, message_bytes_max }: Call) -> Pending {
+fn pipeline(
+    Call {
+        gateway,
+        head,
+        body,
+        message_bytes_max,
+    }: Call,
+) -> Pending {
     Box::pin(async move {
         let requests = messages(&gateway, &head.client, body, message_bytes_max)?;
         answer::stream(gateway.serve(head, Pipeline(requests)).await?)
     })
 }
 
-fn import(Call { gateway, head, body, message_bytes_max }: Call) -> Pending {
+fn import(
+    Call {
+        gateway,
+        head,
+        body,
+        message_bytes_max,
+    }: Call,
+) -> Pending {
     Box::pin(async move {
         let parts = messages(&gateway, &head.client, body, message_bytes_max)?;
         answer::message(gateway.serve(head, Import(parts)).await?)
@@ -165,7 +199,9 @@ async fn only_message(body: &mut CallBody, bytes_max: usize) -> Result<Bytes, St
     match body {
         CallBody::Arriving(body) => {
             while let Some(frame) = body.frame().await {
-                frame?.data_ref().map_or(Ok(()), |part| message.push(part))?;
+                frame?
+                    .data_ref()
+                    .map_or(Ok(()), |part| message.push(part))?;
             }
         }
         CallBody::Whole(body) => message.push(body)?,
@@ -179,7 +215,9 @@ fn messages<M: Message + Default + Shaped + 'static>(
     body: CallBody,
     bytes_max: usize,
 ) -> Result<Messages<M>, Status> {
-    let CallBody::Arriving(body) = body else { return Err(Status::unimplemented("a stream of requests needs HTTP/2")) };
+    let CallBody::Arriving(body) = body else {
+        return Err(Status::unimplemented("a stream of requests needs HTTP/2"));
+    };
     let gateway = gateway.clone();
     let client = client.clone();
     let decode = move |message: Bytes| {
@@ -188,12 +226,17 @@ fn messages<M: Message + Default + Shaped + 'static>(
         }
         let gateway = gateway.clone();
         let client = client.clone();
-        Either::Right(async move { gateway.parse_stream_message(&client, move || decode_request(message)).await? })
+        Either::Right(async move {
+            gateway
+                .parse_stream_message(&client, move || decode_request(message))
+                .await?
+        })
     };
 
     let broken = |status: Status| {
-        Failure::from_status(&status)
-            .unwrap_or_else(|| Failure::invalid_field("request", format!("the stream broke: {}", status.message())))
+        Failure::from_status(&status).unwrap_or_else(|| {
+            Failure::invalid_field("request", format!("the stream broke: {}", status.message()))
+        })
     };
     let encoded = Streaming::new_request(PassThroughDecoder, body, None, Some(bytes_max));
     Ok(Box::pin(encoded.and_then(decode).map_err(broken)))
@@ -219,13 +262,23 @@ mod tests {
 
     #[test]
     fn the_table_has_exactly_the_methods_of_the_protocol() {
-        let files = prost_types::FileDescriptorSet::decode(cirrus_proto::PUBLIC_FILE_DESCRIPTOR_SET).unwrap().file;
+        let files =
+            prost_types::FileDescriptorSet::decode(cirrus_proto::PUBLIC_FILE_DESCRIPTOR_SET)
+                .unwrap()
+                .file;
         let mut declared = BTreeSet::new();
         for service in files.iter().flat_map(|file| &file.service) {
             let path = |name| format!("/cirrus.v1.{}/{name}", service.name());
-            declared.extend(service.method.iter().map(|method| (path(method.name()), method.client_streaming())));
+            declared.extend(
+                service
+                    .method
+                    .iter()
+                    .map(|method| (path(method.name()), method.client_streaming())),
+            );
         }
-        let served = all().into_iter().map(|(path, method)| (path, method.expected == Expected::Stream));
+        let served = all()
+            .into_iter()
+            .map(|(path, method)| (path, method.expected == Expected::Stream));
         assert_eq!(served.collect::<BTreeSet<_>>(), declared);
     }
 }

@@ -55,7 +55,8 @@ pub async fn serve<C>(
     {
         let mut connections = pin!(connections.take_until(closing));
         while let Some(accepted) = connections.next().await {
-            let Ok(connection) = accepted.inspect_err(|error| tracing::debug!(%error, "cannot accept a connection"))
+            let Ok(connection) =
+                accepted.inspect_err(|error| tracing::debug!(%error, "cannot accept a connection"))
             else {
                 continue;
             };
@@ -64,12 +65,14 @@ pub async fn serve<C>(
                 let info = info.next();
                 let origin = info.origin();
                 let answer = dispatcher.answer(info, request);
-                answer.map(|answer| Ok::<_, Infallible>(answer.map(|body| CountedBody::new(body, origin))))
+                answer.map(|answer| {
+                    Ok::<_, Infallible>(answer.map(|body| CountedBody::new(body, origin)))
+                })
             });
             let served = open.watch(http.serve_connection(TokioIo::new(connection), service));
-            tokio::spawn(
-                served.map(|served| served.inspect_err(|error| tracing::debug!(%error, "a connection broke"))),
-            );
+            tokio::spawn(served.map(|served| {
+                served.inspect_err(|error| tracing::debug!(%error, "a connection broke"))
+            }));
         }
     }
     open.shutdown().await;

@@ -12,10 +12,21 @@ const HEADER: &str = "grpc-timeout";
 
 /// Returns the timeout that the client has set, if there is one.
 pub fn of(headers: &HeaderMap) -> Result<Option<Duration>, Failure> {
-    let Some(value) = headers.get(const { HeaderName::from_static(HEADER) }) else { return Ok(None) };
-    let malformed =
-        || Failure::invalid_field(HEADER, format!("{value:?} is not 1 to 8 digits and one of H, M, S, m, u, n"));
-    value.to_str().ok().and_then(parse_timeout).map(Some).ok_or_else(malformed)
+    let Some(value) = headers.get(const { HeaderName::from_static(HEADER) }) else {
+        return Ok(None);
+    };
+    let malformed = || {
+        Failure::invalid_field(
+            HEADER,
+            format!("{value:?} is not 1 to 8 digits and one of H, M, S, m, u, n"),
+        )
+    };
+    value
+        .to_str()
+        .ok()
+        .and_then(parse_timeout)
+        .map(Some)
+        .ok_or_else(malformed)
 }
 
 /// Parses the value of the header `grpc-timeout`. Returns `None` if it is malformed.
@@ -45,7 +56,10 @@ mod tests {
     use super::*;
 
     fn timeout(header: &str) -> Result<Option<Duration>, Failure> {
-        of(&HeaderMap::from_iter([(HeaderName::from_static(HEADER), header.parse().unwrap())]))
+        of(&HeaderMap::from_iter([(
+            HeaderName::from_static(HEADER),
+            header.parse().unwrap(),
+        )]))
     }
 
     #[test]
@@ -65,7 +79,18 @@ mod tests {
 
     #[test]
     fn what_is_malformed_is_refused_by_name() {
-        for text in ["", "S", "5", "5s", "-5S", "+5S", "123456789S", "5 S", "5.0S", "٣S"] {
+        for text in [
+            "",
+            "S",
+            "5",
+            "5s",
+            "-5S",
+            "+5S",
+            "123456789S",
+            "5 S",
+            "5.0S",
+            "٣S",
+        ] {
             assert_eq!(parse_timeout(text), None, "{text}");
         }
         let failure = timeout("soon").unwrap_err();

@@ -41,17 +41,23 @@ pub fn routes() -> Routes<Arc<Endpoint>> {
 
 /// Returns a router that serves gRPC-Web.
 pub fn router(ingress: Arc<Ingress>) -> Router {
-    routes().into_router().with_state(Arc::new(Endpoint { ingress, methods: methods::all() }))
+    routes().into_router().with_state(Arc::new(Endpoint {
+        ingress,
+        methods: methods::all(),
+    }))
 }
 
 async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Response {
     let in_body = |frame: Frame<Bytes>| {
-        frame.into_trailers().map_or_else(|data| data, |trailers| Frame::data(frame_of(&trailers)))
+        frame
+            .into_trailers()
+            .map_or_else(|data| data, |trailers| Frame::data(frame_of(&trailers)))
     };
     let mut response = match endpoint.answer(request).await {
         Ok(answer) => answer.map(|body| Body::new(body.map_frame(in_body))),
         Err(status) => {
-            let reason = Failure::from_status(&status).map(|failure| HeaderValue::from_static(failure.reason.as_str()));
+            let reason = Failure::from_status(&status)
+                .map(|failure| HeaderValue::from_static(failure.reason.as_str()));
             let mut response = status.into_http::<Body>();
             if let Some(reason) = reason {
                 response.headers_mut().insert(REASON_METADATA, reason);
@@ -68,27 +74,51 @@ async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Respo
 impl Endpoint {
     async fn answer(&self, request: Request) -> Result<Answer, Status> {
         let path = request.uri().path();
-        let method =
-            self.methods.get(path).ok_or_else(|| Status::unimplemented(format!("there is no method {path}")))?;
-        if let Some(kind) =
-            request.headers().get(CONTENT_TYPE).filter(|kind| !BINARY.iter().any(|binary| kind == binary))
+        let method = self
+            .methods
+            .get(path)
+            .ok_or_else(|| Status::unimplemented(format!("there is no method {path}")))?;
+        if let Some(kind) = request
+            .headers()
+            .get(CONTENT_TYPE)
+            .filter(|kind| !BINARY.iter().any(|binary| kind == binary))
         {
-            return Err(Status::unimplemented(format!("content-type: {kind:?} is not supported, only {}", BINARY[0])));
+            return Err(Status::unimplemented(format!(
+                "content-type: {kind:?} is not supported, only {}",
+                BINARY[0]
+            )));
         }
         check_encoding(request.headers())?;
-        let (timeout, message_bytes_max) = (timeout::of(request.headers())?, method.message_bytes_max);
-        let Received { gateway, head, headers, body, .. } =
-            self.ingress.receive(request, |_| PREFIX_BYTES + message_bytes_max).await?;
+        let (timeout, message_bytes_max) =
+            (timeout::of(request.headers())?, method.message_bytes_max);
+        let Received {
+            gateway,
+            head,
+            headers,
+            body,
+            ..
+        } = self
+            .ingress
+            .receive(request, |_| PREFIX_BYTES + message_bytes_max)
+            .await?;
         if let Some(meant) = headers.get(CLUSTER_METADATA) {
             gateway.check_cluster(meant.as_bytes())?;
         }
         let head = RequestHead { timeout, ..head };
-        (method.serve)(Call { gateway, head, body: CallBody::Whole(body), message_bytes_max }).await
+        (method.serve)(Call {
+            gateway,
+            head,
+            body: CallBody::Whole(body),
+            message_bytes_max,
+        })
+        .await
     }
 }
 
 fn frame_of(trailers: &HeaderMap) -> Bytes {
-    let lines = trailers.iter().flat_map(|(name, value)| [name.as_str().as_bytes(), b":", value.as_bytes(), b"\r\n"]);
+    let lines = trailers
+        .iter()
+        .flat_map(|(name, value)| [name.as_str().as_bytes(), b":", value.as_bytes(), b"\r\n"]);
     let text = lines.collect::<Vec<_>>().concat();
     let mut frame = vec![TRAILERS];
     frame.put_u32(text.len() as u32);

@@ -61,17 +61,41 @@ struct Splitter {
 }
 
 impl RequestBody {
-    pub(super) fn new(body: Incoming, bodies: Arc<Bodies>, tenant: Tenant, expected: Expected) -> Self {
-        let bytes_max = if expected == Expected::FromPeer { usize::MAX } else { MESSAGE_BYTES_MAX };
-        let messages = Splitter { bytes_max, ..Splitter::default() };
-        RequestBody { body, bodies, tenant, expected, arriving: None, uncounted: 0, messages }
+    pub(super) fn new(
+        body: Incoming,
+        bodies: Arc<Bodies>,
+        tenant: Tenant,
+        expected: Expected,
+    ) -> Self {
+        let bytes_max = if expected == Expected::FromPeer {
+            usize::MAX
+        } else {
+            MESSAGE_BYTES_MAX
+        };
+        let messages = Splitter {
+            bytes_max,
+            ..Splitter::default()
+        };
+        RequestBody {
+            body,
+            bodies,
+            tenant,
+            expected,
+            arriving: None,
+            uncounted: 0,
+            messages,
+        }
     }
 
     fn take(&mut self, part: Bytes) -> Result<(), Failure> {
-        let (was_holding, begun, bytes) = (self.messages.is_holding, self.messages.begun, part.len());
+        let (was_holding, begun, bytes) =
+            (self.messages.is_holding, self.messages.begun, part.len());
         self.messages.take(part);
         if self.expected == Expected::One && self.messages.begun > 1 {
-            return Err(Failure::invalid_field("request", "this method takes only one message"));
+            return Err(Failure::invalid_field(
+                "request",
+                "this method takes only one message",
+            ));
         }
         if was_holding && (!self.messages.is_holding || self.messages.begun != begun) {
             self.arriving = None;
@@ -80,7 +104,11 @@ impl RequestBody {
         if self.messages.is_holding || (self.expected == Expected::One && !was_holding) {
             self.uncounted += bytes;
         }
-        if self.messages.is_holding || self.arriving.is_some() { self.count() } else { Ok(()) }
+        if self.messages.is_holding || self.arriving.is_some() {
+            self.count()
+        } else {
+            Ok(())
+        }
     }
 
     fn count(&mut self) -> Result<(), Failure> {
@@ -102,10 +130,12 @@ impl RequestBody {
             return Poll::Ready(failure);
         }
         match &mut self.arriving {
-            Some(arriving) if self.expected != Expected::FromPeer => match arriving.poll_room(context) {
-                Poll::Ready(Err(failure)) => Poll::Ready(failure),
-                _ => arriving.poll_deadline(context),
-            },
+            Some(arriving) if self.expected != Expected::FromPeer => {
+                match arriving.poll_room(context) {
+                    Poll::Ready(Err(failure)) => Poll::Ready(failure),
+                    _ => arriving.poll_deadline(context),
+                }
+            }
             _ => Poll::Pending,
         }
     }
@@ -121,8 +151,8 @@ impl Splitter {
         while !part.is_empty() {
             if self.missing == 0 {
                 self.begun += usize::from(self.prefix.is_empty());
-                let is_alone =
-                    self.prefix.is_empty() && length(&part).is_some_and(|length| PREFIX_BYTES + length == part.len());
+                let is_alone = self.prefix.is_empty()
+                    && length(&part).is_some_and(|length| PREFIX_BYTES + length == part.len());
                 if is_alone {
                     return self.whole.push_back(part);
                 }
@@ -130,7 +160,10 @@ impl Splitter {
                 self.prefix.extend_from_slice(&part[..taken]);
                 part.advance(taken);
                 if let Some(length) = length(&self.prefix) {
-                    (self.missing, self.is_holding) = (length, length > SMALL_BODY_BYTES && length <= self.bytes_max);
+                    (self.missing, self.is_holding) = (
+                        length,
+                        length > SMALL_BODY_BYTES && length <= self.bytes_max,
+                    );
                     let prefix = std::mem::take(&mut self.prefix);
                     self.pass(prefix.into());
                 }
@@ -159,7 +192,10 @@ impl Body for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
             if let Some(arriving) = &mut self.arriving
                 && let Err(failure) = ready!(arriving.poll_room(context))
@@ -182,7 +218,9 @@ impl Body for RequestBody {
                     }
                     Err(frame) => return Poll::Ready(Some(Ok(frame))),
                 },
-                Some(Err(error)) => return Poll::Ready(Some(Err(Status::from_error(error.into())))),
+                Some(Err(error)) => {
+                    return Poll::Ready(Some(Err(Status::from_error(error.into()))));
+                }
                 // If the body ends within a message, pass on the parts that have arrived. The code that reads them reports that the rest is
                 // missing.
                 None if self.messages.held.is_empty() => return Poll::Ready(None),
@@ -218,26 +256,47 @@ mod tests {
 
     #[test]
     fn all_bytes_pass_in_order_and_large_messages_at_once() {
-        let lengths = [0, 1, 300, SMALL_BODY_BYTES, SMALL_BODY_BYTES + 1, 5, 3 * SMALL_BODY_BYTES, 7];
+        let lengths = [
+            0,
+            1,
+            300,
+            SMALL_BODY_BYTES,
+            SMALL_BODY_BYTES + 1,
+            5,
+            3 * SMALL_BODY_BYTES,
+            7,
+        ];
         let sent: Vec<u8> = lengths.iter().flat_map(|length| message(*length)).collect();
         for part_bytes in [1, 4, 1000, 70_000, sent.len()] {
-            let mut body = Splitter { bytes_max: usize::MAX, ..Splitter::default() };
+            let mut body = Splitter {
+                bytes_max: usize::MAX,
+                ..Splitter::default()
+            };
             let mut passed = Vec::new();
             for part in sent.chunks(part_bytes) {
                 body.take(Bytes::copy_from_slice(part));
                 passed.extend(body.whole.drain(..).flatten());
             }
-            assert!(passed == sent && body.held.is_empty(), "{part_bytes} bytes at a time");
+            assert!(
+                passed == sent && body.held.is_empty(),
+                "{part_bytes} bytes at a time"
+            );
         }
     }
 
     #[test]
     fn what_is_only_announced_is_not_passed() {
-        let mut body = Splitter { bytes_max: usize::MAX, ..Splitter::default() };
+        let mut body = Splitter {
+            bytes_max: usize::MAX,
+            ..Splitter::default()
+        };
         let large = message(1 << 20);
         body.take(Bytes::copy_from_slice(&large[..1000]));
         assert!(body.whole.is_empty(), "nobody makes room for it");
         body.take(Bytes::copy_from_slice(&large[1000..]));
-        assert_eq!(body.whole.iter().map(Bytes::len).sum::<usize>(), large.len());
+        assert_eq!(
+            body.whole.iter().map(Bytes::len).sum::<usize>(),
+            large.len()
+        );
     }
 }

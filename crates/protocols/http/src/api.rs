@@ -32,49 +32,77 @@ use super::request::ApiRequest;
 use super::routes::Routes;
 use super::{calls, events, keys, live, sql};
 
-const CONSISTENCY: Parameter =
-    ("consistency", "string", "How recent the answer must be: linearizable (the default), lease or stale.");
-const DBFILE: Parameter = ("dbfile", "integer", "Separates databases with the same user and dbname. Default: 0.");
-const CALL_KEYS: Parameter =
-    ("key", "array", "The first argument, which picks the shard. May be repeated: further keys follow it.");
+const CONSISTENCY: Parameter = (
+    "consistency",
+    "string",
+    "How recent the answer must be: linearizable (the default), lease or stale.",
+);
+const DBFILE: Parameter = (
+    "dbfile",
+    "integer",
+    "Separates databases with the same user and dbname. Default: 0.",
+);
+const CALL_KEYS: Parameter = (
+    "key",
+    "array",
+    "The first argument, which picks the shard. May be repeated: further keys follow it.",
+);
 const IDEMPOTENCY_KEY: Parameter = (
     "Idempotency-Key",
     "string",
     "1 to 64 bytes, unique to this change. Retries within 10 minutes then get the first answer.",
 );
 const CONDITIONS: [Parameter; 2] = [
-    ("If-Match", "string", "Versions such as \"7\": only while the key has one of them. *: only while it has a value."),
-    ("If-None-Match", "string", "Versions: only while the key has none of them. *: only while it has no value."),
+    (
+        "If-Match",
+        "string",
+        "Versions such as \"7\": only while the key has one of them. *: only while it has a value.",
+    ),
+    (
+        "If-None-Match",
+        "string",
+        "Versions: only while the key has none of them. *: only while it has no value.",
+    ),
 ];
 const BYTES: Content = Content::Media("application/octet-stream");
-const CONDITION_FAILED: (Content, &str) =
-    (Content::Media("application/problem+json"), "A condition does not hold. Nothing was changed.");
-const SQL_RESULTS: &str =
-    "`results` has the `columns`, `rows`, `affected_rows` and `last_insert_rowid` of each statement.";
-const LIVE_EVENTS: &str =
-    "Each event's data is a whole result. An event named `failure` has a problem, and a result may follow it.";
+const CONDITION_FAILED: (Content, &str) = (
+    Content::Media("application/problem+json"),
+    "A condition does not hold. Nothing was changed.",
+);
+const SQL_RESULTS: &str = "`results` has the `columns`, `rows`, `affected_rows` and \
+                           `last_insert_rowid` of each statement.";
+const LIVE_EVENTS: &str = "Each event's data is a whole result. An event named `failure` has a \
+                           problem, and a result may follow it.";
 
 /// Returns the routes of the public API.
 pub fn routes() -> Routes<Arc<Ingress>> {
     let routes = with_procedures(with_sql(with_keys(Routes::new())));
     routes
         .get_untagged("/v1/watch", events::watch)
-        .is(Operation::new("watch", "Streams the changes of keys and databases")
-            .query(&[
-                ("prefix", "string", "Only keys that begin with this."),
-                ("user", "string", "Only this user's keys and databases."),
-                ("position", "string", "The id of an earlier event."),
-            ])
-            .headers(&[("Last-Event-ID", "string", "Overrides `position`.")])
-            .events("Each event's data is a change. An event named `failure` ends the stream."))
+        .is(
+            Operation::new("watch", "Streams the changes of keys and databases")
+                .query(&[
+                    ("prefix", "string", "Only keys that begin with this."),
+                    ("user", "string", "Only this user's keys and databases."),
+                    ("position", "string", "The id of an earlier event."),
+                ])
+                .headers(&[("Last-Event-ID", "string", "Overrides `position`.")])
+                .events("Each event's data is a change. An event named `failure` ends the stream."),
+        )
         .get_untagged("/v1/status", status)
-        .is(Operation::new("status", "Returns the cluster's nodes and shards, and warnings").answer(
+        .is(Operation::new(
+            "status",
+            "Returns the cluster's nodes and shards, and warnings",
+        )
+        .answer(
             200,
             Content::JSON,
             "The same object as from `cirrus status -o json`.",
         ))
         .get_untagged("/v1/openapi.json", describe)
-        .is(Operation::new("describe", "Returns this description").answer(200, Content::JSON, "OpenAPI 3.1.").open())
+        .is(Operation::new("describe", "Returns this description")
+            .answer(200, Content::JSON, "OpenAPI 3.1.")
+            .open())
 }
 
 fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
@@ -101,9 +129,17 @@ fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
             .headers(&CONDITIONS)
             .headers(&[
                 ("Range", "string", "One range of bytes, such as bytes=0-99."),
-                ("If-Range", "string", "A version: Range counts only while the value has it."),
+                (
+                    "If-Range",
+                    "string",
+                    "A version: Range counts only while the value has it.",
+                ),
             ])
-            .answer(200, BYTES, "The value. ETag has its version; see also Cirrus-Expires-At-Ms and Cirrus-Flags.")
+            .answer(
+                200,
+                BYTES,
+                "The value. ETag has its version; see also Cirrus-Expires-At-Ms and Cirrus-Flags.",
+            )
             .answer(206, BYTES, "The range of the value.")
             .answer(304, Content::Nothing, "The client has the current version.")
             .answer(404, problem, "The key has no value.")
@@ -111,13 +147,25 @@ fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
         .put("/v1/keys/{key}", keys::write)
         .is(Operation::new("putKey", "Stores a value")
             .query(&[
-                ("ttl_ms", "integer", "The value expires after this many milliseconds."),
-                ("flags", "integer", "A number of 32 bits that is stored with the value."),
+                (
+                    "ttl_ms",
+                    "integer",
+                    "The value expires after this many milliseconds.",
+                ),
+                (
+                    "flags",
+                    "integer",
+                    "A number of 32 bits that is stored with the value.",
+                ),
             ])
             .headers(&CONDITIONS)
             .headers(&[IDEMPOTENCY_KEY])
             .body(BYTES, "The value.")
-            .answer(200, Content::JSON, "A majority of the replicas has it. `version` is its version.")
+            .answer(
+                200,
+                Content::JSON,
+                "A majority of the replicas has it. `version` is its version.",
+            )
             .answer(412, problem, failed))
         .delete("/v1/keys/{key}", keys::remove)
         .is(Operation::new("deleteKey", "Deletes a value")
@@ -127,58 +175,104 @@ fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
             .answer(404, problem, "The key has no value.")
             .answer(412, problem, failed))
         .post("/v1/keys/{key}/increment", keys::increment)
-        .is(Operation::new("incrementKey", "Adds to a decimal number. A key without a value counts as 0")
-            .query(&[
-                ("by", "integer", "What to add. Default: 1."),
-                ("ttl_ms", "integer", "If this creates the key, it expires after this many milliseconds."),
-            ])
-            .headers(&[IDEMPOTENCY_KEY])
-            .answer(200, Content::JSON, "`value` is the sum, and `version` its version."))
+        .is(Operation::new(
+            "incrementKey",
+            "Adds to a decimal number. A key without a value counts as 0",
+        )
+        .query(&[
+            ("by", "integer", "What to add. Default: 1."),
+            (
+                "ttl_ms",
+                "integer",
+                "If this creates the key, it expires after this many milliseconds.",
+            ),
+        ])
+        .headers(&[IDEMPOTENCY_KEY])
+        .answer(
+            200,
+            Content::JSON,
+            "`value` is the sum, and `version` its version.",
+        ))
 }
 
 fn with_sql(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
     let ((problem, failed), statements) = (CONDITION_FAILED, Content::one_or_list::<Statement>());
     routes
         .post("/v1/sql/{user}/{dbname}/execute", sql::execute)
-        .is(Operation::new("executeSql", "Runs statements as one transaction")
-            .query(&[DBFILE])
-            .headers(&[IDEMPOTENCY_KEY])
-            .body(statements, "A statement, or a list of them.")
-            .answer(200, Content::JSON, SQL_RESULTS))
+        .is(
+            Operation::new("executeSql", "Runs statements as one transaction")
+                .query(&[DBFILE])
+                .headers(&[IDEMPOTENCY_KEY])
+                .body(statements, "A statement, or a list of them.")
+                .answer(200, Content::JSON, SQL_RESULTS),
+        )
         .post("/v1/sql/{user}/{dbname}/query", sql::query)
-        .is(Operation::new("querySql", "Runs statements that only read, on one snapshot")
-            .query(&[DBFILE, CONSISTENCY])
-            .body(statements, "A statement, or a list of them.")
-            .answer(200, Content::JSON, SQL_RESULTS))
+        .is(Operation::new(
+            "querySql",
+            "Runs statements that only read, on one snapshot",
+        )
+        .query(&[DBFILE, CONSISTENCY])
+        .body(statements, "A statement, or a list of them.")
+        .answer(200, Content::JSON, SQL_RESULTS))
         .get_untagged("/v1/sql/{user}/{dbname}/live", live::sql)
-        .is(Operation::new("liveSql", "Streams a query's result whenever it changes")
-            .query(&[("sql", "string", "The statement."), ("parameters", "string", "Its parameters, as JSON."), DBFILE])
-            .events(LIVE_EVENTS))
+        .is(
+            Operation::new("liveSql", "Streams a query's result whenever it changes")
+                .query(&[
+                    ("sql", "string", "The statement."),
+                    ("parameters", "string", "Its parameters, as JSON."),
+                    DBFILE,
+                ])
+                .events(LIVE_EVENTS),
+        )
         .post("/v1/batch", sql::batch)
-        .is(Operation::new("batch", "Changes keys and databases of any users, all or none")
-            .headers(&[IDEMPOTENCY_KEY])
-            .body(Content::one_or_list::<Write>(), "The writes, in order.")
-            .answer(200, Content::JSON, "`results` has an object for each write.")
-            .answer(412, problem, failed))
+        .is(Operation::new(
+            "batch",
+            "Changes keys and databases of any users, all or none",
+        )
+        .headers(&[IDEMPOTENCY_KEY])
+        .body(Content::one_or_list::<Write>(), "The writes, in order.")
+        .answer(
+            200,
+            Content::JSON,
+            "`results` has an object for each write.",
+        )
+        .answer(412, problem, failed))
 }
 
 fn with_procedures(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
     let arguments = Content::Json(|generator| generator.subschema_for::<Vec<serde_json::Value>>());
     routes
         .post("/v1/call/{procedure}", calls::call)
-        .is(Operation::new("callProcedure", "Calls LIBRARY.FUNCTION, as one transaction")
-            .query(&[CALL_KEYS, CONSISTENCY])
-            .headers(&[IDEMPOTENCY_KEY])
-            .body(arguments, "The arguments after the keys. {\"base64\": \"…\"} stands for bytes that are not UTF-8.")
-            .answer(
-                200,
-                Content::JSON,
-                "What the function has returned. Cirrus-Library-Version has the version that ran.",
-            ))
+        .is(Operation::new(
+            "callProcedure",
+            "Calls LIBRARY.FUNCTION, as one transaction",
+        )
+        .query(&[CALL_KEYS, CONSISTENCY])
+        .headers(&[IDEMPOTENCY_KEY])
+        .body(
+            arguments,
+            "The arguments after the keys. {\"base64\": \"…\"} stands for bytes that are not \
+             UTF-8.",
+        )
+        .answer(
+            200,
+            Content::JSON,
+            "What the function has returned. Cirrus-Library-Version has the version that ran.",
+        ))
         .get_untagged("/v1/call/{procedure}/live", live::call)
-        .is(Operation::new("liveCall", "Streams a read-only procedure's result whenever it changes")
-            .query(&[CALL_KEYS, ("arguments", "string", "The arguments after the keys, as a JSON list.")])
-            .events(LIVE_EVENTS))
+        .is(Operation::new(
+            "liveCall",
+            "Streams a read-only procedure's result whenever it changes",
+        )
+        .query(&[
+            CALL_KEYS,
+            (
+                "arguments",
+                "string",
+                "The arguments after the keys, as a JSON list.",
+            ),
+        ])
+        .events(LIVE_EVENTS))
 }
 
 /// Returns a router that serves the public API.
@@ -192,7 +286,9 @@ pub fn router(ingress: Arc<Ingress>) -> Router {
 
 async fn status(request: ApiRequest) -> Result<impl IntoResponse, Problem> {
     request.parameters.end()?;
-    let status = request.serve(StatusRequest::from(StatusScope::Cluster)).await?;
+    let status = request
+        .serve(StatusRequest::from(StatusScope::Cluster))
+        .await?;
     Ok(keys::json_line(&cirrus_proto::status::to_json(&status)))
 }
 
@@ -203,12 +299,18 @@ async fn describe() -> impl IntoResponse {
 }
 
 async fn nothing(uri: Uri) -> Problem {
-    let problem = format!("{} is no path of this API; GET /v1/openapi.json lists them", uri.path());
+    let problem = format!(
+        "{} is no path of this API; GET /v1/openapi.json lists them",
+        uri.path()
+    );
     Failure::new(Reason::PathNotFound, problem).into()
 }
 
 async fn wrong_method(method: Method, uri: Uri) -> Problem {
-    let problem = format!("{} does not support {method}; GET /v1/openapi.json lists the methods", uri.path());
+    let problem = format!(
+        "{} does not support {method}; GET /v1/openapi.json lists the methods",
+        uri.path()
+    );
     Failure::new(Reason::MethodNotAllowed, problem).into()
 }
 
@@ -221,8 +323,17 @@ mod tests {
         assert_eq!(routes().operations().count(), routes().list().len());
         let description = openapi::describe(routes().operations());
         let text = description.to_string();
-        let references: Vec<_> = text.split("\"$ref\":\"#").skip(1).filter_map(|rest| rest.split('"').next()).collect();
+        let references: Vec<_> = text
+            .split("\"$ref\":\"#")
+            .skip(1)
+            .filter_map(|rest| rest.split('"').next())
+            .collect();
         assert!(references.contains(&"/components/schemas/Statement"));
-        assert!(references.iter().all(|target| description.pointer(target).is_some()), "{references:?}");
+        assert!(
+            references
+                .iter()
+                .all(|target| description.pointer(target).is_some()),
+            "{references:?}"
+        );
     }
 }

@@ -17,16 +17,28 @@ use serde_json::Value;
 pub(super) fn parse<T: DeserializeOwned>(field: &str, json: &[u8]) -> Result<T, Failure> {
     let values = count_values(json);
     if values > VALUES_MAX {
-        return Err(Failure::invalid_field(field, format!("has {values} values, above the limit of {VALUES_MAX}")));
+        return Err(Failure::invalid_field(
+            field,
+            format!("has {values} values, above the limit of {VALUES_MAX}"),
+        ));
     }
-    let problem =
-        |error: serde_json::Error| if error.is_data() { error.to_string() } else { format!("no JSON: {error}") };
+    let problem = |error: serde_json::Error| {
+        if error.is_data() {
+            error.to_string()
+        } else {
+            format!("no JSON: {error}")
+        }
+    };
     serde_json::from_slice(json).map_err(|error| Failure::invalid_field(field, problem(error)))
 }
 
 /// Parses one object, or a list of them.
 pub(super) fn parse_list<T: DeserializeOwned>(body: &[u8]) -> Result<Vec<T>, Failure> {
-    if body.trim_ascii_start().starts_with(b"[") { parse("body", body) } else { Ok(vec![parse("body", body)?]) }
+    if body.trim_ascii_start().starts_with(b"[") {
+        parse("body", body)
+    } else {
+        Ok(vec![parse("body", body)?])
+    }
 }
 
 /// One SQL statement.
@@ -55,20 +67,31 @@ impl Default for Parameters {
 pub(super) fn statements(statements: Vec<Statement>) -> Result<Vec<v1::SqlStatement>, Failure> {
     let convert = |(number, Statement { sql, parameters })| {
         let cell = |name: &dyn std::fmt::Display, value| {
-            let refused =
-                |problem| Failure::invalid_field("parameters", format!("{name} of statement {number}: {problem}"));
+            let refused = |problem| {
+                Failure::invalid_field(
+                    "parameters",
+                    format!("{name} of statement {number}: {problem}"),
+                )
+            };
             cell_from_json(value).map_err(refused)
         };
-        let mut statement = v1::SqlStatement { sql, ..Default::default() };
+        let mut statement = v1::SqlStatement {
+            sql,
+            ..Default::default()
+        };
         match parameters {
             Parameters::Positional(values) => {
-                statement.parameters =
-                    (1..).zip(values).map(|(place, value)| cell(&place, value)).collect::<Result<_, _>>()?;
+                statement.parameters = (1..)
+                    .zip(values)
+                    .map(|(place, value)| cell(&place, value))
+                    .collect::<Result<_, _>>()?;
             }
             Parameters::Named(values) => {
                 for (name, value) in values {
                     let value = Some(cell(&name, value)?);
-                    statement.named_parameters.push(v1::SqlNamedParameter { name, value });
+                    statement
+                        .named_parameters
+                        .push(v1::SqlNamedParameter { name, value });
                 }
             }
         }
@@ -79,7 +102,10 @@ pub(super) fn statements(statements: Vec<Statement>) -> Result<Vec<v1::SqlStatem
 
 /// A text, or {"base64": "…"} for any bytes.
 #[derive(Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "a key, a value or a user must be a text, or {\"base64\": \"…\"}")]
+#[serde(
+    untagged,
+    expecting = "a key, a value or a user must be a text, or {\"base64\": \"…\"}"
+)]
 pub(super) enum Text {
     Plain(String),
     Encoded { base64: String },
@@ -89,9 +115,9 @@ impl Text {
     fn into_bytes(self, field: &str) -> Result<Bytes, Failure> {
         match self {
             Text::Plain(text) => Ok(text.into()),
-            Text::Encoded { base64 } => {
-                decode_base64(&base64).map(Bytes::from).map_err(|problem| Failure::invalid_field(field, problem))
-            }
+            Text::Encoded { base64 } => decode_base64(&base64)
+                .map(Bytes::from)
+                .map_err(|problem| Failure::invalid_field(field, problem)),
         }
     }
 }
@@ -136,12 +162,24 @@ pub(super) enum Write {
 
 impl Write {
     pub(super) fn into_message(self) -> Result<v1::WriteOperation, Failure> {
-        let condition =
-            |version: Option<u64>| version.map(|version| v1::WriteCondition { kind: Some(Kind::IfVersion(version)) });
+        let condition = |version: Option<u64>| {
+            version.map(|version| v1::WriteCondition {
+                kind: Some(Kind::IfVersion(version)),
+            })
+        };
         let operation = match self {
-            Write::Put { key, value, ttl_ms, flags, if_version } => {
-                let (key, value, condition) =
-                    (key.into_bytes("key")?, value.into_bytes("value")?, condition(if_version));
+            Write::Put {
+                key,
+                value,
+                ttl_ms,
+                flags,
+                if_version,
+            } => {
+                let (key, value, condition) = (
+                    key.into_bytes("key")?,
+                    value.into_bytes("value")?,
+                    condition(if_version),
+                );
                 write_operation::Operation::Put(v1::PutRequest {
                     key,
                     value,
@@ -153,14 +191,32 @@ impl Write {
             }
             Write::Delete { key, if_version } => {
                 let (key, condition) = (key.into_bytes("key")?, condition(if_version));
-                write_operation::Operation::Delete(v1::DeleteRequest { key, condition, request_id: None })
+                write_operation::Operation::Delete(v1::DeleteRequest {
+                    key,
+                    condition,
+                    request_id: None,
+                })
             }
             Write::Increment { key, by, ttl_ms } => {
                 let (key, delta) = (key.into_bytes("key")?, by.unwrap_or(1));
-                write_operation::Operation::Increment(v1::IncrementRequest { key, delta, ttl_ms, request_id: None })
+                write_operation::Operation::Increment(v1::IncrementRequest {
+                    key,
+                    delta,
+                    ttl_ms,
+                    request_id: None,
+                })
             }
-            Write::Sql { user, dbname, dbfile, statements: given } => {
-                let database = Some(v1::SqlDatabase { dbfile, user: user.into_bytes("user")?, dbname });
+            Write::Sql {
+                user,
+                dbname,
+                dbfile,
+                statements: given,
+            } => {
+                let database = Some(v1::SqlDatabase {
+                    dbfile,
+                    user: user.into_bytes("user")?,
+                    dbname,
+                });
                 write_operation::Operation::Sql(v1::SqlExecuteRequest {
                     database,
                     statements: statements(given)?,
@@ -168,6 +224,8 @@ impl Write {
                 })
             }
         };
-        Ok(v1::WriteOperation { operation: Some(operation) })
+        Ok(v1::WriteOperation {
+            operation: Some(operation),
+        })
     }
 }

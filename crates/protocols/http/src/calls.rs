@@ -21,26 +21,34 @@ pub(super) async fn call(mut request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
     let consistency = consistency(&mut request.parameters)?.into();
     let values = request.parse_body(|body| arguments("body", body)).await?;
-    let operation =
-        CallRequest { consistency, request_id: request.request_id()?, ..call_request(&mut request, values)? };
+    let operation = CallRequest {
+        consistency,
+        request_id: request.request_id()?,
+        ..call_request(&mut request, values)?
+    };
     request.parameters.end()?;
 
     let key = operation.key.clone();
     let answer = request.serve(operation).await?;
 
     let value = answer.value.unwrap_or_else(LuaValue::nil);
-    let result = request.answer_json(routing_key(&key), value, to_json).await?;
+    let result = request
+        .answer_json(routing_key(&key), value, to_json)
+        .await?;
     Ok(([(LIBRARY_VERSION, answer.library_version)], result).into_response())
 }
 
 /// Returns the call of the procedure in the path, with the keys in the query.
-pub(super) fn call_request(request: &mut ApiRequest, values: Vec<LuaValue>) -> Result<CallRequest, Failure> {
+pub(super) fn call_request(
+    request: &mut ApiRequest,
+    values: Vec<LuaValue>,
+) -> Result<CallRequest, Failure> {
     let mut keys = request.parameters.all("key").into_iter();
     Ok(CallRequest {
         procedure: String::from_utf8_lossy(&request.name()?).into_owned(),
-        key: keys
-            .next()
-            .ok_or_else(|| Failure::invalid_field("key", "missing: it picks the shard that runs the call"))?,
+        key: keys.next().ok_or_else(|| {
+            Failure::invalid_field("key", "missing: it picks the shard that runs the call")
+        })?,
         more_keys: keys.collect(),
         values,
         typed_result: true,
@@ -53,12 +61,17 @@ pub(super) fn arguments(field: &str, json: &[u8]) -> Result<Vec<LuaValue>, Failu
     if json.is_empty() {
         return Ok(Vec::new());
     }
-    let (body, refused) = (bodies::parse(field, json)?, |problem: String| Failure::invalid_field(field, problem));
+    let (body, refused) = (bodies::parse(field, json)?, |problem: String| {
+        Failure::invalid_field(field, problem)
+    });
     let Value::Array(arguments) = body else {
-        return Err(refused("must be a list of the call's arguments, such as [1, \"two\"]".to_owned()));
+        return Err(refused(
+            "must be a list of the call's arguments, such as [1, \"two\"]".to_owned(),
+        ));
     };
-    let argument =
-        |(index, value)| from_json(value).map_err(|problem| refused(format!("argument {}: {problem}", index + 1)));
+    let argument = |(index, value)| {
+        from_json(value).map_err(|problem| refused(format!("argument {}: {problem}", index + 1)))
+    };
     arguments.iter().enumerate().map(argument).collect()
 }
 
@@ -73,17 +86,33 @@ mod tests {
     #[test]
     fn a_body_with_too_many_values_is_refused_before_it_is_read() {
         let many = format!("[{}[]]", "[],".repeat(VALUES_MAX));
-        assert!(arguments("body", many.as_bytes()).unwrap_err().message.contains("above the limit of 250000"));
+        assert!(
+            arguments("body", many.as_bytes())
+                .unwrap_err()
+                .message
+                .contains("above the limit of 250000")
+        );
     }
 
     #[test]
     fn the_body_is_a_list_of_arguments() {
         assert_eq!(arguments("body", b"").unwrap(), []);
-        assert_eq!(arguments("body", b" [1, \"two\"] ").unwrap(), [LuaValue::from(1), LuaValue::from("two")]);
-        for (body, problem) in
-            [(&b"{}"[..], "must be a list"), (b"[1", "no JSON"), (b"[18446744073709551615]", "argument 1")]
-        {
-            assert!(arguments("body", body).unwrap_err().message.contains(problem), "{body:?}");
+        assert_eq!(
+            arguments("body", b" [1, \"two\"] ").unwrap(),
+            [LuaValue::from(1), LuaValue::from("two")]
+        );
+        for (body, problem) in [
+            (&b"{}"[..], "must be a list"),
+            (b"[1", "no JSON"),
+            (b"[18446744073709551615]", "argument 1"),
+        ] {
+            assert!(
+                arguments("body", body)
+                    .unwrap_err()
+                    .message
+                    .contains(problem),
+                "{body:?}"
+            );
         }
     }
 }

@@ -31,7 +31,11 @@ enum Tags {
 impl Tags {
     /// Returns `None` if the header is missing. Weak tags count only if `weak` is set.
     fn of(headers: &HeaderMap, name: &HeaderName, weak: bool) -> Result<Option<Tags>, Failure> {
-        let lines: Vec<&[u8]> = headers.get_all(name).iter().map(|line| line.as_bytes().trim_ascii()).collect();
+        let lines: Vec<&[u8]> = headers
+            .get_all(name)
+            .iter()
+            .map(|line| line.as_bytes().trim_ascii())
+            .collect();
         match lines[..] {
             [] => return Ok(None),
             [b"*"] => return Ok(Some(Tags::Any)),
@@ -109,12 +113,16 @@ impl Conditions {
     }
 
     fn must_match(&self, version: u64) -> bool {
-        self.if_match.as_ref().is_none_or(|tags| tags.match_version(version))
+        self.if_match
+            .as_ref()
+            .is_none_or(|tags| tags.match_version(version))
     }
 
     /// Whether a client that reads has this version already, and gets status 304.
     pub(super) fn is_known(&self, version: u64) -> bool {
-        self.if_none_match.as_ref().is_some_and(|tags| tags.match_version(version))
+        self.if_none_match
+            .as_ref()
+            .is_some_and(|tags| tags.match_version(version))
     }
 
     fn hold(&self, version: u64) -> bool {
@@ -126,7 +134,10 @@ impl Conditions {
         if self.must_match(version) {
             return Ok(());
         }
-        let failure = Failure::new(Reason::ConditionFailed, format!("the key has a value of version {version}"));
+        let failure = Failure::new(
+            Reason::ConditionFailed,
+            format!("the key has a value of version {version}"),
+        );
         Err(failure.with("version", version))
     }
 
@@ -139,7 +150,11 @@ impl Conditions {
     ) -> Result<Written, Problem> {
         let mut kind = self.first_guess();
         for attempt in 1..=ATTEMPTS_MAX {
-            let written = propose(kind.map(|kind| WriteCondition { kind: Some(kind) }), attempt).await?;
+            let written = propose(
+                kind.map(|kind| WriteCondition { kind: Some(kind) }),
+                attempt,
+            )
+            .await?;
             // A deletion is not applied if there is no value, even if its condition holds.
             let held = matches!(kind, None | Some(Kind::IfAbsent(_))) && written.version == 0;
             if written.applied || held || !self.hold(written.version) {
@@ -147,8 +162,10 @@ impl Conditions {
             }
             kind = self.once_found(written.version);
         }
-        let problem =
-            format!("the key changed {ATTEMPTS_MAX} times while its conditions were checked; nothing was written");
+        let problem = format!(
+            "the key changed {ATTEMPTS_MAX} times while its conditions were checked; nothing was \
+             written"
+        );
         Err(Failure::new(Reason::ConditionFailed, problem).into())
     }
 
@@ -161,7 +178,11 @@ impl Conditions {
             // This cannot hold, but the shard's answer has the key's version.
             (Some(Tags::Any), Some(_)) => Some(Kind::IfVersion(UNTAGGED)),
             (Some(Tags::Versions(versions)), _) => {
-                let newest = versions.iter().copied().filter(|version| self.hold(*version)).max();
+                let newest = versions
+                    .iter()
+                    .copied()
+                    .filter(|version| self.hold(*version))
+                    .max();
                 Some(Kind::IfVersion(newest.unwrap_or(UNTAGGED)))
             }
         }
@@ -170,8 +191,7 @@ impl Conditions {
     /// Like `first_guess`, after the shard has found a version that the conditions allow.
     fn once_found(&self, found: u64) -> Option<Kind> {
         // Versions only grow, so one that the key has passed will not come back.
-        let passed =
-            matches!(&self.if_none_match, Some(Tags::Versions(versions)) if versions.iter().all(|one| *one < found));
+        let passed = matches!(&self.if_none_match, Some(Tags::Versions(versions)) if versions.iter().all(|one| *one < found));
         match &self.if_match {
             None if passed => None,
             Some(Tags::Any) if passed => Some(Kind::IfPresent(true)),
@@ -190,16 +210,30 @@ pub(super) async fn untagged(request: Request, next: Next) -> Result<Response, P
     }
     let conditions = conditions?;
     if !conditions.must_match(UNTAGGED) {
-        return Err(Failure::new(Reason::ConditionFailed, "only the values of keys have versions").into());
+        return Err(Failure::new(
+            Reason::ConditionFailed,
+            "only the values of keys have versions",
+        )
+        .into());
     }
-    Ok(if conditions.is_known(UNTAGGED) { StatusCode::NOT_MODIFIED.into_response() } else { response })
+    Ok(if conditions.is_known(UNTAGGED) {
+        StatusCode::NOT_MODIFIED.into_response()
+    } else {
+        response
+    })
 }
 
 /// Refuses a condition on a request that does not support conditions. If the condition were ignored, the request could change a key that it
 /// must not change.
 pub(super) fn refuse_conditions(headers: &HeaderMap) -> Result<(), Failure> {
-    match [IF_MATCH, IF_NONE_MATCH].into_iter().find(|name| headers.contains_key(name)) {
+    match [IF_MATCH, IF_NONE_MATCH]
+        .into_iter()
+        .find(|name| headers.contains_key(name))
+    {
         None => Ok(()),
-        Some(name) => Err(Failure::invalid_field(name.as_str(), "POST takes no conditions")),
+        Some(name) => Err(Failure::invalid_field(
+            name.as_str(),
+            "POST takes no conditions",
+        )),
     }
 }

@@ -4,8 +4,8 @@ use axum::Router;
 use axum::extract::connect_info::ConnectInfo;
 use axum::extract::{Path, State};
 use axum::http::header::{
-    ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, REFERRER_POLICY,
-    VARY, X_CONTENT_TYPE_OPTIONS,
+    ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST,
+    REFERRER_POLICY, VARY, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
@@ -22,8 +22,10 @@ const INDEX: &str = "index.html";
 const WITHOUT_CONSOLE: ConsoleFiles = &[(INDEX, include_bytes!("without_console.html"))];
 
 /// The page shows text that its user's clients have chosen. With trusted types and no policy for them, no text can become markup.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
-    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' \
+                      data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+                      frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types \
+                      'none'";
 
 /// The console, as a node serves it.
 #[derive(Clone, Copy)]
@@ -41,8 +43,14 @@ pub fn routes() -> Routes<Console> {
 
 /// Returns a router that serves the console's files.
 pub fn router(console: Console) -> Router {
-    let files = if console.files.is_empty() { WITHOUT_CONSOLE } else { console.files };
-    routes().into_router().with_state(Console { files, ..console })
+    let files = if console.files.is_empty() {
+        WITHOUT_CONSOLE
+    } else {
+        console.files
+    };
+    routes()
+        .into_router()
+        .with_state(Console { files, ..console })
 }
 
 async fn page(
@@ -52,15 +60,26 @@ async fn page(
 ) -> Response {
     // Otherwise the page would ask for a password, and send it in plain text.
     if console.needs_tls && connection.tls.get().is_none() {
-        return match headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok()) {
+        return match headers
+            .get(HOST)
+            .and_then(|host| Authority::try_from(host.as_bytes()).ok())
+        {
             Some(host) => Redirect::temporary(&format!("https://{host}/")).into_response(),
-            None => (StatusCode::BAD_REQUEST, "this node serves its console only with https://\n").into_response(),
+            None => (
+                StatusCode::BAD_REQUEST,
+                "this node serves its console only with https://\n",
+            )
+                .into_response(),
         };
     }
     console.answer(INDEX, "no-cache", &headers)
 }
 
-async fn file(State(console): State<Console>, Path(name): Path<String>, headers: HeaderMap) -> Response {
+async fn file(
+    State(console): State<Console>,
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> Response {
     match name.as_str() {
         INDEX => StatusCode::NOT_FOUND.into_response(),
         name => console.answer(name, "max-age=31536000, immutable", &headers),
@@ -69,13 +88,21 @@ async fn file(State(console): State<Console>, Path(name): Path<String>, headers:
 
 impl Console {
     fn answer(&self, name: &str, caching: &'static str, request: &HeaderMap) -> Response {
-        let find = |name: &str| self.files.iter().find(|(found, _)| *found == name).map(|(_, contents)| *contents);
+        let find = |name: &str| {
+            self.files
+                .iter()
+                .find(|(found, _)| *found == name)
+                .map(|(_, contents)| *contents)
+        };
         let Some((plain, content_type)) = find(name).zip(content_type(name)) else {
             return StatusCode::NOT_FOUND.into_response();
         };
-        let codings = request.get(ACCEPT_ENCODING).and_then(|codings| codings.to_str().ok()).unwrap_or_default();
-        let compressed =
-            find(&format!("{name}.gz")).filter(|_| codings.split(',').any(|coding| coding.trim() == "gzip"));
+        let codings = request
+            .get(ACCEPT_ENCODING)
+            .and_then(|codings| codings.to_str().ok())
+            .unwrap_or_default();
+        let compressed = find(&format!("{name}.gz"))
+            .filter(|_| codings.split(',').any(|coding| coding.trim() == "gzip"));
         let headers = [
             (CONTENT_TYPE, content_type),
             (CACHE_CONTROL, caching),
@@ -86,7 +113,9 @@ impl Console {
         ];
         let mut response = (headers, compressed.unwrap_or(plain)).into_response();
         if compressed.is_some() {
-            response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+            response
+                .headers_mut()
+                .insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         }
         response.extensions_mut().insert(StaticBody);
         response

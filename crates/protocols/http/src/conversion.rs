@@ -37,7 +37,8 @@ impl Converter {
         message: M,
         convert: impl FnOnce(&M) -> String + Send + 'static,
     ) -> Result<Bytes, Failure> {
-        self.text_of_size(message.encoded_len(), move || convert(&message)).await
+        self.text_of_size(message.encoded_len(), move || convert(&message))
+            .await
     }
 
     /// Like [`Self::text`], for what would be a message of this size.
@@ -46,8 +47,10 @@ impl Converter {
         bytes: usize,
         convert: impl FnOnce() -> String + Send + 'static,
     ) -> Result<Bytes, Failure> {
-        let (text, _permit) =
-            self.gateway.convert_answer((&self.client, &self.user), JSON_FACTOR * bytes, convert).await?;
+        let (text, _permit) = self
+            .gateway
+            .convert_answer((&self.client, &self.user), JSON_FACTOR * bytes, convert)
+            .await?;
         Ok(Bytes::from_owner(Counted { text, _permit }))
     }
 }

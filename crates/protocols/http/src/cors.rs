@@ -26,7 +26,8 @@ const PREFLIGHT_AGE: Duration = Duration::from_secs(2 * 60 * 60);
 /// Returns the layer for these origins. It allows no cookies or certificates, so a page can only act with a token that it was given.
 pub fn layer(origins: &[String]) -> CorsLayer {
     let origins = origins.to_vec();
-    let is_listed = move |origin: &HeaderValue, _: &_| origins.iter().any(|listed| origin == listed);
+    let is_listed =
+        move |origin: &HeaderValue, _: &_| origins.iter().any(|listed| origin == listed);
     CorsLayer::new()
         .allow_origin(AllowOrigin::predicate(is_listed))
         .allow_methods(AllowMethods::mirror_request())

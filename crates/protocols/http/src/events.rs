@@ -22,8 +22,10 @@ use super::request::{ApiRequest, single};
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// Proxies hold an answer back until a buffer is full, in order to store or compress it. nginx obeys the last of these headers, and others
 /// `no-transform`.
-pub const UNBUFFERED: [(HeaderName, &str); 2] =
-    [(CACHE_CONTROL, "no-cache, no-store, no-transform"), (HeaderName::from_static("x-accel-buffering"), "no")];
+pub const UNBUFFERED: [(HeaderName, &str); 2] = [
+    (CACHE_CONTROL, "no-cache, no-store, no-transform"),
+    (HeaderName::from_static("x-accel-buffering"), "no"),
+];
 /// A comment, which keeps proxies' idle timeouts from ending a stream.
 pub(super) const SIGN_OF_LIFE: &str = ":\n\n";
 const SILENCE_MAX: Duration = Duration::from_millis(1500);
@@ -37,29 +39,46 @@ pub(super) async fn watch(mut request: ApiRequest) -> Result<Response, Problem> 
     request.parameters.end()?;
     // A browser repeats the original URL when it reconnects, so the header is the newer position.
     let position = single(&request.headers, &LAST_EVENT_ID)?.map_or(&first[..], |id| id.as_bytes());
-    let start = Some(Start::Position(String::from_utf8_lossy(position).into_owned()));
-    let messages =
-        request.serve(FollowRequest { start, prefix, user, batch_size: 1, ..FollowRequest::default() }).await?;
-    Ok(event_stream(messages.map_ok(|message| event(message).into())))
+    let start = Some(Start::Position(
+        String::from_utf8_lossy(position).into_owned(),
+    ));
+    let messages = request
+        .serve(FollowRequest {
+            start,
+            prefix,
+            user,
+            batch_size: 1,
+            ..FollowRequest::default()
+        })
+        .await?;
+    Ok(event_stream(
+        messages.map_ok(|message| event(message).into()),
+    ))
 }
 
 /// Returns an answer with these events. A failure becomes the last one.
-pub(super) fn event_stream(events: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static) -> Response {
+pub(super) fn event_stream(
+    events: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static,
+) -> Response {
     let body = Body::from_stream(without_pauses(events).map(Ok::<_, Infallible>));
     ([(CONTENT_TYPE, "text/event-stream")], UNBUFFERED, body).into_response()
 }
 
 /// Fills the pauses between events with comments. A node with many streams sends them messages only rarely.
-fn without_pauses(events: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static) -> impl Stream<Item = Bytes> {
+fn without_pauses(
+    events: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static,
+) -> impl Stream<Item = Bytes> {
     futures::stream::unfold(Some(events.boxed()), |events| async move {
         let mut events = events?;
-        Some(match tokio::time::timeout(SILENCE_MAX, events.next()).await {
-            Ok(event) => match event? {
-                Ok(event) => (event, Some(events)),
-                Err(failure) => (failure_event(&failure).into(), None),
+        Some(
+            match tokio::time::timeout(SILENCE_MAX, events.next()).await {
+                Ok(event) => match event? {
+                    Ok(event) => (event, Some(events)),
+                    Err(failure) => (failure_event(&failure).into(), None),
+                },
+                Err(_) => (SIGN_OF_LIFE.into(), Some(events)),
             },
-            Err(_) => (SIGN_OF_LIFE.into(), Some(events)),
-        })
+        )
     })
 }
 
@@ -68,12 +87,19 @@ pub(super) fn failure_event(failure: &Failure) -> String {
 }
 
 /// An event without data only moves the position. JSON without indentation has no line breaks.
-fn event(FollowResponse { changes, position, .. }: FollowResponse) -> String {
+fn event(
+    FollowResponse {
+        changes, position, ..
+    }: FollowResponse,
+) -> String {
     // An empty id would make a browser forget the position that it has.
     if changes.is_empty() && position.is_empty() {
         return SIGN_OF_LIFE.to_owned();
     }
-    let data: String = changes.into_iter().map(|change| format!("data: {}\n", to_json(change))).collect();
+    let data: String = changes
+        .into_iter()
+        .map(|change| format!("data: {}\n", to_json(change)))
+        .collect();
     format!("id: {position}\n{data}\n")
 }
 
@@ -81,7 +107,11 @@ fn to_json(mut change: Change) -> serde_json::Value {
     if change.encoded_len() <= CHANGE_BYTES_MAX {
         return change_to_json(&change);
     }
-    change.keys.iter_mut().flat_map(|key| &mut key.pair).for_each(|pair| pair.value.clear());
+    change
+        .keys
+        .iter_mut()
+        .flat_map(|key| &mut key.pair)
+        .for_each(|pair| pair.value.clear());
     let mut object = change_to_json(&change);
     for key in object["keys"].as_array_mut().into_iter().flatten() {
         key["value"] = serde_json::Value::Null;
@@ -96,7 +126,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stream_without_messages_is_never_silent_for_long() {
         let began = tokio::time::Instant::now();
-        assert_eq!(without_pauses(futures::stream::pending()).take(2).count().await, 2);
+        assert_eq!(
+            without_pauses(futures::stream::pending())
+                .take(2)
+                .count()
+                .await,
+            2
+        );
         assert_eq!(began.elapsed(), 2 * SILENCE_MAX);
     }
 

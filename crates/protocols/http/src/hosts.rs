@@ -25,11 +25,21 @@ pub struct HttpHosts {
 
 impl HttpHosts {
     /// Accepts the hosts of the node's own `addresses`, the further `names`, and "localhost". Pages of the `origins` may call, too.
-    pub fn new<'a>(addresses: impl IntoIterator<Item = &'a str>, names: &[String], origins: &[String]) -> HttpHosts {
-        let mut all_names: Vec<String> = addresses.into_iter().map(|address| host_of(address).to_owned()).collect();
+    pub fn new<'a>(
+        addresses: impl IntoIterator<Item = &'a str>,
+        names: &[String],
+        origins: &[String],
+    ) -> HttpHosts {
+        let mut all_names: Vec<String> = addresses
+            .into_iter()
+            .map(|address| host_of(address).to_owned())
+            .collect();
         all_names.extend_from_slice(names);
         all_names.push("localhost".to_owned());
-        HttpHosts { names: all_names, origins: origins.to_vec() }
+        HttpHosts {
+            names: all_names,
+            origins: origins.to_vec(),
+        }
     }
 
     /// Whether a request has a header that browsers add.
@@ -38,11 +48,17 @@ impl HttpHosts {
     }
 
     /// Refuses a request that a page from another site may have sent. `certificate` is that of its connection.
-    pub fn admit(&self, headers: &HeaderMap, certificate: Option<&Certificate>) -> Result<(), Failure> {
-        self.check(headers).map_err(|problem| Failure::new(Reason::OriginNotAllowed, problem))?;
+    pub fn admit(
+        &self,
+        headers: &HeaderMap,
+        certificate: Option<&Certificate>,
+    ) -> Result<(), Failure> {
+        self.check(headers)
+            .map_err(|problem| Failure::new(Reason::OriginNotAllowed, problem))?;
 
         // A browser sends its certificate unasked, and some requests need no preflight that could forbid that.
-        if certificate.is_some() && self.is_listed(headers) && !headers.contains_key(AUTHORIZATION) {
+        if certificate.is_some() && self.is_listed(headers) && !headers.contains_key(AUTHORIZATION)
+        {
             let problem = "a page from another server needs a token, and cannot use a certificate";
             return Err(Failure::new(Reason::OriginNotAllowed, problem));
         }
@@ -51,12 +67,15 @@ impl HttpHosts {
 
     /// The error is the reason.
     fn check(&self, headers: &HeaderMap) -> Result<(), String> {
-        let text = |value: &axum::http::HeaderValue| String::from_utf8_lossy(value.as_bytes()).trim().to_owned();
+        let text = |value: &axum::http::HeaderValue| {
+            String::from_utf8_lossy(value.as_bytes()).trim().to_owned()
+        };
         let host = headers.get(HOST).map(text);
         for host in headers.get_all(HOST).iter().map(text) {
             if !self.accepts(host_of(&host)) {
                 return Err(format!(
-                    "this node is not known as {host:?}: list the name in http_hosts, or ask by address"
+                    "this node is not known as {host:?}: list the name in http_hosts, or ask by \
+                     address"
                 ));
             }
         }
@@ -66,40 +85,56 @@ impl HttpHosts {
             .map(text)
             .find(|origin| !is_of(origin, host.as_deref()) && !self.origins.contains(origin))
         {
-            Some(origin) => Err(format!("pages of {origin:?} may not use this node, unless http_origins lists them")),
+            Some(origin) => Err(format!(
+                "pages of {origin:?} may not use this node, unless http_origins lists them"
+            )),
             None => self.check_fetch_site(headers),
         }
     }
 
     fn check_fetch_site(&self, headers: &HeaderMap) -> Result<(), String> {
         // "none" is an address that the user has typed. "same-site" may be any other port or subdomain.
-        let foreign = headers.get_all(&FETCH_SITE).iter().find(|site| *site != "same-origin" && *site != "none");
+        let foreign = headers
+            .get_all(&FETCH_SITE)
+            .iter()
+            .find(|site| *site != "same-origin" && *site != "none");
         match foreign {
-            Some(site) if !self.is_listed(headers) => {
-                Err(format!("Sec-Fetch-Site is {site:?}, and the request has no Origin that http_origins lists"))
-            }
+            Some(site) if !self.is_listed(headers) => Err(format!(
+                "Sec-Fetch-Site is {site:?}, and the request has no Origin that http_origins lists"
+            )),
             _ => Ok(()),
         }
     }
 
     /// Whether a request comes from a page that may call only because its origin is listed.
     fn is_listed(&self, headers: &HeaderMap) -> bool {
-        headers.get_all(ORIGIN).iter().any(|origin| self.origins.iter().any(|listed| origin == listed))
+        headers
+            .get_all(ORIGIN)
+            .iter()
+            .any(|origin| self.origins.iter().any(|listed| origin == listed))
     }
 
     fn accepts(&self, host: &str) -> bool {
         host.parse::<Ipv4Addr>().is_ok()
             || host.parse::<Ipv6Addr>().is_ok()
-            || self.names.iter().any(|name| name.eq_ignore_ascii_case(host))
+            || self
+                .names
+                .iter()
+                .any(|name| name.eq_ignore_ascii_case(host))
     }
 }
 
 /// Returns the host from "host:port", "host" or "[address]:port", without the dot at the end of a fully qualified name.
 pub fn host_of(authority: &str) -> &str {
-    if let Some((address, _)) = authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+    if let Some((address, _)) = authority
+        .strip_prefix('[')
+        .and_then(|rest| rest.split_once(']'))
+    {
         return address;
     }
-    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
+    let host = authority
+        .rsplit_once(':')
+        .map_or(authority, |(host, _)| host);
     host.strip_suffix('.').unwrap_or(host)
 }
 
@@ -117,8 +152,14 @@ mod tests {
 
     fn check(headers: &[(&'static str, &str)]) -> Result<(), String> {
         let addresses = ["[::]:7180", "node-1.example:7100"];
-        let hosts = HttpHosts::new(addresses, &["db.example".to_owned()], &["https://app.example".to_owned()]);
-        let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+        let hosts = HttpHosts::new(
+            addresses,
+            &["db.example".to_owned()],
+            &["https://app.example".to_owned()],
+        );
+        let headers = headers
+            .iter()
+            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
         hosts.check(&headers.collect())
     }
 
@@ -140,11 +181,18 @@ mod tests {
 
     #[test]
     fn a_name_that_is_not_the_nodes_is_refused() {
-        for host in
-            ["evil.example:7180", "localhost.evil.example", "127.0.0.1.evil.example", "", "evil.example:127.0.0.1"]
-        {
+        for host in [
+            "evil.example:7180",
+            "localhost.evil.example",
+            "127.0.0.1.evil.example",
+            "",
+            "evil.example:127.0.0.1",
+        ] {
             let refused = check(&[("host", host)]).unwrap_err();
-            assert!(refused.contains("http_hosts") && refused.contains(host), "{refused}");
+            assert!(
+                refused.contains("http_hosts") && refused.contains(host),
+                "{refused}"
+            );
         }
         assert!(check(&[("host", "127.0.0.1"), ("host", "evil.example")]).is_err());
     }
@@ -153,7 +201,10 @@ mod tests {
     fn what_a_browser_marks_as_from_another_site_needs_a_listed_origin() {
         for site in ["cross-site", "same-site"] {
             assert!(check(&[("sec-fetch-site", site)]).is_err(), "{site}");
-            assert_eq!(check(&[("sec-fetch-site", site), ("origin", "https://app.example")]), Ok(()));
+            assert_eq!(
+                check(&[("sec-fetch-site", site), ("origin", "https://app.example")]),
+                Ok(())
+            );
         }
         for site in ["same-origin", "none"] {
             assert_eq!(check(&[("sec-fetch-site", site)]), Ok(()));

@@ -40,7 +40,12 @@ impl Ingress {
     /// `requests_max` must be below the listener's maximum number of connections. Otherwise, clients that wait for their answers could
     /// occupy all connections, and probes would fail.
     pub fn new(hosts: HttpHosts, requests_max: usize, subscriptions: Limiter) -> Ingress {
-        Ingress { gateway: OnceLock::new(), hosts, requests: Limiter::with_metric("http", requests_max), subscriptions }
+        Ingress {
+            gateway: OnceLock::new(),
+            hosts,
+            requests: Limiter::with_metric("http", requests_max),
+            subscriptions,
+        }
     }
 
     /// Lets requests in, once the node has started.
@@ -55,31 +60,58 @@ impl Ingress {
         bytes_max: impl FnOnce(&Gateway) -> usize,
     ) -> Result<Received, Failure> {
         let (parts, body) = request.into_parts();
-        let ConnectInfo(HttpConnection(connection)) =
-            parts.extensions.get().ok_or_else(|| Failure::internal("the request has no connection"))?;
+        let ConnectInfo(HttpConnection(connection)) = parts
+            .extensions
+            .get()
+            .ok_or_else(|| Failure::internal("the request has no connection"))?;
         self.hosts.admit(&parts.headers, connection.certificate())?;
-        let gateway = self.gateway.get().ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))?.clone();
+        let gateway = self
+            .gateway
+            .get()
+            .ok_or_else(|| Failure::new(Reason::NotReady, "the node is starting"))?
+            .clone();
         let client = gateway
             .authenticate(
-                &HeaderCredentials { headers: &parts.headers, connection: Some(connection) },
+                &HeaderCredentials {
+                    headers: &parts.headers,
+                    connection: Some(connection),
+                },
                 parts.uri.path(),
             )
             .await?;
-        let limiter = if is_subscription(parts.uri.path()) { &self.subscriptions } else { &self.requests };
+        let limiter = if is_subscription(parts.uri.path()) {
+            &self.subscriptions
+        } else {
+            &self.requests
+        };
         *connection.permit.lock() = Some(limiter.try_acquire(client.tenant())?);
         connection.belongs_to(client.tenant());
-        let body = whole_bodies::read(body, bytes_max(&gateway), gateway.bodies(), client.tenant()).await?;
+        let body = whole_bodies::read(body, bytes_max(&gateway), gateway.bodies(), client.tenant())
+            .await?;
         connection.received_request();
         let trace = TraceParent::read(|name| parts.headers.get(name)?.to_str().ok());
-        let head =
-            RequestHead { client, timeout: None, is_forwarded: false, origin: Some(connection.origin(0)), trace };
-        Ok(Received { gateway, head, headers: parts.headers, uri: parts.uri, body })
+        let head = RequestHead {
+            client,
+            timeout: None,
+            is_forwarded: false,
+            origin: Some(connection.origin(0)),
+            trace,
+        };
+        Ok(Received {
+            gateway,
+            head,
+            headers: parts.headers,
+            uri: parts.uri,
+            body,
+        })
     }
 }
 
 /// Whether a path is answered with server-sent events.
 pub(super) fn has_events(path: &str) -> bool {
-    let Some(rest) = path.strip_prefix("/v1/") else { return false };
+    let Some(rest) = path.strip_prefix("/v1/") else {
+        return false;
+    };
     let mut segments = rest.split('/');
     match segments.next() {
         Some("watch") => segments.next().is_none(),
@@ -91,8 +123,14 @@ pub(super) fn has_events(path: &str) -> bool {
 
 /// Whether the answer lasts for as long as a page is open. Such requests have a limit of their own, so that they keep no write out.
 fn is_subscription(path: &str) -> bool {
-    match path.strip_prefix("/cirrus.v1.").and_then(|name| name.split_once('/')) {
-        Some((_service, method)) => matches!(method, "Subscribe" | "Watch" | "Follow" | "FollowLogs" | "FollowAudit"),
+    match path
+        .strip_prefix("/cirrus.v1.")
+        .and_then(|name| name.split_once('/'))
+    {
+        Some((_service, method)) => matches!(
+            method,
+            "Subscribe" | "Watch" | "Follow" | "FollowLogs" | "FollowAudit"
+        ),
         None => has_events(path),
     }
 }

@@ -1,14 +1,16 @@
 //! Access to keys over HTTP: `/v1/keys/{key}` reads and writes a key's value as plain bytes, and `/v1/keys` lists keys.
 
 use axum::body::Body;
-use axum::http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_TYPE, ETAG, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::{
+    ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_TYPE, ETAG, X_CONTENT_TYPE_OPTIONS,
+};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use cirrus_proto::json::pair_to_json;
 use cirrus_proto::v1::write_condition::Kind;
 use cirrus_proto::v1::{
-    DeleteRequest, GetRequest, IncrementRequest, PutRequest, ReadConsistency, RequestId, ScanRequest, ScanResponse,
-    WriteCondition,
+    DeleteRequest, GetRequest, IncrementRequest, PutRequest, ReadConsistency, RequestId,
+    ScanRequest, ScanResponse, WriteCondition,
 };
 use cirrus_proto::{Failure, Reason};
 use futures::StreamExt as _;
@@ -29,7 +31,10 @@ pub(super) async fn read(method: Method, mut request: ApiRequest) -> Result<Resp
     let consistency = consistency(&mut request.parameters)?;
     request.parameters.end()?;
     let conditions = Conditions::of(&request.headers)?;
-    let operation = GetRequest { key: request.name()?, consistency: consistency.into() };
+    let operation = GetRequest {
+        key: request.name()?,
+        consistency: consistency.into(),
+    };
     let found = request.serve(operation).await?;
     if !found.found {
         return Err(absent());
@@ -38,7 +43,11 @@ pub(super) async fn read(method: Method, mut request: ApiRequest) -> Result<Resp
     let etag = etag(found.version);
     let mut response = if conditions.is_known(found.version) {
         // Without the value's length, the answer to HEAD would state a length of 0.
-        (StatusCode::NOT_MODIFIED, [(CONTENT_LENGTH, found.value.len())]).into_response()
+        (
+            StatusCode::NOT_MODIFIED,
+            [(CONTENT_LENGTH, found.value.len())],
+        )
+            .into_response()
     } else if method == Method::GET {
         ranges::answer(&request.headers, &etag, found.value)
     } else {
@@ -57,23 +66,42 @@ pub(super) async fn read(method: Method, mut request: ApiRequest) -> Result<Resp
 }
 
 pub(super) async fn write(mut request: ApiRequest) -> Result<Response, Problem> {
-    let ttl_ms = request.parameters.parsed("ttl_ms", "a number of milliseconds")?.unwrap_or(0);
-    let flags = request.parameters.parsed("flags", "a number of 32 bits")?.unwrap_or(0);
+    let ttl_ms = request
+        .parameters
+        .parsed("ttl_ms", "a number of milliseconds")?
+        .unwrap_or(0);
+    let flags = request
+        .parameters
+        .parsed("flags", "a number of 32 bits")?
+        .unwrap_or(0);
     request.parameters.end()?;
     ranges::refuse_part(&request.headers)?;
     let (request, key, id) = (&request, &request.name()?, &request.request_id()?);
     let put = move |condition, sequence| async move {
         let request_id = id.clone().map(|id| RequestId { sequence, ..id });
-        let operation =
-            PutRequest { key: key.clone(), value: request.body.clone(), ttl_ms, flags, condition, request_id };
+        let operation = PutRequest {
+            key: key.clone(),
+            value: request.body.clone(),
+            ttl_ms,
+            flags,
+            condition,
+            request_id,
+        };
         let answer = request.serve(operation).await?;
-        Ok(Written { applied: answer.applied, version: answer.version })
+        Ok(Written {
+            applied: answer.applied,
+            version: answer.version,
+        })
     };
     let Written { applied, version } = Conditions::of(&request.headers)?.write(put).await?;
     if !applied {
         return Err(Failure::condition_failed(version).into());
     }
-    Ok(([(ETAG, etag(version))], json_line(&json!({ "version": version }))).into_response())
+    Ok((
+        [(ETAG, etag(version))],
+        json_line(&json!({ "version": version })),
+    )
+        .into_response())
 }
 
 pub(super) async fn remove(request: ApiRequest) -> Result<Response, Problem> {
@@ -82,13 +110,22 @@ pub(super) async fn remove(request: ApiRequest) -> Result<Response, Problem> {
     let delete = move |condition: Option<WriteCondition>, sequence| async move {
         // A delete takes no `if_absent`. Version 0 means the same.
         let condition = condition.map(|condition| match condition.kind {
-            Some(Kind::IfAbsent(_)) => WriteCondition { kind: Some(Kind::IfVersion(0)) },
+            Some(Kind::IfAbsent(_)) => WriteCondition {
+                kind: Some(Kind::IfVersion(0)),
+            },
             _ => condition,
         });
         let request_id = id.clone().map(|id| RequestId { sequence, ..id });
-        let operation = DeleteRequest { key: key.clone(), condition, request_id };
+        let operation = DeleteRequest {
+            key: key.clone(),
+            condition,
+            request_id,
+        };
         let answer = request.serve(operation).await?;
-        Ok(Written { applied: answer.deleted, version: answer.version })
+        Ok(Written {
+            applied: answer.deleted,
+            version: answer.version,
+        })
     };
     match Conditions::of(&request.headers)?.write(delete).await? {
         Written { applied: true, .. } => Ok(StatusCode::NO_CONTENT.into_response()),
@@ -100,10 +137,21 @@ pub(super) async fn remove(request: ApiRequest) -> Result<Response, Problem> {
 
 pub(super) async fn increment(mut request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
-    let delta = request.parameters.parsed("by", "a number of 64 bits")?.unwrap_or(1);
-    let ttl_ms = request.parameters.parsed("ttl_ms", "a number of milliseconds")?.unwrap_or(0);
+    let delta = request
+        .parameters
+        .parsed("by", "a number of 64 bits")?
+        .unwrap_or(1);
+    let ttl_ms = request
+        .parameters
+        .parsed("ttl_ms", "a number of milliseconds")?
+        .unwrap_or(0);
     request.parameters.end()?;
-    let operation = IncrementRequest { key: request.name()?, delta, ttl_ms, request_id: request.request_id()? };
+    let operation = IncrementRequest {
+        key: request.name()?,
+        delta,
+        ttl_ms,
+        request_id: request.request_id()?,
+    };
     let answer = request.serve(operation).await?;
     let body = json_line(&json!({ "value": answer.value, "version": answer.version }));
     Ok(([(ETAG, etag(answer.version))], body).into_response())
@@ -112,7 +160,9 @@ pub(super) async fn increment(mut request: ApiRequest) -> Result<Response, Probl
 /// Streams one JSON object per line, in the order of keys. If a scan fails midway, the last line has the field `error`.
 pub(super) async fn list(mut request: ApiRequest) -> Result<Response, Problem> {
     let parameters = &mut request.parameters;
-    let keys_only = parameters.parsed("keys_only", "true or false")?.unwrap_or(false);
+    let keys_only = parameters
+        .parsed("keys_only", "true or false")?
+        .unwrap_or(false);
     let operation = ScanRequest {
         start: parameters.bytes("start")?.unwrap_or_default(),
         end: parameters.bytes("end")?.unwrap_or_default(),
@@ -125,12 +175,20 @@ pub(super) async fn list(mut request: ApiRequest) -> Result<Response, Problem> {
     parameters.end()?;
     let pages = request.serve(operation).await?;
     let lines = pages.map(move |page| Ok::<_, std::convert::Infallible>(lines(page, keys_only)));
-    Ok(([(CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response())
+    Ok((
+        [(CONTENT_TYPE, "application/x-ndjson")],
+        Body::from_stream(lines),
+    )
+        .into_response())
 }
 
 fn lines(page: Result<ScanResponse, Failure>, keys_only: bool) -> String {
     match page {
-        Ok(page) => page.pairs.iter().map(|pair| format!("{}\n", pair_to_json(pair, keys_only))).collect(),
+        Ok(page) => page
+            .pairs
+            .iter()
+            .map(|pair| format!("{}\n", pair_to_json(pair, keys_only)))
+            .collect(),
         Err(failure) => format!("{}\n", json!({ "error": problem::object(&failure) })),
     }
 }
@@ -149,7 +207,10 @@ pub(super) fn consistency(parameters: &mut Parameters) -> Result<ReadConsistency
         Some(b"stale") => Ok(ReadConsistency::Stale),
         Some(other) => {
             let given = String::from_utf8_lossy(other);
-            Err(Failure::invalid_field("consistency", format!("{given:?} is not {NAMES}")))
+            Err(Failure::invalid_field(
+                "consistency",
+                format!("{given:?} is not {NAMES}"),
+            ))
         }
     }
 }

@@ -67,10 +67,19 @@ pub use parameters::fuzz_address;
 pub use routes::Routes;
 
 /// Serves connections until the node stops.
-pub async fn serve(connections: Connections, tls: Option<Arc<Tls>>, address: SocketAddr, router: Router) {
+pub async fn serve(
+    connections: Connections,
+    tls: Option<Arc<Tls>>,
+    address: SocketAddr,
+    router: Router,
+) {
     let connections = Accepted(connections.into_stream(None, tls).boxed(), address);
     let router = router.layer(middleware::from_fn(follow));
-    let served = axum::serve(connections, router.into_make_service_with_connect_info::<HttpConnection>()).await;
+    let served = axum::serve(
+        connections,
+        router.into_make_service_with_connect_info::<HttpConnection>(),
+    )
+    .await;
     if let Err(error) = served {
         tracing::error!(%error, "the HTTP listener failed");
     }
@@ -114,14 +123,20 @@ async fn follow(
 ) -> Response {
     // The code that closes idle connections and checks host names assumes HTTP/1.
     if request.version() == Version::HTTP_2 {
-        let is_grpc =
-            request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        let is_grpc = request
+            .headers()
+            .get(CONTENT_TYPE)
+            .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         if is_grpc {
             // Without gRPC's own headers, a client would report that it does not understand the answer.
             let problem = "this is the node's port for HTTP; gRPC has another one, by default 7100";
             return Status::unimplemented(problem).into_http::<Body>();
         }
-        return (StatusCode::HTTP_VERSION_NOT_SUPPORTED, "this port supports HTTP/1.1 only\n").into_response();
+        return (
+            StatusCode::HTTP_VERSION_NOT_SUPPORTED,
+            "this port supports HTTP/1.1 only\n",
+        )
+            .into_response();
     }
     if request.body().is_end_stream() {
         state.received_request();
@@ -132,8 +147,17 @@ async fn follow(
     // HTTP/1 answers one request at a time, so all its requests can have the same number.
     let (origin, busy) = (state.origin(0), Busy(state));
     let response = next.run(request).await;
-    let origin = response.extensions().get::<StaticBody>().is_none().then_some(origin);
-    response.map(|body| Body::new(Answer { body: CountedBody::new(body, origin), _until_sent: busy }))
+    let origin = response
+        .extensions()
+        .get::<StaticBody>()
+        .is_none()
+        .then_some(origin);
+    response.map(|body| {
+        Body::new(Answer {
+            body: CountedBody::new(body, origin),
+            _until_sent: busy,
+        })
+    })
 }
 
 /// Marks an answer that is a part of the program, and takes no memory. If it counted, strangers could use up the clients' budget.

@@ -19,12 +19,30 @@ use super::{calls, sql};
 
 pub(super) async fn sql(mut request: ApiRequest) -> Result<Response, Problem> {
     let database = sql::database(&mut request)?;
-    let text = request.parameters.parsed("sql", "text")?.ok_or_else(|| Failure::invalid_field("sql", "is missing"))?;
-    let parameters =
-        request.parameters.bytes("parameters")?.map(|json| bodies::parse("parameters", &json)).transpose()?;
-    let statements = bodies::statements(vec![Statement { sql: text, parameters: parameters.unwrap_or_default() }])?;
+    let text = request
+        .parameters
+        .parsed("sql", "text")?
+        .ok_or_else(|| Failure::invalid_field("sql", "is missing"))?;
+    let parameters = request
+        .parameters
+        .bytes("parameters")?
+        .map(|json| bodies::parse("parameters", &json))
+        .transpose()?;
+    let statements = bodies::statements(vec![Statement {
+        sql: text,
+        parameters: parameters.unwrap_or_default(),
+    }])?;
     let user = database.user.clone();
-    subscribe(request, user, Query::Sql(SqlQueryRequest { database: Some(database), statements, consistency: 0 })).await
+    subscribe(
+        request,
+        user,
+        Query::Sql(SqlQueryRequest {
+            database: Some(database),
+            statements,
+            consistency: 0,
+        }),
+    )
+    .await
 }
 
 pub(super) async fn call(mut request: ApiRequest) -> Result<Response, Problem> {
@@ -36,8 +54,14 @@ pub(super) async fn call(mut request: ApiRequest) -> Result<Response, Problem> {
 
 async fn subscribe(request: ApiRequest, user: Bytes, query: Query) -> Result<Response, Problem> {
     request.parameters.end()?;
-    let queries = vec![LiveQuery { query: Some(query), ..LiveQuery::default() }];
-    let (messages, converter) = (request.serve(SubscribeRequest { queries }).await?, request.converter(&user));
+    let queries = vec![LiveQuery {
+        query: Some(query),
+        ..LiveQuery::default()
+    }];
+    let (messages, converter) = (
+        request.serve(SubscribeRequest { queries }).await?,
+        request.converter(&user),
+    );
     Ok(event_stream(messages.then(move |message| {
         let converter = converter.clone();
         async move { converter.text(message?, event).await }
@@ -48,7 +72,9 @@ fn event(message: &SubscribeResponse) -> String {
     let data = |result: Value| format!("data: {result}\n\n");
     match &message.outcome {
         Some(Outcome::Sql(response)) => data(results_to_json(&response.results)),
-        Some(Outcome::Call(response)) => data(to_json(response.value.as_ref().unwrap_or(&LuaValue::nil()))),
+        Some(Outcome::Call(response)) => {
+            data(to_json(response.value.as_ref().unwrap_or(&LuaValue::nil())))
+        }
         Some(Outcome::Failure(failure)) => failure_event(&failure.clone().into()),
         Some(Outcome::Unchanged(_)) | None => SIGN_OF_LIFE.to_owned(),
     }

@@ -53,38 +53,59 @@ pub(crate) struct Operation {
 
 impl Operation {
     pub(super) fn new(id: &'static str, summary: &'static str) -> Operation {
-        Operation { id, summary, parameters: Vec::new(), body: None, answers: Vec::new(), security: None }
+        Operation {
+            id,
+            summary,
+            parameters: Vec::new(),
+            body: None,
+            answers: Vec::new(),
+            security: None,
+        }
     }
 
     pub(super) fn query(mut self, parameters: &[Parameter]) -> Operation {
-        self.parameters.extend(parameters.iter().map(|parameter| ("query", *parameter)));
+        self.parameters
+            .extend(parameters.iter().map(|parameter| ("query", *parameter)));
         self
     }
 
     pub(super) fn headers(mut self, parameters: &[Parameter]) -> Operation {
-        self.parameters.extend(parameters.iter().map(|parameter| ("header", *parameter)));
+        self.parameters
+            .extend(parameters.iter().map(|parameter| ("header", *parameter)));
         self
     }
 
     pub(super) fn body(self, content: Content, description: &'static str) -> Operation {
-        Operation { body: Some((content, description)), ..self }
+        Operation {
+            body: Some((content, description)),
+            ..self
+        }
     }
 
-    pub(super) fn answer(mut self, status: u16, content: Content, description: &'static str) -> Operation {
+    pub(super) fn answer(
+        mut self,
+        status: u16,
+        content: Content,
+        description: &'static str,
+    ) -> Operation {
         self.answers.push((status, content, description));
         self
     }
 
     /// Answers with server-sent events. `EventSource` sends no headers, so the token may be in the query.
     pub(super) fn events(self, description: &'static str) -> Operation {
-        let security =
-            Some(json!([{ "token": [] }, { "tokenInQuery": [] }, { "password": [] }, { "certificate": [] }, {}]));
+        let security = Some(
+            json!([{ "token": [] }, { "tokenInQuery": [] }, { "password": [] }, { "certificate": [] }, {}]),
+        );
         Operation { security, ..self }.answer(200, Content::Media("text/event-stream"), description)
     }
 
     /// Needs no credentials.
     pub(super) fn open(self) -> Operation {
-        Operation { security: Some(json!([])), ..self }
+        Operation {
+            security: Some(json!([])),
+            ..self
+        }
     }
 
     fn describe(&self, path: &str, generator: &mut SchemaGenerator) -> Value {
@@ -92,20 +113,26 @@ impl Operation {
             let description = "Percent-encoded: a/b is a%2Fb.";
             json!({ "name": name, "in": "path", "required": true, "description": description, "schema": { "type": "string" } })
         });
-        let others = self.parameters.iter().map(|(place, (name, kind, description))| {
-            let schema = if *kind == "array" {
-                json!({ "type": kind, "items": { "type": "string" } })
-            } else {
-                json!({ "type": kind })
-            };
-            json!({ "name": name, "in": place, "description": description, "schema": schema })
-        });
+        let others = self
+            .parameters
+            .iter()
+            .map(|(place, (name, kind, description))| {
+                let schema = if *kind == "array" {
+                    json!({ "type": kind, "items": { "type": "string" } })
+                } else {
+                    json!({ "type": kind })
+                };
+                json!({ "name": name, "in": place, "description": description, "schema": schema })
+            });
         let mut responses: Map<String, Value> = self
             .answers
             .iter()
             .map(|(status, content, text)| (status.to_string(), content.describe(text, generator)))
             .collect();
-        responses.insert("default".to_owned(), json!({ "$ref": "#/components/responses/Problem" }));
+        responses.insert(
+            "default".to_owned(),
+            json!({ "$ref": "#/components/responses/Problem" }),
+        );
         let parameters: Value = in_path.chain(others).collect();
         let mut operation = json!({ "operationId": self.id, "summary": self.summary, "parameters": parameters, "responses": responses });
         if let Some((content, description)) = self.body {
@@ -119,15 +146,16 @@ impl Operation {
 }
 
 /// Returns the whole description. Each operation comes with its method and its path.
-pub(super) fn describe<'o>(operations: impl Iterator<Item = (&'o str, &'o str, &'o Operation)>) -> Value {
-    let settings =
-        SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = "/components/schemas".into());
+pub(super) fn describe<'o>(
+    operations: impl Iterator<Item = (&'o str, &'o str, &'o Operation)>,
+) -> Value {
+    let settings = SchemaSettings::draft2020_12()
+        .with(|settings| settings.definitions_path = "/components/schemas".into());
     let (mut generator, mut paths) = (settings.into_generator(), json!({}));
     for (method, path, operation) in operations {
         paths[path][method.to_lowercase()] = operation.describe(path, &mut generator);
     }
-    let problem =
-        json!({ "application/problem+json": { "schema": generator.subschema_for::<super::problem::Details<'_>>() } });
+    let problem = json!({ "application/problem+json": { "schema": generator.subschema_for::<super::problem::Details<'_>>() } });
     json!({
         "openapi": "3.1.0",
         "info": {

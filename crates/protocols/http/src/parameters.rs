@@ -8,7 +8,11 @@ use percent_encoding::percent_decode;
 
 /// Returns the segment of a path with this number, counted from 0. The result consists of bytes, since a key need not be text.
 pub(super) fn segment(path: &str, number: usize) -> Result<Bytes, Failure> {
-    let segment = path.trim_start_matches('/').split('/').nth(number).unwrap_or_default();
+    let segment = path
+        .trim_start_matches('/')
+        .split('/')
+        .nth(number)
+        .unwrap_or_default();
     Ok(decoded(segment)?.into())
 }
 
@@ -18,7 +22,9 @@ fn decoded(text: &str) -> Result<Vec<u8>, Failure> {
     match text.split('%').skip(1).find(|rest| !is_code(rest)) {
         None => Ok(percent_decode(text.as_bytes()).collect()),
         Some(_) => {
-            let problem = format!("{text:?} has a % without two hexadecimal digits after it; write % itself as %25");
+            let problem = format!(
+                "{text:?} has a % without two hexadecimal digits after it; write % itself as %25"
+            );
             Err(Failure::invalid_field("address", problem))
         }
     }
@@ -29,11 +35,17 @@ pub(super) struct Parameters(Vec<(String, Vec<u8>)>);
 
 impl Parameters {
     pub(super) fn of(query: Option<&str>) -> Result<Parameters, Failure> {
-        let pairs = query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+        let pairs = query
+            .unwrap_or_default()
+            .split('&')
+            .filter(|pair| !pair.is_empty());
         let decoded = |text: &str| decoded(&text.replace('+', " "));
         let pair = |pair: &str| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            Ok((String::from_utf8_lossy(&decoded(name)?).into_owned(), decoded(value)?))
+            Ok((
+                String::from_utf8_lossy(&decoded(name)?).into_owned(),
+                decoded(value)?,
+            ))
         };
         Ok(Parameters(pairs.map(pair).collect::<Result<_, Failure>>()?))
     }
@@ -49,17 +61,29 @@ impl Parameters {
         let mut values = self.all(name);
         match values.len() {
             0 | 1 => Ok(values.pop()),
-            given => Err(Failure::invalid_field(name, format!("given {given} times, may be given once"))),
+            given => Err(Failure::invalid_field(
+                name,
+                format!("given {given} times, may be given once"),
+            )),
         }
     }
 
     /// Removes a parameter, and parses its value. `kind` describes the expected value in the error.
-    pub(super) fn parsed<T: FromStr>(&mut self, name: &str, kind: &str) -> Result<Option<T>, Failure> {
-        let Some(value) = self.bytes(name)? else { return Ok(None) };
+    pub(super) fn parsed<T: FromStr>(
+        &mut self,
+        name: &str,
+        kind: &str,
+    ) -> Result<Option<T>, Failure> {
+        let Some(value) = self.bytes(name)? else {
+            return Ok(None);
+        };
         let text = String::from_utf8_lossy(&value);
         match text.parse() {
             Ok(value) => Ok(Some(value)),
-            Err(_) => Err(Failure::invalid_field(name, format!("{text:?} is not {kind}"))),
+            Err(_) => Err(Failure::invalid_field(
+                name,
+                format!("{text:?} is not {kind}"),
+            )),
         }
     }
 
@@ -75,7 +99,11 @@ impl Parameters {
 /// A fuzz target (crates/tools/fuzz).
 #[doc(hidden)]
 pub fn fuzz_address(text: &str) {
-    drop((segment(text, 0), Parameters::of(Some(text)), super::host_of(text)));
+    drop((
+        segment(text, 0),
+        Parameters::of(Some(text)),
+        super::host_of(text),
+    ));
 }
 
 #[cfg(test)]
@@ -90,21 +118,52 @@ mod tests {
         assert_eq!(segment("/v1/keys/%FF%00%25", 2).unwrap(), &b"\xff\0%"[..]);
         assert_eq!(segment("/v1/keys/", 2).unwrap(), "");
         for broken in ["/v1/keys/100%", "/v1/keys/%2", "/v1/keys/%2g%20"] {
-            assert!(segment(broken, 2).unwrap_err().message.contains("write % itself as %25"), "{broken}");
+            assert!(
+                segment(broken, 2)
+                    .unwrap_err()
+                    .message
+                    .contains("write % itself as %25"),
+                "{broken}"
+            );
         }
     }
 
     #[test]
     fn parameters_are_taken_by_name_and_others_refused() {
-        let mut parameters = Parameters::of(Some("prefix=user%3A+1&limit=5&more=a&more=b&ttl=3")).unwrap();
+        let mut parameters =
+            Parameters::of(Some("prefix=user%3A+1&limit=5&more=a&more=b&ttl=3")).unwrap();
         assert_eq!(parameters.bytes("prefix").unwrap().unwrap(), "user: 1");
-        assert_eq!(parameters.parsed::<u64>("limit", "a number").unwrap(), Some(5));
-        assert_eq!(parameters.parsed::<u64>("absent", "a number").unwrap(), None);
+        assert_eq!(
+            parameters.parsed::<u64>("limit", "a number").unwrap(),
+            Some(5)
+        );
+        assert_eq!(
+            parameters.parsed::<u64>("absent", "a number").unwrap(),
+            None
+        );
         assert_eq!(parameters.all("more"), ["a", "b"]);
-        assert!(parameters.end().unwrap_err().message.contains("ttl: there is no such parameter"));
+        assert!(
+            parameters
+                .end()
+                .unwrap_err()
+                .message
+                .contains("ttl: there is no such parameter")
+        );
         let mut twice = Parameters::of(Some("limit=1&limit=x&by=x")).unwrap();
         assert!(Parameters::of(Some("prefix=%")).is_err());
-        assert!(twice.parsed::<u64>("limit", "a number").unwrap_err().message.contains("given 2 times"));
-        assert!(twice.parsed::<u64>("by", "a number").unwrap_err().message.contains("\"x\" is not a number"));
+        assert!(
+            twice
+                .parsed::<u64>("limit", "a number")
+                .unwrap_err()
+                .message
+                .contains("given 2 times")
+        );
+        assert!(
+            twice
+                .parsed::<u64>("by", "a number")
+                .unwrap_err()
+                .message
+                .contains("\"x\" is not a number")
+        );
     }
 }

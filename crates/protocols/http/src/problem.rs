@@ -37,9 +37,23 @@ pub(super) struct Details<'f> {
 
 /// Returns the failure as a JSON object.
 pub(super) fn object(failure: &Failure) -> serde_json::Value {
-    let (status, Failure { reason, message, metadata, .. }) = (status_of(failure), failure);
+    let (
+        status,
+        Failure {
+            reason,
+            message,
+            metadata,
+            ..
+        },
+    ) = (status_of(failure), failure);
     let title = status.canonical_reason().unwrap_or_default();
-    json!(Details { title, status: status.as_u16(), reason: reason.as_str(), detail: message, metadata })
+    json!(Details {
+        title,
+        status: status.as_u16(),
+        reason: reason.as_str(),
+        detail: message,
+        metadata
+    })
 }
 
 impl IntoResponse for Problem {
@@ -47,18 +61,31 @@ impl IntoResponse for Problem {
         let Problem(failure) = self;
         let mut response = (status_of(&failure), format!("{}\n", object(&failure))).into_response();
         let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        headers.insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static("application/problem+json"),
+        );
         if failure.code() == Code::Unauthenticated {
             // Basic is not offered, so that no browser asks for a password and then sends it with other sites' requests.
-            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"cirrus\""));
+            headers.insert(
+                WWW_AUTHENTICATE,
+                HeaderValue::from_static("Bearer realm=\"cirrus\""),
+            );
         }
         if let Some(delay) = failure.retry_after {
             // `Retry-After` only allows whole seconds.
-            headers.insert(RETRY_AFTER, HeaderValue::from(delay.as_millis().div_ceil(1000) as u64));
+            headers.insert(
+                RETRY_AFTER,
+                HeaderValue::from(delay.as_millis().div_ceil(1000) as u64),
+            );
         }
-        if let (Reason::ConditionFailed, Some(Ok(version))) =
-            (failure.reason, failure.metadata.get("version").map(|version| version.parse::<u64>()))
-            && version != 0
+        if let (Reason::ConditionFailed, Some(Ok(version))) = (
+            failure.reason,
+            failure
+                .metadata
+                .get("version")
+                .map(|version| version.parse::<u64>()),
+        ) && version != 0
         {
             headers.insert(ETAG, etag(version));
         }
@@ -77,7 +104,12 @@ fn status_of(failure: &Failure) -> StatusCode {
         (Reason::MethodNotAllowed, _) => StatusCode::METHOD_NOT_ALLOWED,
         (Reason::DiskFull, _) => StatusCode::INSUFFICIENT_STORAGE,
         (Reason::ValueTooLarge | Reason::WriteSetTooLarge, _) => StatusCode::PAYLOAD_TOO_LARGE,
-        (Reason::InvalidField, _) if failure.metadata.get("field").is_some_and(|field| field == RANGE.as_str()) => {
+        (Reason::InvalidField, _)
+            if failure
+                .metadata
+                .get("field")
+                .is_some_and(|field| field == RANGE.as_str()) =>
+        {
             StatusCode::RANGE_NOT_SATISFIABLE
         }
         (_, Code::InvalidArgument | Code::OutOfRange) => StatusCode::BAD_REQUEST,
@@ -101,6 +133,9 @@ mod tests {
     fn a_missing_credential_is_answered_with_a_challenge() {
         let response = Problem(cirrus_auth::unauthenticated("no token")).into_response();
         assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
-        assert_eq!(response.headers()[WWW_AUTHENTICATE], "Bearer realm=\"cirrus\"");
+        assert_eq!(
+            response.headers()[WWW_AUTHENTICATE],
+            "Bearer realm=\"cirrus\""
+        );
     }
 }

@@ -20,13 +20,20 @@ pub(super) fn answer(headers: &HeaderMap, etag: &HeaderValue, value: Bytes) -> R
     match asked.and_then(|asked| part(asked.to_str().ok()?, length)) {
         None => value.into_response(),
         Some(part) if part.is_empty() => {
-            let problem =
-                Problem(Failure::invalid_field(RANGE.as_str(), format!("is outside the value's {length} bytes")));
+            let problem = Problem(Failure::invalid_field(
+                RANGE.as_str(),
+                format!("is outside the value's {length} bytes"),
+            ));
             ([(CONTENT_RANGE, format!("bytes */{length}"))], problem).into_response()
         }
         Some(part) => {
             let sent = format!("bytes {}-{}/{length}", part.start, part.end - 1);
-            (StatusCode::PARTIAL_CONTENT, [(CONTENT_RANGE, sent)], value.slice(part)).into_response()
+            (
+                StatusCode::PARTIAL_CONTENT,
+                [(CONTENT_RANGE, sent)],
+                value.slice(part),
+            )
+                .into_response()
         }
     }
 }
@@ -55,7 +62,10 @@ fn part(header: &str, length: usize) -> Option<Range<usize>> {
 /// Refuses a PUT of a part, which would otherwise replace the whole value.
 pub(super) fn refuse_part(headers: &HeaderMap) -> Result<(), Failure> {
     match headers.contains_key(CONTENT_RANGE) {
-        true => Err(Failure::invalid_field(CONTENT_RANGE.as_str(), "a PUT stores a whole value, not a part")),
+        true => Err(Failure::invalid_field(
+            CONTENT_RANGE.as_str(),
+            "a PUT stores a whole value, not a part",
+        )),
         false => Ok(()),
     }
 }

@@ -35,12 +35,33 @@ pub(super) struct ApiRequest {
 impl FromRequest<Arc<Ingress>> for ApiRequest {
     type Rejection = Problem;
 
-    async fn from_request(mut request: Request, ingress: &Arc<Ingress>) -> Result<ApiRequest, Problem> {
-        let bytes_max = |gateway: &Gateway| gateway.limits().value_bytes.max(gateway.limits().write_set_bytes);
-        let parameters =
-            Parameters::of(request.uri().query()).and_then(|parameters| take_token(parameters, &mut request));
-        let Received { gateway, head, headers, uri, body } = ingress.receive(request, bytes_max).await?;
-        Ok(ApiRequest { parameters: parameters?, headers, body, gateway, head, uri })
+    async fn from_request(
+        mut request: Request,
+        ingress: &Arc<Ingress>,
+    ) -> Result<ApiRequest, Problem> {
+        let bytes_max = |gateway: &Gateway| {
+            gateway
+                .limits()
+                .value_bytes
+                .max(gateway.limits().write_set_bytes)
+        };
+        let parameters = Parameters::of(request.uri().query())
+            .and_then(|parameters| take_token(parameters, &mut request));
+        let Received {
+            gateway,
+            head,
+            headers,
+            uri,
+            body,
+        } = ingress.receive(request, bytes_max).await?;
+        Ok(ApiRequest {
+            parameters: parameters?,
+            headers,
+            body,
+            gateway,
+            head,
+            uri,
+        })
     }
 }
 
@@ -48,11 +69,18 @@ impl FromRequest<Arc<Ingress>> for ApiRequest {
 /// other requests refuse the parameter.
 fn take_token(mut parameters: Parameters, request: &mut Request) -> Result<Parameters, Failure> {
     let has_events = has_events(request.uri().path());
-    if let Some(token) = has_events.then(|| parameters.bytes(ACCESS_TOKEN)).transpose()?.flatten() {
+    if let Some(token) = has_events
+        .then(|| parameters.bytes(ACCESS_TOKEN))
+        .transpose()?
+        .flatten()
+    {
         let value = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat());
         let value = value.map_err(|_| Failure::invalid_field(ACCESS_TOKEN, "is no token"))?;
         if request.headers_mut().insert(AUTHORIZATION, value).is_some() {
-            return Err(Failure::invalid_field(ACCESS_TOKEN, "must not be combined with the header Authorization"));
+            return Err(Failure::invalid_field(
+                ACCESS_TOKEN,
+                "must not be combined with the header Authorization",
+            ));
         }
     }
     Ok(parameters)
@@ -61,7 +89,11 @@ fn take_token(mut parameters: Parameters, request: &mut Request) -> Result<Param
 impl ApiRequest {
     /// Runs an operation for the request's client.
     pub(super) async fn serve<O: Operation>(&self, operation: O) -> Result<O::Response, Failure> {
-        Ok(self.gateway.serve(self.head.clone(), operation).await?.value)
+        Ok(self
+            .gateway
+            .serve(self.head.clone(), operation)
+            .await?
+            .value)
     }
 
     /// Returns the path's third segment, for example the key in `/v1/keys/{key}`.
@@ -89,7 +121,9 @@ impl ApiRequest {
         parse: fn(&[u8]) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let body = self.body.clone();
-        self.gateway.parse_request(&self.head, body.len(), move || parse(&body)).await?
+        self.gateway
+            .parse_request(&self.head, body.len(), move || parse(&body))
+            .await?
     }
 
     /// Returns an answer with one line of JSON.
@@ -99,7 +133,10 @@ impl ApiRequest {
         message: M,
         convert: fn(&M) -> Value,
     ) -> Result<Response, Failure> {
-        let line = self.converter(user).text(message, move |message| format!("{}\n", convert(message))).await?;
+        let line = self
+            .converter(user)
+            .text(message, move |message| format!("{}\n", convert(message)))
+            .await?;
         Ok(([(CONTENT_TYPE, "application/json")], line).into_response())
     }
 
@@ -109,10 +146,15 @@ impl ApiRequest {
     /// # Errors
     /// INVALID_FIELD if the header is empty, or longer than a client's id may be.
     pub(super) fn request_id(&self) -> Result<Option<RequestId>, Failure> {
-        let Some(given) = single(&self.headers, &IDEMPOTENCY_KEY)? else { return Ok(None) };
+        let Some(given) = single(&self.headers, &IDEMPOTENCY_KEY)? else {
+            return Ok(None);
+        };
         // The draft standard for this header requires quotes around the text, but many clients omit them.
         let text = given.as_bytes();
-        let text = text.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\"")).unwrap_or(text);
+        let text = text
+            .strip_prefix(b"\"")
+            .and_then(|text| text.strip_suffix(b"\""))
+            .unwrap_or(text);
         if !(1..=64).contains(&text.len()) {
             return Err(Failure::invalid_field(
                 IDEMPOTENCY_KEY.as_str(),
@@ -121,7 +163,11 @@ impl ApiRequest {
         }
         let client_id = Bytes::copy_from_slice(text);
         // HTTP clients do not state when they first sent a request, so `sent_at_ms` stays 0.
-        Ok(Some(RequestId { client_id, sequence: 1, ..RequestId::default() }))
+        Ok(Some(RequestId {
+            client_id,
+            sequence: 1,
+            ..RequestId::default()
+        }))
     }
 }
 
@@ -129,10 +175,16 @@ impl ApiRequest {
 ///
 /// # Errors
 /// INVALID_FIELD if the header is given more than once, since only one of the values could take effect.
-pub(super) fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a HeaderValue>, Failure> {
+pub(super) fn single<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> Result<Option<&'a HeaderValue>, Failure> {
     let mut values = headers.get_all(name).iter();
     match (values.next(), values.count()) {
         (first, 0) => Ok(first),
-        (_, more) => Err(Failure::invalid_field(name.as_str(), format!("given {} times, may be given once", more + 1))),
+        (_, more) => Err(Failure::invalid_field(
+            name.as_str(),
+            format!("given {} times, may be given once", more + 1),
+        )),
     }
 }

@@ -17,12 +17,18 @@ pub struct Routes<S> {
 impl<S: Clone + Send + Sync + 'static> Routes<S> {
     /// Creates a set without routes.
     pub fn new() -> Self {
-        Routes { router: Router::new(), listed: Vec::new() }
+        Routes {
+            router: Router::new(),
+            listed: Vec::new(),
+        }
     }
 
     fn add(mut self, method: &'static str, path: &'static str, handler: MethodRouter<S>) -> Self {
         self.listed.push((method, path, None));
-        Routes { router: self.router.route(path, handler), listed: self.listed }
+        Routes {
+            router: self.router.route(path, handler),
+            listed: self.listed,
+        }
     }
 
     /// The handler also answers HEAD.
@@ -31,8 +37,16 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     }
 
     /// Like [`Routes::get`], for an answer that has no entity tag.
-    pub(crate) fn get_untagged<T: 'static>(self, path: &'static str, handler: impl Handler<T, S>) -> Self {
-        self.add("GET", path, routing::get(handler).route_layer(from_fn(untagged)))
+    pub(crate) fn get_untagged<T: 'static>(
+        self,
+        path: &'static str,
+        handler: impl Handler<T, S>,
+    ) -> Self {
+        self.add(
+            "GET",
+            path,
+            routing::get(handler).route_layer(from_fn(untagged)),
+        )
     }
 
     pub(crate) fn put<T: 'static>(self, path: &'static str, handler: impl Handler<T, S>) -> Self {
@@ -44,13 +58,20 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         self.add("POST", path, routing::post(handler))
     }
 
-    pub(crate) fn delete<T: 'static>(self, path: &'static str, handler: impl Handler<T, S>) -> Self {
+    pub(crate) fn delete<T: 'static>(
+        self,
+        path: &'static str,
+        handler: impl Handler<T, S>,
+    ) -> Self {
         self.add("DELETE", path, routing::delete(handler))
     }
 
     /// Returns the method and the path of each route.
     pub fn list(self) -> Vec<(&'static str, &'static str)> {
-        self.listed.into_iter().map(|(method, path, _)| (method, path)).collect()
+        self.listed
+            .into_iter()
+            .map(|(method, path, _)| (method, path))
+            .collect()
     }
 
     /// Describes the route that was added last.
@@ -63,7 +84,9 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
 
     /// Returns the method, the path and the description of each route that has one.
     pub(super) fn operations(&self) -> impl Iterator<Item = (&str, &str, &Operation)> {
-        self.listed.iter().filter_map(|(method, path, operation)| Some((*method, *path, operation.as_ref()?)))
+        self.listed
+            .iter()
+            .filter_map(|(method, path, operation)| Some((*method, *path, operation.as_ref()?)))
     }
 
     /// Returns a router that serves the routes.

@@ -4,7 +4,9 @@ use axum::response::Response;
 use cirrus_proto::Failure;
 use cirrus_proto::json::sql::results_to_json;
 use cirrus_proto::v1::write_result::Result as Written;
-use cirrus_proto::v1::{BatchRequest, BatchResponse, SqlDatabase, SqlExecuteRequest, SqlQueryRequest, WriteResult};
+use cirrus_proto::v1::{
+    BatchRequest, BatchResponse, SqlDatabase, SqlExecuteRequest, SqlQueryRequest, WriteResult,
+};
 use serde_json::{Value, json};
 
 use super::bodies::{self, Write};
@@ -15,38 +17,79 @@ use super::request::ApiRequest;
 
 /// Returns the database in the path `/v1/sql/{user}/{dbname}/…`.
 pub(super) fn database(request: &mut ApiRequest) -> Result<SqlDatabase, Failure> {
-    let dbname =
-        String::from_utf8(request.segment(3)?.into()).map_err(|_| Failure::invalid_field("dbname", "must be UTF-8"))?;
-    let dbfile = request.parameters.parsed("dbfile", "a number of 32 bits")?.unwrap_or(0);
-    Ok(SqlDatabase { dbfile, user: request.name()?, dbname })
+    let dbname = String::from_utf8(request.segment(3)?.into())
+        .map_err(|_| Failure::invalid_field("dbname", "must be UTF-8"))?;
+    let dbfile = request
+        .parameters
+        .parsed("dbfile", "a number of 32 bits")?
+        .unwrap_or(0);
+    Ok(SqlDatabase {
+        dbfile,
+        user: request.name()?,
+        dbname,
+    })
 }
 
 pub(super) async fn execute(mut request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
     let database = database(&mut request)?;
     request.parameters.end()?;
-    let statements = request.parse_body(|body| bodies::statements(bodies::parse_list(body)?)).await?;
-    let operation =
-        SqlExecuteRequest { database: Some(database.clone()), statements, request_id: request.request_id()? };
+    let statements = request
+        .parse_body(|body| bodies::statements(bodies::parse_list(body)?))
+        .await?;
+    let operation = SqlExecuteRequest {
+        database: Some(database.clone()),
+        statements,
+        request_id: request.request_id()?,
+    };
     let answer = request.serve(operation).await?;
-    Ok(request.answer_json(&database.user, answer, |answer| results_to_json(&answer.results)).await?)
+    Ok(request
+        .answer_json(&database.user, answer, |answer| {
+            results_to_json(&answer.results)
+        })
+        .await?)
 }
 
 pub(super) async fn query(mut request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
-    let (database, consistency) = (database(&mut request)?, consistency(&mut request.parameters)?.into());
+    let (database, consistency) = (
+        database(&mut request)?,
+        consistency(&mut request.parameters)?.into(),
+    );
     request.parameters.end()?;
-    let statements = request.parse_body(|body| bodies::statements(bodies::parse_list(body)?)).await?;
-    let answer = request.serve(SqlQueryRequest { database: Some(database.clone()), statements, consistency }).await?;
-    Ok(request.answer_json(&database.user, answer, |answer| results_to_json(&answer.results)).await?)
+    let statements = request
+        .parse_body(|body| bodies::statements(bodies::parse_list(body)?))
+        .await?;
+    let answer = request
+        .serve(SqlQueryRequest {
+            database: Some(database.clone()),
+            statements,
+            consistency,
+        })
+        .await?;
+    Ok(request
+        .answer_json(&database.user, answer, |answer| {
+            results_to_json(&answer.results)
+        })
+        .await?)
 }
 
 pub(super) async fn batch(request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
     request.parameters.end()?;
-    let parse = |body: &[u8]| bodies::parse_list::<Write>(body)?.into_iter().map(Write::into_message).collect();
+    let parse = |body: &[u8]| {
+        bodies::parse_list::<Write>(body)?
+            .into_iter()
+            .map(Write::into_message)
+            .collect()
+    };
     let operations = request.parse_body(parse).await?;
-    let answer = request.serve(BatchRequest { operations, request_id: request.request_id()? }).await?;
+    let answer = request
+        .serve(BatchRequest {
+            operations,
+            request_id: request.request_id()?,
+        })
+        .await?;
     let convert = |answer: &BatchResponse| json!({ "results": answer.results.iter().map(written).collect::<Value>() });
     Ok(request.answer_json(b"", answer, convert).await?)
 }

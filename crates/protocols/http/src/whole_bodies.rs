@@ -20,7 +20,12 @@ const PART_BYTES: usize = 16 * 1024;
 /// # Errors
 /// VALUE_TOO_LARGE if the body is too long, DEADLINE_EXCEEDED if it is too slow, TOO_MANY_REQUESTS or SHARE_EXCEEDED if there is no room
 /// for it, and INVALID_FIELD if reading it fails.
-pub(super) async fn read(body: Body, bytes_max: usize, bodies: &Arc<Bodies>, tenant: Tenant) -> Result<Bytes, Failure> {
+pub(super) async fn read(
+    body: Body,
+    bytes_max: usize,
+    bodies: &Arc<Bodies>,
+    tenant: Tenant,
+) -> Result<Bytes, Failure> {
     if body.is_end_stream() {
         return Ok(Bytes::new());
     }
@@ -52,7 +57,9 @@ pub(super) async fn read(body: Body, bytes_max: usize, bodies: &Arc<Bodies>, ten
                 // Copy the part, since it may keep a larger buffer in memory.
                 match whole.last_mut() {
                     // Small parts share a buffer, since a client may send one byte at a time.
-                    Some(last) if last.capacity() - last.len() >= part.len() => last.extend_from_slice(&part),
+                    Some(last) if last.capacity() - last.len() >= part.len() => {
+                        last.extend_from_slice(&part)
+                    }
                     _ => {
                         let mut next = Vec::with_capacity(part.len().max(PART_BYTES));
                         next.extend_from_slice(&part);

@@ -49,7 +49,12 @@ impl Connections {
     pub fn new(listener: TcpListener, table: ConnectionTable) -> Connections {
         let mut checks = tokio::time::interval(table.check_interval());
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Connections { listener, table: Arc::new(table), next_number: AtomicU64::new(0), checks }
+        Connections {
+            listener,
+            table: Arc::new(table),
+            next_number: AtomicU64::new(0),
+            checks,
+        }
     }
 
     /// Accepts the next connection. If no slot is free, closes the new connection immediately, so that its peer gets an error. If the
@@ -78,9 +83,20 @@ impl Connections {
                 continue;
             }
             let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-            let Some(state) = self.table.take(number, &stream) else { continue };
+            let Some(state) = self.table.take(number, &stream) else {
+                continue;
+            };
             state.peer.get_or_init(|| address);
-            return (Connection { stream, number, state, table: Arc::clone(&self.table), counts_bytes: true }, address);
+            return (
+                Connection {
+                    stream,
+                    number,
+                    state,
+                    table: Arc::clone(&self.table),
+                    counts_bytes: true,
+                },
+                address,
+            );
         }
     }
 
@@ -92,7 +108,11 @@ impl Connections {
         links: Option<mpsc::Sender<Opened>>,
         tls: Option<Arc<Tls>>,
     ) -> impl futures::Stream<Item = Result<Opened, io::Error>> {
-        let listener = if self.table.protocol == Protocol::Http1 { Listener::Http } else { Listener::Grpc };
+        let listener = if self.table.protocol == Protocol::Http1 {
+            Listener::Http
+        } else {
+            Listener::Grpc
+        };
         let (clients, accepted) = mpsc::channel(ACCEPTED_MAX);
         let accepting = async move {
             let mut open = JoinSet::new();
@@ -115,7 +135,9 @@ impl Connections {
                             drop(links.send(opened).await);
                         }
                         (Ok(opened), _) => drop(clients.send(Ok(opened)).await),
-                        (Err(error), _) => tracing::debug!(%error, "a connection ended before it was served"),
+                        (Err(error), _) => {
+                            tracing::debug!(%error, "a connection ended before it was served")
+                        }
                     }
                 });
             }
@@ -150,7 +172,9 @@ impl Connection {
 fn is_of_one_connection(error: &io::Error) -> bool {
     matches!(
         error.kind(),
-        io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
+        io::ErrorKind::ConnectionRefused
+            | io::ErrorKind::ConnectionAborted
+            | io::ErrorKind::ConnectionReset
     )
 }
 
@@ -170,7 +194,11 @@ impl AsyncRead for Connection {
 }
 
 impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let result = ready!(Pin::new(&mut self.stream).poll_write(context, bytes));
         if let Ok(written) = result
             && self.counts_bytes
@@ -236,16 +264,30 @@ mod tests {
     const SOON: Duration = Duration::from_millis(50);
     const WITHIN: Duration = Duration::from_secs(30);
 
-    async fn connections(protocol: Protocol, most: usize, timeouts: Timeouts) -> (Connections, SocketAddr) {
+    async fn connections(
+        protocol: Protocol,
+        most: usize,
+        timeouts: Timeouts,
+    ) -> (Connections, SocketAddr) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let table = ConnectionTable::new("test", protocol, most, timeouts, Answers::new(1_000_000, 1_000_000));
+        let table = ConnectionTable::new(
+            "test",
+            protocol,
+            most,
+            timeouts,
+            Answers::new(1_000_000, 1_000_000),
+        );
         (Connections::new(listener, table), address)
     }
 
     /// Whether the node has closed its side of the connection.
     async fn is_closed(client: &mut TcpStream) -> bool {
-        tokio::time::timeout(WITHIN, client.read(&mut [0; 1])).await.expect("it stays open").unwrap_or(0) == 0
+        tokio::time::timeout(WITHIN, client.read(&mut [0; 1]))
+            .await
+            .expect("it stays open")
+            .unwrap_or(0)
+            == 0
     }
 
     #[tokio::test]
@@ -259,7 +301,11 @@ mod tests {
         assert!(is_closed(&mut second_client).await, "the second is closed");
         drop(first);
         let third_client = TcpStream::connect(address).await.unwrap();
-        assert_eq!(refusing.await.unwrap(), third_client.local_addr().unwrap(), "there is room again");
+        assert_eq!(
+            refusing.await.unwrap(),
+            third_client.local_addr().unwrap(),
+            "there is room again"
+        );
     }
 
     #[tokio::test]
@@ -282,17 +328,30 @@ mod tests {
             let (newest, _) = connections.next().await;
             newest.state().received_request();
             served.push(newest);
-            assert!(is_closed(&mut clients[displaced]).await, "connection {displaced} makes way");
+            assert!(
+                is_closed(&mut clients[displaced]).await,
+                "connection {displaced} makes way"
+            );
         }
         let mut refused = TcpStream::connect(address).await.unwrap();
         let _refusing = tokio::spawn(async move { connections.next().await.1 });
-        assert!(is_closed(&mut refused).await, "all others wait for their answers");
-        assert!(tokio::time::timeout(SOON, clients[0].read(&mut [0; 1])).await.is_err());
+        assert!(
+            is_closed(&mut refused).await,
+            "all others wait for their answers"
+        );
+        assert!(
+            tokio::time::timeout(SOON, clients[0].read(&mut [0; 1]))
+                .await
+                .is_err()
+        );
     }
 
     #[tokio::test]
     async fn who_does_not_finish_what_it_began_is_closed() {
-        let impatient = Timeouts { unfinished: SOON, ..TIMEOUTS };
+        let impatient = Timeouts {
+            unfinished: SOON,
+            ..TIMEOUTS
+        };
         for (protocol, sent) in [
             (Protocol::Http1, &b""[..]),
             (Protocol::Http1, b"GET /livez HTTP/1.1\r\nHost: x"),
@@ -305,7 +364,10 @@ mod tests {
             let looking = tokio::spawn(async move { connections.next().await.1 });
             let mut received = Vec::new();
             let read = connection.read_to_end(&mut received);
-            tokio::time::timeout(WITHIN, read).await.expect("it stays open").unwrap();
+            tokio::time::timeout(WITHIN, read)
+                .await
+                .expect("it stays open")
+                .unwrap();
             assert_eq!(received, sent);
             assert!(is_closed(&mut client).await);
             looking.abort();
@@ -314,13 +376,25 @@ mod tests {
 
     #[tokio::test]
     async fn who_spoke_may_be_silent() {
-        let impatient = Timeouts { unfinished: SOON, idle: SOON, ..TIMEOUTS };
+        let impatient = Timeouts {
+            unfinished: SOON,
+            idle: SOON,
+            ..TIMEOUTS
+        };
         let (mut connections, address) = connections(Protocol::Http2, 10, impatient).await;
         let mut client = TcpStream::connect(address).await.unwrap();
-        client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+        client
+            .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+            .await
+            .unwrap();
         let (mut connection, _) = connections.next().await;
         connection.read_exact(&mut [0; 24]).await.unwrap();
         let _looking = tokio::spawn(async move { connections.next().await.1 });
-        assert!(tokio::time::timeout(8 * SOON, connection.read(&mut [0; 1])).await.is_err(), "it stays open");
+        assert!(
+            tokio::time::timeout(8 * SOON, connection.read(&mut [0; 1]))
+                .await
+                .is_err(),
+            "it stays open"
+        );
     }
 }

@@ -21,7 +21,8 @@ pub struct HeaderCredentials<'a> {
 
 impl Credentials for HeaderCredentials<'_> {
     fn is_encrypted(&self) -> bool {
-        self.connection.is_some_and(|connection| connection.tls.get().is_some())
+        self.connection
+            .is_some_and(|connection| connection.tls.get().is_some())
     }
 
     fn certificate(&self) -> Option<&Certificate> {
@@ -30,7 +31,10 @@ impl Credentials for HeaderCredentials<'_> {
 
     fn authorization(&self) -> Option<&[u8]> {
         const TOKEN: HeaderName = HeaderName::from_static(TOKEN_METADATA);
-        self.headers.get(AUTHORIZATION).or_else(|| self.headers.get(TOKEN)).map(HeaderValue::as_bytes)
+        self.headers
+            .get(AUTHORIZATION)
+            .or_else(|| self.headers.get(TOKEN))
+            .map(HeaderValue::as_bytes)
     }
 
     fn stated_node_id(&self) -> Option<&[u8]> {
@@ -42,7 +46,11 @@ impl Credentials for HeaderCredentials<'_> {
             return Ok(None);
         }
         let forwarded = MetadataMap::from_headers(self.headers.clone());
-        let caller = forwarded.get_bin(CALLER_METADATA).and_then(|caller| Caller::decode(caller.to_bytes().ok()?).ok());
-        caller.map(Some).ok_or_else(|| Failure::invalid_field(CALLER_METADATA, "is unreadable"))
+        let caller = forwarded
+            .get_bin(CALLER_METADATA)
+            .and_then(|caller| Caller::decode(caller.to_bytes().ok()?).ok());
+        caller
+            .map(Some)
+            .ok_or_else(|| Failure::invalid_field(CALLER_METADATA, "is unreadable"))
     }
 }

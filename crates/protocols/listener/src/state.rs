@@ -55,13 +55,21 @@ pub struct RequestInfo {
 impl RequestInfo {
     /// Returns the information for the connection's next request.
     pub fn next(&self) -> RequestInfo {
-        let number = self.connection.as_ref().map_or(0, |connection| connection.number_request());
-        RequestInfo { connection: self.connection.clone(), number }
+        let number = self
+            .connection
+            .as_ref()
+            .map_or(0, |connection| connection.number_request());
+        RequestInfo {
+            connection: self.connection.clone(),
+            number,
+        }
     }
 
     /// Returns the connection and the number under which the answer's bytes count; `None` in a simulation.
     pub fn origin(&self) -> Option<Origin> {
-        self.connection.as_ref().map(|connection| connection.origin(self.number))
+        self.connection
+            .as_ref()
+            .map(|connection| connection.origin(self.number))
     }
 }
 
@@ -89,11 +97,17 @@ impl ConnectionState {
 
     /// Returns where the answer to the request with this number goes.
     pub fn origin(&self, number: u64) -> Origin {
-        Origin { answers: self.waiting.clone(), number }
+        Origin {
+            answers: self.waiting.clone(),
+            number,
+        }
     }
 
     pub(super) fn tenant(&self) -> Tenant {
-        Tenant::from_ids(self.account.load(Ordering::Relaxed), self.user.load(Ordering::Relaxed))
+        Tenant::from_ids(
+            self.account.load(Ordering::Relaxed),
+            self.user.load(Ordering::Relaxed),
+        )
     }
 
     /// Records that a request was authenticated. Until then, the connection makes way for others, so strangers cannot take all slots.
@@ -130,7 +144,8 @@ impl ConnectionState {
     /// Records that the client has its answer, or is about to get it. From then on, the connection is idle until the client sends more
     /// data.
     pub fn answered(&self) {
-        self.received_before.store(self.received.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.received_before
+            .store(self.received.load(Ordering::Relaxed), Ordering::Relaxed);
         self.enter(phase::ANSWERED);
     }
 
@@ -141,11 +156,17 @@ impl ConnectionState {
 
     /// Adds to the number of received bytes. Only the socket's reader calls this, so no atomic addition is necessary.
     pub(crate) fn received(&self, bytes: usize) {
-        self.received.store(self.received.load(Ordering::Relaxed) + bytes as u64, Ordering::Relaxed);
+        self.received.store(
+            self.received.load(Ordering::Relaxed) + bytes as u64,
+            Ordering::Relaxed,
+        );
     }
 
     /// Adds to the number of sent bytes. Only the socket's writer calls this, so no atomic addition is necessary.
     pub(crate) fn sent(&self, bytes: usize) {
-        self.sent.store(self.sent.load(Ordering::Relaxed) + bytes as u64, Ordering::Relaxed);
+        self.sent.store(
+            self.sent.load(Ordering::Relaxed) + bytes as u64,
+            Ordering::Relaxed,
+        );
     }
 }

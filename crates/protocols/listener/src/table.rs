@@ -83,18 +83,30 @@ struct Open {
 }
 
 /// Returns the user or account that has the most of something, if that is more than a sixteenth of all, or its account has more than half.
-fn greedy_tenant(open: &BTreeMap<u64, Open>, amount: impl Fn(&ConnectionState) -> usize) -> Option<u64> {
-    let (mut tenants, mut accounts) = (BTreeMap::<(u64, u64), usize>::new(), BTreeMap::<u64, usize>::new());
+fn greedy_tenant(
+    open: &BTreeMap<u64, Open>,
+    amount: impl Fn(&ConnectionState) -> usize,
+) -> Option<u64> {
+    let (mut tenants, mut accounts) = (
+        BTreeMap::<(u64, u64), usize>::new(),
+        BTreeMap::<u64, usize>::new(),
+    );
     for entry in open.values() {
         let (tenant, amount) = (entry.state.tenant(), amount(&entry.state));
-        *tenants.entry((tenant.account_id(), tenant.id())).or_default() += amount;
+        *tenants
+            .entry((tenant.account_id(), tenant.id()))
+            .or_default() += amount;
         *accounts.entry(tenant.account_id()).or_default() += amount;
     }
     let total: usize = accounts.values().sum();
     let is_greedy = |((account, _), own): &((u64, u64), usize)| {
         *account != 0 && *own > 1 && (*own > total / 16 || accounts[account] > total / 2)
     };
-    tenants.into_iter().filter(is_greedy).max_by_key(|(_, own)| *own).map(|((_, tenant), _)| tenant)
+    tenants
+        .into_iter()
+        .filter(is_greedy)
+        .max_by_key(|(_, own)| *own)
+        .map(|((_, tenant), _)| tenant)
 }
 
 /// The slots of a listener.
@@ -134,8 +146,7 @@ impl ConnectionTable {
         timeouts: Timeouts,
         answers: Arc<Answers>,
     ) -> ConnectionTable {
-        let closed =
-            |why: &'static str| metrics::counter!("cirrus_connections_closed_total", "listener" => name, "why" => why);
+        let closed = |why: &'static str| metrics::counter!("cirrus_connections_closed_total", "listener" => name, "why" => why);
         ConnectionTable {
             protocol,
             most,
@@ -150,13 +161,21 @@ impl ConnectionTable {
             open: Mutex::default(),
             open_gauge: metrics::gauge!("cirrus_connections", "listener" => name),
             refused: metrics::counter!("cirrus_connections_refused_total", "listener" => name),
-            closed: [closed("silent"), closed("unfinished"), closed("idle"), closed("displaced")],
+            closed: [
+                closed("silent"),
+                closed("unfinished"),
+                closed("idle"),
+                closed("displaced"),
+            ],
         }
     }
 
     /// Gives the connections that hold these permits slots of their own. Strangers, whose unfinished requests take memory, get no more.
     pub fn with_slots_for(self, subscriptions: Limiter) -> ConnectionTable {
-        ConnectionTable { subscriptions: Some(subscriptions), ..self }
+        ConnectionTable {
+            subscriptions: Some(subscriptions),
+            ..self
+        }
     }
 
     pub(crate) fn check_interval(&self) -> Duration {
@@ -201,7 +220,9 @@ impl ConnectionTable {
     /// The first two change places while fewer than half of the slots lack a complete request.
     fn displaceable(&self, open: &BTreeMap<u64, Open>) -> Option<u64> {
         let oldest = |makes_way: fn(&ConnectionState) -> bool| {
-            open.iter().find(|(_, entry)| makes_way(&entry.state)).map(|(number, _)| *number)
+            open.iter()
+                .find(|(_, entry)| makes_way(&entry.state))
+                .map(|(number, _)| *number)
         };
         let never_requested = |state: &ConnectionState| match state.phase.load(Ordering::Relaxed) {
             phase::OPENING => true,
@@ -212,12 +233,20 @@ impl ConnectionTable {
         let idle = oldest(|state| state.phase.load(Ordering::Relaxed) == phase::ANSWERED);
 
         // Browsers keep the slots full of idle connections. Clients who connect at the same time must not replace each other then.
-        if idle.is_some() && open.values().filter(|entry| never_requested(&entry.state)).count() < self.most / 2 {
+        if idle.is_some()
+            && open
+                .values()
+                .filter(|entry| never_requested(&entry.state))
+                .count()
+                < self.most / 2
+        {
             return idle;
         }
         oldest(never_requested).or(idle).or_else(|| {
             let greedy = greedy_tenant(open, |_| 1)?;
-            open.iter().rfind(|(_, entry)| entry.state.tenant().id() == greedy).map(|(number, _)| *number)
+            open.iter()
+                .rfind(|(_, entry)| entry.state.tenant().id() == greedy)
+                .map(|(number, _)| *number)
         })
     }
 
@@ -232,7 +261,11 @@ impl ConnectionTable {
         self.answers.report();
         let now = Instant::now();
         let mut open = self.open();
-        let greedy = self.answers.is_full().then(|| greedy_tenant(&open, |state| state.waiting.bytes())).flatten();
+        let greedy = self
+            .answers
+            .is_full()
+            .then(|| greedy_tenant(&open, |state| state.waiting.bytes()))
+            .flatten();
         open.retain(|_, entry| match self.given_up(entry, now, greedy) {
             Some(why) => {
                 self.close(entry, why);
@@ -245,7 +278,10 @@ impl ConnectionTable {
     /// `greedy` is the tenant whose unread answers leave no room for those of the others.
     fn given_up(&self, entry: &mut Open, now: Instant, greedy: Option<u64>) -> Option<Why> {
         let state = &entry.state;
-        let (phase, received) = (state.phase.load(Ordering::Relaxed), state.received.load(Ordering::Relaxed));
+        let (phase, received) = (
+            state.phase.load(Ordering::Relaxed),
+            state.received.load(Ordering::Relaxed),
+        );
         let finished = match phase {
             phase::OPENING => received >= self.opening_bytes,
             phase::BODY => received != entry.received,
@@ -258,14 +294,26 @@ impl ConnectionTable {
         }
         (entry.phase, entry.received) = (phase, received);
         if now.duration_since(entry.unfinished_since) >= self.timeouts.unfinished {
-            return Some(if received == 0 { Why::Silent } else { Why::Unfinished });
+            return Some(if received == 0 {
+                Why::Silent
+            } else {
+                Why::Unfinished
+            });
         }
         let sent = state.sent.load(Ordering::Relaxed);
         if state.waiting.bytes() == 0 || sent >= entry.sent + TAKEN_BYTES {
             (entry.sent, entry.taken_at) = (sent, now);
         }
-        let idle = if self.answers.is_full() { self.timeouts.idle_when_full } else { self.timeouts.idle };
-        let idle = if greedy == Some(state.tenant().id()) { idle.min(self.timeouts.check_interval) } else { idle };
+        let idle = if self.answers.is_full() {
+            self.timeouts.idle_when_full
+        } else {
+            self.timeouts.idle
+        };
+        let idle = if greedy == Some(state.tenant().id()) {
+            idle.min(self.timeouts.check_interval)
+        } else {
+            idle
+        };
         (now.duration_since(entry.taken_at) >= idle).then_some(Why::Idle)
     }
 

@@ -40,15 +40,23 @@ impl Opened {
         tls: Option<Arc<Tls>>,
         listener: Listener,
     ) -> io::Result<Opened> {
-        let (first_byte, state) = (connection.first_byte().await?, Arc::clone(connection.state()));
+        let (first_byte, state) = (
+            connection.first_byte().await?,
+            Arc::clone(connection.state()),
+        );
         let is_write_vectored = connection.is_write_vectored();
         let Some(tls) = tls.filter(|_| first_byte == HANDSHAKE) else {
-            return Ok(Opened { stream: Transport::Plain(connection), state, first_byte, is_write_vectored });
+            return Ok(Opened {
+                stream: Transport::Plain(connection),
+                state,
+                first_byte,
+                is_write_vectored,
+            });
         };
         connection.counts_bytes = false;
         let accepted = tls.accept(listener, connection).await;
-        let (mut stream, certified) =
-            accepted.inspect_err(|_| metrics::counter!("cirrus_handshake_failures_total").increment(1))?;
+        let (mut stream, certified) = accepted
+            .inspect_err(|_| metrics::counter!("cirrus_handshake_failures_total").increment(1))?;
         state.tls.get_or_init(|| certified);
         let first_byte = stream.read_u8().await?;
         Ok(Opened {
@@ -83,7 +91,10 @@ impl Connected for Opened {
     type ConnectInfo = RequestInfo;
 
     fn connect_info(&self) -> RequestInfo {
-        RequestInfo { connection: Some(Arc::clone(&self.state)), ..RequestInfo::default() }
+        RequestInfo {
+            connection: Some(Arc::clone(&self.state)),
+            ..RequestInfo::default()
+        }
     }
 }
 
@@ -99,7 +110,9 @@ impl AsyncRead for Opened {
         match stream {
             Transport::Plain(connection) => return Pin::new(connection).poll_read(context, buffer),
             // After a rotation, those who have a new certificate connect again.
-            Transport::Tls(.., tls) if certified.is_some_and(|certified| !tls.still_trusts(certified)) => {
+            Transport::Tls(.., tls)
+                if certified.is_some_and(|certified| !tls.still_trusts(certified)) =>
+            {
                 return Poll::Ready(Err(io::Error::other(
                     "the authority of the client's certificate is no longer trusted",
                 )));
@@ -115,7 +128,11 @@ impl AsyncRead for Opened {
 }
 
 impl AsyncWrite for Opened {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.write(|stream| stream.poll_write(context, bytes))
     }
 

@@ -29,7 +29,11 @@ struct Connection<'s> {
 /// Serves a connection until it ends.
 pub async fn serve(service: &Service, stream: Box<dyn Stream>, transport: &dyn Transport) {
     service.statistics.opened.fetch_add(1, Relaxed);
-    let mut connection = Connection { service, socket: Socket::new(service, stream), is_silent: false };
+    let mut connection = Connection {
+        service,
+        socket: Socket::new(service, stream),
+        is_silent: false,
+    };
     if let Err(End::With(line)) = connection.run(transport).await {
         connection.socket.push(line);
     }
@@ -47,7 +51,10 @@ impl<'s> Connection<'s> {
             let (line, value) = self.read().await?;
             let request = value.map(|value| request::parse(&line, value));
             // The gateway checks and counts the commands that reach items.
-            if !matches!(request, Ok(Ok(Request::Get { .. } | Request::Item(..) | Request::Quit))) {
+            if !matches!(
+                request,
+                Ok(Ok(Request::Get { .. } | Request::Item(..) | Request::Quit))
+            ) {
                 store.admit().await?;
             }
             match request {
@@ -62,13 +69,14 @@ impl<'s> Connection<'s> {
     async fn read(&mut self) -> Result<(Vec<u8>, Result<Bytes, Failure>), End> {
         let line = self.socket.line().await?;
         self.is_silent = request::is_silent(&line);
-        let value = match request::value_bytes(&line).map_err(|error| End::With(error.to_owned()))? {
-            Some(bytes) => {
-                self.service.statistics.sets.fetch_add(1, Relaxed);
-                self.socket.value(bytes).await?
-            }
-            None => Ok(Bytes::new()),
-        };
+        let value =
+            match request::value_bytes(&line).map_err(|error| End::With(error.to_owned()))? {
+                Some(bytes) => {
+                    self.service.statistics.sets.fetch_add(1, Relaxed);
+                    self.socket.value(bytes).await?
+                }
+                None => Ok(Bytes::new()),
+            };
         Ok((line, value))
     }
 
@@ -100,14 +108,20 @@ impl<'s> Connection<'s> {
         let mut words = secret.splitn(2, |byte| *byte == b' ');
         let account = words.next().unwrap_or_default();
         let password = words.next().unwrap_or_default();
-        let session = sessions.log_in(transport, Some([account, password])).await?;
+        let session = sessions
+            .log_in(transport, Some([account, password]))
+            .await?;
         self.reply("STORED");
         Ok(session)
     }
 
     async fn answer(&mut self, store: &Store<'_>, request: Request<'_>) -> Result<(), End> {
         match request {
-            Request::Get { keys, with_cas, exptime } => self.get(store, keys, with_cas, exptime).await?,
+            Request::Get {
+                keys,
+                with_cas,
+                exptime,
+            } => self.get(store, keys, with_cas, exptime).await?,
             Request::Item(item, style) => match (item.mode(), store.run(*item).await) {
                 (mode, Ok(outcome)) => {
                     if mode == ItemMode::Touch && matches!(style, Style::Meta { .. }) {
@@ -122,7 +136,11 @@ impl<'s> Connection<'s> {
                 Ok(()) => self.reply("OK"),
                 Err(failure) => self.fail(&failure)?,
             },
-            Request::Stats => self.reply(self.service.statistics.report(self.service.gateway.now_ms())),
+            Request::Stats => self.reply(
+                self.service
+                    .statistics
+                    .report(self.service.gateway.now_ms()),
+            ),
             Request::Version => self.reply(format!("VERSION {VERSION}")),
             Request::Verbosity => self.reply("OK"),
             Request::NoOperation => self.reply("MN"),
@@ -131,20 +149,42 @@ impl<'s> Connection<'s> {
         Ok(())
     }
 
-    async fn get(&mut self, store: &Store<'_>, keys: &[u8], with_cas: bool, exptime: Option<i64>) -> Result<(), End> {
-        let item = ChangeItem { mode: ItemMode::Touch.into(), exptime, returns_value: true, ..Default::default() };
+    async fn get(
+        &mut self,
+        store: &Store<'_>,
+        keys: &[u8],
+        with_cas: bool,
+        exptime: Option<i64>,
+    ) -> Result<(), End> {
+        let item = ChangeItem {
+            mode: ItemMode::Touch.into(),
+            exptime,
+            returns_value: true,
+            ..Default::default()
+        };
         let mut keys: Box<dyn Iterator<Item = &[u8]> + Send> = Box::new(request::words(keys));
         loop {
-            let some: Vec<Bytes> = keys.by_ref().take(READS_AT_ONCE).map(Bytes::copy_from_slice).collect();
+            let some: Vec<Bytes> = keys
+                .by_ref()
+                .take(READS_AT_ONCE)
+                .map(Bytes::copy_from_slice)
+                .collect();
             if some.is_empty() {
                 self.reply("END");
                 return Ok(());
             }
-            let outcomes =
-                join_all(some.iter().map(|key| store.run(ChangeItem { key: key.clone(), ..item.clone() }))).await;
+            let outcomes = join_all(some.iter().map(|key| {
+                store.run(ChangeItem {
+                    key: key.clone(),
+                    ..item.clone()
+                })
+            }))
+            .await;
             for (key, outcome) in some.iter().zip(outcomes) {
                 match outcome {
-                    Ok(found) if self.count_hit(&found) => self.reply(reply::of_hit(key, &found, with_cas)),
+                    Ok(found) if self.count_hit(&found) => {
+                        self.reply(reply::of_hit(key, &found, with_cas))
+                    }
                     Ok(_) => {}
                     // An outage must not look like a missing key.
                     Err(failure) => return self.fail(&failure),
@@ -156,8 +196,16 @@ impl<'s> Connection<'s> {
 
     /// Counts a read, and returns whether it has found its item.
     fn count_hit(&self, outcome: &ItemOutcome) -> bool {
-        let (is_hit, statistics) = (outcome.status() == ItemStatus::Done, &self.service.statistics);
-        if is_hit { &statistics.hits } else { &statistics.misses }.fetch_add(1, Relaxed);
+        let (is_hit, statistics) = (
+            outcome.status() == ItemStatus::Done,
+            &self.service.statistics,
+        );
+        if is_hit {
+            &statistics.hits
+        } else {
+            &statistics.misses
+        }
+        .fetch_add(1, Relaxed);
         is_hit
     }
 

@@ -6,19 +6,40 @@ use cirrus_proto::{Failure, Reason};
 use crate::request::Style;
 
 pub(crate) fn of_hit(key: &[u8], item: &ItemOutcome, with_cas: bool) -> Vec<u8> {
-    let cas = if with_cas { format!(" {}", item.version) } else { String::new() };
-    [b"VALUE ", key, format!(" {} {}{cas}\r\n", item.flags, item.value.len()).as_bytes(), &item.value].concat()
+    let cas = if with_cas {
+        format!(" {}", item.version)
+    } else {
+        String::new()
+    };
+    [
+        b"VALUE ",
+        key,
+        format!(" {} {}{cas}\r\n", item.flags, item.value.len()).as_bytes(),
+        &item.value,
+    ]
+    .concat()
 }
 
 /// Returns `None` if the flag `q` hides the reply.
-pub(crate) fn of_item(mode: Mode, style: &Style<'_>, item: &ItemOutcome, now_ms: u64) -> Option<Vec<u8>> {
-    let ttl =
-        if item.expires_at_ms == 0 { -1 } else { item.expires_at_ms.saturating_sub(now_ms).div_ceil(1000) as i64 };
+pub(crate) fn of_item(
+    mode: Mode,
+    style: &Style<'_>,
+    item: &ItemOutcome,
+    now_ms: u64,
+) -> Option<Vec<u8>> {
+    let ttl = if item.expires_at_ms == 0 {
+        -1
+    } else {
+        item.expires_at_ms.saturating_sub(now_ms).div_ceil(1000) as i64
+    };
     Some(match (style, item.status(), mode) {
         (Style::Meta { key, flags }, ..) => return meta(mode, key, flags, item, ttl),
-        (Style::Debug { key }, Status::Done, _) => {
-            [b"ME ", *key, format!(" exp={ttl} cas={} size={}", item.version, item.size_bytes).as_bytes()].concat()
-        }
+        (Style::Debug { key }, Status::Done, _) => [
+            b"ME ",
+            *key,
+            format!(" exp={ttl} cas={} size={}", item.version, item.size_bytes).as_bytes(),
+        ]
+        .concat(),
         (Style::Debug { .. }, ..) => "EN".into(),
         (_, Status::Done, Mode::Increment | Mode::Decrement) => item.value.to_vec(),
         (_, Status::Done, Mode::Delete) => "DELETED".into(),
@@ -53,15 +74,26 @@ fn meta(mode: Mode, key: &[u8], flags: &[&[u8]], item: &ItemOutcome, ttl: i64) -
             _ => continue,
         });
     }
-    Some(if is_done && has(b'v') { [&reply[..], b"\r\n", &item.value].concat() } else { reply })
+    Some(if is_done && has(b'v') {
+        [&reply[..], b"\r\n", &item.value].concat()
+    } else {
+        reply
+    })
 }
 
 pub(crate) fn of_failure(failure: &Failure) -> String {
     let line = match failure.reason {
-        Reason::NotANumber => "CLIENT_ERROR cannot increment or decrement non-numeric value".to_owned(),
+        Reason::NotANumber => {
+            "CLIENT_ERROR cannot increment or decrement non-numeric value".to_owned()
+        }
         // Clients look for the beginning of this text.
-        Reason::ValueTooLarge => format!("SERVER_ERROR object too large for cache: {}", failure.message),
-        Reason::Unauthenticated | Reason::PermissionDenied | Reason::InvalidField => format!("CLIENT_ERROR {failure}"),
+        Reason::ValueTooLarge => format!(
+            "SERVER_ERROR object too large for cache: {}",
+            failure.message
+        ),
+        Reason::Unauthenticated | Reason::PermissionDenied | Reason::InvalidField => {
+            format!("CLIENT_ERROR {failure}")
+        }
         _ => format!("SERVER_ERROR {failure}"),
     };
     line.replace(['\r', '\n'], " ")

@@ -42,7 +42,8 @@ pub(crate) enum Style<'l> {
 }
 
 pub(crate) fn words(line: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
-    line.split(|byte| *byte == b' ').filter(|word| !word.is_empty())
+    line.split(|byte| *byte == b' ')
+        .filter(|word| !word.is_empty())
 }
 
 /// Returns the length of the value that follows a line, if one does. After an error, nobody knows where the next command begins.
@@ -67,7 +68,8 @@ pub(crate) fn value_bytes(line: &[u8]) -> Parsed<Option<usize>> {
 pub(crate) fn is_silent(line: &[u8]) -> bool {
     let before = match words(line).next().unwrap_or_default() {
         b"flush_all" | b"verbosity" => 1,
-        b"set" | b"add" | b"replace" | b"append" | b"prepend" | b"cas" | b"delete" | b"incr" | b"decr" | b"touch" => 2,
+        b"set" | b"add" | b"replace" | b"append" | b"prepend" | b"cas" | b"delete" | b"incr"
+        | b"decr" | b"touch" => 2,
         _ => return false,
     };
     words(line).skip(before).last() == Some(b"noreply")
@@ -78,19 +80,35 @@ pub(crate) fn parse(line: &[u8], value: Bytes) -> Parsed<Request<'_>> {
     if let b"get" | b"gets" | b"gat" | b"gats" = name {
         words(rest).next().ok_or(UNKNOWN)?;
         let (exptime, keys) = match first_word(rest) {
-            (exptime, keys) if name.starts_with(b"gat") => (Some(number(exptime).or(Err(BAD_EXPTIME))?), keys),
+            (exptime, keys) if name.starts_with(b"gat") => {
+                (Some(number(exptime).or(Err(BAD_EXPTIME))?), keys)
+            }
             _ => (None, rest),
         };
         let fit = words(keys).all(|key| key.len() <= KEY_BYTES_MAX);
-        return fit.then_some(Request::Get { keys, with_cas: name.ends_with(b"s"), exptime }).ok_or(BAD_FORMAT);
+        return fit
+            .then_some(Request::Get {
+                keys,
+                with_cas: name.ends_with(b"s"),
+                exptime,
+            })
+            .ok_or(BAD_FORMAT);
     }
     let mut arguments: Vec<&[u8]> = words(rest).take(WORDS_MAX).collect();
     arguments.pop_if(|_| is_silent(line));
     Ok(match (name, &arguments[..]) {
         (b"mg" | b"md" | b"ma", [key, flags @ ..]) | (b"ms", [key, _, flags @ ..]) => {
-            Request::Item(meta(name, key, flags, value)?.into(), Style::Meta { key, flags: flags.to_vec() })
+            Request::Item(
+                meta(name, key, flags, value)?.into(),
+                Style::Meta {
+                    key,
+                    flags: flags.to_vec(),
+                },
+            )
         }
-        (b"me", [key, flags @ ..]) => Request::Item(meta(name, key, flags, value)?.into(), Style::Debug { key }),
+        (b"me", [key, flags @ ..]) => {
+            Request::Item(meta(name, key, flags, value)?.into(), Style::Debug { key })
+        }
         (b"mn", []) => Request::NoOperation,
         (b"flush_all", [] | [b"0"]) => Request::Flush,
         (b"flush_all", [_]) => return Err("CLIENT_ERROR flush_all takes no delay"),
@@ -101,32 +119,65 @@ pub(crate) fn parse(line: &[u8], value: Bytes) -> Parsed<Request<'_>> {
         (b"quit", _) => Request::Quit,
         (_, [key, rest @ ..]) => {
             let item = text(name, rest)?;
-            Request::Item(ChangeItem { key: checked_key(key)?, value, ..item }.into(), Style::Text)
+            Request::Item(
+                ChangeItem {
+                    key: checked_key(key)?,
+                    value,
+                    ..item
+                }
+                .into(),
+                Style::Text,
+            )
         }
         _ => return Err(UNKNOWN),
     })
 }
 
 fn text(name: &[u8], arguments: &[&[u8]]) -> Parsed<ChangeItem> {
-    let of = |mode: Mode| ChangeItem { mode: mode.into(), ..Default::default() };
+    let of = |mode: Mode| ChangeItem {
+        mode: mode.into(),
+        ..Default::default()
+    };
     let storing = |mode, flags, exptime| {
-        Parsed::Ok(ChangeItem { flags: number(flags)?, exptime: Some(number(exptime)?), ..of(mode) })
+        Parsed::Ok(ChangeItem {
+            flags: number(flags)?,
+            exptime: Some(number(exptime)?),
+            ..of(mode)
+        })
     };
     let delta = |word| number(word).or(Err("CLIENT_ERROR invalid numeric delta argument"));
     Ok(match (name, arguments) {
         (b"set", [flags, exptime, _]) => storing(Mode::Set, flags, exptime)?,
         (b"add", [flags, exptime, _]) => storing(Mode::Add, flags, exptime)?,
         (b"replace", [flags, exptime, _]) => storing(Mode::Replace, flags, exptime)?,
-        (b"append", [flags, exptime, _]) => ChangeItem { exptime: None, ..storing(Mode::Append, flags, exptime)? },
-        (b"prepend", [flags, exptime, _]) => ChangeItem { exptime: None, ..storing(Mode::Prepend, flags, exptime)? },
-        (b"cas", [flags, exptime, _, cas]) => {
-            ChangeItem { cas: Some(number(cas)?), ..storing(Mode::Set, flags, exptime)? }
-        }
-        (b"incr", [by]) => ChangeItem { delta: delta(by)?, ..of(Mode::Increment) },
-        (b"decr", [by]) => ChangeItem { delta: delta(by)?, ..of(Mode::Decrement) },
-        (b"touch", [exptime]) => ChangeItem { exptime: Some(number(exptime).or(Err(BAD_EXPTIME))?), ..of(Mode::Touch) },
+        (b"append", [flags, exptime, _]) => ChangeItem {
+            exptime: None,
+            ..storing(Mode::Append, flags, exptime)?
+        },
+        (b"prepend", [flags, exptime, _]) => ChangeItem {
+            exptime: None,
+            ..storing(Mode::Prepend, flags, exptime)?
+        },
+        (b"cas", [flags, exptime, _, cas]) => ChangeItem {
+            cas: Some(number(cas)?),
+            ..storing(Mode::Set, flags, exptime)?
+        },
+        (b"incr", [by]) => ChangeItem {
+            delta: delta(by)?,
+            ..of(Mode::Increment)
+        },
+        (b"decr", [by]) => ChangeItem {
+            delta: delta(by)?,
+            ..of(Mode::Decrement)
+        },
+        (b"touch", [exptime]) => ChangeItem {
+            exptime: Some(number(exptime).or(Err(BAD_EXPTIME))?),
+            ..of(Mode::Touch)
+        },
         (b"delete", [] | [b"0"]) => of(Mode::Delete),
-        (b"delete", [_]) => return Err("CLIENT_ERROR bad command line format.  Usage: delete <key> [noreply]"),
+        (b"delete", [_]) => {
+            return Err("CLIENT_ERROR bad command line format.  Usage: delete <key> [noreply]");
+        }
         _ => return Err(UNKNOWN),
     })
 }
@@ -139,15 +190,32 @@ fn meta(name: &[u8], key: &[u8], flags: &[&[u8]], value: Bytes) -> Parsed<Change
         b"ma" => (Mode::Increment, "bCNJDTMOqtcvkPL", "0".into()),
         _ => (Mode::Touch, "b", value),
     };
-    let mut item = ChangeItem { key: checked_key(key)?, mode: mode.into(), value, delta: 1, ..Default::default() };
-    for (index, (&letter, token)) in flags.iter().filter_map(|flag| flag.split_first()).enumerate() {
+    let mut item = ChangeItem {
+        key: checked_key(key)?,
+        mode: mode.into(),
+        value,
+        delta: 1,
+        ..Default::default()
+    };
+    for (index, (&letter, token)) in flags
+        .iter()
+        .filter_map(|flag| flag.split_first())
+        .enumerate()
+    {
         match letter {
             _ if !known.contains(char::from(letter)) => return Err("CLIENT_ERROR invalid flag"),
             _ if flags[..index].iter().any(|earlier| earlier[0] == letter) => {
                 return Err("CLIENT_ERROR duplicate flag");
             }
-            b'O' if token.len() > OPAQUE_BYTES_MAX => return Err("CLIENT_ERROR opaque token too long"),
-            b'b' => item.key = BASE64_STANDARD.decode(key).or(Err("CLIENT_ERROR error decoding key"))?.into(),
+            b'O' if token.len() > OPAQUE_BYTES_MAX => {
+                return Err("CLIENT_ERROR opaque token too long");
+            }
+            b'b' => {
+                item.key = BASE64_STANDARD
+                    .decode(key)
+                    .or(Err("CLIENT_ERROR error decoding key"))?
+                    .into()
+            }
             b'v' => item.returns_value = true,
             b'C' => item.cas = Some(number(token)?),
             b'F' => item.flags = number(token)?,
@@ -179,20 +247,29 @@ fn first_word(text: &[u8]) -> (&[u8], &[u8]) {
 }
 
 fn checked_key(key: &[u8]) -> Parsed<Bytes> {
-    (key.len() <= KEY_BYTES_MAX).then(|| Bytes::copy_from_slice(key)).ok_or(BAD_FORMAT)
+    (key.len() <= KEY_BYTES_MAX)
+        .then(|| Bytes::copy_from_slice(key))
+        .ok_or(BAD_FORMAT)
 }
 
 fn number<N: FromStr>(word: &[u8]) -> Parsed<N> {
-    str::from_utf8(word).ok().and_then(|text| text.parse().ok()).ok_or(BAD_FORMAT)
+    str::from_utf8(word)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .ok_or(BAD_FORMAT)
 }
 
 /// Parses any bytes, and checks that exactly the commands which store a value get one.
 #[doc(hidden)]
 pub fn fuzz_line(line: &[u8]) {
-    if let (Ok(length), Ok(Request::Item(item, _))) = (value_bytes(line), parse(line, Bytes::new())) {
+    if let (Ok(length), Ok(Request::Item(item, _))) = (value_bytes(line), parse(line, Bytes::new()))
+    {
         assert_eq!(
             length.is_none(),
-            matches!(item.mode(), Mode::Delete | Mode::Touch | Mode::Increment | Mode::Decrement)
+            matches!(
+                item.mode(),
+                Mode::Delete | Mode::Touch | Mode::Increment | Mode::Decrement
+            )
         );
     }
 }

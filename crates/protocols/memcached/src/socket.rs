@@ -39,8 +39,14 @@ pub(crate) struct Socket<'s> {
     pub(crate) tenant: Option<Tenant>,
 }
 
-async fn within<T>(timeout: Duration, transfer: impl Future<Output = io::Result<T>>) -> Result<T, End> {
-    tokio::time::timeout(timeout, transfer).await.or(Err(End::Closed))?.or(Err(End::Closed))
+async fn within<T>(
+    timeout: Duration,
+    transfer: impl Future<Output = io::Result<T>>,
+) -> Result<T, End> {
+    tokio::time::timeout(timeout, transfer)
+        .await
+        .or(Err(End::Closed))?
+        .or(Err(End::Closed))
 }
 
 impl<'s> Socket<'s> {
@@ -58,8 +64,18 @@ impl<'s> Socket<'s> {
         if bytes <= SMALL_BYTES {
             return Ok(None);
         }
-        let stranger = || Failure::too_large(Reason::Unauthenticated, "a request before the login", bytes, SMALL_BYTES);
-        self.service.buffers.try_acquire_many(self.tenant.ok_or_else(stranger)?, bytes >> 10).map(Some)
+        let stranger = || {
+            Failure::too_large(
+                Reason::Unauthenticated,
+                "a request before the login",
+                bytes,
+                SMALL_BYTES,
+            )
+        };
+        self.service
+            .buffers
+            .try_acquire_many(self.tenant.ok_or_else(stranger)?, bytes >> 10)
+            .map(Some)
     }
 
     /// Ends the last request, and returns the next one's line without its end.
@@ -69,17 +85,27 @@ impl<'s> Socket<'s> {
             self.flush().await?;
         }
         if self.stream.fill_buf().await.or(Err(End::Closed))?.first() == Some(&0x80) {
-            return Err(End::With("CLIENT_ERROR the binary protocol is not supported".to_owned()));
+            return Err(End::With(
+                "CLIENT_ERROR the binary protocol is not supported".to_owned(),
+            ));
         }
         let mut line = Vec::new();
         while line.pop_if(|last| *last == b'\n').is_none() {
             if line.len() >= LINE_BYTES_MAX {
-                return Err(End::With(format!("CLIENT_ERROR the line is longer than {LINE_BYTES_MAX} bytes")));
+                return Err(End::With(format!(
+                    "CLIENT_ERROR the line is longer than {LINE_BYTES_MAX} bytes"
+                )));
             }
             let more = line.len().max(SMALL_BYTES);
             self.permits.extend(self.reserve(more)?);
             let mut part = (&mut self.stream).take(more as u64);
-            if within(self.service.settings.transfer_timeout, part.read_until(b'\n', &mut line)).await? == 0 {
+            if within(
+                self.service.settings.transfer_timeout,
+                part.read_until(b'\n', &mut line),
+            )
+            .await?
+                == 0
+            {
                 return Err(End::Closed);
             }
         }
@@ -92,18 +118,32 @@ impl<'s> Socket<'s> {
         if self.stream.buffer().len() < bytes + 2 {
             self.flush().await?;
         }
-        let (limit, timeout) = (self.service.gateway.limits().value_bytes, self.service.settings.transfer_timeout);
+        let (limit, timeout) = (
+            self.service.gateway.limits().value_bytes,
+            self.service.settings.transfer_timeout,
+        );
         let admitted = if bytes > limit {
-            Err(Failure::too_large(Reason::ValueTooLarge, "value", bytes, limit))
+            Err(Failure::too_large(
+                Reason::ValueTooLarge,
+                "value",
+                bytes,
+                limit,
+            ))
         } else {
             self.reserve(bytes)
         };
-        let mut value = admitted.map(|permit| self.permits.extend(permit)).map(|()| vec![0; bytes]);
+        let mut value = admitted
+            .map(|permit| self.permits.extend(permit))
+            .map(|()| vec![0; bytes]);
         let reading = async {
             match &mut value {
                 Ok(value) => _ = self.stream.read_exact(value).await?,
                 Err(_) => {
-                    _ = tokio::io::copy_buf(&mut (&mut self.stream).take(bytes as u64), &mut tokio::io::sink()).await?
+                    _ = tokio::io::copy_buf(
+                        &mut (&mut self.stream).take(bytes as u64),
+                        &mut tokio::io::sink(),
+                    )
+                    .await?
                 }
             }
             self.stream.read_u16().await
@@ -121,7 +161,11 @@ impl<'s> Socket<'s> {
     }
 
     pub(crate) async fn flush_if_full(&mut self) -> Result<(), End> {
-        if self.unsent.len() < SMALL_BYTES / 2 { Ok(()) } else { self.flush().await }
+        if self.unsent.len() < SMALL_BYTES / 2 {
+            Ok(())
+        } else {
+            self.flush().await
+        }
     }
 
     pub(crate) async fn flush(&mut self) -> Result<(), End> {

@@ -18,12 +18,21 @@ pub(crate) struct Statistics {
 
 impl Statistics {
     pub(crate) fn new(started_at_ms: u64) -> Self {
-        Statistics { started_at_ms, ..Default::default() }
+        Statistics {
+            started_at_ms,
+            ..Default::default()
+        }
     }
 
     pub(crate) fn report(&self, now_ms: u64) -> String {
-        let [closed, opened, hits, misses, sets] =
-            [&self.closed, &self.opened, &self.hits, &self.misses, &self.sets].map(|count| count.load(Relaxed));
+        let [closed, opened, hits, misses, sets] = [
+            &self.closed,
+            &self.opened,
+            &self.hits,
+            &self.misses,
+            &self.sets,
+        ]
+        .map(|count| count.load(Relaxed));
         let figures = [
             ("pid", std::process::id().into()),
             ("uptime", now_ms.saturating_sub(self.started_at_ms) / 1000),
@@ -35,7 +44,9 @@ impl Statistics {
             ("get_hits", hits),
             ("get_misses", misses),
         ];
-        figures.map(|(name, figure)| format!("STAT {name} {figure}\r\n")).concat()
+        figures
+            .map(|(name, figure)| format!("STAT {name} {figure}\r\n"))
+            .concat()
             + "STAT version "
             + VERSION
             + "\r\nEND"

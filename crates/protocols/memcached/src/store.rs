@@ -21,9 +21,17 @@ pub(crate) struct Store<'s> {
 
 impl<'s> Store<'s> {
     pub(crate) fn new(service: &'s Service, session: Session) -> Self {
-        let user =
-            [session.client().only_user(), service.settings.user.as_bytes()].into_iter().find(|user| !user.is_empty());
-        Store { service, prefix: user.map(key_of_user).unwrap_or_default(), session }
+        let user = [
+            session.client().only_user(),
+            service.settings.user.as_bytes(),
+        ]
+        .into_iter()
+        .find(|user| !user.is_empty());
+        Store {
+            service,
+            prefix: user.map(key_of_user).unwrap_or_default(),
+            session,
+        }
     }
 
     /// Counts a command that reaches no item.
@@ -37,10 +45,33 @@ impl<'s> Store<'s> {
         if item.mode() != ItemMode::Touch || item.exptime.is_some() {
             return self.change(ChangeItem { key, ..item }).await;
         }
-        let GetResponse { found, value, version, expires_at_ms, flags } =
-            self.session.read(GetRequest { key, ..Default::default() }).await?;
-        let status = if found { ItemStatus::Done } else { ItemStatus::NotFound }.into();
-        Ok(ItemOutcome { status, size_bytes: value.len() as u64, value, flags, version, expires_at_ms })
+        let GetResponse {
+            found,
+            value,
+            version,
+            expires_at_ms,
+            flags,
+        } = self
+            .session
+            .read(GetRequest {
+                key,
+                ..Default::default()
+            })
+            .await?;
+        let status = if found {
+            ItemStatus::Done
+        } else {
+            ItemStatus::NotFound
+        }
+        .into();
+        Ok(ItemOutcome {
+            status,
+            size_bytes: value.len() as u64,
+            value,
+            flags,
+            version,
+            expires_at_ms,
+        })
     }
 
     /// Deletes all items, a few at a time. If this fails, some may be gone.
@@ -51,11 +82,21 @@ impl<'s> Store<'s> {
                 "flush_all not allowed: see the setting memcached.allow_flush",
             ));
         }
-        let scan = ScanRequest { prefix: self.prefix.clone().into(), keys_only: true, ..Default::default() };
+        let scan = ScanRequest {
+            prefix: self.prefix.clone().into(),
+            keys_only: true,
+            ..Default::default()
+        };
         let mut pages = self.session.read(scan).await?;
         while let Some(page) = pages.try_next().await? {
             for pairs in page.pairs.chunks(DELETIONS_AT_ONCE) {
-                let delete = |key| self.change(ChangeItem { key, mode: ItemMode::Delete.into(), ..Default::default() });
+                let delete = |key| {
+                    self.change(ChangeItem {
+                        key,
+                        mode: ItemMode::Delete.into(),
+                        ..Default::default()
+                    })
+                };
                 try_join_all(pairs.iter().map(|pair| delete(pair.key.clone()))).await?;
             }
         }
@@ -63,6 +104,11 @@ impl<'s> Store<'s> {
     }
 
     async fn change(&self, item: ChangeItem) -> Result<ItemOutcome, Failure> {
-        self.session.write(|request_id, _| ChangeItem { request_id: Some(request_id), ..item.clone() }).await
+        self.session
+            .write(|request_id, _| ChangeItem {
+                request_id: Some(request_id),
+                ..item.clone()
+            })
+            .await
     }
 }

@@ -9,7 +9,8 @@ use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
-    KeyValuePair, RedisExecuteRequest, RedisExecuteResponse, ScanRequest, StatusResponse, WatchRequest, WatchResponse,
+    KeyValuePair, RedisExecuteRequest, RedisExecuteResponse, ScanRequest, StatusResponse,
+    WatchRequest, WatchResponse,
 };
 use futures::stream::BoxStream;
 
@@ -38,7 +39,11 @@ pub trait Backend: Send + Sync {
     fn buffers(&self) -> &Limiter;
     /// Makes a reservation cover a buffer of this size, from the caller's share.
     fn reserve(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), Failure> {
-        reservation.try_resize(self.buffers(), self.tenant(), bytes.saturating_sub(FREE_BYTES).div_ceil(1024))
+        reservation.try_resize(
+            self.buffers(),
+            self.tenant(),
+            bytes.saturating_sub(FREE_BYTES).div_ceil(1024),
+        )
     }
     /// Returns how often the only user of the caller's token has been erased; 0 for other callers.
     fn erasures(&self) -> u32;
@@ -53,12 +58,18 @@ pub trait Backend: Send + Sync {
     /// Runs work, and charges its time to the caller.
     fn measure(&self, work: &mut dyn FnMut());
     /// If the request may write, it takes effect at most once. After any failure but OUTCOME_UNKNOWN, it has changed nothing.
-    async fn execute(&self, request: RedisExecuteRequest, may_write: bool) -> Result<RedisExecuteResponse, Failure>;
+    async fn execute(
+        &self,
+        request: RedisExecuteRequest,
+        may_write: bool,
+    ) -> Result<RedisExecuteResponse, Failure>;
     /// Returns all pairs of a scan, which must have a limit.
     async fn scan(&self, request: ScanRequest) -> Result<Vec<KeyValuePair>, Failure>;
     /// See `KeyValue.Watch`.
-    async fn watch(&self, request: WatchRequest)
-    -> Result<BoxStream<'static, Result<WatchResponse, Failure>>, Failure>;
+    async fn watch(
+        &self,
+        request: WatchRequest,
+    ) -> Result<BoxStream<'static, Result<WatchResponse, Failure>>, Failure>;
     /// Returns the nodes and shards, as this node knows them.
     async fn status(&self) -> Result<StatusResponse, Failure>;
 }

@@ -31,13 +31,20 @@ pub(crate) async fn run(
 ) -> Result<Bytes, Closed> {
     let (Session { tenant, client, .. }, began) = (session, Instant::now());
     let mut result = tenant.lanes.run_one(&unit).await?;
-    let Some(mut wait) = result.wait.take() else { return Ok(Shape::default().reply(result)) };
+    let Some(mut wait) = result.wait.take() else {
+        return Ok(Shape::default().reply(result));
+    };
     drop(result);
     // Slices would keep a whole response, or the socket's buffer, for as long as the client waits.
-    let command =
-        Some(std::mem::take(&mut wait.command)).filter(|command| !command.is_empty()).unwrap_or(unit.unit.commands);
+    let command = Some(std::mem::take(&mut wait.command))
+        .filter(|command| !command.is_empty())
+        .unwrap_or(unit.unit.commands);
     unit.unit.commands = command;
-    for bytes in wait.keys.iter_mut().chain([&mut unit.unit.commands, &mut unit.key]) {
+    for bytes in wait
+        .keys
+        .iter_mut()
+        .chain([&mut unit.unit.commands, &mut unit.key])
+    {
         *bytes = Bytes::copy_from_slice(bytes);
     }
     let _reservation = match prepare(tenant, &wait, unit.unit.commands.len(), feeds).await {
@@ -45,7 +52,9 @@ pub(crate) async fn run(
         Err(failure) => return Ok(session.encode(Err(failure.into()))),
     };
     let waiter = tenant.waiters.add(&wait);
-    let deadline = began.checked_add(Duration::from_millis(wait.timeout_ms)).filter(|_| wait.timeout_ms > 0);
+    let deadline = began
+        .checked_add(Duration::from_millis(wait.timeout_ms))
+        .filter(|_| wait.timeout_ms > 0);
     let (unblock, mut unblocked) = oneshot::channel();
     let mut unblock = Some(unblock);
     socket.flush().await?;
@@ -85,10 +94,18 @@ async fn prepare(
     feeds: &mut Vec<Feed>,
 ) -> Result<Reservation, Failure> {
     let (mut reservation, mut joined) = (Reservation::default(), Vec::new());
-    tenant.backend.reserve(&mut reservation, 3 * command_bytes + wait.keys.len() * KEY_BYTES)?;
+    tenant.backend.reserve(
+        &mut reservation,
+        3 * command_bytes + wait.keys.len() * KEY_BYTES,
+    )?;
     for key in &wait.keys {
         let tag = Some(key_of_user(routing_key(key))).filter(|tag| key.starts_with(tag));
-        joined.push(tenant.changes.follow(tag.as_deref().unwrap_or(key), key).await?);
+        joined.push(
+            tenant
+                .changes
+                .follow(tag.as_deref().unwrap_or(key), key)
+                .await?,
+        );
     }
     *feeds = joined;
     Ok(reservation)

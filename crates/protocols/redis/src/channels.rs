@@ -30,9 +30,11 @@ impl Family {
     pub(crate) fn of(command: &str) -> Family {
         match command {
             "psubscribe" | "punsubscribe" | "pubsub|numpat" => Family::Pattern,
-            "ssubscribe" | "sunsubscribe" | "spublish" | "pubsub|shardchannels" | "pubsub|shardnumsub" => {
-                Family::ShardChannel
-            }
+            "ssubscribe"
+            | "sunsubscribe"
+            | "spublish"
+            | "pubsub|shardchannels"
+            | "pubsub|shardnumsub" => Family::ShardChannel,
             _ => Family::Channel,
         }
     }
@@ -82,12 +84,18 @@ pub(crate) fn check_name(name: &[u8]) -> Result<(), Error> {
 
 impl Channels {
     pub(crate) fn add(&self, family: Family, name: Bytes, client: &Arc<Client>) {
-        self.0.lock()[family as usize].entry(name).or_default().insert(client.id, client.clone());
+        self.0.lock()[family as usize]
+            .entry(name)
+            .or_default()
+            .insert(client.id, client.clone());
     }
 
     pub(crate) fn remove(&self, family: Family, name: &[u8], client: &Client) {
         let all = &mut self.0.lock()[family as usize];
-        if all.get_mut(name).is_some_and(|clients| clients.remove(&client.id).is_some() && clients.is_empty()) {
+        if all
+            .get_mut(name)
+            .is_some_and(|clients| clients.remove(&client.id).is_some() && clients.is_empty())
+        {
             all.remove(name);
         }
     }
@@ -97,39 +105,62 @@ impl Channels {
     }
 
     fn count(&self, family: Family, name: &[u8]) -> usize {
-        self.0.lock()[family as usize].get(name).map_or(0, BTreeMap::len)
+        self.0.lock()[family as usize]
+            .get(name)
+            .map_or(0, BTreeMap::len)
     }
 
     /// Returns the subscriptions that a PUBLISH or an SPUBLISH concerns.
     async fn concerned(&self, backend: &dyn Backend, publish: &Command) -> Vec<(Family, Bytes)> {
         let (family, channel) = (Family::of(publish.spec.name), &publish.words[1]);
         let mut found = vec![(family, channel.clone())];
-        let globs = if family == Family::Channel { self.names(Family::Pattern) } else { Vec::new() };
+        let globs = if family == Family::Channel {
+            self.names(Family::Pattern)
+        } else {
+            Vec::new()
+        };
         if !globs.is_empty() && check_name(channel).is_ok() {
-            let globs = measured(backend, matching(backend, globs, |glob| [glob, channel.clone()])).await;
+            let globs = measured(
+                backend,
+                matching(backend, globs, |glob| [glob, channel.clone()]),
+            )
+            .await;
             found.extend(globs.into_iter().map(|glob| (Family::Pattern, glob)));
         }
         found
     }
 
     pub(crate) async fn count_receivers(&self, backend: &dyn Backend, publish: &Command) -> usize {
-        self.concerned(backend, publish).await.iter().map(|(family, name)| self.count(*family, name)).sum()
+        self.concerned(backend, publish)
+            .await
+            .iter()
+            .map(|(family, name)| self.count(*family, name))
+            .sum()
     }
 
     /// Delivers the message in a changed key, if it has one.
     pub(crate) async fn deliver(&self, backend: &dyn Backend, pair: KeyValuePair) {
         // Other users' names may begin like those of the databases.
         let user = routing_key(&pair.key);
-        let is_own = backend.caller().only_user == user || names::database_of(&key_of_user(user)).is_some();
-        let command = request::take(&mut pair.value.clone()).and_then(|words| Command::new((Bytes::new(), words)));
-        let Some(publish) = command.ok().filter(|command| is_own && command.spec.name.ends_with("publish")) else {
+        let is_own =
+            backend.caller().only_user == user || names::database_of(&key_of_user(user)).is_some();
+        let command = request::take(&mut pair.value.clone())
+            .and_then(|words| Command::new((Bytes::new(), words)));
+        let Some(publish) = command
+            .ok()
+            .filter(|command| is_own && command.spec.name.ends_with("publish"))
+        else {
             return;
         };
         for (family, name) in self.concerned(backend, &publish).await {
             let head = [["message", "pmessage", "smessage"][family as usize].into()]
                 .into_iter()
                 .chain((family == Family::Pattern).then(|| name.clone()));
-            let message = Reply::Push(head.chain(publish.words[1..].iter().cloned()).map(Reply::Bulk).collect());
+            let message = Reply::Push(
+                head.chain(publish.words[1..].iter().cloned())
+                    .map(Reply::Bulk)
+                    .collect(),
+            );
             let mut next_id = 0;
             // Sending under the lock keeps a message from following its client's UNSUBSCRIBE.
             let mut send_next = || {
@@ -146,19 +177,35 @@ impl Channels {
     }
 
     /// Answers PUBSUB.
-    pub(crate) async fn describe(&self, backend: &dyn Backend, command: &Command) -> Result<Reply, Error> {
-        let (name, family, words) = (command.spec.name, Family::of(command.spec.name), &command.words[2..]);
+    pub(crate) async fn describe(
+        &self,
+        backend: &dyn Backend,
+        command: &Command,
+    ) -> Result<Reply, Error> {
+        let (name, family, words) = (
+            command.spec.name,
+            Family::of(command.spec.name),
+            &command.words[2..],
+        );
         if family == Family::Pattern {
             return Ok(self.names(family).len().into());
         } else if name.ends_with("numsub") {
             return Ok(Reply::Array(
-                words.iter().flat_map(|channel| [channel.into(), self.count(family, channel).into()]).collect(),
+                words
+                    .iter()
+                    .flat_map(|channel| [channel.into(), self.count(family, channel).into()])
+                    .collect(),
             ));
         } else if words.len() > 1 {
             return Err(Error::arity(name));
         }
         let glob = words.first().cloned().unwrap_or("*".into());
         check_name(&glob)?;
-        Ok(Reply::array(matching(backend, self.names(family), |channel| [glob.clone(), channel]).await))
+        Ok(Reply::array(
+            matching(backend, self.names(family), |channel| {
+                [glob.clone(), channel]
+            })
+            .await,
+        ))
     }
 }

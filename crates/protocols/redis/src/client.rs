@@ -53,7 +53,11 @@ impl Client {
     }
 
     pub(crate) fn is_blocked(&self) -> bool {
-        self.details.lock().unblock.as_ref().is_some_and(|unblock| !unblock.is_closed())
+        self.details
+            .lock()
+            .unblock
+            .as_ref()
+            .is_some_and(|unblock| !unblock.is_closed())
     }
 
     pub(crate) fn is_subscriber(&self) -> bool {
@@ -63,7 +67,9 @@ impl Client {
     /// Never waits for the client.
     pub(crate) fn send(&self, backend: &dyn Backend, message: &Reply) {
         let (resp3, mut messages) = (self.details.lock().resp3, self.messages.lock());
-        let Some((unsent, reservation)) = &mut *messages else { return };
+        let Some((unsent, reservation)) = &mut *messages else {
+            return;
+        };
         message.encode(resp3, unsent);
         if unsent.len() > MESSAGE_BYTES_MAX || backend.reserve(reservation, unsent.len()).is_err() {
             *messages = None;
@@ -73,7 +79,15 @@ impl Client {
     }
 
     pub(crate) fn take_messages(&self, output: &mut Vec<u8>) {
-        output.append(&mut self.messages.lock().as_mut().map(std::mem::take).unwrap_or_default().0);
+        output.append(
+            &mut self
+                .messages
+                .lock()
+                .as_mut()
+                .map(std::mem::take)
+                .unwrap_or_default()
+                .0,
+        );
     }
 
     /// Returns its line in CLIENT LIST. The fields from `multi` to `tot-mem` are not measured, but redis-py 5 fails without them.
@@ -85,15 +99,31 @@ impl Client {
         } else {
             'N'
         };
-        let Details { name, library_name, library_version, database, resp3, last_command, subscriptions, .. } =
-            &*self.details.lock();
-        let ((command, used), [sub, psub, ssub]) = (last_command.unwrap_or(("NULL", self.connected)), subscriptions);
-        let (Client { id, address, .. }, age, idle, resp) =
-            (self, self.connected.elapsed().as_secs(), used.elapsed().as_secs(), 2 + u8::from(*resp3));
+        let Details {
+            name,
+            library_name,
+            library_version,
+            database,
+            resp3,
+            last_command,
+            subscriptions,
+            ..
+        } = &*self.details.lock();
+        let ((command, used), [sub, psub, ssub]) = (
+            last_command.unwrap_or(("NULL", self.connected)),
+            subscriptions,
+        );
+        let (Client { id, address, .. }, age, idle, resp) = (
+            self,
+            self.connected.elapsed().as_secs(),
+            used.elapsed().as_secs(),
+            2 + u8::from(*resp3),
+        );
         format!(
-            "id={id} addr={address} name={name} age={age} idle={idle} flags={flags} db={database} sub={sub} psub={psub} ssub={ssub} \
-             multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 obl=0 oll=0 omem=0 tot-mem=0 \
-             cmd={command} resp={resp} lib-name={library_name} lib-ver={library_version}\n"
+            "id={id} addr={address} name={name} age={age} idle={idle} flags={flags} db={database} \
+             sub={sub} psub={psub} ssub={ssub} multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 obl=0 oll=0 \
+             omem=0 tot-mem=0 cmd={command} resp={resp} lib-name={library_name} \
+             lib-ver={library_version}\n"
         )
     }
 }

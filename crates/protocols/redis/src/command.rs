@@ -12,7 +12,11 @@ pub(crate) struct Command {
 
 impl Command {
     pub(crate) fn new((encoded, words): (Bytes, Vec<Bytes>)) -> Result<Command, Error> {
-        Ok(Command { spec: table::find(&words)?, words, encoded })
+        Ok(Command {
+            spec: table::find(&words)?,
+            words,
+            encoded,
+        })
     }
 
     pub(crate) fn decode(encoded: Bytes) -> Result<Command, Error> {

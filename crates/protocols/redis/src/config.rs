@@ -41,15 +41,30 @@ pub(crate) struct Config(BTreeMap<&'static str, i64>);
 impl Config {
     pub(crate) fn get(&self, patterns: &[Bytes]) -> Result<Reply, Error> {
         if patterns.len() > PATTERNS_MAX {
-            return fail(format!("{} patterns, above the limit of {PATTERNS_MAX}", patterns.len()));
+            return fail(format!(
+                "{} patterns, above the limit of {PATTERNS_MAX}",
+                patterns.len()
+            ));
         }
-        let mut all = BTreeMap::from(FIXED.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        let mut all =
+            BTreeMap::from(FIXED.map(|(name, value)| (name.to_owned(), value.to_owned())));
         for (name, default) in THRESHOLDS {
             let value = self.0.get(name).unwrap_or(&default);
-            all.extend([name.to_owned(), name.replace("listpack", "ziplist")].map(|name| (name, value.to_string())));
+            all.extend(
+                [name.to_owned(), name.replace("listpack", "ziplist")]
+                    .map(|name| (name, value.to_string())),
+            );
         }
-        all.retain(|name, _| patterns.iter().any(|glob| pattern::matches(lower(glob).as_bytes(), name.as_bytes())));
-        Ok(Reply::Map(all.into_iter().flat_map(|(name, value)| [name.into(), value.into()]).collect()))
+        all.retain(|name, _| {
+            patterns
+                .iter()
+                .any(|glob| pattern::matches(lower(glob).as_bytes(), name.as_bytes()))
+        });
+        Ok(Reply::Map(
+            all.into_iter()
+                .flat_map(|(name, value)| [name.into(), value.into()])
+                .collect(),
+        ))
     }
 
     pub(crate) fn set(&mut self, mut words: Words<'_>) -> Result<Reply, Error> {
@@ -64,11 +79,14 @@ impl Config {
                 (_, Some((_, fixed))) if is(value, fixed) => {}
                 (_, Some(_)) => {
                     return fail(format!(
-                        "CONFIG SET failed (possibly related to argument '{name}') - can't set immutable config"
+                        "CONFIG SET failed (possibly related to argument '{name}') - can't set \
+                         immutable config"
                     ));
                 }
                 (None, None) => {
-                    return fail(format!("Unknown option or number of arguments for CONFIG SET - '{name}'"));
+                    return fail(format!(
+                        "Unknown option or number of arguments for CONFIG SET - '{name}'"
+                    ));
                 }
             }
         }

@@ -45,9 +45,16 @@ struct Connection<'c> {
 }
 
 /// Serves a connection until it ends. `address` is the client's, for CLIENT LIST.
-pub async fn serve(service: Arc<Service>, stream: Box<dyn Stream>, address: String, login: &dyn Login) {
-    let (id, mut socket) =
-        (service.connections.fetch_add(1, Relaxed) + 1, Socket::new(stream, service.settings.transfer_timeout));
+pub async fn serve(
+    service: Arc<Service>,
+    stream: Box<dyn Stream>,
+    address: String,
+    login: &dyn Login,
+) {
+    let (id, mut socket) = (
+        service.connections.fetch_add(1, Relaxed) + 1,
+        Socket::new(stream, service.settings.transfer_timeout),
+    );
     while let Ok((backend, first)) = Box::pin(log_in(&mut socket, login)).await {
         (socket.payer, socket.muted) = (Some(backend.clone()), 0);
         let session = Session::new(service.clone(), backend, Client::new(id, address.clone()));
@@ -73,7 +80,10 @@ pub async fn serve(service: Arc<Service>, stream: Box<dyn Stream>, address: Stri
 }
 
 /// If the client has logged in with a command, also returns that, since it has no reply yet.
-async fn log_in(socket: &mut Socket, login: &dyn Login) -> Result<(Arc<dyn Backend>, Option<Command>), Closed> {
+async fn log_in(
+    socket: &mut Socket,
+    login: &dyn Login,
+) -> Result<(Arc<dyn Backend>, Option<Command>), Closed> {
     socket.payer = None;
     socket.flush().await?;
     // Trying without credentials first would put a refusal into the audit log for each client that has some.
@@ -83,8 +93,10 @@ async fn log_in(socket: &mut Socket, login: &dyn Login) -> Result<(Arc<dyn Backe
         return Ok((backend, None));
     }
     loop {
-        let next =
-            socket.next().map_err(|malformed| socket.reply(&Reply::from(malformed).to_bytes(false))).or(Err(Closed))?;
+        let next = socket
+            .next()
+            .map_err(|malformed| socket.reply(&Reply::from(malformed).to_bytes(false)))
+            .or(Err(Closed))?;
         let Some(request) = next else {
             socket.read().await?;
             continue;
@@ -93,14 +105,16 @@ async fn log_in(socket: &mut Socket, login: &dyn Login) -> Result<(Arc<dyn Backe
             let command = Command::new(request)?;
             match Handshake::read(&command, login).await?.backend {
                 Some(backend) => Ok((backend, Some(command))),
-                None => {
-                    login.log_in(None).await.map(|backend| (backend, Some(command))).map_err(|failure| {
-                        match failure.reason {
-                            Reason::Unauthenticated => Error::Reply("NOAUTH Authentication required.".into()),
-                            _ => failure.into(),
+                None => login
+                    .log_in(None)
+                    .await
+                    .map(|backend| (backend, Some(command)))
+                    .map_err(|failure| match failure.reason {
+                        Reason::Unauthenticated => {
+                            Error::Reply("NOAUTH Authentication required.".into())
                         }
-                    })
-                }
+                        _ => failure.into(),
+                    }),
             }
         };
         match attempt.await {
@@ -116,7 +130,12 @@ fn changes_login(command: &Command) -> bool {
     match command.spec.name {
         "auth" | "reset" | "quit" => true,
         // HELLO version [AUTH name password] [SETNAME name], with the options in any order.
-        "hello" => command.words.iter().skip(2).step_by(2).any(|option| option.eq_ignore_ascii_case(b"auth")),
+        "hello" => command
+            .words
+            .iter()
+            .skip(2)
+            .step_by(2)
+            .any(|option| option.eq_ignore_ascii_case(b"auth")),
         _ => false,
     }
 }
@@ -126,7 +145,10 @@ impl Connection<'_> {
     async fn run(&mut self, first: Option<Command>) -> Result<(), Closed> {
         let mut first = first.map(|command| (command.encoded, command.words));
         while !self.is_reset {
-            match first.take().map_or_else(|| self.socket.next(), |request| Ok(Some(request))) {
+            match first
+                .take()
+                .map_or_else(|| self.socket.next(), |request| Ok(Some(request)))
+            {
                 Ok(Some(request)) => self.dispatch(request).await?,
                 Ok(None) => self.wait().await?,
                 Err(malformed) => return self.close_with(malformed).await,
@@ -169,11 +191,14 @@ impl Connection<'_> {
     }
 
     async fn drain(&mut self) -> Result<(), Closed> {
-        self.pipeline.drain(&self.session.tenant.lanes, self.socket).await
+        self.pipeline
+            .drain(&self.session.tenant.lanes, self.socket)
+            .await
     }
 
     fn reply(&mut self, outcome: Result<Reply, Error>) {
-        self.pipeline.reply(self.socket, self.session.encode(outcome));
+        self.pipeline
+            .reply(self.socket, self.session.encode(outcome));
     }
 
     /// Answers the earlier commands, and ends the connection with an error.
@@ -186,9 +211,13 @@ impl Connection<'_> {
         let command = Command::new(request)?;
         let name = command.spec.name;
         self.session.client.details.lock().last_command = Some((name, Instant::now()));
-        if self.only_listens() && !name.ends_with("subscribe") && !matches!(name, "ping" | "quit" | "reset") {
+        if self.only_listens()
+            && !name.ends_with("subscribe")
+            && !matches!(name, "ping" | "quit" | "reset")
+        {
             return fail(format!(
-                "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+                "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
+                 RESET are allowed in this context"
             ));
         }
         Ok(command)
@@ -221,26 +250,41 @@ impl Connection<'_> {
         let outcome = match (command.spec.name, is_queueing) {
             ("multi", true) => fail("MULTI calls can not be nested"),
             ("watch", true) => fail("WATCH inside MULTI is not allowed"),
-            (name @ ("exec" | "discard"), false) => fail(format!("{} without MULTI", name.to_uppercase())),
+            (name @ ("exec" | "discard"), false) => {
+                fail(format!("{} without MULTI", name.to_uppercase()))
+            }
             ("multi", false) => {
                 self.transaction.queued = Some(Vec::new());
                 Ok(Reply::OK)
             }
             ("exec", true) => return Box::pin(self.exec()).await,
-            ("quit" | "reset" | "discard" | "watch", _) => return Box::pin(self.run_here(&command)).await,
+            ("quit" | "reset" | "discard" | "watch", _) => {
+                return Box::pin(self.run_here(&command)).await;
+            }
             (_, true) => Box::pin(self.transaction.queue(&self.session, &command))
                 .await
                 .inspect_err(|_| self.transaction.is_spoiled = true),
-            (name, _) if command.spec.kind == Kind::Local || keyspace::runs_here(&self.session, name) => {
+            (name, _)
+                if command.spec.kind == Kind::Local || keyspace::runs_here(&self.session, name) =>
+            {
                 return Box::pin(self.run_here(&command)).await;
             }
-            (name, _) => match self.session.unit(std::slice::from_ref(&command), true).await {
+            (name, _) => match self
+                .session
+                .unit(std::slice::from_ref(&command), true)
+                .await
+            {
                 Ok((unit, _)) if command.spec.blocks => {
                     drop(command);
                     self.drain().await?;
-                    let reply =
-                        Box::pin(blocking::run(&self.session, self.socket, unit, name == "xread", &mut self.feeds))
-                            .await?;
+                    let reply = Box::pin(blocking::run(
+                        &self.session,
+                        self.socket,
+                        unit,
+                        name == "xread",
+                        &mut self.feeds,
+                    ))
+                    .await?;
                     self.pipeline.reply(self.socket, reply);
                     return Ok(());
                 }
@@ -258,7 +302,12 @@ impl Connection<'_> {
     async fn exec(&mut self) -> Result<(), Closed> {
         let transaction = std::mem::take(&mut self.transaction);
         let own = Vec::from_iter(
-            transaction.queued.iter().flatten().enumerate().filter(|(_, command)| command.spec.kind == Kind::Local),
+            transaction
+                .queued
+                .iter()
+                .flatten()
+                .enumerate()
+                .filter(|(_, command)| command.spec.kind == Kind::Local),
         );
         match transaction.unit(&self.session).await {
             Err(error) => self.reply(Err(error)),
@@ -270,8 +319,13 @@ impl Connection<'_> {
                     let backend = self.session.tenant.backend.clone();
                     let limit = backend.limits().call_reply_bytes;
                     let reply = if bytes > limit {
-                        self.session
-                            .encode(Err(Failure::too_large(Reason::ResultTooLarge, "reply", bytes, limit).into()))
+                        self.session.encode(Err(Failure::too_large(
+                            Reason::ResultTooLarge,
+                            "reply",
+                            bytes,
+                            limit,
+                        )
+                        .into()))
                     } else {
                         measured(&*backend, self.encoded_answer(command)).await
                     };
@@ -329,14 +383,24 @@ impl Connection<'_> {
         if !command.spec.name.ends_with("subscribe") {
             let reply = self.encoded_answer(command).await;
             self.pipeline.reply(self.socket, reply);
-            return if command.spec.name == "quit" { Err(Closed) } else { Ok(()) };
+            return if command.spec.name == "quit" {
+                Err(Closed)
+            } else {
+                Ok(())
+            };
         }
-        match self.subscriptions.change(command, &self.session.prefix).await {
+        match self
+            .subscriptions
+            .change(command, &self.session.prefix)
+            .await
+        {
             Ok(confirmations) => {
                 if command.spec.name.contains("unsub") {
                     self.session.client.take_messages(&mut self.socket.output);
                 }
-                confirmations.iter().for_each(|one| one.encode(self.session.resp3, &mut self.socket.output));
+                confirmations
+                    .iter()
+                    .for_each(|one| one.encode(self.session.resp3, &mut self.socket.output));
             }
             Err(error) => self.reply(Err(error)),
         }
@@ -349,14 +413,28 @@ impl Connection<'_> {
     }
 
     async fn answer(&mut self, command: &Command) -> Result<Reply, Error> {
-        let (name, subcommand) = command.spec.name.split_once('|').unwrap_or((command.spec.name, ""));
-        let (words, session) = (&command.words[if subcommand.is_empty() { 1 } else { 2 }..], &self.session);
+        let (name, subcommand) = command
+            .spec
+            .name
+            .split_once('|')
+            .unwrap_or((command.spec.name, ""));
+        let (words, session) = (
+            &command.words[if subcommand.is_empty() { 1 } else { 2 }..],
+            &self.session,
+        );
         match (name, subcommand) {
             ("ping", _) if words.len() > 1 => Err(Error::arity(name)),
-            ("ping", _) if self.only_listens() => Ok(Reply::pair("pong", words.first().cloned().unwrap_or_default())),
+            ("ping", _) if self.only_listens() => Ok(Reply::pair(
+                "pong",
+                words.first().cloned().unwrap_or_default(),
+            )),
             ("ping" | "echo", _) => Ok(words.first().map_or(Reply::status("PONG"), Reply::from)),
             ("time", _) => Ok(Reply::time(session.backend().now_ms())),
-            ("role", _) => Ok(Reply::Array(vec!["master".into(), Reply::Integer(0), Reply::EMPTY])),
+            ("role", _) => Ok(Reply::Array(vec![
+                "master".into(),
+                Reply::Integer(0),
+                Reply::EMPTY,
+            ])),
             ("select", _) => self.session.select(&words[0]),
             ("auth" | "hello", _) => self.shake_hands(command).await,
             ("watch", _) => self.transaction.watch(session, command).await,
@@ -369,8 +447,16 @@ impl Connection<'_> {
                 Ok(Reply::status("RESET"))
             }
             ("client", "reply") => {
-                let modes = [("on", 0), ("off", u64::MAX), ("skip", self.socket.muted.max(2))];
-                self.socket.muted = modes.into_iter().find(|(mode, _)| is(&words[0], mode)).ok_or(Error::SYNTAX)?.1;
+                let modes = [
+                    ("on", 0),
+                    ("off", u64::MAX),
+                    ("skip", self.socket.muted.max(2)),
+                ];
+                self.socket.muted = modes
+                    .into_iter()
+                    .find(|(mode, _)| is(&words[0], mode))
+                    .ok_or(Error::SYNTAX)?
+                    .1;
                 Ok(Reply::OK)
             }
             ("client", _) => client_commands::run(session, subcommand, words),
@@ -378,30 +464,54 @@ impl Connection<'_> {
             ("info", _) => introspection::info(session, words).await,
             ("config", "get") => session.tenant.config.lock().get(words),
             ("config", _) => session.tenant.config.lock().set(Words(words)),
-            ("pubsub", _) => session.tenant.channels.describe(session.backend(), command).await,
+            ("pubsub", _) => {
+                session
+                    .tenant
+                    .channels
+                    .describe(session.backend(), command)
+                    .await
+            }
             ("script", "exists") => {
-                Ok(Reply::array(words.iter().map(|sha1| session.tenant.scripts.lock().get(sha1).is_some())))
+                Ok(Reply::array(words.iter().map(|sha1| {
+                    session.tenant.scripts.lock().get(sha1).is_some()
+                })))
             }
             ("script", _) => {
-                flush_mode(words).or_else(|_| fail("SCRIPT FLUSH only support SYNC|ASYNC option"))?;
+                flush_mode(words)
+                    .or_else(|_| fail("SCRIPT FLUSH only support SYNC|ASYNC option"))?;
                 *session.tenant.scripts.lock() = ScriptCache::default();
                 Ok(Reply::OK)
             }
             _ if keyspace::runs_here(session, name) => keyspace::run(session, command).await,
-            _ if session.is_cluster() => session.service.topology.describe(session.backend(), command).await,
+            _ if session.is_cluster() => {
+                session
+                    .service
+                    .topology
+                    .describe(session.backend(), command)
+                    .await
+            }
             _ => fail("This instance has cluster support disabled"),
         }
     }
 
     async fn shake_hands(&mut self, command: &Command) -> Result<Reply, Error> {
-        let Handshake { backend, resp3, name } = Handshake::read(command, self.login).await?;
+        let Handshake {
+            backend,
+            resp3,
+            name,
+        } = Handshake::read(command, self.login).await?;
         let resp3 = resp3.unwrap_or(self.session.resp3);
-        if let Some(backend) = backend.filter(|new| new.caller() != self.session.backend().caller()) {
+        if let Some(backend) = backend.filter(|new| new.caller() != self.session.backend().caller())
+        {
             if !self.subscriptions.is_empty() {
                 return fail("a subscriber cannot change its credentials");
             }
             self.socket.payer = Some(backend.clone());
-            let mut session = Session::new(self.session.service.clone(), backend, self.session.client.clone());
+            let mut session = Session::new(
+                self.session.service.clone(),
+                backend,
+                self.session.client.clone(),
+            );
             if session.backend().caller().only_user == self.session.backend().caller().only_user {
                 session.prefix = self.session.prefix.clone();
             }
@@ -410,7 +520,12 @@ impl Connection<'_> {
             self.is_verified = false;
         }
         self.session.set_resp3(resp3);
-        name.into_iter().for_each(|name| self.session.client.details.lock().name = name);
-        Ok(if command.spec.name == "auth" { Reply::OK } else { introspection::hello(&self.session) })
+        name.into_iter()
+            .for_each(|name| self.session.client.details.lock().name = name);
+        Ok(if command.spec.name == "auth" {
+            Reply::OK
+        } else {
+            introspection::hello(&self.session)
+        })
     }
 }

@@ -28,9 +28,9 @@ pub(crate) struct Feed(watch::Receiver<State>);
 impl Feed {
     /// Waits until one of some streams has ended, so that changes are missed.
     pub(crate) async fn any_ended(feeds: &mut [Feed]) {
-        let ends = feeds
-            .iter_mut()
-            .map(|feed| async { drop(feed.0.wait_for(|state| matches!(state, Some(Err(_)))).await) }.boxed());
+        let ends = feeds.iter_mut().map(|feed| {
+            async { drop(feed.0.wait_for(|state| matches!(state, Some(Err(_)))).await) }.boxed()
+        });
         futures::future::select_all(ends.chain([std::future::pending().boxed()])).await;
     }
 }
@@ -43,12 +43,20 @@ pub(crate) struct Feeds {
 
 impl Feeds {
     pub(crate) fn new(backend: Arc<dyn Backend>, sink: Sink) -> Arc<Feeds> {
-        Arc::new(Feeds { backend, sink, open: Mutex::default() })
+        Arc::new(Feeds {
+            backend,
+            sink,
+            open: Mutex::default(),
+        })
     }
 
     /// Returns once the sink is certain to get all later changes of the narrow prefix. The wide one includes it, and is preferred if the
     /// caller may read it.
-    pub(crate) async fn follow(self: &Arc<Self>, wide: &[u8], narrow: &[u8]) -> Result<Feed, Failure> {
+    pub(crate) async fn follow(
+        self: &Arc<Self>,
+        wide: &[u8],
+        narrow: &[u8],
+    ) -> Result<Feed, Failure> {
         let was_denied = self.open.lock().contains_key(narrow);
         match self.join(if was_denied { narrow } else { wide }).await {
             Err(failure) if failure.reason == Reason::PermissionDenied => self.join(narrow).await,
@@ -62,8 +70,18 @@ impl Feeds {
             tokio::spawn(self.clone().serve(prefix.clone(), state.clone()));
             state
         };
-        let mut state = self.open.lock().entry(Bytes::copy_from_slice(prefix)).or_insert_with_key(start).subscribe();
-        state.wait_for(Option::is_some).await.map_err(Failure::internal)?.clone().transpose()?;
+        let mut state = self
+            .open
+            .lock()
+            .entry(Bytes::copy_from_slice(prefix))
+            .or_insert_with_key(start)
+            .subscribe();
+        state
+            .wait_for(Option::is_some)
+            .await
+            .map_err(Failure::internal)?
+            .clone()
+            .transpose()?;
         Ok(Feed(state))
     }
 
@@ -84,24 +102,37 @@ impl Feeds {
         }
     }
 
-    async fn read(&self, prefix: &Bytes, state: &watch::Sender<State>) -> Result<std::convert::Infallible, Failure> {
-        let mut request = WatchRequest { prefix: prefix.clone(), ..WatchRequest::default() };
+    async fn read(
+        &self,
+        prefix: &Bytes,
+        state: &watch::Sender<State>,
+    ) -> Result<std::convert::Infallible, Failure> {
+        let mut request = WatchRequest {
+            prefix: prefix.clone(),
+            ..WatchRequest::default()
+        };
         loop {
             let mut messages = self.backend.watch(request.clone()).await?;
             while let Some(message) = messages.next().await {
                 let message = match message {
                     Ok(message) if message.position.is_empty() => continue,
                     Ok(message) => message,
-                    Err(failure) if matches!(failure.advice(), Advice::FixRequest | Advice::Report) => {
+                    Err(failure)
+                        if matches!(failure.advice(), Advice::FixRequest | Advice::Report) =>
+                    {
                         return Err(failure);
                     }
                     Err(_) => break,
                 };
                 request.position = message.position;
                 state.send_if_modified(|state| state.replace(Ok(())).is_none());
-                for pair in
-                    Vec::from_iter(message.changes.into_iter().flat_map(|change| change.keys).flat_map(|key| key.pair))
-                {
+                for pair in Vec::from_iter(
+                    message
+                        .changes
+                        .into_iter()
+                        .flat_map(|change| change.keys)
+                        .flat_map(|key| key.pair),
+                ) {
                     (self.sink)(pair).await;
                 }
             }

@@ -26,16 +26,19 @@ impl Handshake {
             ("auth", [account, password]) => secret = Some([account, password]),
             ("auth", _) => return Err(Error::SYNTAX),
             ("hello", [version, options @ ..]) => {
-                handshake.resp3 =
-                    match integer(version).or_else(|_| fail("Protocol version is not an integer or out of range"))? {
-                        version @ (2 | 3) => Some(version == 3),
-                        _ => return Err(Error::Reply("NOPROTO unsupported protocol version".into())),
-                    };
+                handshake.resp3 = match integer(version)
+                    .or_else(|_| fail("Protocol version is not an integer or out of range"))?
+                {
+                    version @ (2 | 3) => Some(version == 3),
+                    _ => return Err(Error::Reply("NOPROTO unsupported protocol version".into())),
+                };
                 let mut words = Words(options);
                 while let Some(keyword) = words.keyword() {
                     match (&*keyword, words.0.len()) {
                         ("auth", 2..) => secret = Some([words.value()?, words.value()?]),
-                        ("setname", 1..) => handshake.name = Some(client_commands::name(words.value()?)?),
+                        ("setname", 1..) => {
+                            handshake.name = Some(client_commands::name(words.value()?)?)
+                        }
                         _ => return fail(format!("Syntax error in HELLO option '{keyword}'")),
                     }
                 }
@@ -46,8 +49,11 @@ impl Handshake {
             handshake.backend = Some(login.log_in(secret).await.map_err(|failure| {
                 match failure.reason {
                     Reason::Unauthenticated => Error::Reply(
-                        format!("WRONGPASS invalid username-password pair or user is disabled. ({})", failure.message)
-                            .into(),
+                        format!(
+                            "WRONGPASS invalid username-password pair or user is disabled. ({})",
+                            failure.message
+                        )
+                        .into(),
                     ),
                     _ => failure.into(),
                 }

@@ -10,7 +10,11 @@ use cirrus_redis_commands::{Error, Keys, Kind, Reply, Spec, fail, table};
 use crate::session::Session;
 
 fn mode(session: &Session) -> &'static str {
-    if session.is_cluster() { "cluster" } else { "standalone" }
+    if session.is_cluster() {
+        "cluster"
+    } else {
+        "standalone"
+    }
 }
 
 pub(crate) fn hello(session: &Session) -> Reply {
@@ -26,32 +30,58 @@ pub(crate) fn hello(session: &Session) -> Reply {
 }
 
 pub(crate) async fn info(session: &Session, wanted: &[Bytes]) -> Result<Reply, Error> {
-    let (status, clients, uptime) =
-        (session.backend().status().await?, session.tenant.clients(), session.service.started.elapsed().as_secs());
-    let (version, mode, bits, days) = (&status.version, mode(session), usize::BITS, uptime / 86_400);
-    let memory: u64 = status.shards.iter().map(|shard| shard.state_memory_bytes).sum();
-    let (mebibytes, blocked) =
-        (memory as f64 / f64::from(1 << 20), clients.iter().filter(|client| client.is_blocked()).count());
+    let (status, clients, uptime) = (
+        session.backend().status().await?,
+        session.tenant.clients(),
+        session.service.started.elapsed().as_secs(),
+    );
+    let (version, mode, bits, days) =
+        (&status.version, mode(session), usize::BITS, uptime / 86_400);
+    let memory: u64 = status
+        .shards
+        .iter()
+        .map(|shard| shard.state_memory_bytes)
+        .sum();
+    let (mebibytes, blocked) = (
+        memory as f64 / f64::from(1 << 20),
+        clients.iter().filter(|client| client.is_blocked()).count(),
+    );
     let mut sections = vec![
         (
             "Server",
             format!(
-                "redis_version:{VERSION}\ncirrus_version:{version}\nredis_mode:{mode}\narch_bits:{bits}\n\
-                 uptime_in_seconds:{uptime}\nuptime_in_days:{days}"
+                "redis_version:{VERSION}\n\
+                 cirrus_version:{version}\n\
+                 redis_mode:{mode}\n\
+                 arch_bits:{bits}\n\
+                 uptime_in_seconds:{uptime}\n\
+                 uptime_in_days:{days}"
             ),
         ),
-        ("Clients", format!("connected_clients:{}\nblocked_clients:{blocked}", clients.len())),
+        (
+            "Clients",
+            format!(
+                "connected_clients:{}\nblocked_clients:{blocked}",
+                clients.len()
+            ),
+        ),
         (
             "Memory",
             format!(
-                "used_memory:{memory}\nused_memory_human:{mebibytes:.2}M\nmaxmemory:0\nmaxmemory_policy:noeviction\n\
+                "used_memory:{memory}\n\
+                 used_memory_human:{mebibytes:.2}M\n\
+                 maxmemory:0\n\
+                 maxmemory_policy:noeviction\n\
                  number_of_cached_scripts:{}",
                 session.tenant.scripts.lock().count()
             ),
         ),
         ("Persistence", "loading:0".to_owned()),
         ("Replication", "role:master\nconnected_slaves:0".to_owned()),
-        ("Cluster", format!("cluster_enabled:{}", u8::from(session.is_cluster()))),
+        (
+            "Cluster",
+            format!("cluster_enabled:{}", u8::from(session.is_cluster())),
+        ),
     ];
     // This reads all keys, and clients ask for the other sections whenever they connect.
     if wanted.iter().any(|word| is(word, "keyspace")) {
@@ -59,24 +89,41 @@ pub(crate) async fn info(session: &Session, wanted: &[Bytes]) -> Result<Reply, E
     }
     let is_wanted = |title| {
         wanted.is_empty()
-            || wanted.iter().any(|word| [title, "all", "default", "everything"].iter().any(|name| is(word, name)))
+            || wanted.iter().any(|word| {
+                [title, "all", "default", "everything"]
+                    .iter()
+                    .any(|name| is(word, name))
+            })
     };
     let shown = sections
         .into_iter()
         .filter(|(title, _)| is_wanted(*title))
         .map(|(title, lines)| format!("# {title}\n{lines}\n"));
-    Ok(Reply::text(&Vec::from_iter(shown).join("\n").replace('\n', "\r\n")))
+    Ok(Reply::text(
+        &Vec::from_iter(shown).join("\n").replace('\n', "\r\n"),
+    ))
 }
 
 /// Describes a command, or a subcommand as `command|subcommand`.
 fn describe(name: &str) -> Reply {
-    let is_child = |spec: &&Spec| spec.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('|'));
-    let children = Vec::from_iter(table::COMMANDS.iter().filter(is_child).map(|spec| describe(spec.name)));
+    let is_child = |spec: &&Spec| {
+        spec.name
+            .strip_prefix(name)
+            .is_some_and(|rest| rest.starts_with('|'))
+    };
+    let children = Vec::from_iter(
+        table::COMMANDS
+            .iter()
+            .filter(is_child)
+            .map(|spec| describe(spec.name)),
+    );
     let spec = table::COMMANDS.iter().find(|spec| spec.name == name);
     if spec.is_none() && children.is_empty() {
         return Reply::Null;
     }
-    let (arity, kind, keys) = spec.map_or((-2, Kind::Local, Keys::None), |spec| (spec.arity, spec.kind, spec.keys));
+    let (arity, kind, keys) = spec.map_or((-2, Kind::Local, Keys::None), |spec| {
+        (spec.arity, spec.kind, spec.keys)
+    });
     let positions = match keys {
         Keys::Range(first, last, step) => [first as i64, last as i64, step as i64],
         Keys::Store => [1; 3],
@@ -91,24 +138,52 @@ fn describe(name: &str) -> Reply {
         ("blocking", spec.is_some_and(|spec| spec.blocks)),
         ("movablekeys", !matches!(keys, Keys::None | Keys::Range(..))),
     ];
-    let flags =
-        Reply::Set(flags.into_iter().filter(|(_, holds)| *holds).map(|(flag, _)| Reply::status(flag)).collect());
-    let head = [name.to_owned().into(), arity.into(), flags].into_iter().chain(positions.map(Reply::Integer));
-    Reply::array(head.chain([Reply::Set(Vec::new()), Reply::EMPTY, Reply::EMPTY, Reply::Array(children)]))
+    let flags = Reply::Set(
+        flags
+            .into_iter()
+            .filter(|(_, holds)| *holds)
+            .map(|(flag, _)| Reply::status(flag))
+            .collect(),
+    );
+    let head = [name.to_owned().into(), arity.into(), flags]
+        .into_iter()
+        .chain(positions.map(Reply::Integer));
+    Reply::array(head.chain([
+        Reply::Set(Vec::new()),
+        Reply::EMPTY,
+        Reply::EMPTY,
+        Reply::Array(children),
+    ]))
 }
 
 pub(crate) fn command(subcommand: &str, words: &[Bytes]) -> Result<Reply, Error> {
-    let all = BTreeSet::from_iter(table::COMMANDS.iter().filter_map(|spec| spec.name.split('|').next()));
+    let all = BTreeSet::from_iter(
+        table::COMMANDS
+            .iter()
+            .filter_map(|spec| spec.name.split('|').next()),
+    );
     Ok(match subcommand {
         "count" => all.len().into(),
         "list" => Reply::array(all),
         "getkeys" => {
-            let keys = Reply::array(table::find(words).or_else(|_| fail("Invalid command specified"))?.keys_of(words));
-            return if keys == Reply::EMPTY { fail("The command has no key arguments") } else { Ok(keys) };
+            let keys = Reply::array(
+                table::find(words)
+                    .or_else(|_| fail("Invalid command specified"))?
+                    .keys_of(words),
+            );
+            return if keys == Reply::EMPTY {
+                fail("The command has no key arguments")
+            } else {
+                Ok(keys)
+            };
         }
         _ if words.is_empty() => Reply::array(all.into_iter().map(describe)),
         _ if words.len() > table::COMMANDS.len() => {
-            return fail(format!("{} names, but there are only {} commands", words.len(), table::COMMANDS.len()));
+            return fail(format!(
+                "{} names, but there are only {} commands",
+                words.len(),
+                table::COMMANDS.len()
+            ));
         }
         _ => Reply::array(words.iter().map(|name| describe(&lower(name)))),
     })

@@ -36,16 +36,27 @@ impl<'s> Walk<'s> {
     async fn new(session: &'s Session, prefix: &[u8], glob: &[u8]) -> Result<Self, Error> {
         check_name(glob)?;
         let slots = if session.is_cluster() {
-            session.service.topology.own_slots(session.backend()).await?
+            session
+                .service
+                .topology
+                .own_slots(session.backend())
+                .await?
         } else {
             vec![SlotRange::ALL]
         };
         let prefix = names::stored(prefix, pattern::literal_prefix(glob));
-        Ok(Walk { session, next: Some(prefix.clone()), prefix, slots })
+        Ok(Walk {
+            session,
+            next: Some(prefix.clone()),
+            prefix,
+            slots,
+        })
     }
 
     async fn page(&mut self, count: usize) -> Result<Option<Vec<KeyValuePair>>, Failure> {
-        let Some(start) = self.next.take() else { return Ok(None) };
+        let Some(start) = self.next.take() else {
+            return Ok(None);
+        };
         let request = ScanRequest {
             start,
             prefix: self.prefix.clone(),
@@ -54,9 +65,13 @@ impl<'s> Walk<'s> {
             ..Default::default()
         };
         let mut pairs = self.session.backend().scan(request).await?;
-        self.next = pairs.drain(count.min(pairs.len())..).next().map(|pair| pair.key);
+        self.next = pairs
+            .drain(count.min(pairs.len())..)
+            .next()
+            .map(|pair| pair.key);
         pairs.retain(|pair| {
-            !pair.key.starts_with(names::FUNCTIONS) && self.slots.iter().any(|slots| slots.has_key(&pair.key))
+            !pair.key.starts_with(names::FUNCTIONS)
+                && self.slots.iter().any(|slots| slots.has_key(&pair.key))
         });
         Ok(Some(pairs))
     }
@@ -68,7 +83,11 @@ pub(crate) async fn run(session: &Session, command: &Command) -> Result<Reply, E
         "scan" => scan(session, ScanOptions::parse(&command.words[1..], true)?).await,
         name @ ("flushdb" | "flushall") => {
             flush_mode(&command.words[1..])?;
-            for prefix in if name == "flushall" { all_prefixes(session) } else { vec![session.prefix.clone()] } {
+            for prefix in if name == "flushall" {
+                all_prefixes(session)
+            } else {
+                vec![session.prefix.clone()]
+            } {
                 flush(session, prefix).await?;
             }
             Ok(Reply::OK)
@@ -87,15 +106,25 @@ pub(crate) async fn run(session: &Session, command: &Command) -> Result<Reply, E
 }
 
 async fn keys(session: &Session, glob: &[u8]) -> Result<Reply, Error> {
-    let (mut walk, mut found, mut bytes, mut reservation) =
-        (Walk::new(session, &session.prefix, glob).await?, Vec::new(), 0, Reservation::default());
+    let (mut walk, mut found, mut bytes, mut reservation) = (
+        Walk::new(session, &session.prefix, glob).await?,
+        Vec::new(),
+        0,
+        Reservation::default(),
+    );
     while let Some(pairs) = walk.page(PAGE_KEYS).await? {
         for key in names_that_match(session, &pairs, glob).await {
             bytes += key.len() + size_of::<Reply>();
             found.push(Reply::Bulk(key));
         }
         if bytes > LISTED_BYTES_MAX {
-            return Err(Failure::too_large(Reason::ResultTooLarge, "reply", bytes, LISTED_BYTES_MAX).into());
+            return Err(Failure::too_large(
+                Reason::ResultTooLarge,
+                "reply",
+                bytes,
+                LISTED_BYTES_MAX,
+            )
+            .into());
         }
         session.backend().reserve(&mut reservation, bytes)?;
     }
@@ -104,7 +133,10 @@ async fn keys(session: &Session, glob: &[u8]) -> Result<Reply, Error> {
 
 async fn names_that_match(session: &Session, pairs: &[KeyValuePair], glob: &[u8]) -> Vec<Bytes> {
     let (keys, glob) = (
-        pairs.iter().map(|pair| Bytes::copy_from_slice(&pair.key[session.prefix.len()..])).collect(),
+        pairs
+            .iter()
+            .map(|pair| Bytes::copy_from_slice(&pair.key[session.prefix.len()..]))
+            .collect(),
         Bytes::copy_from_slice(glob),
     );
     matching(session.backend(), keys, |key| [glob.clone(), key]).await
@@ -112,15 +144,28 @@ async fn names_that_match(session: &Session, pairs: &[KeyValuePair], glob: &[u8]
 
 /// A scan keeps the slots with which it began, since its client may be done with their new master already.
 async fn scan(session: &Session, options: ScanOptions<'_>) -> Result<Reply, Error> {
-    let (mut walk, cursors) = (Walk::new(session, b"", options.pattern).await?, &session.service.cursors);
+    let (mut walk, cursors) = (
+        Walk::new(session, b"", options.pattern).await?,
+        &session.service.cursors,
+    );
     if let Some((next, slots)) = cursors.lock().get(options.cursor, &walk.prefix) {
         (walk.next, walk.slots) = (Some(next), slots);
     }
-    let mut pairs = walk.page(options.count.min(PAGE_KEYS)).await?.unwrap_or_default();
+    let mut pairs = walk
+        .page(options.count.min(PAGE_KEYS))
+        .await?
+        .unwrap_or_default();
     pairs.retain(|pair| options.wants(pair.value_type()));
     let backend = session.backend();
-    let cursor = walk.next.map_or(0, |next| cursors.lock().add(backend.tenant(), &next, walk.slots, backend.now_ms()));
-    Ok(Reply::pair(cursor.to_string(), Reply::array(names_that_match(session, &pairs, options.pattern).await)))
+    let cursor = walk.next.map_or(0, |next| {
+        cursors
+            .lock()
+            .add(backend.tenant(), &next, walk.slots, backend.now_ms())
+    });
+    Ok(Reply::pair(
+        cursor.to_string(),
+        Reply::array(names_that_match(session, &pairs, options.pattern).await),
+    ))
 }
 
 fn all_prefixes(session: &Session) -> Vec<Bytes> {
@@ -139,7 +184,9 @@ pub(crate) async fn describe(session: &Session) -> Result<String, Error> {
             keys += pairs.len();
             expires += pairs.iter().filter(|pair| pair.expires_at_ms != 0).count();
         }
-        lines.extend((keys > 0).then(|| format!("db{index}:keys={keys},expires={expires},avg_ttl=0")));
+        lines.extend(
+            (keys > 0).then(|| format!("db{index}:keys={keys},expires={expires},avg_ttl=0")),
+        );
     }
     Ok(lines.join("\n"))
 }
@@ -161,11 +208,22 @@ async fn flush(session: &Session, prefix: Bytes) -> Result<(), Error> {
 
 /// Deletes keys of one shard. Each has a unit of its own, since many large values together would exceed a unit's limits.
 async fn delete(session: &Session, mut keys: &[Bytes]) -> Result<(), Error> {
-    let unit =
-        |key: &Bytes| RedisUnit { commands: request::to_bytes(&["DEL".into(), key.clone()]), ..Default::default() };
+    let unit = |key: &Bytes| RedisUnit {
+        commands: request::to_bytes(&["DEL".into(), key.clone()]),
+        ..Default::default()
+    };
     while let Some(first) = keys.first() {
-        let units = keys.iter().take(session.backend().limits().operations).map(unit).collect();
-        let request = RedisExecuteRequest { key: first.clone(), units, needs_no_space: true, ..Default::default() };
+        let units = keys
+            .iter()
+            .take(session.backend().limits().operations)
+            .map(unit)
+            .collect();
+        let request = RedisExecuteRequest {
+            key: first.clone(),
+            units,
+            needs_no_space: true,
+            ..Default::default()
+        };
         let results = session.backend().execute(request, true).await?.results;
 
         for reply in results.iter().flat_map(|result| &result.replies) {

@@ -49,21 +49,39 @@ pub(crate) struct Lanes {
 
 impl Lanes {
     pub(crate) fn new(backend: Arc<dyn Backend>) -> Arc<Lanes> {
-        Arc::new(Lanes { backend, waiting: Mutex::default() })
+        Arc::new(Lanes {
+            backend,
+            waiting: Mutex::default(),
+        })
     }
 
     /// Runs units with one target, in order. Returns the results of the first ones, at least one. Fails if an outcome is unknown.
-    pub(crate) async fn run(self: &Arc<Self>, units: &[Pending]) -> Result<Vec<RedisResult>, Closed> {
-        let lane = (units[0].target.clone(), units.iter().any(|one| one.kind > Kind::Read));
+    pub(crate) async fn run(
+        self: &Arc<Self>,
+        units: &[Pending],
+    ) -> Result<Vec<RedisResult>, Closed> {
+        let lane = (
+            units[0].target.clone(),
+            units.iter().any(|one| one.kind > Kind::Read),
+        );
         let (done, outcome) = oneshot::channel();
         let start = |lane: &Lane| {
             tokio::spawn(self.clone().serve(lane.clone()));
             VecDeque::new()
         };
-        self.waiting.lock().entry(lane).or_insert_with_key(start).push_back(Job { units: units.to_vec(), done });
+        self.waiting
+            .lock()
+            .entry(lane)
+            .or_insert_with_key(start)
+            .push_back(Job {
+                units: units.to_vec(),
+                done,
+            });
         let (outcome, count) = match outcome.await.or(Err(Closed))? {
             // Another unit may be the cause: a deletion must succeed although a neighbour exceeds the quota.
-            Err(failure) if failure.advice() == Advice::FixRequest || failure.reason == Reason::DiskFull => {
+            Err(failure)
+                if failure.advice() == Advice::FixRequest || failure.reason == Reason::DiskFull =>
+            {
                 (Box::pin(self.execute(vec![&units[0]])).await, 1)
             }
             outcome => (outcome, units.len()),
@@ -82,7 +100,10 @@ impl Lanes {
     }
 
     pub(crate) async fn run_one(self: &Arc<Self>, unit: &Pending) -> Result<RedisResult, Closed> {
-        self.run(std::slice::from_ref(unit)).await?.pop().ok_or(Closed)
+        self.run(std::slice::from_ref(unit))
+            .await?
+            .pop()
+            .ok_or(Closed)
     }
 
     async fn serve(self: Arc<Self>, lane: Lane) {
@@ -93,7 +114,10 @@ impl Lanes {
             if !self.fill(&lane, &mut jobs) {
                 return;
             }
-            let mut outcome = self.execute(jobs.iter().flat_map(|job| &job.units).collect()).await.map(Vec::into_iter);
+            let mut outcome = self
+                .execute(jobs.iter().flat_map(|job| &job.units).collect())
+                .await
+                .map(Vec::into_iter);
             for job in std::mem::take(&mut jobs) {
                 match &mut outcome {
                     Ok(results) if results.len() == 0 => jobs.push(job),
@@ -108,9 +132,13 @@ impl Lanes {
     /// Adds waiting jobs. If there are none at all, closes the lane and returns false.
     fn fill(&self, lane: &Lane, jobs: &mut Vec<Job>) -> bool {
         let weight = |job: &Job| {
-            job.units.iter().map(|one| one.unit.commands.len().max(BYTES_TARGET / UNITS_TARGET)).sum::<usize>()
+            job.units
+                .iter()
+                .map(|one| one.unit.commands.len().max(BYTES_TARGET / UNITS_TARGET))
+                .sum::<usize>()
         };
-        let (mut waiting, mut total) = (self.waiting.lock(), jobs.iter().map(weight).sum::<usize>());
+        let (mut waiting, mut total) =
+            (self.waiting.lock(), jobs.iter().map(weight).sum::<usize>());
         let queue = waiting.entry(lane.clone()).or_default();
         while total < BYTES_TARGET
             && let Some(job) = queue.pop_front()
@@ -126,9 +154,20 @@ impl Lanes {
 
     async fn execute(&self, mut units: Vec<&Pending>) -> Result<Vec<RedisResult>, Failure> {
         units.truncate(self.backend.limits().operations);
-        let (Pending { target: (prefix, _), key, .. }, kind) = (units[0], units.iter().map(|one| one.kind).max());
-        let scripts =
-            BTreeMap::from_iter(units.iter().flat_map(|one| &one.scripts).map(|script| (&script.sha1, script)));
+        let (
+            Pending {
+                target: (prefix, _),
+                key,
+                ..
+            },
+            kind,
+        ) = (units[0], units.iter().map(|one| one.kind).max());
+        let scripts = BTreeMap::from_iter(
+            units
+                .iter()
+                .flat_map(|one| &one.scripts)
+                .map(|script| (&script.sha1, script)),
+        );
         let request = RedisExecuteRequest {
             key: names::stored(prefix, key),
             within_user: !prefix.is_empty(),
@@ -137,6 +176,10 @@ impl Lanes {
             needs_no_space: kind < Some(Kind::Write),
             ..RedisExecuteRequest::default()
         };
-        Ok(self.backend.execute(request, kind > Some(Kind::Read)).await?.results)
+        Ok(self
+            .backend
+            .execute(request, kind > Some(Kind::Read))
+            .await?
+            .results)
     }
 }

@@ -26,7 +26,9 @@ impl Shape {
         if !self.is_transaction || result.is_aborted {
             return result.replies.pop().unwrap_or_default();
         }
-        result.replies.insert(0, format!("*{}\r\n", result.replies.len()).into());
+        result
+            .replies
+            .insert(0, format!("*{}\r\n", result.replies.len()).into());
         result.replies.concat().into()
     }
 }
@@ -64,9 +66,17 @@ impl Pipeline {
     }
 
     /// Runs all units, and passes all replies to the socket.
-    pub(crate) async fn drain(&mut self, lanes: &Arc<Lanes>, socket: &mut Socket) -> Result<(), Closed> {
+    pub(crate) async fn drain(
+        &mut self,
+        lanes: &Arc<Lanes>,
+        socket: &mut Socket,
+    ) -> Result<(), Closed> {
         while let Some(first) = self.units.first() {
-            let count = self.units.iter().take_while(|unit| unit.target == first.target).count();
+            let count = self
+                .units
+                .iter()
+                .take_while(|unit| unit.target == first.target)
+                .count();
             let results = lanes.run(&self.units[..count]).await?;
             self.units.drain(..results.len());
             for ((shape, later), result) in self.shapes.drain(..results.len()).zip(results) {

@@ -38,13 +38,20 @@ impl Port {
         let mut erasures = self.gateway.erasures();
         loop {
             erasures.changed().await;
-            self.service.forget_users(&|user| erasures.of_user(user) > 0);
+            self.service
+                .forget_users(&|user| erasures.of_user(user) > 0);
         }
     }
 
     /// Serves a connection until it ends.
     pub async fn serve(&self, stream: Box<dyn Stream>, address: String, transport: &dyn Transport) {
-        crate::serve(self.service.clone(), stream, address, &Accepted(self, transport)).await;
+        crate::serve(
+            self.service.clone(),
+            stream,
+            address,
+            &Accepted(self, transport),
+        )
+        .await;
     }
 }
 
@@ -53,7 +60,15 @@ struct Accepted<'a>(&'a Port, &'a dyn Transport);
 #[async_trait]
 impl Login for Accepted<'_> {
     async fn log_in(&self, secret: Option<[&[u8]; 2]>) -> Result<Arc<dyn Backend>, Failure> {
-        let Accepted(Port { gateway, sessions, buffers, .. }, transport) = self;
+        let Accepted(
+            Port {
+                gateway,
+                sessions,
+                buffers,
+                ..
+            },
+            transport,
+        ) = self;
         Ok(Arc::new(LoggedIn {
             session: sessions.log_in(*transport, secret).await?,
             gateway: gateway.clone(),
@@ -92,7 +107,11 @@ impl Backend for LoggedIn {
 
     fn erasures(&self) -> u32 {
         let user = self.session.client().only_user();
-        if user.is_empty() { 0 } else { self.gateway.erasures().of_user(user) }
+        if user.is_empty() {
+            0
+        } else {
+            self.gateway.erasures().of_user(user)
+        }
     }
 
     fn revocation(&self) -> Option<Failure> {
@@ -125,14 +144,21 @@ impl Backend for LoggedIn {
             is_first_attempt,
             ..request.clone()
         };
-        if may_write { self.session.write(attempt).await } else { self.session.read(request).await }
+        if may_write {
+            self.session.write(attempt).await
+        } else {
+            self.session.read(request).await
+        }
     }
 
     async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {
         self.session.scan(request).await
     }
 
-    async fn watch(&self, request: v1::WatchRequest) -> Result<Messages<v1::WatchResponse>, Failure> {
+    async fn watch(
+        &self,
+        request: v1::WatchRequest,
+    ) -> Result<Messages<v1::WatchResponse>, Failure> {
         self.session.read(request).await
     }
 

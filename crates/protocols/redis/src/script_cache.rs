@@ -31,10 +31,18 @@ impl ScriptCache {
             {
                 self.bytes -= oldest.source.len() + SCRIPT_BYTES;
             }
-            backend.reserve(&mut self.reservation, self.bytes + source.len() + SCRIPT_BYTES)?;
+            backend.reserve(
+                &mut self.reservation,
+                self.bytes + source.len() + SCRIPT_BYTES,
+            )?;
             self.bytes += source.len() + SCRIPT_BYTES;
-            self.scripts
-                .insert(sha1.clone(), RedisScript { sha1: sha1.into(), source: Bytes::copy_from_slice(source) });
+            self.scripts.insert(
+                sha1.clone(),
+                RedisScript {
+                    sha1: sha1.into(),
+                    source: Bytes::copy_from_slice(source),
+                },
+            );
         }
         Ok(())
     }

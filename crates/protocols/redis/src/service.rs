@@ -75,8 +75,12 @@ impl Service {
     pub(crate) fn join(&self, backend: Arc<dyn Backend>) -> Arc<Tenant> {
         let Tenants { active, idle } = &mut *self.tenants.lock();
         let entry = active.entry(backend.caller().clone());
-        let (tenant, connections) =
-            entry.or_insert_with_key(|caller| (idle.remove(caller).unwrap_or_else(|| Tenant::new(backend)), 0));
+        let (tenant, connections) = entry.or_insert_with_key(|caller| {
+            (
+                idle.remove(caller).unwrap_or_else(|| Tenant::new(backend)),
+                0,
+            )
+        });
         *connections += 1;
         tenant.clone()
     }
@@ -84,8 +88,12 @@ impl Service {
     pub(crate) fn leave(&self, tenant: &Tenant) {
         let Tenants { active, idle } = &mut *self.tenants.lock();
         match active.remove_entry(tenant.backend.caller()) {
-            Some((caller, (tenant, 1))) if tenant.scripts.lock().count() > 0 => _ = idle.insert(caller, tenant),
-            Some((caller, (tenant, connections @ 2..))) => _ = active.insert(caller, (tenant, connections - 1)),
+            Some((caller, (tenant, 1))) if tenant.scripts.lock().count() > 0 => {
+                _ = idle.insert(caller, tenant)
+            }
+            Some((caller, (tenant, connections @ 2..))) => {
+                _ = active.insert(caller, (tenant, connections - 1))
+            }
             _ => {}
         }
         if idle.len() > IDLE_TENANTS_MAX {

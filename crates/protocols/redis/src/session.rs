@@ -25,7 +25,11 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new(service: Arc<Service>, backend: Arc<dyn Backend>, client: Arc<Client>) -> Session {
+    pub(crate) fn new(
+        service: Arc<Service>,
+        backend: Arc<dyn Backend>,
+        client: Arc<Client>,
+    ) -> Session {
         let prefix = match &backend.caller().only_user[..] {
             [] if service.settings.is_cluster => Bytes::new(),
             [] => names::FIRST_DATABASE,
@@ -33,7 +37,13 @@ impl Session {
         };
         let tenant = service.join(backend);
         tenant.clients.lock().insert(client.id, client.clone());
-        Session { service, tenant, client, prefix, resp3: false }
+        Session {
+            service,
+            tenant,
+            client,
+            prefix,
+            resp3: false,
+        }
     }
 
     pub(crate) fn is_cluster(&self) -> bool {
@@ -59,16 +69,29 @@ impl Session {
     }
 
     /// Makes a unit of some commands. One that only this node can run is replaced, so that the others keep their indexes.
-    pub(crate) async fn unit(&self, commands: &[Command], redirects: bool) -> Result<(Pending, Shape), Error> {
+    pub(crate) async fn unit(
+        &self,
+        commands: &[Command],
+        redirects: bool,
+    ) -> Result<(Pending, Shape), Error> {
         let (mut scripts, mut shape) = (Vec::new(), Shape::default());
         for (index, command) in commands.iter().enumerate() {
             match command.spec.name {
                 "eval" | "eval_ro" => self.cache_script(command, &command.words[1])?,
                 "script|load" => self.cache_script(command, &command.words[2])?,
-                "evalsha" | "evalsha_ro" => scripts.extend(self.tenant.scripts.lock().get(&command.words[1])),
+                "evalsha" | "evalsha_ro" => {
+                    scripts.extend(self.tenant.scripts.lock().get(&command.words[1]))
+                }
                 "publish" | "spublish" => {
-                    let count = Box::pin(self.tenant.channels.count_receivers(self.backend(), command)).await;
-                    shape.own_replies.push((index, self.encode(Ok(count.into()))));
+                    let count = Box::pin(
+                        self.tenant
+                            .channels
+                            .count_receivers(self.backend(), command),
+                    )
+                    .await;
+                    shape
+                        .own_replies
+                        .push((index, self.encode(Ok(count.into()))));
                 }
                 _ => {}
             }
@@ -78,15 +101,36 @@ impl Session {
             true => Box::pin(self.route(commands, first, redirects)).await?,
             false => (first.unwrap_or_default(), 0),
         };
-        let sent = |command: &Command| match command.spec.kind == Kind::Local && !command.spec.is_callable() {
+        let sent = |command: &Command| match command.spec.kind == Kind::Local
+            && !command.spec.is_callable()
+        {
             true => "*1\r\n$4\r\nPING\r\n".into(),
             false => command.encoded.clone(),
         };
-        let encoded =
-            if let [only] = commands { sent(only) } else { Vec::from_iter(commands.iter().map(sent)).concat().into() };
-        let kind = commands.iter().map(|command| command.spec.kind).fold(Kind::Read, Kind::max);
-        let unit = RedisUnit { commands: encoded, resp3: self.resp3, watched: Vec::new() };
-        Ok((Pending { target: (self.prefix.clone(), shard_id), key, kind, unit, scripts }, shape))
+        let encoded = if let [only] = commands {
+            sent(only)
+        } else {
+            Vec::from_iter(commands.iter().map(sent)).concat().into()
+        };
+        let kind = commands
+            .iter()
+            .map(|command| command.spec.kind)
+            .fold(Kind::Read, Kind::max);
+        let unit = RedisUnit {
+            commands: encoded,
+            resp3: self.resp3,
+            watched: Vec::new(),
+        };
+        Ok((
+            Pending {
+                target: (self.prefix.clone(), shard_id),
+                key,
+                kind,
+                unit,
+                scripts,
+            },
+            shape,
+        ))
     }
 
     /// Keeps a script's source for EVALSHA, unless the shard's leader is going to refuse it.
@@ -102,13 +146,31 @@ impl Session {
         Ok(())
     }
 
-    async fn route(&self, commands: &[Command], first: Option<Bytes>, redirects: bool) -> Result<(Bytes, u32), Error> {
-        let (redirects, key) = (redirects && first.is_some(), first.unwrap_or(names::FIRST_DATABASE));
+    async fn route(
+        &self,
+        commands: &[Command],
+        first: Option<Bytes>,
+        redirects: bool,
+    ) -> Result<(Bytes, u32), Error> {
+        let (redirects, key) = (
+            redirects && first.is_some(),
+            first.unwrap_or(names::FIRST_DATABASE),
+        );
         let own_slot = slot(&key);
-        if commands.iter().flat_map(Command::keys).any(|other| slot(other) != own_slot) {
-            return Err(Error::Reply("CROSSSLOT Keys in request don't hash to the same slot".into()));
+        if commands
+            .iter()
+            .flat_map(Command::keys)
+            .any(|other| slot(other) != own_slot)
+        {
+            return Err(Error::Reply(
+                "CROSSSLOT Keys in request don't hash to the same slot".into(),
+            ));
         }
-        self.service.topology.route(self.backend(), &key, redirects).await.map(|shard_id| (key, shard_id))
+        self.service
+            .topology
+            .route(self.backend(), &key, redirects)
+            .await
+            .map(|shard_id| (key, shard_id))
     }
 }
 

@@ -45,14 +45,29 @@ pub(crate) struct Socket {
 impl Socket {
     pub(crate) fn new(stream: Box<dyn Stream>, timeout: Duration) -> Socket {
         let (input, framer, reservation) = Default::default();
-        Socket { stream, timeout, payer: None, input, framer, held_bytes: 0, reservation, output: Vec::new(), muted: 0 }
+        Socket {
+            stream,
+            timeout,
+            payer: None,
+            input,
+            framer,
+            held_bytes: 0,
+            reservation,
+            output: Vec::new(),
+            muted: 0,
+        }
     }
 
     /// Returns the next request that has arrived, and its words.
     pub(crate) fn next(&mut self) -> Result<Option<(Bytes, Vec<Bytes>)>, Error> {
         while !self.input.is_empty() {
-            let bytes_max = self.payer.as_ref().map_or(FREE_BYTES, |payer| payer.limits().write_set_bytes);
-            let Some(length) = self.framer.frame(&self.input, bytes_max)? else { break };
+            let bytes_max = self
+                .payer
+                .as_ref()
+                .map_or(FREE_BYTES, |payer| payer.limits().write_set_bytes);
+            let Some(length) = self.framer.frame(&self.input, bytes_max)? else {
+                break;
+            };
             let encoded = self.input.split_to(length).freeze();
             let words = request::words(&encoded)?;
             match words.first() {
@@ -72,15 +87,22 @@ impl Socket {
         if self.input.len() <= FREE_BYTES {
             return poll_fn(|context| self.poll_read(context)).await;
         }
-        tokio::time::timeout(self.timeout, poll_fn(|context| self.poll_read(context))).await.or(Err(Closed))?
+        tokio::time::timeout(self.timeout, poll_fn(|context| self.poll_read(context)))
+            .await
+            .or(Err(Closed))?
     }
 
     /// Waits for the first request, unless it is large, and returns whether it may be a login.
     pub(crate) async fn begins_with_credentials(&mut self) -> Result<bool, Closed> {
-        while matches!(Framer::default().frame(&self.input, FREE_BYTES - 32), Ok(None)) {
+        while matches!(
+            Framer::default().frame(&self.input, FREE_BYTES - 32),
+            Ok(None)
+        ) {
             self.read().await?;
         }
-        let start = request::take(&mut Bytes::copy_from_slice(&self.input[..self.input.len().min(FREE_BYTES)]));
+        let start = request::take(&mut Bytes::copy_from_slice(
+            &self.input[..self.input.len().min(FREE_BYTES)],
+        ));
         Ok(start.is_ok_and(|words| is(&words[0], "auth") || is(&words[0], "hello")))
     }
 
@@ -102,13 +124,16 @@ impl Socket {
 
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Closed>> {
         let is_paid = match &self.payer {
-            Some(payer) => payer.reserve(&mut self.reservation, self.input.len()).is_ok(),
+            Some(payer) => payer
+                .reserve(&mut self.reservation, self.input.len())
+                .is_ok(),
             None => self.input.len() <= FREE_BYTES,
         };
         if !is_paid || self.input.len() > INPUT_BYTES_MAX {
             return Poll::Ready(Err(Closed));
         }
-        self.input.reserve((2 * self.held_bytes).clamp(READ_BYTES, READ_BYTES_MAX));
+        self.input
+            .reserve((2 * self.held_bytes).clamp(READ_BYTES, READ_BYTES_MAX));
         let Poll::Ready(read) = pin!(self.stream.read_buf(&mut self.input)).poll(context) else {
             if self.held_bytes > READ_BYTES && self.input.len() <= READ_BYTES {
                 (self.input, self.held_bytes) = (self.input[..].into(), 0);
@@ -128,7 +153,11 @@ impl Socket {
     }
 
     pub(crate) async fn flush_if_full(&mut self) -> Result<(), Closed> {
-        if self.output.len() < FREE_BYTES { Ok(()) } else { self.flush().await }
+        if self.output.len() < FREE_BYTES {
+            Ok(())
+        } else {
+            self.flush().await
+        }
     }
 
     pub(crate) async fn flush(&mut self) -> Result<(), Closed> {
@@ -145,8 +174,10 @@ impl Socket {
     /// Keeps reading meanwhile, since many clients send a whole pipeline before they read any reply.
     async fn flush_slowly(&mut self, mut sent: usize) -> Result<(), Closed> {
         let (mut reservation, mut is_reading) = (Reservation::default(), true);
-        let is_paid =
-            self.payer.as_ref().is_some_and(|payer| payer.reserve(&mut reservation, self.output.len()).is_ok());
+        let is_paid = self
+            .payer
+            .as_ref()
+            .is_some_and(|payer| payer.reserve(&mut reservation, self.output.len()).is_ok());
         let timeout = if is_paid { self.timeout } else { GRACE };
         let exchange = poll_fn(|context| {
             let written = self.poll_write(context, &mut sent);
@@ -155,14 +186,23 @@ impl Socket {
             }
             written
         });
-        tokio::time::timeout(timeout, exchange).await.or(Err(Closed))?
+        tokio::time::timeout(timeout, exchange)
+            .await
+            .or(Err(Closed))?
     }
 
-    fn poll_write(&mut self, context: &mut Context<'_>, sent: &mut usize) -> Poll<Result<(), Closed>> {
+    fn poll_write(
+        &mut self,
+        context: &mut Context<'_>,
+        sent: &mut usize,
+    ) -> Poll<Result<(), Closed>> {
         while *sent < self.output.len() {
-            let written = ready!(Pin::new(&mut self.stream).poll_write(context, &self.output[*sent..]));
+            let written =
+                ready!(Pin::new(&mut self.stream).poll_write(context, &self.output[*sent..]));
             *sent += written.ok().filter(|bytes| *bytes > 0).ok_or(Closed)?;
         }
-        Pin::new(&mut self.stream).poll_flush(context).map_err(|_| Closed)
+        Pin::new(&mut self.stream)
+            .poll_flush(context)
+            .map_err(|_| Closed)
     }
 }

@@ -46,23 +46,45 @@ impl Subscriptions {
     }
 
     /// Runs a command that subscribes or unsubscribes, and returns its confirmations.
-    pub(crate) async fn change(&mut self, command: &Command, prefix: &[u8]) -> Result<Vec<Reply>, Error> {
-        let (family, adds, mut named) =
-            (Family::of(command.spec.name), !command.spec.name.contains("unsub"), command.words[1..].to_vec());
+    pub(crate) async fn change(
+        &mut self,
+        command: &Command,
+        prefix: &[u8],
+    ) -> Result<Vec<Reply>, Error> {
+        let (family, adds, mut named) = (
+            Family::of(command.spec.name),
+            !command.spec.name.contains("unsub"),
+            command.words[1..].to_vec(),
+        );
         if adds {
             self.prepare(&named, prefix).await?;
         } else if named.is_empty() {
             named.extend(self.by_family[family as usize].iter().cloned());
         }
         let mut replies = Vec::new();
-        for name in named.iter().map(Some).chain(named.is_empty().then_some(None)) {
+        for name in named
+            .iter()
+            .map(Some)
+            .chain(named.is_empty().then_some(None))
+        {
             name.inspect(|name| self.set(family, Bytes::copy_from_slice(name), adds));
-            let counts @ [channels, patterns, shard_channels] = self.by_family.each_ref().map(BTreeSet::len);
+            let counts @ [channels, patterns, shard_channels] =
+                self.by_family.each_ref().map(BTreeSet::len);
             self.client.details.lock().subscriptions = counts;
-            let count = if family == Family::ShardChannel { shard_channels } else { channels + patterns };
-            replies.push(Reply::Push(vec![command.spec.name.into(), name.into(), count.into()]));
+            let count = if family == Family::ShardChannel {
+                shard_channels
+            } else {
+                channels + patterns
+            };
+            replies.push(Reply::Push(vec![
+                command.spec.name.into(),
+                name.into(),
+                count.into(),
+            ]));
         }
-        self.tenant.backend.reserve(&mut self.reservation, self.bytes)?;
+        self.tenant
+            .backend
+            .reserve(&mut self.reservation, self.bytes)?;
         Ok(replies)
     }
 
@@ -73,24 +95,42 @@ impl Subscriptions {
                 .map(|name| check_name(name).map(|()| name.len() + SUBSCRIPTION_BYTES))
                 .sum::<Result<usize, _>>()?;
         if bytes > BYTES_MAX {
-            return Err(
-                Failure::too_large(Reason::ResultTooLarge, "a connection's subscriptions", bytes, BYTES_MAX).into()
-            );
+            return Err(Failure::too_large(
+                Reason::ResultTooLarge,
+                "a connection's subscriptions",
+                bytes,
+                BYTES_MAX,
+            )
+            .into());
         }
-        let own = if prefix.is_empty() { &names::FIRST_DATABASE } else { prefix };
+        let own = if prefix.is_empty() {
+            &names::FIRST_DATABASE
+        } else {
+            prefix
+        };
         // As in Redis, a channel is the same in all databases.
-        let all = if names::database_of(prefix).is_some() { names::ANY_DATABASE } else { own };
+        let all = if names::database_of(prefix).is_some() {
+            names::ANY_DATABASE
+        } else {
+            own
+        };
         self.feed = Some(
             self.tenant
                 .messages
-                .follow(&names::stored(names::MESSAGES, all), &names::stored(names::MESSAGES, own))
+                .follow(
+                    &names::stored(names::MESSAGES, all),
+                    &names::stored(names::MESSAGES, own),
+                )
                 .await?,
         );
         Ok(self.tenant.backend.reserve(&mut self.reservation, bytes)?)
     }
 
     fn set(&mut self, family: Family, name: Bytes, is_subscribed: bool) {
-        let (own, bytes) = (&mut self.by_family[family as usize], name.len() + SUBSCRIPTION_BYTES);
+        let (own, bytes) = (
+            &mut self.by_family[family as usize],
+            name.len() + SUBSCRIPTION_BYTES,
+        );
         if is_subscribed && own.insert(name.clone()) {
             self.bytes += bytes;
             self.tenant.channels.add(family, name, &self.client);
@@ -104,7 +144,8 @@ impl Subscriptions {
 impl Drop for Subscriptions {
     fn drop(&mut self) {
         for (family, own) in Family::ALL.into_iter().zip(&self.by_family) {
-            own.iter().for_each(|name| self.tenant.channels.remove(family, name, &self.client));
+            own.iter()
+                .for_each(|name| self.tenant.channels.remove(family, name, &self.client));
         }
         self.client.details.lock().subscriptions = [0; 3];
     }

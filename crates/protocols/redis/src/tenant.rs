@@ -45,7 +45,10 @@ impl Tenant {
             let (channels, backend) = receivers.clone();
             async move { channels.deliver(&*backend, pair).await }.boxed()
         });
-        let (changes, messages) = (Feeds::new(backend.clone(), wake), Feeds::new(backend.clone(), deliver));
+        let (changes, messages) = (
+            Feeds::new(backend.clone(), wake),
+            Feeds::new(backend.clone(), deliver),
+        );
         let (clients, scripts, config) = Default::default();
         Arc::new(Tenant {
             lanes: Lanes::new(backend.clone()),

@@ -35,36 +35,70 @@ pub(crate) struct Transaction {
 
 impl Transaction {
     fn grow(&mut self, backend: &dyn Backend, command: &Command) -> Result<(), Failure> {
-        (self.sent_bytes, self.entries) = (self.sent_bytes + command.encoded.len(), self.entries + command.words.len());
+        (self.sent_bytes, self.entries) = (
+            self.sent_bytes + command.encoded.len(),
+            self.entries + command.words.len(),
+        );
         let limit = backend.limits().write_set_bytes;
         if self.sent_bytes > limit {
-            return Err(Failure::too_large(Reason::WriteSetTooLarge, "transaction", self.sent_bytes, limit));
+            return Err(Failure::too_large(
+                Reason::WriteSetTooLarge,
+                "transaction",
+                self.sent_bytes,
+                limit,
+            ));
         }
-        backend.reserve(&mut self.reservation, self.sent_bytes + self.entries * ENTRY_BYTES)
+        backend.reserve(
+            &mut self.reservation,
+            self.sent_bytes + self.entries * ENTRY_BYTES,
+        )
     }
 
-    pub(crate) async fn queue(&mut self, session: &Session, command: &Command) -> Result<Reply, Error> {
-        if command.spec.name.ends_with("subscribe") || matches!(command.spec.name, "auth" | "hello" | "client|reply") {
+    pub(crate) async fn queue(
+        &mut self,
+        session: &Session,
+        command: &Command,
+    ) -> Result<Reply, Error> {
+        if command.spec.name.ends_with("subscribe")
+            || matches!(command.spec.name, "auth" | "hello" | "client|reply")
+        {
             return fail("Command not allowed inside a transaction");
         }
         let first = command.keys().next().filter(|_| session.is_cluster());
         if let Some(key) = first {
-            session.service.topology.route(session.backend(), key, true).await?;
+            session
+                .service
+                .topology
+                .route(session.backend(), key, true)
+                .await?;
         }
         self.grow(session.backend(), command)?;
         // A slice would keep the socket's whole buffer.
-        self.queued.get_or_insert_default().push(Command::decode(Bytes::copy_from_slice(&command.encoded))?);
+        self.queued
+            .get_or_insert_default()
+            .push(Command::decode(Bytes::copy_from_slice(&command.encoded))?);
         Ok(Reply::status("QUEUED"))
     }
 
-    pub(crate) async fn watch(&mut self, session: &Session, command: &Command) -> Result<Reply, Error> {
+    pub(crate) async fn watch(
+        &mut self,
+        session: &Session,
+        command: &Command,
+    ) -> Result<Reply, Error> {
         let (unit, shape) = session.unit(std::slice::from_ref(command), true).await?;
         let had_lost_watch = std::mem::replace(&mut self.has_lost_watch, true);
         self.grow(session.backend(), command)?;
-        let result = session.tenant.lanes.run_one(&unit).await.or_else(|Closed| fail("the node is stopping"))?;
-        let (reply, _) =
-            Reply::decode(&shape.reply(result)).ok_or_else(|| Failure::internal("the reply to WATCH is malformed"))?;
-        let Reply::Array(tokens) = reply else { return Ok(reply) };
+        let result = session
+            .tenant
+            .lanes
+            .run_one(&unit)
+            .await
+            .or_else(|Closed| fail("the node is stopping"))?;
+        let (reply, _) = Reply::decode(&shape.reply(result))
+            .ok_or_else(|| Failure::internal("the reply to WATCH is malformed"))?;
+        let Reply::Array(tokens) = reply else {
+            return Ok(reply);
+        };
         for (key, token) in command.keys().zip(tokens) {
             self.watched
                 .entry(names::stored(&session.prefix, key))
@@ -77,16 +111,38 @@ impl Transaction {
     /// Returns the unit for EXEC.
     pub(crate) async fn unit(&self, session: &Session) -> Result<(Pending, Shape), Error> {
         if self.is_spoiled || self.has_lost_watch {
-            return Err(Error::Reply("EXECABORT Transaction discarded because of previous errors.".into()));
+            return Err(Error::Reply(
+                "EXECABORT Transaction discarded because of previous errors.".into(),
+            ));
         }
-        let (mut pending, shape) = session.unit(self.queued.as_deref().unwrap_or_default(), false).await?;
-        pending.unit.watched =
-            self.watched.iter().map(|(key, token)| RedisWatch { key: key.clone(), token: *token }).collect();
+        let (mut pending, shape) = session
+            .unit(self.queued.as_deref().unwrap_or_default(), false)
+            .await?;
+        pending.unit.watched = self
+            .watched
+            .iter()
+            .map(|(key, token)| RedisWatch {
+                key: key.clone(),
+                token: *token,
+            })
+            .collect();
         // The leader that has given out the tokens must run it, even if its commands name no key there.
         if let Some(key) = self.watched.keys().next().filter(|_| session.is_cluster()) {
-            (pending.key, pending.target.1) =
-                (key.clone(), session.service.topology.route(session.backend(), key, false).await?);
+            (pending.key, pending.target.1) = (
+                key.clone(),
+                session
+                    .service
+                    .topology
+                    .route(session.backend(), key, false)
+                    .await?,
+            );
         }
-        Ok((pending, Shape { is_transaction: true, ..shape }))
+        Ok((
+            pending,
+            Shape {
+                is_transaction: true,
+                ..shape
+            },
+        ))
     }
 }

@@ -29,9 +29,14 @@ pub(crate) struct Waiter<'w> {
 
 impl Queues {
     fn wake(&self, key: &[u8], value_type: ValueType, count: usize) {
-        let queue =
-            self.by_key.get(key).into_iter().flat_map(|queue| queue.range((value_type, 0)..(value_type, u64::MAX)));
-        queue.take(count).for_each(|(_, changed)| changed.notify_one());
+        let queue = self
+            .by_key
+            .get(key)
+            .into_iter()
+            .flat_map(|queue| queue.range((value_type, 0)..(value_type, u64::MAX)));
+        queue
+            .take(count)
+            .for_each(|(_, changed)| changed.notify_one());
     }
 }
 
@@ -45,7 +50,12 @@ impl Waiters {
                 .or_default()
                 .insert((wait.value_type(), *tickets), changed.clone());
         }
-        Waiter { waiters: self, wait, ticket: *tickets, changed }
+        Waiter {
+            waiters: self,
+            wait,
+            ticket: *tickets,
+            changed,
+        }
     }
 
     pub(crate) fn note_change(&self, pair: &KeyValuePair) {
@@ -59,12 +69,17 @@ impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let (mut queues, value_type) = (self.waiters.0.lock(), self.wait.value_type());
         for key in &self.wait.keys {
-            let Some(queue) = queues.by_key.get_mut(key) else { continue };
+            let Some(queue) = queues.by_key.get_mut(key) else {
+                continue;
+            };
             queue.remove(&(value_type, self.ticket));
             if queue.is_empty() {
                 queues.by_key.remove(key);
             } else if value_type != ValueType::Stream
-                && queue.range((value_type, 0)..(value_type, self.ticket)).next().is_none()
+                && queue
+                    .range((value_type, 0)..(value_type, self.ticket))
+                    .next()
+                    .is_none()
             {
                 queues.wake(key, value_type, 1);
             }

@@ -38,8 +38,16 @@ pub(crate) struct KeyRegistry {
 }
 
 impl KeyRegistry {
-    pub(crate) fn new(disk: Arc<dyn Disk>, cluster: &Arc<ClusterView>, records: &Arc<Records>) -> Arc<Self> {
-        Arc::new(KeyRegistry { disk, cluster: cluster.clone(), records: records.clone() })
+    pub(crate) fn new(
+        disk: Arc<dyn Disk>,
+        cluster: &Arc<ClusterView>,
+        records: &Arc<Records>,
+    ) -> Arc<Self> {
+        Arc::new(KeyRegistry {
+            disk,
+            cluster: cluster.clone(),
+            records: records.clone(),
+        })
     }
 
     pub(crate) fn abandoned_keys(&self, record: &StoredEncryption) -> Vec<AbandonedKey> {
@@ -49,9 +57,16 @@ impl KeyRegistry {
             Some(node) => node.incarnation.to_bytes() != key.owner,
             None => key.node_id == FORMER_CLUSTER || self.cluster.was_removed(key.node_id),
         };
-        let abandoned =
-            record.cluster_keys.iter().filter(|(_, key)| key.key_ring_version < record.version && has_left(key));
-        abandoned.map(|(id, key)| AbandonedKey { cluster_key_id: id.clone(), node_id: key.node_id }).collect()
+        let abandoned = record
+            .cluster_keys
+            .iter()
+            .filter(|(_, key)| key.key_ring_version < record.version && has_left(key));
+        abandoned
+            .map(|(id, key)| AbandonedKey {
+                cluster_key_id: id.clone(),
+                node_id: key.node_id,
+            })
+            .collect()
     }
 
     /// Stores the id of this node's key in the catalog, in place of those that it has destroyed. Its other keys for outdated key rings are
@@ -59,27 +74,48 @@ impl KeyRegistry {
     pub(crate) async fn register_cluster_key(&self, file: &KeyRingFile) -> Result<bool, Failure> {
         let (node_id, key_ring_version) = (self.cluster.node_id(), file.key_ring_version());
         let register = |record: &mut StoredEncryption| {
-            let (keys, abandoned) = (&mut record.cluster_keys, StoredClusterKey { node_id, ..Default::default() });
+            let (keys, abandoned) = (
+                &mut record.cluster_keys,
+                StoredClusterKey {
+                    node_id,
+                    ..Default::default()
+                },
+            );
             keys.retain(|id, _| !file.destroyed_key_ids.contains(id));
-            keys.extend(file.missing_key_ids.iter().map(|id| (id.clone(), abandoned.clone())));
+            keys.extend(
+                file.missing_key_ids
+                    .iter()
+                    .map(|id| (id.clone(), abandoned.clone())),
+            );
             for (id, key) in keys.iter_mut() {
                 let is_spare = file.spares.iter().any(|spare| spare.cluster_key_id == *id);
                 if key.owner == file.owner && key.key_ring_version < key_ring_version && !is_spare {
                     key.clone_from(&abandoned);
                 }
             }
-            let own = StoredClusterKey { node_id, owner: file.owner.clone(), key_ring_version };
+            let own = StoredClusterKey {
+                node_id,
+                owner: file.owner.clone(),
+                key_ring_version,
+            };
             keys.insert(file.cluster_key_id.clone(), own);
             Ok(true)
         };
         let known = self.records.record::<StoredEncryption>()?.cluster_keys;
-        let mut wanted = StoredEncryption { cluster_keys: known.clone(), ..Default::default() };
+        let mut wanted = StoredEncryption {
+            cluster_keys: known.clone(),
+            ..Default::default()
+        };
         register(&mut wanted)?;
         let is_listed = wanted.cluster_keys == known;
         if is_listed || !self.cluster.is_registered() {
             return Ok(is_listed);
         }
-        Ok(self.records.change_record(Instant::now() + OWN_CHANGE_TIMEOUT, register).await?.0)
+        Ok(self
+            .records
+            .change_record(Instant::now() + OWN_CHANGE_TIMEOUT, register)
+            .await?
+            .0)
     }
 
     /// Lists the keys of a former cluster with the same key ring, so that the next erasure names them.
@@ -89,14 +125,23 @@ impl KeyRegistry {
         deadline: Instant,
     ) -> Result<(), Failure> {
         let inherit = |record: &mut StoredEncryption| {
-            let key =
-                StoredClusterKey { node_id: FORMER_CLUSTER, key_ring_version: record.version, ..Default::default() };
+            let key = StoredClusterKey {
+                node_id: FORMER_CLUSTER,
+                key_ring_version: record.version,
+                ..Default::default()
+            };
             for id in theirs.cluster_keys.keys() {
-                record.cluster_keys.entry(id.clone()).or_insert_with(|| key.clone());
+                record
+                    .cluster_keys
+                    .entry(id.clone())
+                    .or_insert_with(|| key.clone());
             }
             Ok(())
         };
-        self.records.change_record(deadline, inherit).await.map(drop)
+        self.records
+            .change_record(deadline, inherit)
+            .await
+            .map(drop)
     }
 
     /// Destroys the abandoned keys that this node can reach, and removes them from the catalog.
@@ -106,15 +151,25 @@ impl KeyRegistry {
         attempts: &mut Attempts,
     ) -> Result<(), Failure> {
         let (disk, record) = (&self.disk, self.records.record::<StoredEncryption>()?);
-        for AbandonedKey { cluster_key_id: id, node_id } in self.abandoned_keys(&record) {
-            let waits = |(version, next): &(u64, Instant)| *version == record.version && Instant::now() < *next;
+        for AbandonedKey {
+            cluster_key_id: id,
+            node_id,
+        } in self.abandoned_keys(&record)
+        {
+            let waits = |(version, next): &(u64, Instant)| {
+                *version == record.version && Instant::now() < *next
+            };
             if node_id == FORMER_CLUSTER || attempts.unreachable.get(&id).is_some_and(waits) {
                 continue;
             }
             if !attempts.reached.contains(&id) {
                 if let Err(failure) = keys.find(disk, &id).await {
                     let next = Instant::now() + keys.check_interval() * CHECKS_PER_ATTEMPT;
-                    if attempts.unreachable.insert(id.clone(), (record.version, next)).is_none() {
+                    if attempts
+                        .unreachable
+                        .insert(id.clone(), (record.version, next))
+                        .is_none()
+                    {
                         tracing::info!(id, node_id, %failure, "cannot reach an abandoned cluster key");
                     }
                     continue;
@@ -124,7 +179,9 @@ impl KeyRegistry {
             keys.destroy(disk, &id).await?;
             tracing::info!(id, node_id, "destroyed an abandoned cluster key");
             let remove = |record: &mut StoredEncryption| Ok(record.cluster_keys.remove(&id));
-            self.records.change_record(Instant::now() + OWN_CHANGE_TIMEOUT, remove).await?;
+            self.records
+                .change_record(Instant::now() + OWN_CHANGE_TIMEOUT, remove)
+                .await?;
         }
         Ok(())
     }

@@ -50,26 +50,42 @@ impl AccessControl {
         deadline: Instant,
     ) -> Result<ChangeAccessResponse, Failure> {
         let (rights, description) = (self.evaluators.rights(), changes::describe(&change));
-        rights.check(caller, |check| check(Action::Access, Resource::Request(&description)))?;
-        if let Change::SetAccount(SetAccount { password: Some(password), .. }) = &mut change
+        rights.check(caller, |check| {
+            check(Action::Access, Resource::Request(&description))
+        })?;
+        if let Change::SetAccount(SetAccount {
+            password: Some(password),
+            ..
+        }) = &mut change
             && !password.is_empty()
         {
             let plain = std::mem::take(password);
-            *password = threads::spawn_blocking(move || password::hash(&plain)).await.map_err(Failure::internal)??;
+            *password = threads::spawn_blocking(move || password::hash(&plain))
+                .await
+                .map_err(Failure::internal)??;
         }
         let apply = |access: &mut StoredAccess| {
             let before = Policy::new(access.clone())?;
-            rights.check_quietly(&before, caller, |check| check(Action::Access, Resource::Request(&description)))?;
+            rights.check_quietly(&before, caller, |check| {
+                check(Action::Access, Resource::Request(&description))
+            })?;
             *access = changes::apply(&before, &change, self.cluster.now_ms())?;
-            self.cluster.check_feature_level(Policy::new(access.clone())?.feature_level())
+            self.cluster
+                .check_feature_level(Policy::new(access.clone())?.feature_level())
         };
         let ((), index) = self.records.change_record(deadline, apply).await?;
         self.nodes.put_into_force(index, deadline).await?;
-        Ok(ChangeAccessResponse { enforced: rights.policy().is_enforced() })
+        Ok(ChangeAccessResponse {
+            enforced: rights.policy().is_enforced(),
+        })
     }
 
     /// Adds the roles and accounts of a backup.
-    pub async fn restore_access(&self, restored: &StoredAccess, deadline: Instant) -> Result<(), Failure> {
+    pub async fn restore_access(
+        &self,
+        restored: &StoredAccess,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
         let merge = |access: &mut StoredAccess| {
             let before = Policy::new(access.clone())?;
             changes::merge(access, restored);
@@ -117,7 +133,11 @@ impl AccessControl {
     }
 
     /// Voids the tokens from before the last rotation, also in open streams.
-    pub(crate) async fn void_old_tokens(&self, key_number: u32, deadline: Instant) -> Result<(), Failure> {
+    pub(crate) async fn void_old_tokens(
+        &self,
+        key_number: u32,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
         let void = |access: &mut StoredAccess| {
             access.version += 1;
             access.oldest_token_key_number = access.oldest_token_key_number.max(key_number);

@@ -10,8 +10,8 @@ use cirrus_platform::tasks::{Cadence, Next, Task, Tasks};
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{StoredInvitation, StoredSecrets};
 use cirrus_proto::v1::{
-    EnrollRequest, InviteNodeRequest, InviteNodeResponse, IssueCertificateRequest, IssuedCertificate, NodeSecurity,
-    RotateAuthorityRequest, RotateAuthorityResponse,
+    EnrollRequest, InviteNodeRequest, InviteNodeResponse, IssueCertificateRequest,
+    IssuedCertificate, NodeSecurity, RotateAuthorityRequest, RotateAuthorityResponse,
 };
 use cirrus_proto::{Failure, Reason, time};
 use cirrus_routing::ClusterView;
@@ -41,7 +41,8 @@ fn refused(text: impl Into<String>) -> Failure {
 fn authority_in(secrets: &StoredSecrets) -> Result<Authority, Failure> {
     let none = || {
         refused(
-            "this cluster has no authority of its own: it runs without TLS, or with other certificates (docs/security.md)",
+            "this cluster has no authority of its own: it runs without TLS, or with other \
+             certificates (docs/security.md)",
         )
     };
     Authority::from_stored(secrets.authority.clone().ok_or_else(none)?).map_err(Failure::internal)
@@ -50,9 +51,10 @@ fn authority_in(secrets: &StoredSecrets) -> Result<Authority, Failure> {
 fn checked_ttl(ttl_ms: u64, (default_ms, max_ms): (u64, u64)) -> Result<u64, Failure> {
     match ttl_ms {
         0 => Ok(default_ms),
-        _ if ttl_ms > max_ms => {
-            Err(Failure::invalid_field("ttl_ms", format!("{ttl_ms} is above the limit of {max_ms}")))
-        }
+        _ if ttl_ms > max_ms => Err(Failure::invalid_field(
+            "ttl_ms",
+            format!("{ttl_ms} is above the limit of {max_ms}"),
+        )),
         _ => Ok(ttl_ms),
     }
 }
@@ -66,7 +68,9 @@ fn issue(authority: &Authority, order: &Order<'_>) -> Result<IssuedCertificate, 
             PUBLIC_KEY_BYTES_MAX,
         ));
     }
-    authority.issue(order).map_err(|error| Failure::invalid_field("certificate", error))
+    authority
+        .issue(order)
+        .map_err(|error| Failure::invalid_field("certificate", error))
 }
 
 async fn on_files<T: Send + 'static>(
@@ -74,7 +78,10 @@ async fn on_files<T: Send + 'static>(
     work: impl FnOnce(&Tls) -> io::Result<T> + Send + 'static,
 ) -> Result<T, Failure> {
     let tls = tls.clone();
-    threads::spawn_blocking(move || work(&tls)).await.map_err(Failure::internal)?.map_err(Failure::internal)
+    threads::spawn_blocking(move || work(&tls))
+        .await
+        .map_err(Failure::internal)?
+        .map_err(Failure::internal)
 }
 
 /// Serves the requests for invitations and certificates, and renews this node's certificate.
@@ -112,7 +119,11 @@ impl Certificates {
     /// Starts the task that keeps this node's certificate current, if it has one.
     pub(crate) fn start(self: &Arc<Self>, tasks: &Tasks) {
         if let Some(tls) = self.config.tls.clone() {
-            tasks.start(Renewal { certificates: self.clone(), tls, catalog_next: 0 });
+            tasks.start(Renewal {
+                certificates: self.clone(),
+                tls,
+                catalog_next: 0,
+            });
         }
     }
 
@@ -125,7 +136,11 @@ impl Certificates {
         request: InviteNodeRequest,
         deadline: Instant,
     ) -> Result<InviteNodeResponse, Failure> {
-        let (node_id, now_ms, secret) = (request.node_id, self.cluster.now_ms(), rand::random::<[u8; 32]>());
+        let (node_id, now_ms, secret) = (
+            request.node_id,
+            self.cluster.now_ms(),
+            rand::random::<[u8; 32]>(),
+        );
         if node_id == 0 || self.cluster.was_removed(node_id) {
             return Err(Failure::invalid_field(
                 "node_id",
@@ -136,12 +151,16 @@ impl Certificates {
         self.records.secrets()?;
         let expires_at_ms = now_ms + checked_ttl(request.ttl_ms, INVITATION_TTL_MS)?;
         let invite = |secrets: &mut StoredSecrets| {
-            let invitation =
-                invitation::encode(&authority_in(secrets)?, node_id, &secret).map_err(Failure::internal)?;
+            let invitation = invitation::encode(&authority_in(secrets)?, node_id, &secret)
+                .map_err(Failure::internal)?;
             // A new invitation for a node cancels the earlier one.
-            secrets.invitations.retain(|other| other.expires_at_ms > now_ms && other.node_id != node_id);
+            secrets
+                .invitations
+                .retain(|other| other.expires_at_ms > now_ms && other.node_id != node_id);
             if secrets.invitations.len() >= INVITATIONS_MAX {
-                return Err(refused(format!("{INVITATIONS_MAX} invitations are open, which is the limit")));
+                return Err(refused(format!(
+                    "{INVITATIONS_MAX} invitations are open, which is the limit"
+                )));
             }
             let secret_sha256 = sha256(&secret).to_vec().into();
             secrets.invitations.push(StoredInvitation {
@@ -154,28 +173,46 @@ impl Certificates {
         };
         let (invitation, index) = self.records.change_record(deadline, invite).await?;
         self.nodes.describe_nodes(index, deadline).await;
-        Ok(InviteNodeResponse { invitation, expires_at_ms })
+        Ok(InviteNodeResponse {
+            invitation,
+            expires_at_ms,
+        })
     }
 
     /// Exchanges an invitation for a certificate. Also returns the node's id.
     ///
     /// # Errors
     /// UNAUTHENTICATED, INVALID_FIELD; those of a catalog command.
-    pub async fn enroll(&self, request: EnrollRequest, deadline: Instant) -> Result<(u64, IssuedCertificate), Failure> {
-        let invitation = invitation::decode(&request.invitation).map_err(|error| unauthenticated(error.to_string()))?;
+    pub async fn enroll(
+        &self,
+        request: EnrollRequest,
+        deadline: Instant,
+    ) -> Result<(u64, IssuedCertificate), Failure> {
+        let invitation = invitation::decode(&request.invitation)
+            .map_err(|error| unauthenticated(error.to_string()))?;
         let (hash, now_ms) = (sha256(&invitation.secret), self.cluster.now_ms());
         let redeem = |secrets: &mut StoredSecrets| {
-            let found = secrets.invitations.iter_mut().find(|open| open.secret_sha256 == hash[..]);
-            let open =
-                found.ok_or_else(|| unauthenticated("the invitation is unknown, or was replaced by a later one"))?;
+            let found = secrets
+                .invitations
+                .iter_mut()
+                .find(|open| open.secret_sha256 == hash[..]);
+            let open = found.ok_or_else(|| {
+                unauthenticated("the invitation is unknown, or was replaced by a later one")
+            })?;
             if open.expires_at_ms <= now_ms {
-                return Err(unauthenticated(format!("the invitation expired at {}", time(open.expires_at_ms))));
+                return Err(unauthenticated(format!(
+                    "the invitation expired at {}",
+                    time(open.expires_at_ms)
+                )));
             }
             if !open.used_by.is_empty() && open.used_by != request.public_key {
                 return Err(unauthenticated("the invitation has been used"));
             }
             open.used_by.clone_from(&request.public_key);
-            let (node_id, lifetime_ms) = (open.node_id, Some(self.config.certificate_lifetime_ms).filter(|ms| *ms > 0));
+            let (node_id, lifetime_ms) = (
+                open.node_id,
+                Some(self.config.certificate_lifetime_ms).filter(|ms| *ms > 0),
+            );
             let order = Order {
                 holder: Holder::Node(node_id),
                 public_key: &request.public_key,
@@ -194,11 +231,23 @@ impl Certificates {
     ///
     /// # Errors
     /// INVALID_FIELD; CHANGE_REFUSED without an authority.
-    pub fn issue_certificate(&self, request: IssueCertificateRequest) -> Result<IssuedCertificate, Failure> {
-        let (authority, policy) = (authority_in(&self.records.secrets()?)?, self.evaluators.rights().policy());
-        let epoch = policy.account(request.account.as_bytes()).ok_or_else(|| no_account(&request.account))?.epoch;
+    pub fn issue_certificate(
+        &self,
+        request: IssueCertificateRequest,
+    ) -> Result<IssuedCertificate, Failure> {
+        let (authority, policy) = (
+            authority_in(&self.records.secrets()?)?,
+            self.evaluators.rights().policy(),
+        );
+        let epoch = policy
+            .account(request.account.as_bytes())
+            .ok_or_else(|| no_account(&request.account))?
+            .epoch;
         let order = Order {
-            holder: Holder::Account { name: request.account, epoch },
+            holder: Holder::Account {
+                name: request.account,
+                epoch,
+            },
             public_key: &request.public_key,
             hosts: &[],
             now_ms: self.cluster.now_ms(),
@@ -221,12 +270,19 @@ impl Certificates {
         // Finishing closes the nodes' old connections. A retry must not take that for a node without a new certificate.
         if request.finish
             && is_rotating
-            && let Some(node) =
-                self.nodes.describe_nodes(0, deadline).await.into_iter().find(|node| node.authority != present)
+            && let Some(node) = self
+                .nodes
+                .describe_nodes(0, deadline)
+                .await
+                .into_iter()
+                .find(|node| node.authority != present)
         {
-            let NodeSecurity { node_id, problem, .. } = node;
+            let NodeSecurity {
+                node_id, problem, ..
+            } = node;
             return Err(refused(format!(
-                "node {node_id} has no certificate from authority {present} yet, and would be shut out. {problem}"
+                "node {node_id} has no certificate from authority {present} yet, and would be \
+                 shut out. {problem}"
             )));
         }
         let rotate = |secrets: &mut StoredSecrets| {
@@ -236,27 +292,41 @@ impl Certificates {
                 next.previous.clear();
                 secrets.previous_token_key.clear();
             } else if !request.finish && next.previous.is_empty() {
-                next = authority.successor(self.cluster.now_ms()).map_err(Failure::internal)?.stored().clone();
+                next = authority
+                    .successor(self.cluster.now_ms())
+                    .map_err(Failure::internal)?
+                    .stored()
+                    .clone();
                 // Whoever had the authority's key also had this one, and could read the invitations.
-                secrets.previous_token_key =
-                    std::mem::replace(&mut secrets.token_key, rand::random::<[u8; 32]>().to_vec().into());
+                secrets.previous_token_key = std::mem::replace(
+                    &mut secrets.token_key,
+                    rand::random::<[u8; 32]>().to_vec().into(),
+                );
                 secrets.token_key_number += 1;
                 secrets.invitations.clear();
             }
             let trusted = 1 + u32::from(!next.previous.is_empty());
             secrets.authority = Some(next);
-            Ok(((authority_in(secrets)?.number(), trusted), secrets.token_key_number))
+            Ok((
+                (authority_in(secrets)?.number(), trusted),
+                secrets.token_key_number,
+            ))
         };
-        let ((wanted @ (_, trusted), key_number), index) = self.records.change_record(deadline, rotate).await?;
+        let ((wanted @ (_, trusted), key_number), index) =
+            self.records.change_record(deadline, rotate).await?;
         if trusted == 1 {
             self.access.void_old_tokens(key_number, deadline).await?;
         }
         self.records.learn_rights(deadline).await?;
         let status = self
             .nodes
-            .status_when(index, deadline, |node| (node.authority, node.trusted_authorities) == wanted)
+            .status_when(index, deadline, |node| {
+                (node.authority, node.trusted_authorities) == wanted
+            })
             .await?;
-        Ok(RotateAuthorityResponse { status: Some(status) })
+        Ok(RotateAuthorityResponse {
+            status: Some(status),
+        })
     }
 
     /// Reloads the node's files, gives a new cluster its authority and its administrator, and renews the node's certificate.
@@ -265,10 +335,16 @@ impl Certificates {
         if reloaded == Ok(true) {
             tracing::info!("reloaded the certificate");
         }
-        let Some(own) = tls.certificate() else { return reloaded.map(drop) };
-        metrics::gauge!("cirrus_certificate_expiry_timestamp_seconds").set((own.expires_at_ms / 1000) as f64);
-        let (settings, rights, deadline) =
-            (&self.config, self.evaluators.rights(), Instant::now() + OWN_CHANGE_TIMEOUT);
+        let Some(own) = tls.certificate() else {
+            return reloaded.map(drop);
+        };
+        metrics::gauge!("cirrus_certificate_expiry_timestamp_seconds")
+            .set((own.expires_at_ms / 1000) as f64);
+        let (settings, rights, deadline) = (
+            &self.config,
+            self.evaluators.rights(),
+            Instant::now() + OWN_CHANGE_TIMEOUT,
+        );
         if !self.cluster.has_read_catalog()
             || rights.keys().ring().is_err()
             || self.cluster.check_has_history().is_err()
@@ -281,9 +357,15 @@ impl Certificates {
             .or_else(|failure| authority.as_ref().map(|_| None).ok_or(failure))?
         {
             let store = |secrets: &mut StoredSecrets| {
-                Ok(secrets.authority.get_or_insert_with(|| first.stored().clone()).key.clone())
+                Ok(secrets
+                    .authority
+                    .get_or_insert_with(|| first.stored().clone())
+                    .key
+                    .clone())
             };
-            if self.records.change_record(deadline, store).await?.0 == first.stored().key || authority.is_some() {
+            if self.records.change_record(deadline, store).await?.0 == first.stored().key
+                || authority.is_some()
+            {
                 on_files(tls, |tls| tls.files().remove_authority()).await?;
             }
         }
@@ -294,7 +376,8 @@ impl Certificates {
         let (now_ms, lifetime_ms) = (self.cluster.now_ms(), settings.certificate_lifetime_ms);
         let left_ms = own.expires_at_ms.saturating_sub(now_ms);
         // The catalog may be older than the certificate, for example while it is being filled.
-        let Some(authority) = authority.filter(|authority| lifetime_ms > 0 && authority.number() >= own.authority)
+        let Some(authority) =
+            authority.filter(|authority| lifetime_ms > 0 && authority.number() >= own.authority)
         else {
             if left_ms < WARNED_BEFORE_MS && (lifetime_ms == 0 || own.authority == 0) {
                 return Err(Failure::internal(format!(
@@ -312,8 +395,13 @@ impl Certificates {
             let (holder, hosts) = (Holder::Node(self.cluster.node_id()), settings.hosts.clone());
             let renew = move |tls: &Tls| {
                 let key = NewKey::generate()?;
-                let issued =
-                    authority.issue(&Order { holder, public_key: &key.public, hosts: &hosts, now_ms, lifetime_ms })?;
+                let issued = authority.issue(&Order {
+                    holder,
+                    public_key: &key.public,
+                    hosts: &hosts,
+                    now_ms,
+                    lifetime_ms,
+                })?;
                 tls.files().install(&key, &issued)?;
                 tls.reload().map(|_| issued.expires_at_ms)
             };
@@ -337,16 +425,24 @@ impl Task for Renewal {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         self.catalog_next = self.certificates.cluster.catalog_next();
-        self.certificates.refresh_certificate(&self.tls).await.map(|()| self.certificates.state.next_check())
+        self.certificates
+            .refresh_certificate(&self.tls)
+            .await
+            .map(|()| self.certificates.state.next_check())
     }
 
     async fn wait(&mut self, until: Instant) {
-        self.certificates.cluster.await_catalog(self.catalog_next, until).await;
+        self.certificates
+            .cluster
+            .await_catalog(self.catalog_next, until)
+            .await;
     }
 
     fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
         if has_changed {
-            self.certificates.state.set_problem(Credential::Certificate, failure);
+            self.certificates
+                .state
+                .set_problem(Credential::Certificate, failure);
         }
     }
 }

@@ -51,7 +51,9 @@ fn parse_key(text: &str) -> Result<SecretKey, Failure> {
 }
 
 fn checked_id(id: &str) -> Result<&str, Failure> {
-    let is_plain = id.bytes().all(|byte| byte.is_ascii_graphic()) && !id.starts_with(['-', '/']) && !id.contains("..");
+    let is_plain = id.bytes().all(|byte| byte.is_ascii_graphic())
+        && !id.starts_with(['-', '/'])
+        && !id.contains("..");
     if is_plain && (1..=ID_BYTES_MAX).contains(&id.len()) {
         Ok(id)
     } else {
@@ -66,30 +68,53 @@ pub(crate) async fn on_disk<T: Send + 'static>(
     work: impl FnOnce(&dyn Disk, &std::path::Path) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, Failure> {
     let disk = disk.clone();
-    let work = move || work(&*disk, &path).map_err(|error| Failure::internal(format!("{}: {error}", path.display())));
-    threads::spawn_blocking(work).await.map_err(Failure::internal)?
+    let work = move || {
+        work(&*disk, &path)
+            .map_err(|error| Failure::internal(format!("{}: {error}", path.display())))
+    };
+    threads::spawn_blocking(work)
+        .await
+        .map_err(Failure::internal)?
 }
 
 /// Replaces a file durably, and creates its directory if necessary.
-pub(crate) async fn store(disk: &Arc<dyn Disk>, path: PathBuf, contents: Vec<u8>) -> Result<(), Failure> {
+pub(crate) async fn store(
+    disk: &Arc<dyn Disk>,
+    path: PathBuf,
+    contents: Vec<u8>,
+) -> Result<(), Failure> {
     let write = move |disk: &dyn Disk, path: &std::path::Path| {
-        let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-        directory.map_or(Ok(()), |directory| create_directory(disk, directory)).map_err(std::io::Error::other)?;
+        let directory = path
+            .parent()
+            .filter(|directory| !directory.as_os_str().is_empty());
+        directory
+            .map_or(Ok(()), |directory| create_directory(disk, directory))
+            .map_err(std::io::Error::other)?;
         replace_file(disk, path, &contents).map_err(std::io::Error::other)
     };
     on_disk(disk, path, write).await
 }
 
 async fn run(program: &PathBuf, arguments: &[&str]) -> Result<String, Failure> {
-    let failed = |problem: String| Failure::internal(format!("{} {}: {problem}", program.display(), arguments[0]));
-    let running =
-        tokio::process::Command::new(program).args(arguments).stdin(Stdio::null()).kill_on_drop(true).output();
+    let failed = |problem: String| {
+        Failure::internal(format!("{} {}: {problem}", program.display(), arguments[0]))
+    };
+    let running = tokio::process::Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output();
     let output = tokio::time::timeout(COMMAND_TIMEOUT, running).await;
-    let output = output.map_err(|_| failed(format!("no answer within {} s", COMMAND_TIMEOUT.as_secs())))?;
+    let output =
+        output.map_err(|_| failed(format!("no answer within {} s", COMMAND_TIMEOUT.as_secs())))?;
     let output = output.map_err(|error| failed(error.to_string()))?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(failed(format!("{}: {:.200}", output.status, String::from_utf8_lossy(&output.stderr).trim()))),
+        false => Err(failed(format!(
+            "{}: {:.200}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr).trim()
+        ))),
     }
 }
 
@@ -108,7 +133,10 @@ impl ClusterKeys {
     }
 
     /// Returns a new key and its id, once the key is stored durably, and can be read again.
-    pub(crate) async fn create(&self, disk: &Arc<dyn Disk>) -> Result<(String, SecretKey), Failure> {
+    pub(crate) async fn create(
+        &self,
+        disk: &Arc<dyn Disk>,
+    ) -> Result<(String, SecretKey), Failure> {
         match self {
             ClusterKeys::Directory(directory) => {
                 let (id, key) = (hex(&rand::random::<[u8; 8]>()), rand::random::<SecretKey>());
@@ -117,12 +145,17 @@ impl ClusterKeys {
             }
             ClusterKeys::Service(service) => {
                 let output = service.request(&["create"]).await?;
-                let (id, key) = output.trim().split_once(char::is_whitespace).unwrap_or_default();
+                let (id, key) = output
+                    .trim()
+                    .split_once(char::is_whitespace)
+                    .unwrap_or_default();
                 let (id, key) = (checked_id(id)?, parse_key(key)?);
                 // The earlier key is destroyed next, so a service that cannot give this one back would cost the key ring.
                 let failure = match self.get(disk, id).await {
                     Ok(stored) if stored == key => return Ok((id.to_owned(), key)),
-                    Ok(_) => Failure::internal(format!("the key service answers `get {id}` with another key")),
+                    Ok(_) => Failure::internal(format!(
+                        "the key service answers `get {id}` with another key"
+                    )),
                     Err(failure) => failure,
                 };
                 if let Err(failure) = self.destroy(disk, id).await {
@@ -137,11 +170,16 @@ impl ClusterKeys {
     pub(crate) async fn get(&self, disk: &Arc<dyn Disk>, id: &str) -> Result<SecretKey, Failure> {
         match self {
             ClusterKeys::Directory(directory) => {
-                let read =
-                    on_disk(disk, directory.join(format!("{}.key", checked_id(id)?)), |disk, path| disk.read(path));
+                let read = on_disk(
+                    disk,
+                    directory.join(format!("{}.key", checked_id(id)?)),
+                    |disk, path| disk.read(path),
+                );
                 parse_key(&String::from_utf8_lossy(&read.await?))
             }
-            ClusterKeys::Service(service) => parse_key(&service.request(&["get", checked_id(id)?]).await?),
+            ClusterKeys::Service(service) => {
+                parse_key(&service.request(&["get", checked_id(id)?]).await?)
+            }
         }
     }
 
@@ -150,9 +188,11 @@ impl ClusterKeys {
         match self {
             // A file that was overwritten before a crash has no key any more, and must still be removed.
             ClusterKeys::Directory(directory) => {
-                on_disk(disk, directory.join(format!("{}.key", checked_id(id)?)), |disk, path| {
-                    disk.kind(path).map(drop)
-                })
+                on_disk(
+                    disk,
+                    directory.join(format!("{}.key", checked_id(id)?)),
+                    |disk, path| disk.kind(path).map(drop),
+                )
                 .await
             }
             ClusterKeys::Service(_) => self.get(disk, id).await.map(drop),
@@ -162,7 +202,12 @@ impl ClusterKeys {
     /// Destroys a key, which may be gone already.
     pub(crate) async fn destroy(&self, disk: &Arc<dyn Disk>, id: &str) -> Result<(), Failure> {
         let directory = match self {
-            ClusterKeys::Service(service) => return service.request(&["destroy", checked_id(id)?]).await.map(drop),
+            ClusterKeys::Service(service) => {
+                return service
+                    .request(&["destroy", checked_id(id)?])
+                    .await
+                    .map(drop);
+            }
             ClusterKeys::Directory(directory) => directory.clone(),
         };
         let path = directory.join(format!("{}.key", checked_id(id)?));

@@ -37,29 +37,49 @@ impl SecurityConfig {
     ///
     /// # Errors
     /// NODE_CONFLICT.
-    pub fn check_fits(&self, node_id: u64, data_dir: &Path, identity: Option<&NodeIdentity>) -> Result<(), Failure> {
+    pub fn check_fits(
+        &self,
+        node_id: u64,
+        data_dir: &Path,
+        identity: Option<&NodeIdentity>,
+    ) -> Result<(), Failure> {
         let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
-        let (identity, directory) = (identity.filter(|identity| !identity.cluster_id.is_empty()), data_dir.display());
+        let (identity, directory) = (
+            identity.filter(|identity| !identity.cluster_id.is_empty()),
+            data_dir.display(),
+        );
         if let Some(tls) = &self.tls {
-            let (names, path) = (tls.certificate().and_then(|own| own.names), tls.files().path().display());
+            let (names, path) = (
+                tls.certificate().and_then(|own| own.names),
+                tls.files().path().display(),
+            );
             let Some((cluster_id, holder)) = names else {
-                return conflict(format!("the certificate in {path} lacks the URI cirrus://CLUSTER/node/{node_id}"));
+                return conflict(format!(
+                    "the certificate in {path} lacks the URI cirrus://CLUSTER/node/{node_id}"
+                ));
             };
             if holder != Holder::Node(node_id) {
-                return conflict(format!("{path} has the certificate of {holder}, but this is node {node_id}"));
-            }
-            if let Some(own) = identity.map(|identity| &identity.cluster_id).filter(|own| **own != cluster_id) {
                 return conflict(format!(
-                    "{path} has a certificate for cluster {cluster_id}, but {directory} belongs to {own}: `cirrus cert init --cluster {own}`"
+                    "{path} has the certificate of {holder}, but this is node {node_id}"
+                ));
+            }
+            if let Some(own) = identity
+                .map(|identity| &identity.cluster_id)
+                .filter(|own| **own != cluster_id)
+            {
+                return conflict(format!(
+                    "{path} has a certificate for cluster {cluster_id}, but {directory} belongs \
+                     to {own}: `cirrus cert init --cluster {own}`"
                 ));
             }
         }
         match identity.map(|identity| (identity.encrypts, self.encryption.is_some())) {
-            Some((true, false)) => {
-                conflict(format!("{directory} is encrypted: set encryption.key_dir or encryption.key_command"))
-            }
+            Some((true, false)) => conflict(format!(
+                "{directory} is encrypted: set encryption.key_dir or encryption.key_command"
+            )),
             Some((false, true)) => conflict(format!(
-                "{directory} belongs to a cluster that does not encrypt. To encrypt its data, restore a backup into a new cluster that does"
+                "{directory} belongs to a cluster that does not encrypt. To encrypt its data, \
+                 restore a backup into a new cluster that does"
             )),
             _ => Ok(()),
         }
@@ -68,12 +88,23 @@ impl SecurityConfig {
 
 impl CertifiedCluster for SecurityConfig {
     fn cluster_id(&self) -> Result<Option<String>, Failure> {
-        let Some(tls) = &self.tls else { return Ok(None) };
-        let Some(own) = tls.certificate() else { return Ok(None) };
+        let Some(tls) = &self.tls else {
+            return Ok(None);
+        };
+        let Some(own) = tls.certificate() else {
+            return Ok(None);
+        };
         // A node that has lost its disk would otherwise create a second cluster with the same id.
-        if own.authority > 0 && tls.files().authority().map_err(Failure::internal)?.is_none() {
-            let text = "this node's certificate belongs to a cluster that was created before. To return to it, name its nodes with --join, \
-                        and wait until one of them is back. A new cluster needs new certificates: `cirrus cert init`";
+        if own.authority > 0
+            && tls
+                .files()
+                .authority()
+                .map_err(Failure::internal)?
+                .is_none()
+        {
+            let text = "this node's certificate belongs to a cluster that was created before. To \
+                        return to it, name its nodes with --join, and wait until one of them is \
+                        back. A new cluster needs new certificates: `cirrus cert init`";
             return Err(Failure::new(Reason::NodeConflict, text));
         }
         Ok(own.cluster_id().map(str::to_owned))

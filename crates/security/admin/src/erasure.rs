@@ -13,7 +13,9 @@ use cirrus_evaluator::Evaluators;
 use cirrus_kv::tables::{self, UserData, user_of_entry};
 use cirrus_kv::{ShardHead, effect, erasures};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Effect, ReadState, RemoveErased, StoredEncryption, Table, reply};
+use cirrus_proto::internal::v1::{
+    Command, Effect, ReadState, RemoveErased, StoredEncryption, Table, reply,
+};
 use cirrus_proto::v1::{EraseUsersRequest, EraseUsersResponse, SlotRange};
 use cirrus_proto::{Failure, routing};
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, ReplicaReader, Router};
@@ -64,48 +66,77 @@ impl Erasure {
     ///
     /// # Errors
     /// INVALID_FIELD; CHANGE_REFUSED if the cluster does not encrypt; those of commands.
-    pub async fn erase_users(&self, request: EraseUsersRequest) -> Result<EraseUsersResponse, Failure> {
+    pub async fn erase_users(
+        &self,
+        request: EraseUsersRequest,
+    ) -> Result<EraseUsersResponse, Failure> {
         let (ring, users) = (self.key_rings.key_ring()?, request.users);
         self.cluster.check_not_restoring(None)?;
         if !(1..=USERS_MAX).contains(&users.len()) {
-            return Err(Failure::invalid_field("users", format!("must be 1 to {USERS_MAX}, not {}", users.len())));
+            return Err(Failure::invalid_field(
+                "users",
+                format!("must be 1 to {USERS_MAX}, not {}", users.len()),
+            ));
         }
         for user in &users {
             // A key without a hash tag is its own user, however long it is, and even if it has braces, like `{}`.
-            let is_tag = user.starts_with(b"{") && user.ends_with(b"}") && routing::routing_key(user) != &user[..];
+            let is_tag = user.starts_with(b"{")
+                && user.ends_with(b"}")
+                && routing::routing_key(user) != &user[..];
             // Braces are most likely a mistake, but a database's user may have them.
             if user.is_empty() || (is_tag && !self.has_database(user).await?) {
                 return Err(Failure::invalid_field(
                     "users",
-                    format!("\"{}\" cannot be a hash tag: write it without braces", user.escape_ascii()),
+                    format!(
+                        "\"{}\" cannot be a hash tag: write it without braces",
+                        user.escape_ascii()
+                    ),
                 ));
             }
         }
         let leaves: BTreeSet<u64> = users.iter().map(|user| ring.leaf(user)).collect();
         let erase = |record: &mut StoredEncryption| {
-            leaves.iter().for_each(|leaf| *record.generations.entry(*leaf).or_default() += 1)
+            leaves
+                .iter()
+                .for_each(|leaf| *record.generations.entry(*leaf).or_default() += 1)
         };
         let status = self.key_rings.next_key_ring(erase).await?;
-        let pending_nodes =
-            status.nodes.into_iter().filter(|node| node.key_ring_version < status.key_ring_version).collect();
-        let mut response =
-            EraseUsersResponse { pending_nodes, abandoned_keys: status.abandoned_keys, ..Default::default() };
-        self.remove_names(&users, &mut response).await.map_err(|failure| {
-            let message = format!(
-                "the keys are destroyed, but not all names are deleted: repeat the command. {}",
-                failure.message
-            );
-            Failure { message, ..failure }
-        })?;
+        let pending_nodes = status
+            .nodes
+            .into_iter()
+            .filter(|node| node.key_ring_version < status.key_ring_version)
+            .collect();
+        let mut response = EraseUsersResponse {
+            pending_nodes,
+            abandoned_keys: status.abandoned_keys,
+            ..Default::default()
+        };
+        self.remove_names(&users, &mut response)
+            .await
+            .map_err(|failure| {
+                let message = format!(
+                    "the keys are destroyed, but not all names are deleted: repeat the command. {}",
+                    failure.message
+                );
+                Failure { message, ..failure }
+            })?;
         Ok(response)
     }
 
     async fn has_database(&self, user: &Bytes) -> Result<bool, Failure> {
-        for end in self.reader.log_ends(|slots| slots.covers(SlotRange::of_user(user))).await? {
+        for end in self
+            .reader
+            .log_ends(|slots| slots.covers(SlotRange::of_user(user)))
+            .await?
+        {
             let mut next_key = Some(Bytes::new());
             while let Some(start) = next_key {
-                let request =
-                    ReadState { table: Table::Sql.into(), start, users: vec![user.clone()], with_pages: false };
+                let request = ReadState {
+                    table: Table::Sql.into(),
+                    start,
+                    users: vec![user.clone()],
+                    with_pages: false,
+                };
                 let page = self.reader.read_state(end.shard_id, request).await?;
                 if !page.pairs.is_empty() {
                     return Ok(true);
@@ -118,25 +149,42 @@ impl Erasure {
 
     /// Deletes the entries of erased users in every shard that may have some. A shard that is split off in the meantime may have copied
     /// entries that were not deleted yet, so this goes on until the leaders know of no further shard.
-    async fn remove_names(&self, users: &[Bytes], counts: &mut EraseUsersResponse) -> Result<(), Failure> {
+    async fn remove_names(
+        &self,
+        users: &[Bytes],
+        counts: &mut EraseUsersResponse,
+    ) -> Result<(), Failure> {
         let first_shard_count = self.cluster.require_info()?.first_shard_count;
-        let ancestor = |slots: SlotRange| routing::shard_of_slot(slots.first as u16, first_shard_count);
-        let ancestors: BTreeSet<u32> = users.iter().flat_map(|user| slots_of(user)).map(ancestor).collect();
+        let ancestor =
+            |slots: SlotRange| routing::shard_of_slot(slots.first as u16, first_shard_count);
+        let ancestors: BTreeSet<u32> = users
+            .iter()
+            .flat_map(|user| slots_of(user))
+            .map(ancestor)
+            .collect();
         let mut done = BTreeSet::new();
         loop {
-            let mut ends = self.reader.log_ends(|slots| ancestors.contains(&ancestor(slots))).await?;
+            let mut ends = self
+                .reader
+                .log_ends(|slots| ancestors.contains(&ancestor(slots)))
+                .await?;
             ends.retain(|end| done.insert(end.shard_id));
             if ends.is_empty() {
                 return Ok(());
             }
             for end in ends {
-                let has_users = users.iter().flat_map(|user| slots_of(user)).any(|slot| end.follows(slot));
+                let has_users = users
+                    .iter()
+                    .flat_map(|user| slots_of(user))
+                    .any(|slot| end.follows(slot));
                 if has_users || self.has_leftovers(end.shard_id).await? {
                     self.remove_erased(end.shard_id, users, counts).await?;
                 }
                 // The shard's copy in an archive may have names even if the shard itself had none left.
                 let last = Command::own(Kind::RemoveErased(RemoveErased::default()));
-                self.router.command(end.shard_id, last, Instant::now() + REQUEST_TIMEOUT, true).await?;
+                self.router
+                    .command(end.shard_id, last, Instant::now() + REQUEST_TIMEOUT, true)
+                    .await?;
             }
         }
     }
@@ -150,7 +198,11 @@ impl Erasure {
         for shard_id in 1..=self.router.shard_count() {
             let mut next_key = Some(Bytes::from_static(erasures::PREFIX));
             while let Some(start) = next_key.filter(|key| key.starts_with(erasures::PREFIX)) {
-                let request = ReadState { table: Table::Meta.into(), start, ..ReadState::default() };
+                let request = ReadState {
+                    table: Table::Meta.into(),
+                    start,
+                    ..ReadState::default()
+                };
                 let page = self.reader.read_state(shard_id, request).await?;
                 stored.extend(page.pairs.iter().filter_map(erasures::stored_by));
                 next_key = page.next_key;
@@ -161,10 +213,21 @@ impl Erasure {
 
     /// Asks a shard's leader whether it still has data of other shards.
     async fn has_leftovers(&self, shard_id: u32) -> Result<bool, Failure> {
-        let request = ReadState { table: Table::Meta.into(), start: ShardHead::KEY.into(), ..ReadState::default() };
+        let request = ReadState {
+            table: Table::Meta.into(),
+            start: ShardHead::KEY.into(),
+            ..ReadState::default()
+        };
         let page = self.reader.read_state(shard_id, request).await?;
-        let head = page.pairs.first().map(ShardHead::stored_by).transpose()?.flatten();
-        Ok(head.and_then(|head| head.own_slots).is_some_and(|own| own.has_leftovers))
+        let head = page
+            .pairs
+            .first()
+            .map(ShardHead::stored_by)
+            .transpose()?
+            .flatten();
+        Ok(head
+            .and_then(|head| head.own_slots)
+            .is_some_and(|own| own.has_leftovers))
     }
 
     async fn remove_erased(
@@ -176,24 +239,46 @@ impl Erasure {
         for table in tables::erased() {
             let mut next_key = Some(Bytes::new());
             while let Some(start) = next_key {
-                let request = ReadState { table: table.into(), start, users: users.to_vec(), with_pages: true };
+                let request = ReadState {
+                    table: table.into(),
+                    start,
+                    users: users.to_vec(),
+                    with_pages: true,
+                };
                 let page = self.reader.read_state(shard_id, request).await?;
                 let mut by_user: BTreeMap<Vec<u8>, Vec<Effect>> = BTreeMap::new();
                 for pair in &page.pairs {
-                    let user = user_of_entry(table, &pair.key, true).unwrap_or_default().into_owned();
-                    by_user.entry(user).or_default().push(effect::delete(table, pair.key.clone()));
+                    let user = user_of_entry(table, &pair.key, true)
+                        .unwrap_or_default()
+                        .into_owned();
+                    by_user
+                        .entry(user)
+                        .or_default()
+                        .push(effect::delete(table, pair.key.clone()));
                 }
                 for (user, deletions) in by_user {
                     for deletions in deletions.chunks(DELETIONS_AT_ONCE) {
-                        let removal = RemoveErased { user: user.clone().into(), deletions: deletions.to_vec() };
-                        let (command, deadline) =
-                            (Command::own(Kind::RemoveErased(removal)), Instant::now() + REQUEST_TIMEOUT);
-                        if let Some(reply::Kind::Sweep(swept)) =
-                            self.router.command(shard_id, command, deadline, true).await?.value.reply.kind
+                        let removal = RemoveErased {
+                            user: user.clone().into(),
+                            deletions: deletions.to_vec(),
+                        };
+                        let (command, deadline) = (
+                            Command::own(Kind::RemoveErased(removal)),
+                            Instant::now() + REQUEST_TIMEOUT,
+                        );
+                        if let Some(reply::Kind::Sweep(swept)) = self
+                            .router
+                            .command(shard_id, command, deadline, true)
+                            .await?
+                            .value
+                            .reply
+                            .kind
                         {
                             match tables::user_data(table) {
                                 Some(UserData::Keys) => counts.keys += u64::from(swept.removed),
-                                Some(UserData::Databases) => counts.databases += u64::from(swept.removed),
+                                Some(UserData::Databases) => {
+                                    counts.databases += u64::from(swept.removed)
+                                }
                                 None => {}
                             }
                         }

@@ -60,33 +60,47 @@ impl KeyRingKeeper {
     }
 
     async fn refresh(&mut self) -> Result<(), Failure> {
-        let (keys, deadline) = (self.evaluators.rights().keys(), Instant::now() + OWN_CHANGE_TIMEOUT);
+        let (keys, deadline) = (
+            self.evaluators.rights().keys(),
+            Instant::now() + OWN_CHANGE_TIMEOUT,
+        );
         let record: StoredEncryption = self.records.record()?;
-        let is_foreign = |ring: &KeyRing| !record.key_ring_id.is_empty() && ring.id() != record.key_ring_id;
+        let is_foreign =
+            |ring: &KeyRing| !record.key_ring_id.is_empty() && ring.id() != record.key_ring_id;
         if keys.held().is_none() {
             // A directory from before an erasure has a file whose cluster key is gone. The other nodes have a newer key ring.
-            let read = self.file.read().await.map(|ring| ring.into_iter().for_each(|ring| keys.hold(ring)));
+            let read = self
+                .file
+                .read()
+                .await
+                .map(|ring| ring.into_iter().for_each(|ring| keys.hold(ring)));
             if read.is_ok() {
                 self.state.note_key_ring_read();
             }
             if let Err(unreadable) = read
-                && (record.key_ring_id.is_empty() || self.fetch_key_ring(&record, deadline).await != Ok(true))
+                && (record.key_ring_id.is_empty()
+                    || self.fetch_key_ring(&record, deadline).await != Ok(true))
             {
                 return Err(unreadable);
             }
         }
         match keys.held() {
             Some(ring) if is_foreign(&ring) && ring.version() > 0 => {
-                let (path, own, wanted) = (self.file.path().display(), ring.id(), &record.key_ring_id);
+                let (path, own, wanted) =
+                    (self.file.path().display(), ring.id(), &record.key_ring_id);
                 return Err(Failure::internal(format!(
-                    "{path} has key ring {own}, but the cluster has {wanted}: move the file aside. To restore a backup with it, begin a new \
-                     cluster with only this file in its data directory"
+                    "{path} has key ring {own}, but the cluster has {wanted}: move the file \
+                     aside. To restore a backup with it, begin a new cluster with only this file \
+                     in its data directory"
                 )));
             }
             Some(ring) if !is_foreign(&ring) => {}
             _ if !record.key_ring_id.is_empty() => {
                 if !self.fetch_key_ring(&record, deadline).await? {
-                    return Err(Failure::internal(format!("no other node has key ring {}", record.key_ring_id)));
+                    return Err(Failure::internal(format!(
+                        "no other node has key ring {}",
+                        record.key_ring_id
+                    )));
                 }
             }
             // If a backup is to be restored, one of the nodes has its key ring.
@@ -98,7 +112,9 @@ impl KeyRingKeeper {
             _ => return Ok(()),
         }
         let is_in_force = keys.ring().is_ok();
-        let Some(ring) = keys.held() else { return Ok(()) };
+        let Some(ring) = keys.held() else {
+            return Ok(());
+        };
         // Until a copy from another cluster is in force, it has that cluster's version, which says nothing about this one's erasures.
         let key_ring_version = if is_in_force { ring.version() } else { 0 };
         let contents = self.file.keep(&ring, key_ring_version).await?;
@@ -106,7 +122,9 @@ impl KeyRingKeeper {
             if self.registry.register_cluster_key(&contents).await? {
                 self.file.forget_retired().await?;
             }
-            self.registry.destroy_abandoned_keys(self.file.keys(), &mut self.attempts).await?;
+            self.registry
+                .destroy_abandoned_keys(self.file.keys(), &mut self.attempts)
+                .await?;
         }
         // An erasure waits for this, so it comes after all old keys are destroyed.
         self.state.note_key_ring_stored(NodeSecurity {
@@ -116,7 +134,8 @@ impl KeyRingKeeper {
             warning: self.file.warning().unwrap_or_default(),
             ..NodeSecurity::default()
         });
-        self.publish_key_ring(&record, &ring, Instant::now() + OWN_CHANGE_TIMEOUT).await
+        self.publish_key_ring(&record, &ring, Instant::now() + OWN_CHANGE_TIMEOUT)
+            .await
     }
 
     /// Stores in the catalog what it lacks: the key ring's id, that all nodes have it, or the erasures of the cluster from which it came.
@@ -127,36 +146,68 @@ impl KeyRingKeeper {
         deadline: Instant,
     ) -> Result<(), Failure> {
         let lacks_erasures = |record: &StoredEncryption| {
-            ring.generations()
-                .any(|(leaf, own)| record.generations.get(&leaf).is_none_or(|generation| *generation < own))
+            ring.generations().any(|(leaf, own)| {
+                record
+                    .generations
+                    .get(&leaf)
+                    .is_none_or(|generation| *generation < own)
+            })
         };
         let has_it = |node: &NodeSecurity| node.key_ring_id == ring.id();
         let is_due = match known.version {
             0 => {
                 self.cluster.leads_catalog()
-                    && (known.key_ring_id.is_empty() || self.nodes.describe_nodes(0, deadline).await.iter().all(has_it))
+                    && (known.key_ring_id.is_empty()
+                        || self
+                            .nodes
+                            .describe_nodes(0, deadline)
+                            .await
+                            .iter()
+                            .all(has_it))
             }
             _ => lacks_erasures(known),
         };
         let publish = |record: &mut StoredEncryption| {
             if record.key_ring_id.is_empty() {
                 record.key_ring_id = ring.id().to_owned();
-            } else if known.key_ring_id == ring.id() && (record.version == 0 || lacks_erasures(record)) {
+            } else if known.key_ring_id == ring.id()
+                && (record.version == 0 || lacks_erasures(record))
+            {
                 add_erasures(record, ring.generations());
                 record.version += 1;
             }
             Ok(())
         };
-        if is_due { self.records.change_record(deadline, publish).await.map(drop) } else { Ok(()) }
+        if is_due {
+            self.records
+                .change_record(deadline, publish)
+                .await
+                .map(drop)
+        } else {
+            Ok(())
+        }
     }
 
     /// Gets the key ring from another node. Returns false if all nodes have answered, and none has it.
-    async fn fetch_key_ring(&self, record: &StoredEncryption, deadline: Instant) -> Result<bool, Failure> {
+    async fn fetch_key_ring(
+        &self,
+        record: &StoredEncryption,
+        deadline: Instant,
+    ) -> Result<bool, Failure> {
         let mut outcome = Ok(false);
-        for (_, answer) in self.nodes.ask_security(Question::FetchKeyRing(Blank {}), deadline).await {
+        for (_, answer) in self
+            .nodes
+            .ask_security(Question::FetchKeyRing(Blank {}), deadline)
+            .await
+        {
             match answer.map(|answer| answer.key_ring) {
-                Ok(Some(ring)) if record.key_ring_id.is_empty() || ring.id == record.key_ring_id => {
-                    self.evaluators.rights().keys().hold(KeyRing::from_stored(&ring)?);
+                Ok(Some(ring))
+                    if record.key_ring_id.is_empty() || ring.id == record.key_ring_id =>
+                {
+                    self.evaluators
+                        .rights()
+                        .keys()
+                        .hold(KeyRing::from_stored(&ring)?);
                     return Ok(true);
                 }
                 Ok(_) => {}

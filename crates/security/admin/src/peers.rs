@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use cirrus_proto::internal::v1::security_request::Kind as Question;
 use cirrus_proto::internal::v1::{
-    ExecuteRequest, RequireCatalog, SecurityAnswer, SecurityRequest, StoredEncryption, execute_request,
-    execute_response,
+    ExecuteRequest, RequireCatalog, SecurityAnswer, SecurityRequest, StoredEncryption,
+    execute_request, execute_response,
 };
 use cirrus_proto::v1::{GetSecurityStatusRequest, GetSecurityStatusResponse, NodeSecurity};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
@@ -57,17 +57,47 @@ impl SecurityPeers {
     }
 
     /// Makes every shard decide by the catalog up to an index, and waits for the nodes that answer.
-    pub(crate) async fn put_into_force(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
-        self.require_everywhere(RequireCatalog { catalog_index: index, ..Default::default() }, deadline).await
+    pub(crate) async fn put_into_force(
+        &self,
+        index: u64,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        self.require_everywhere(
+            RequireCatalog {
+                catalog_index: index,
+                ..Default::default()
+            },
+            deadline,
+        )
+        .await
     }
 
     /// Like [`Self::put_into_force`], with a fence that says more than its index.
-    pub(crate) async fn require_everywhere(&self, fence: RequireCatalog, deadline: Instant) -> Result<(), Failure> {
+    pub(crate) async fn require_everywhere(
+        &self,
+        fence: RequireCatalog,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
         let index = fence.catalog_index;
-        self.router.fence_shards(RequireCatalog { security: true, ..fence }, deadline).await.map_err(|failure| {
-            let text = format!("the catalog has the change, but not every shard requires it yet: {failure}");
-            Failure { reason: Reason::OutcomeUnknown, message: text, ..failure }
-        })?;
+        self.router
+            .fence_shards(
+                RequireCatalog {
+                    security: true,
+                    ..fence
+                },
+                deadline,
+            )
+            .await
+            .map_err(|failure| {
+                let text = format!(
+                    "the catalog has the change, but not every shard requires it yet: {failure}"
+                );
+                Failure {
+                    reason: Reason::OutcomeUnknown,
+                    message: text,
+                    ..failure
+                }
+            })?;
         self.describe_nodes(index, deadline).await;
         Ok(())
     }
@@ -79,19 +109,32 @@ impl SecurityPeers {
         deadline: Instant,
     ) -> Vec<(u64, Result<SecurityAnswer, Failure>)> {
         let ask = async |node: cirrus_replication::Node| {
-            let request = SecurityRequest { kind: Some(question.clone()) };
+            let request = SecurityRequest {
+                kind: Some(question.clone()),
+            };
             if node.node_id == self.cluster.node_id() {
                 return self.answer_security(request, deadline).await;
             }
-            let request =
-                ExecuteRequest { shard_id: CATALOG_SHARD, kind: Some(execute_request::Kind::Security(request)) };
-            match self.peers.execute(&(&node).into(), request, deadline).await?.kind {
+            let request = ExecuteRequest {
+                shard_id: CATALOG_SHARD,
+                kind: Some(execute_request::Kind::Security(request)),
+            };
+            match self
+                .peers
+                .execute(&(&node).into(), request, deadline)
+                .await?
+                .kind
+            {
                 Some(execute_response::Kind::Security(answer)) => Ok(answer),
-                _ => Err(Failure::internal(format!("{} answered with something else", node.address))),
+                _ => Err(Failure::internal(format!(
+                    "{} answered with something else",
+                    node.address
+                ))),
             }
         };
         let members = self.cluster.members();
-        let answers = futures::future::join_all(members.values().cloned().map(ask).collect::<Vec<_>>()).await;
+        let answers =
+            futures::future::join_all(members.values().cloned().map(ask).collect::<Vec<_>>()).await;
         members.into_keys().zip(answers).collect()
     }
 
@@ -105,13 +148,18 @@ impl SecurityPeers {
         deadline: Instant,
     ) -> Result<SecurityAnswer, Failure> {
         let mut answer = SecurityAnswer::default();
-        match request.kind.ok_or_else(|| Failure::invalid_field("kind", "one must be set"))? {
+        match request
+            .kind
+            .ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?
+        {
             Question::DescribeAfter(index) => {
                 self.records.learn_rights_at(index, deadline).await?;
                 answer.node = Some(self.state.describe_security());
             }
             Question::FetchKeyRing(_) => answer.key_ring = self.state.share_key_ring()?,
-            Question::Usage(request) => answer.usage = self.meter.local_usage(&request.user).await?,
+            Question::Usage(request) => {
+                answer.usage = self.meter.local_usage(&request.user).await?
+            }
         }
         Ok(answer)
     }
@@ -121,11 +169,17 @@ impl SecurityPeers {
         let until = (deadline - ANSWER_MARGIN).min(Instant::now() + ANSWER_TIMEOUT);
         let describe = |(node_id, answer): (u64, Result<SecurityAnswer, Failure>)| match answer {
             Ok(answer) => answer.node.unwrap_or_default(),
-            Err(failure) => {
-                NodeSecurity { node_id, problem: format!("does not answer: {}", failure.message), ..Default::default() }
-            }
+            Err(failure) => NodeSecurity {
+                node_id,
+                problem: format!("does not answer: {}", failure.message),
+                ..Default::default()
+            },
         };
-        self.ask_security(Question::DescribeAfter(index), until).await.into_iter().map(describe).collect()
+        self.ask_security(Question::DescribeAfter(index), until)
+            .await
+            .into_iter()
+            .map(describe)
+            .collect()
     }
 
     /// Returns the status once every node is done or has a problem, or shortly before the deadline.
@@ -137,7 +191,9 @@ impl SecurityPeers {
     ) -> Result<GetSecurityStatusResponse, Failure> {
         let nodes = loop {
             let nodes = self.describe_nodes(index, deadline).await;
-            if nodes.iter().all(|node| is_done(node) || !node.problem.is_empty())
+            if nodes
+                .iter()
+                .all(|node| is_done(node) || !node.problem.is_empty())
                 || Instant::now() + 2 * ANSWER_MARGIN >= deadline
             {
                 break nodes;
@@ -146,7 +202,11 @@ impl SecurityPeers {
         };
         let encryption: StoredEncryption = self.records.record()?;
         // The secrets are sealed, and the status must also be shown while the key ring is missing.
-        let authority = if self.records.has_key_ring() { self.records.authority()? } else { None };
+        let authority = if self.records.has_key_ring() {
+            self.records.authority()?
+        } else {
+            None
+        };
         Ok(GetSecurityStatusResponse {
             authority: authority.as_ref().map_or(0, cirrus_tls::Authority::number),
             rotating: authority.is_some_and(|authority| !authority.stored().previous.is_empty()),

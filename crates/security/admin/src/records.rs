@@ -54,7 +54,11 @@ impl Records {
     }
 
     pub(crate) fn authority(&self) -> Result<Option<Authority>, Failure> {
-        self.secrets()?.authority.map(Authority::from_stored).transpose().map_err(Failure::internal)
+        self.secrets()?
+            .authority
+            .map(Authority::from_stored)
+            .transpose()
+            .map_err(Failure::internal)
     }
 
     /// Whether the node can open the secrets: it has its key ring, or the cluster does not encrypt.
@@ -64,7 +68,11 @@ impl Records {
 
     /// Returns a record from this node's replica of the catalog; an empty one if there is no replica.
     pub(crate) fn record<R: Record>(&self) -> Result<R, Failure> {
-        self.replication.shard(CATALOG_SHARD).map_or(Ok(R::default()), |shard| Ok(catalog::record(&shard.view())?.0))
+        self.replication
+            .shard(CATALOG_SHARD)
+            .map_or(Ok(R::default()), |shard| {
+                Ok(catalog::record(&shard.view())?.0)
+            })
     }
 
     /// Puts all changes of rights that have been acknowledged into force on this node. Returns the catalog's index.
@@ -73,17 +81,33 @@ impl Records {
     /// NO_LEADER, NOT_READY, DEADLINE_EXCEEDED; CHANGE_REFUSED at the first feature level.
     pub async fn learn_rights(&self, deadline: Instant) -> Result<u64, Failure> {
         self.cluster.check_has_history()?;
-        let late =
-            |_| Failure::new(Reason::NoLeader, "the catalog does not answer, so the caller's rights are not known");
-        let index = tokio::time::timeout_at(deadline, self.reader.log_end(CATALOG_SHARD)).await.map_err(late)??.index;
+        let late = |_| {
+            Failure::new(
+                Reason::NoLeader,
+                "the catalog does not answer, so the caller's rights are not known",
+            )
+        };
+        let index = tokio::time::timeout_at(deadline, self.reader.log_end(CATALOG_SHARD))
+            .await
+            .map_err(late)??
+            .index;
         self.learn_rights_at(index, deadline).await?;
         self.evaluators.rights().note_caught_up();
         Ok(index)
     }
 
-    pub(crate) async fn learn_rights_at(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
-        let no_catalog = || Failure::new(Reason::NotReady, "this node does not have the catalog yet");
-        self.replication.shard(CATALOG_SHARD).ok_or_else(no_catalog)?.wait_applied(index, deadline).await?;
+    pub(crate) async fn learn_rights_at(
+        &self,
+        index: u64,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let no_catalog =
+            || Failure::new(Reason::NotReady, "this node does not have the catalog yet");
+        self.replication
+            .shard(CATALOG_SHARD)
+            .ok_or_else(no_catalog)?
+            .wait_applied(index, deadline)
+            .await?;
         self.evaluators.rights().refresh(index, Duration::ZERO)
     }
 
@@ -96,15 +120,32 @@ impl Records {
     ) -> Result<(T, u64), Failure> {
         loop {
             self.learn_rights(deadline).await?;
-            let shard = self.replication.shard(CATALOG_SHARD).ok_or_else(|| self.router.elsewhere(CATALOG_SHARD))?;
+            let shard = self
+                .replication
+                .shard(CATALOG_SHARD)
+                .ok_or_else(|| self.router.elsewhere(CATALOG_SHARD))?;
             let (before, stored) = catalog::record::<R>(&shard.view())?;
             let mut after = before.clone();
             let outcome = change(&mut after)?;
             if after == before {
-                return Ok((outcome, shard.state().applied().log_id.map_or(0, |applied| applied.index)));
+                return Ok((
+                    outcome,
+                    shard
+                        .state()
+                        .applied()
+                        .log_id
+                        .map_or(0, |applied| applied.index),
+                ));
             }
-            let (expected_sha256, value) = (sha256(&stored).to_vec().into(), after.encode_to_vec().into());
-            let command = Kind::ReplaceRecord(ReplaceRecord { record: R::NAME.into(), expected_sha256, value });
+            let (expected_sha256, value) = (
+                sha256(&stored).to_vec().into(),
+                after.encode_to_vec().into(),
+            );
+            let command = Kind::ReplaceRecord(ReplaceRecord {
+                record: R::NAME.into(),
+                expected_sha256,
+                value,
+            });
             match self.router.change_catalog(command, deadline).await {
                 Err(failure) if failure.reason == Reason::ConditionFailed => {}
                 executed => return Ok((outcome, executed?.applied_index)),
@@ -123,9 +164,15 @@ impl Task for RightsCatchUp {
     async fn run(&mut self) -> Result<Next, Failure> {
         let rights = self.0.evaluators.rights();
         if !rights.has_caught_up() && rights.policy().is_enforced() {
-            self.0.learn_rights(Instant::now() + Self::CADENCE.period()).await?;
+            self.0
+                .learn_rights(Instant::now() + Self::CADENCE.period())
+                .await?;
         }
-        Ok(if rights.has_caught_up() { Next::Done } else { Next::Period })
+        Ok(if rights.has_caught_up() {
+            Next::Done
+        } else {
+            Next::Period
+        })
     }
 
     /// Every failure is normal while the cluster starts.

@@ -51,12 +51,23 @@ fn wrapped(ring: &KeyRing, key: &SecretKey) -> Bytes {
 
 /// Returns all forms of the key ring in a file, the current one first.
 fn wrappings(file: &KeyRingFile) -> Vec<WrappedKeyRing> {
-    let current = WrappedKeyRing { cluster_key_id: file.cluster_key_id.clone(), wrapped: file.wrapped.clone() };
-    [current].into_iter().chain(file.spares.iter().cloned()).collect()
+    let current = WrappedKeyRing {
+        cluster_key_id: file.cluster_key_id.clone(),
+        wrapped: file.wrapped.clone(),
+    };
+    [current]
+        .into_iter()
+        .chain(file.spares.iter().cloned())
+        .collect()
 }
 
 impl RingFile {
-    pub(crate) fn new(keys: ClusterKeys, disk: Arc<dyn Disk>, path: PathBuf, owner: Bytes) -> RingFile {
+    pub(crate) fn new(
+        keys: ClusterKeys,
+        disk: Arc<dyn Disk>,
+        path: PathBuf,
+        owner: Bytes,
+    ) -> RingFile {
         RingFile {
             keys,
             disk,
@@ -84,16 +95,20 @@ impl RingFile {
     pub(crate) fn warning(&self) -> Option<String> {
         let id = self.unreached.first()?;
         Some(format!(
-            "cluster key {id} cannot be reached, so a copy of the key ring that needs it may open no backup. The node has made a new key: \
-             run `cirrus key rotate`, and copy the key ring again"
+            "cluster key {id} cannot be reached, so a copy of the key ring that needs it may open \
+             no backup. The node has made a new key: run `cirrus key rotate`, and copy the key \
+             ring again"
         ))
     }
 
     /// Returns the key ring on the disk; `None` if there is no file.
     pub(crate) async fn read(&mut self) -> Result<Option<KeyRing>, Failure> {
-        let read =
-            on_disk(&self.disk, self.path.clone(), |disk, path| disk.exists(path).then(|| disk.read(path)).transpose());
-        let Some(bytes) = read.await? else { return Ok(None) };
+        let read = on_disk(&self.disk, self.path.clone(), |disk, path| {
+            disk.exists(path).then(|| disk.read(path)).transpose()
+        });
+        let Some(bytes) = read.await? else {
+            return Ok(None);
+        };
         self.contents = Some(unseal(&bytes).map_err(|error| self.unreadable(&error))?);
         KeyRing::from_stored(&self.open().await?.to_stored()).map(Some)
     }
@@ -113,11 +128,19 @@ impl RingFile {
             }
         }
         let (Some((position, (ring, key))), Some(contents)) = (first, &mut self.contents) else {
-            return Err(self.unreadable(&failures.first().map_or("it is missing", |(_, problem)| problem)));
+            return Err(self.unreadable(
+                &failures
+                    .first()
+                    .map_or("it is missing", |(_, problem)| problem),
+            ));
         };
         if position > 0 {
-            let WrappedKeyRing { cluster_key_id, wrapped } = all.remove(position);
-            (contents.cluster_key_id, contents.wrapped, contents.spares) = (cluster_key_id, wrapped, all);
+            let WrappedKeyRing {
+                cluster_key_id,
+                wrapped,
+            } = all.remove(position);
+            (contents.cluster_key_id, contents.wrapped, contents.spares) =
+                (cluster_key_id, wrapped, all);
             self.is_stored = false;
         }
         self.unreached = failures.into_iter().map(|(id, _)| id).collect();
@@ -125,7 +148,10 @@ impl RingFile {
         Ok(ring)
     }
 
-    async fn unwrapped(&self, wrapping: &WrappedKeyRing) -> Result<(Arc<KeyRing>, SecretKey), Failure> {
+    async fn unwrapped(
+        &self,
+        wrapping: &WrappedKeyRing,
+    ) -> Result<(Arc<KeyRing>, SecretKey), Failure> {
         let key = self.keys.get(&self.disk, &wrapping.cluster_key_id).await?;
         let plain = unwrap(&key, CONTEXT, &wrapping.wrapped);
         let plain = plain.ok_or_else(|| Failure::internal("its cluster key does not fit"))?;
@@ -140,12 +166,23 @@ impl RingFile {
 
     /// Makes sure that the file has this key ring, under a key that exists, and destroys the keys of outdated key rings. `version` is 0
     /// while the key ring is not in force. Returns the file's contents.
-    pub(crate) async fn keep(&mut self, ring: &Arc<KeyRing>, version: u64) -> Result<KeyRingFile, Failure> {
+    pub(crate) async fn keep(
+        &mut self,
+        ring: &Arc<KeyRing>,
+        version: u64,
+    ) -> Result<KeyRingFile, Failure> {
         let mut contents = match self.contents.clone().filter(|old| old.owner == self.owner) {
             Some(old) if self.is_outdated(&old, ring, version) => {
-                let ids = wrappings(&old).into_iter().map(|wrapping| wrapping.cluster_key_id);
+                let ids = wrappings(&old)
+                    .into_iter()
+                    .map(|wrapping| wrapping.cluster_key_id);
                 let retired_key_ids = old.retired_key_ids.iter().cloned().chain(ids).collect();
-                let new = KeyRingFile { retired_key_ids, spares: Vec::new(), key_ring_version: Some(version), ..old };
+                let new = KeyRingFile {
+                    retired_key_ids,
+                    spares: Vec::new(),
+                    key_ring_version: Some(version),
+                    ..old
+                };
                 let key = self.keys.create(&self.disk).await?;
                 self.wrap_anew(new, ring, key)
             }
@@ -153,20 +190,29 @@ impl RingFile {
             None => {
                 let key = self.keys.create(&self.disk).await?;
                 // The node that wrote the file may still run, and need its key.
-                if let Some(KeyRingFile { cluster_key_id: id, .. }) = &self.contents {
+                if let Some(KeyRingFile {
+                    cluster_key_id: id, ..
+                }) = &self.contents
+                {
                     tracing::warn!(
                         id,
-                        "another node made the key ring's cluster key: destroy it when that node is gone"
+                        "another node made the key ring's cluster key: destroy it when that node \
+                         is gone"
                     );
                 }
-                let new =
-                    KeyRingFile { owner: self.owner.clone(), key_ring_version: Some(version), ..Default::default() };
+                let new = KeyRingFile {
+                    owner: self.owner.clone(),
+                    key_ring_version: Some(version),
+                    ..Default::default()
+                };
                 self.wrap_anew(new, ring, key)
             }
         };
         // Coming into force changes none of the data keys, so a copy that was made before must stay valid.
-        if let Some((_, key)) =
-            self.opened.as_ref().filter(|_| version > 0 && contents.key_ring_version < Some(version))
+        if let Some((_, key)) = self
+            .opened
+            .as_ref()
+            .filter(|_| version > 0 && contents.key_ring_version < Some(version))
         {
             (contents.wrapped, contents.key_ring_version) = (wrapped(ring, key), Some(version));
             self.is_stored = false;
@@ -188,8 +234,11 @@ impl RingFile {
 
     /// Forgets what has become of the retired keys, once the catalog knows it.
     pub(crate) async fn forget_retired(&mut self) -> Result<(), Failure> {
-        let Some(mut contents) = self.contents.clone() else { return Ok(()) };
-        self.is_stored &= contents.missing_key_ids.is_empty() && contents.destroyed_key_ids.is_empty();
+        let Some(mut contents) = self.contents.clone() else {
+            return Ok(());
+        };
+        self.is_stored &=
+            contents.missing_key_ids.is_empty() && contents.destroyed_key_ids.is_empty();
         (contents.missing_key_ids, contents.destroyed_key_ids) = (Vec::new(), Vec::new());
         self.store(&contents).await
     }
@@ -207,27 +256,52 @@ impl RingFile {
     /// Whether an erasure or a rotation has come after the file. A lower version only means that the node's catalog is catching up.
     fn is_outdated(&self, file: &KeyRingFile, ring: &KeyRing, version: u64) -> bool {
         let opened = self.opened.as_ref().map(|(opened, _)| opened);
-        let stored_version = file.key_ring_version.or(opened.map(|opened| opened.version())).unwrap_or(0);
+        let stored_version = file
+            .key_ring_version
+            .or(opened.map(|opened| opened.version()))
+            .unwrap_or(0);
         version > stored_version.max(1)
             || opened.is_some_and(|opened| {
-                opened.id() != ring.id() || ring.generations().any(|(leaf, later)| opened.generation(leaf) < later)
+                opened.id() != ring.id()
+                    || ring
+                        .generations()
+                        .any(|(leaf, later)| opened.generation(leaf) < later)
             })
     }
 
-    fn wrap_anew(&mut self, file: KeyRingFile, ring: &Arc<KeyRing>, (id, key): (String, SecretKey)) -> KeyRingFile {
-        self.unreached = file.spares.iter().map(|spare| spare.cluster_key_id.clone()).collect();
+    fn wrap_anew(
+        &mut self,
+        file: KeyRingFile,
+        ring: &Arc<KeyRing>,
+        (id, key): (String, SecretKey),
+    ) -> KeyRingFile {
+        self.unreached = file
+            .spares
+            .iter()
+            .map(|spare| spare.cluster_key_id.clone())
+            .collect();
         self.note_opened(ring.clone(), key);
         self.is_stored = false;
-        KeyRingFile { cluster_key_id: id, wrapped: wrapped(ring, &key), ..file }
+        KeyRingFile {
+            cluster_key_id: id,
+            wrapped: wrapped(ring, &key),
+            ..file
+        }
     }
 
     /// Checks from time to time that the file can be opened. If its key is really gone, only this process still has the key ring, so it
     /// must not wait for long. But one failure proves nothing, and neither do any while the service fails altogether.
-    async fn check(&mut self, file: KeyRingFile, ring: &Arc<KeyRing>) -> Result<KeyRingFile, Failure> {
+    async fn check(
+        &mut self,
+        file: KeyRingFile,
+        ring: &Arc<KeyRing>,
+    ) -> Result<KeyRingFile, Failure> {
         if Instant::now() < self.checks_at {
             return self.failure.clone().map_or(Ok(file), Err);
         }
-        let Err(failure) = self.open().await else { return Ok(self.contents.clone().unwrap_or(file)) };
+        let Err(failure) = self.open().await else {
+            return Ok(self.contents.clone().unwrap_or(file));
+        };
         self.checks_at = Instant::now() + RETRY_PAUSE.min(self.keys.check_interval());
         if self.failure.replace(failure.clone()).is_none() || file.spares.len() >= SPARES_MAX {
             return Err(failure);
@@ -239,7 +313,14 @@ impl RingFile {
             return Ok(self.contents.clone().unwrap_or(file));
         }
         tracing::warn!(%failure, "cannot get the cluster key, and adds another one: copy the key ring again");
-        Ok(self.wrap_anew(KeyRingFile { spares: wrappings(&file), ..file }, ring, (id, key)))
+        Ok(self.wrap_anew(
+            KeyRingFile {
+                spares: wrappings(&file),
+                ..file
+            },
+            ring,
+            (id, key),
+        ))
     }
 }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use cirrus_evaluator::Evaluators;
 use cirrus_proto::internal::v1::{RequireCatalog, StoredClusterKey, StoredEncryption};
 use cirrus_proto::v1::{
-    ForgetClusterKeyRequest, ForgetClusterKeyResponse, GetSecurityStatusResponse, RotateClusterKeysRequest,
-    RotateClusterKeysResponse,
+    ForgetClusterKeyRequest, ForgetClusterKeyResponse, GetSecurityStatusResponse,
+    RotateClusterKeysRequest, RotateClusterKeysResponse,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_routing::REQUEST_TIMEOUT;
@@ -21,9 +21,16 @@ use crate::records::Records;
 const ERASED_MAX: usize = 25_000;
 
 /// Raises the generations of leaves in a record to at least these.
-pub(crate) fn add_erasures(record: &mut StoredEncryption, generations: impl IntoIterator<Item = (u64, u32)>) {
+pub(crate) fn add_erasures(
+    record: &mut StoredEncryption,
+    generations: impl IntoIterator<Item = (u64, u32)>,
+) {
     for (leaf, generation) in generations {
-        record.generations.entry(leaf).and_modify(|known| *known = generation.max(*known)).or_insert(generation);
+        record
+            .generations
+            .entry(leaf)
+            .and_modify(|known| *known = generation.max(*known))
+            .or_insert(generation);
     }
 }
 
@@ -64,7 +71,9 @@ impl KeyRings {
             erasures.retain(|leaf, generation| before.get(leaf) != Some(generation));
             match record.generations.len() {
                 erased if erased > ERASED_MAX => {
-                    let text = format!("{erased} users would have been erased, above the limit of {ERASED_MAX}");
+                    let text = format!(
+                        "{erased} users would have been erased, above the limit of {ERASED_MAX}"
+                    );
                     Err(Failure::new(Reason::ChangeRefused, text))
                 }
                 _ => Ok((record.version, erasures)),
@@ -72,13 +81,25 @@ impl KeyRings {
         };
         let ((version, erasures), index) = self.records.change_record(deadline, advance).await?;
         self.nodes
-            .require_everywhere(RequireCatalog { catalog_index: index, erasures, ..Default::default() }, deadline)
+            .require_everywhere(
+                RequireCatalog {
+                    catalog_index: index,
+                    erasures,
+                    ..Default::default()
+                },
+                deadline,
+            )
             .await?;
         let deadline = Instant::now() + REQUEST_TIMEOUT / 2;
-        let mut status = self.nodes.status_when(index, deadline, |node| node.key_ring_version >= version).await?;
+        let mut status = self
+            .nodes
+            .status_when(index, deadline, |node| node.key_ring_version >= version)
+            .await?;
         if !status.abandoned_keys.is_empty() {
             // Another node may just have destroyed them.
-            self.records.learn_rights(Instant::now() + REQUEST_TIMEOUT / 2).await?;
+            self.records
+                .learn_rights(Instant::now() + REQUEST_TIMEOUT / 2)
+                .await?;
             status.abandoned_keys = self.registry.abandoned_keys(&self.records.record()?);
         }
         Ok(status)
@@ -87,29 +108,47 @@ impl KeyRings {
     /// Takes over from a former cluster with the same key ring: repeats its erasures if this cluster began with an older copy, and lists
     /// its cluster keys.
     pub async fn inherit_key_ring(&self, theirs: &StoredEncryption) -> Result<(), Failure> {
-        let (ring, generations) =
-            (self.key_ring()?, || theirs.generations.iter().map(|(leaf, generation)| (*leaf, *generation)));
+        let (ring, generations) = (self.key_ring()?, || {
+            theirs
+                .generations
+                .iter()
+                .map(|(leaf, generation)| (*leaf, *generation))
+        });
         if theirs.key_ring_id != ring.id() {
             return Ok(());
         }
         if generations().any(|(leaf, generation)| ring.generation(leaf) < generation) {
             tracing::warn!(
-                "the key ring is older than an erasure in the archive: repeats the erasure. Destroy the copy of this key ring"
+                "the key ring is older than an erasure in the archive: repeats the erasure. \
+                 Destroy the copy of this key ring"
             );
-            self.next_key_ring(|record| add_erasures(record, generations())).await?;
+            self.next_key_ring(|record| add_erasures(record, generations()))
+                .await?;
             // That did not wait for slow nodes. If this one still had the old keys, it would open the values and store them again.
-            self.records.learn_rights(Instant::now() + REQUEST_TIMEOUT).await?;
+            self.records
+                .learn_rights(Instant::now() + REQUEST_TIMEOUT)
+                .await?;
         }
-        self.registry.inherit_cluster_keys(theirs, Instant::now() + REQUEST_TIMEOUT).await
+        self.registry
+            .inherit_cluster_keys(theirs, Instant::now() + REQUEST_TIMEOUT)
+            .await
     }
 
     /// Repeats those of these erasures that the catalog lacks.
     pub(crate) async fn repeat_erasures(&self, generations: &[(u64, u32)]) -> Result<(), Failure> {
-        self.records.learn_rights(Instant::now() + REQUEST_TIMEOUT).await?;
+        self.records
+            .learn_rights(Instant::now() + REQUEST_TIMEOUT)
+            .await?;
         let known = self.records.record::<StoredEncryption>()?.generations;
-        if generations.iter().any(|(leaf, generation)| known.get(leaf) < Some(generation)) {
-            tracing::warn!("the catalog has lost an erasure, and repeats it: copy the key ring again");
-            self.next_key_ring(|record| add_erasures(record, generations.iter().copied())).await?;
+        if generations
+            .iter()
+            .any(|(leaf, generation)| known.get(leaf) < Some(generation))
+        {
+            tracing::warn!(
+                "the catalog has lost an erasure, and repeats it: copy the key ring again"
+            );
+            self.next_key_ring(|record| add_erasures(record, generations.iter().copied()))
+                .await?;
         }
         Ok(())
     }
@@ -133,7 +172,9 @@ impl KeyRings {
         _: Instant,
     ) -> Result<RotateClusterKeysResponse, Failure> {
         self.key_ring()?;
-        Ok(RotateClusterKeysResponse { status: Some(self.next_key_ring(|_| ()).await?) })
+        Ok(RotateClusterKeysResponse {
+            status: Some(self.next_key_ring(|_| ()).await?),
+        })
     }
 
     /// Removes an abandoned key from the catalog, after an operator has destroyed it. Succeeds if it is not listed, so a retry is safe.
@@ -147,16 +188,24 @@ impl KeyRings {
     ) -> Result<ForgetClusterKeyResponse, Failure> {
         let id = &request.cluster_key_id;
         let forget = |record: &mut StoredEncryption| {
-            let is_abandoned = self.registry.abandoned_keys(record).iter().any(|key| key.cluster_key_id == *id);
+            let is_abandoned = self
+                .registry
+                .abandoned_keys(record)
+                .iter()
+                .any(|key| key.cluster_key_id == *id);
             match record.cluster_keys.remove(id) {
-                Some(StoredClusterKey { node_id, .. }) if !is_abandoned => Err(Failure::invalid_field(
-                    "cluster_key_id",
-                    format!("{id} belongs to node {node_id}, and is not abandoned"),
-                )),
+                Some(StoredClusterKey { node_id, .. }) if !is_abandoned => {
+                    Err(Failure::invalid_field(
+                        "cluster_key_id",
+                        format!("{id} belongs to node {node_id}, and is not abandoned"),
+                    ))
+                }
                 _ => Ok(()),
             }
         };
         let ((), index) = self.records.change_record(deadline, forget).await?;
-        Ok(ForgetClusterKeyResponse { status: Some(self.nodes.status_when(index, deadline, |_| true).await?) })
+        Ok(ForgetClusterKeyResponse {
+            status: Some(self.nodes.status_when(index, deadline, |_| true).await?),
+        })
     }
 }

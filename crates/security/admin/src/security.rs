@@ -58,13 +58,22 @@ impl Security {
         let registry = KeyRegistry::new(disk.clone(), cluster, &records);
         let peers = SecurityPeers::new(cluster, router, peers, &records, &state, &meter, &registry);
         let access = AccessControl::new(cluster, evaluators, &records, &peers);
-        let certificates = Certificates::new(config, cluster, evaluators, &records, &peers, &access, &state);
+        let certificates = Certificates::new(
+            config, cluster, evaluators, &records, &peers, &access, &state,
+        );
         let key_rings = KeyRings::new(evaluators, &records, &peers, &registry);
         let erasure = Erasure::new(cluster, router, evaluators, reader, &records, &key_rings);
         let usage = UsageReporter::new(cluster, evaluators, &peers);
         let keeper = config.encryption.clone().map(|(keys, path)| {
-            let file = RingFile::new(keys, disk.clone(), path, replication.node().incarnation.to_bytes());
-            KeyRingKeeper::new(file, cluster, evaluators, &records, &peers, &registry, &state)
+            let file = RingFile::new(
+                keys,
+                disk.clone(),
+                path,
+                replication.node().incarnation.to_bytes(),
+            );
+            KeyRingKeeper::new(
+                file, cluster, evaluators, &records, &peers, &registry, &state,
+            )
         });
         Security {
             config: config.clone(),

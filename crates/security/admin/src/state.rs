@@ -55,16 +55,26 @@ impl SecurityState {
 
     /// Records and logs why a credential is not current, or that it is again.
     pub(crate) fn set_problem(&self, credential: Credential, failure: Option<&Failure>) {
-        let problem = failure.map(|failure| failure.message.clone()).unwrap_or_default();
+        let problem = failure
+            .map(|failure| failure.message.clone())
+            .unwrap_or_default();
         if failure.is_some() {
-            tracing::warn!(problem, "the node's {} is not current", ["certificate", "key ring"][credential as usize]);
+            tracing::warn!(
+                problem,
+                "the node's {} is not current",
+                ["certificate", "key ring"][credential as usize]
+            );
         }
         self.problems.lock()[credential as usize] = problem;
     }
 
     /// Returns when a credential is checked next. A cluster that is being created should not wait for a whole period at each step.
     pub(crate) fn next_check(&self) -> Next {
-        if self.security_not_ready().is_some() { Next::After(FILE_CHECKS.period() / 10) } else { Next::Period }
+        if self.security_not_ready().is_some() {
+            Next::After(FILE_CHECKS.period() / 10)
+        } else {
+            Next::Period
+        }
     }
 
     pub(crate) fn note_key_ring_read(&self) {
@@ -77,7 +87,10 @@ impl SecurityState {
 
     /// Returns the key ring for another node. As long as this node cannot read its file, it does not know whether it has one.
     pub(crate) fn share_key_ring(&self) -> Result<Option<StoredKeyRing>, Failure> {
-        let (keys, has_read) = (self.evaluators.rights().keys(), self.has_read_key_ring.load(Ordering::Acquire));
+        let (keys, has_read) = (
+            self.evaluators.rights().keys(),
+            self.has_read_key_ring.load(Ordering::Acquire),
+        );
         match keys.held() {
             None if keys.encrypts() && !has_read => {
                 let text = format!(
@@ -108,33 +121,55 @@ impl SecurityState {
     /// Returns what keeps the node's certificate or key ring from being current; empty if nothing does.
     fn security_problem(&self) -> String {
         let problems = self.problems.lock();
-        problems.iter().filter(|problem| !problem.is_empty()).cloned().collect::<Vec<_>>().join("; ")
+        problems
+            .iter()
+            .filter(|problem| !problem.is_empty())
+            .cloned()
+            .collect::<Vec<_>>()
+            .join("; ")
     }
 
     /// Whether the node needs roles or a key ring, which the cluster cannot have before its feature level rises.
     pub fn awaits_finalization(&self) -> bool {
         (self.config.needs_tls || self.config.encryption.is_some())
             && self.cluster.has_read_catalog()
-            && self.cluster.check_feature_level(cirrus_proto::feature_level::LAYOUT).is_err()
+            && self
+                .cluster
+                .check_feature_level(cirrus_proto::feature_level::LAYOUT)
+                .is_err()
     }
 
     /// Like [`Self::security_problem`], but also with what only an operator can put right.
     fn security_warning(&self) -> String {
-        let both = [self.security_problem(), self.stored_ring.lock().warning.clone()];
-        both.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join("; ")
+        let both = [
+            self.security_problem(),
+            self.stored_ring.lock().warning.clone(),
+        ];
+        both.into_iter()
+            .filter(|text| !text.is_empty())
+            .collect::<Vec<_>>()
+            .join("; ")
     }
 
     /// Returns what the node lacks before it can serve clients.
     pub(crate) fn security_not_ready(&self) -> Option<String> {
         let rights = self.evaluators.rights();
         if self.awaits_finalization() {
-            return Some("TLS and encryption need a higher feature level: run `cirrus upgrade finalize`".to_owned());
+            return Some(
+                "TLS and encryption need a higher feature level: run `cirrus upgrade finalize`"
+                    .to_owned(),
+            );
         }
         if let Err(failure) = rights.keys().ring() {
             let problem = self.problems.lock()[Credential::KeyRing as usize].clone();
-            return Some(if problem.is_empty() { failure.message } else { format!("{}: {problem}", failure.message) });
+            return Some(if problem.is_empty() {
+                failure.message
+            } else {
+                format!("{}: {problem}", failure.message)
+            });
         }
-        (self.config.needs_tls && !rights.policy().is_enforced()).then(|| "waits for the cluster's roles".to_owned())
+        (self.config.needs_tls && !rights.policy().is_enforced())
+            .then(|| "waits for the cluster's roles".to_owned())
     }
 }
 

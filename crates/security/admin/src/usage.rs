@@ -30,18 +30,28 @@ impl UsageReporter {
         evaluators: &Arc<Evaluators>,
         nodes: &Arc<SecurityPeers>,
     ) -> Arc<Self> {
-        Arc::new(UsageReporter { cluster: cluster.clone(), evaluators: evaluators.clone(), nodes: nodes.clone() })
+        Arc::new(UsageReporter {
+            cluster: cluster.clone(),
+            evaluators: evaluators.clone(),
+            nodes: nodes.clone(),
+        })
     }
 
     /// Returns what one user takes, or the largest and the busiest ones.
     ///
     /// # Errors
     /// CHANGE_REFUSED at the first feature level.
-    pub async fn get_usage(&self, request: GetUsageRequest, deadline: Instant) -> Result<GetUsageResponse, Failure> {
+    pub async fn get_usage(
+        &self,
+        request: GetUsageRequest,
+        deadline: Instant,
+    ) -> Result<GetUsageResponse, Failure> {
         self.cluster.check_has_history()?;
         let (mut sums, mut response) = (BTreeMap::new(), GetUsageResponse::default());
-        for (node_id, answer) in
-            self.nodes.ask_security(Question::Usage(request.clone()), deadline - ANSWER_MARGIN).await
+        for (node_id, answer) in self
+            .nodes
+            .ask_security(Question::Usage(request.clone()), deadline - ANSWER_MARGIN)
+            .await
         {
             match answer {
                 Ok(answer) => answer.usage.iter().for_each(|usage| add(&mut sums, usage)),
@@ -50,10 +60,16 @@ impl UsageReporter {
         }
         response.users = top(sums.into_values().collect());
         if response.users.is_empty() && !request.user.is_empty() {
-            response.users.push(Usage { user: request.user, ..Usage::default() });
+            response.users.push(Usage {
+                user: request.user,
+                ..Usage::default()
+            });
         }
         let policy = self.evaluators.rights().policy();
-        response.users.iter_mut().for_each(|usage| usage.quota = policy.quota(&usage.user).cloned());
+        response
+            .users
+            .iter_mut()
+            .for_each(|usage| usage.quota = policy.quota(&usage.user).cloned());
         Ok(response)
     }
 }

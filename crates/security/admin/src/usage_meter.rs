@@ -41,14 +41,21 @@ pub(crate) fn top(mut users: Vec<Usage>) -> Vec<Usage> {
     let mut kept = Vec::new();
     for measure in measures {
         users.sort_by(|a, b| measure(b).total_cmp(&measure(a)));
-        let count = users.iter().take(TOP).take_while(|user| measure(user) > 0.0).count();
+        let count = users
+            .iter()
+            .take(TOP)
+            .take_while(|user| measure(user) > 0.0)
+            .count();
         kept.extend(users.drain(..count));
     }
     kept
 }
 
 pub(crate) fn add(sums: &mut BTreeMap<Bytes, Usage>, more: &Usage) {
-    let sum = sums.entry(more.user.clone()).or_insert_with(|| Usage { user: more.user.clone(), ..Usage::default() });
+    let sum = sums.entry(more.user.clone()).or_insert_with(|| Usage {
+        user: more.user.clone(),
+        ..Usage::default()
+    });
     sum.stored_bytes += more.stored_bytes;
     sum.requests_per_second += more.requests_per_second;
     sum.cpu_percent += more.cpu_percent;
@@ -64,7 +71,11 @@ pub(crate) struct UsageMeter {
 }
 
 impl UsageMeter {
-    pub(crate) fn new(router: &Arc<Router>, replication: &Arc<Replication>, evaluators: &Arc<Evaluators>) -> Arc<Self> {
+    pub(crate) fn new(
+        router: &Arc<Router>,
+        replication: &Arc<Replication>,
+        evaluators: &Arc<Evaluators>,
+    ) -> Arc<Self> {
         Arc::new(UsageMeter {
             router: router.clone(),
             replication: replication.clone(),
@@ -76,8 +87,14 @@ impl UsageMeter {
     async fn measure_shards(&self, is_asked: bool) -> Result<(), Failure> {
         let (mut measured, mut shards) = (self.measured.lock().await, self.replication.shards());
         shards.retain(|shard_id, shard| *shard_id != CATALOG_SHARD && shard.leads());
-        self.evaluators.stored().retain(|shard_id| shards.contains_key(&shard_id));
-        measured.retain(|shard_id, last| shards.get(shard_id).is_some_and(|shard| shard.term() == last.term));
+        self.evaluators
+            .stored()
+            .retain(|shard_id| shards.contains_key(&shard_id));
+        measured.retain(|shard_id, last| {
+            shards
+                .get(shard_id)
+                .is_some_and(|shard| shard.term() == last.term)
+        });
         let version = self.evaluators.rights().policy().stored().version;
         for (shard_id, shard) in shards {
             let is_recent = |last: &Measured| {
@@ -85,11 +102,20 @@ impl UsageMeter {
                 last.at.elapsed() < (last.took * PAUSE_FACTORS[soon]).max(PAUSES_MIN[soon])
             };
             if !measured.get(&shard_id).is_some_and(is_recent) {
-                let (evaluators, term, began) = (self.evaluators.clone(), shard.term(), Instant::now());
+                let (evaluators, term, began) =
+                    (self.evaluators.clone(), shard.term(), Instant::now());
                 threads::spawn_blocking(move || evaluators.stored().measure(&shard))
                     .await
                     .map_err(Failure::internal)??;
-                measured.insert(shard_id, Measured { term, version, at: Instant::now(), took: began.elapsed() });
+                measured.insert(
+                    shard_id,
+                    Measured {
+                        term,
+                        version,
+                        at: Instant::now(),
+                        took: began.elapsed(),
+                    },
+                );
             }
         }
         Ok(())
@@ -106,24 +132,30 @@ impl UsageMeter {
             .filter(|usage| is_wanted(&usage.user))
             .for_each(|usage| add(&mut sums, usage));
         let mut largest = std::collections::BinaryHeap::new();
-        self.evaluators.stored().visit(|shard_id, user, stored_bytes| {
-            // After a split, both shards have the data for a while.
-            if !is_wanted(user) || map.shard_of(&cirrus_proto::routing::key_of_user(user)) != shard_id {
-                return;
-            }
-            match sums.get_mut(user) {
-                Some(active) => active.stored_bytes = stored_bytes,
-                None => largest.push(std::cmp::Reverse((stored_bytes, user.clone()))),
-            }
-            if largest.len() > TOP {
-                largest.pop();
-            }
-        });
-        let idle = largest.into_iter().map(|std::cmp::Reverse((stored_bytes, user))| Usage {
-            user,
-            stored_bytes,
-            ..Usage::default()
-        });
+        self.evaluators
+            .stored()
+            .visit(|shard_id, user, stored_bytes| {
+                // After a split, both shards have the data for a while.
+                if !is_wanted(user)
+                    || map.shard_of(&cirrus_proto::routing::key_of_user(user)) != shard_id
+                {
+                    return;
+                }
+                match sums.get_mut(user) {
+                    Some(active) => active.stored_bytes = stored_bytes,
+                    None => largest.push(std::cmp::Reverse((stored_bytes, user.clone()))),
+                }
+                if largest.len() > TOP {
+                    largest.pop();
+                }
+            });
+        let idle = largest
+            .into_iter()
+            .map(|std::cmp::Reverse((stored_bytes, user))| Usage {
+                user,
+                stored_bytes,
+                ..Usage::default()
+            });
         Ok(top(sums.into_values().chain(idle).collect()))
     }
 }

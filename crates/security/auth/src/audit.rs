@@ -63,8 +63,17 @@ struct UserEvents {
 }
 
 impl Queue {
-    fn record(&mut self, level: AuditLevel, caller: &Caller, describe: impl FnOnce() -> AuditEvent) {
-        let user_max = if level == AuditLevel::Denials { USER_DENIALS_MAX } else { USER_EVENTS_MAX };
+    fn record(
+        &mut self,
+        level: AuditLevel,
+        caller: &Caller,
+        describe: impl FnOnce() -> AuditEvent,
+    ) {
+        let user_max = if level == AuditLevel::Denials {
+            USER_DENIALS_MAX
+        } else {
+            USER_EVENTS_MAX
+        };
         let account_max = USERS_PER_ACCOUNT * user_max;
         let key = (caller.kind, caller.name.clone(), caller.only_user.clone());
         let is_full = self.events.len() >= 2 * account_max;
@@ -77,15 +86,24 @@ impl Queue {
             self.events[flood].dropped += 1;
             return;
         }
-        let of_account = self.accounts.entry((caller.kind, caller.name.clone())).or_default();
+        let of_account = self
+            .accounts
+            .entry((caller.kind, caller.name.clone()))
+            .or_default();
         // A user's first event is recorded whatever the account's other users have done.
-        let event = if user.recorded == 0 || (!is_full && user.recorded < user_max && *of_account < account_max) {
+        let event = if user.recorded == 0
+            || (!is_full && user.recorded < user_max && *of_account < account_max)
+        {
             user.recorded += 1;
             *of_account += 1;
             describe()
         } else {
             user.flood = Some(self.events.len());
-            AuditEvent { at_ms: describe().at_ms, dropped: 1, ..AuditEvent::default() }
+            AuditEvent {
+                at_ms: describe().at_ms,
+                dropped: 1,
+                ..AuditEvent::default()
+            }
         };
         let (token_id, parents) = caller.token_ids.split_last().unwrap_or((&0, &[]));
         self.events.push(AuditEvent {
@@ -108,13 +126,20 @@ impl Drop for Listening {
     }
 }
 
-const LEVELS: [AuditLevel; 4] =
-    [AuditLevel::Administration, AuditLevel::Denials, AuditLevel::Writes, AuditLevel::Reads];
+const LEVELS: [AuditLevel; 4] = [
+    AuditLevel::Administration,
+    AuditLevel::Denials,
+    AuditLevel::Writes,
+    AuditLevel::Reads,
+];
 
 impl Audit {
     /// Creates a queue for a node that keeps decisions up to this level.
     pub fn new(kept: AuditLevel) -> Audit {
-        Audit { kept, ..Audit::default() }
+        Audit {
+            kept,
+            ..Audit::default()
+        }
     }
 
     /// Whether events of this level are written to the disk.
@@ -129,21 +154,37 @@ impl Audit {
     }
 
     /// Records a decision, if anybody wants it. `describe` returns the event without its caller.
-    pub fn record(&self, level: AuditLevel, caller: &Caller, describe: impl FnOnce() -> AuditEvent) {
+    pub fn record(
+        &self,
+        level: AuditLevel,
+        caller: &Caller,
+        describe: impl FnOnce() -> AuditEvent,
+    ) {
         if !self.keeps(level) && self.listeners.load(Ordering::Relaxed) == 0 {
             return;
         }
-        self.queues[level as usize].lock().record(level, caller, describe);
+        self.queues[level as usize]
+            .lock()
+            .record(level, caller, describe);
     }
 
     /// Empties the queue, and returns its events in the order of their times.
     pub fn take(&self, now_ms: u64) -> Vec<Queued> {
         let mut taken = Vec::new();
         for (level, queue) in LEVELS.into_iter().zip(&self.queues) {
-            let Queue { mut events, dropped, .. } = std::mem::take(&mut *queue.lock());
+            let Queue {
+                mut events,
+                dropped,
+                ..
+            } = std::mem::take(&mut *queue.lock());
             if dropped > 0 {
                 let allowed = level != AuditLevel::Denials;
-                events.push(AuditEvent { at_ms: now_ms, dropped, allowed, ..AuditEvent::default() });
+                events.push(AuditEvent {
+                    at_ms: now_ms,
+                    dropped,
+                    allowed,
+                    ..AuditEvent::default()
+                });
             }
             taken.extend(events.into_iter().map(|event| (level, event)));
         }

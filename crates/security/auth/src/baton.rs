@@ -16,10 +16,19 @@ impl BatonKeys {
     pub fn new(token_keys: [&[u8]; 2], scope: &[u8]) -> BatonKeys {
         let derive = |key| {
             // No encoded caller begins with a zero, so this is never the signature of a token.
-            let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &[b"\0baton", scope].concat());
+            let derived = hmac::sign(
+                &hmac::Key::new(hmac::HMAC_SHA256, key),
+                &[b"\0baton", scope].concat(),
+            );
             hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())
         };
-        BatonKeys(token_keys.into_iter().filter(|key| !key.is_empty()).map(derive).collect())
+        BatonKeys(
+            token_keys
+                .into_iter()
+                .filter(|key| !key.is_empty())
+                .map(derive)
+                .collect(),
+        )
     }
 
     /// Returns the baton for a state.
@@ -34,7 +43,9 @@ impl BatonKeys {
     pub fn verify(&self, baton: &str) -> Option<Vec<u8>> {
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(baton).ok()?;
         let (signed, signature) = bytes.split_last_chunk::<SIGNATURE_BYTES>()?;
-        self.0.iter().find(|key| hmac::verify(key, signed, signature).is_ok())?;
+        self.0
+            .iter()
+            .find(|key| hmac::verify(key, signed, signature).is_ok())?;
         Some(signed.split_last_chunk::<NONCE_BYTES>()?.0.to_vec())
     }
 }

@@ -31,24 +31,43 @@ fn refused(text: impl Into<String>) -> Failure {
 pub fn apply(before: &Policy, change: &Change, now_ms: u64) -> Result<StoredAccess, Failure> {
     let mut access = before.stored().clone();
     access.version = access.version.max(FIRST_EPOCH) + 1;
-    access.revoked_tokens.retain(|_, expired_by_ms| *expired_by_ms > now_ms);
+    access
+        .revoked_tokens
+        .retain(|_, expired_by_ms| *expired_by_ms > now_ms);
     match change {
         Change::SetRole(role) => drop(access.roles.insert(role.name.clone(), checked_role(role)?)),
         Change::DeleteRole(name) => delete_role(&mut access, name)?,
         Change::SetAccount(account) => set_account(&mut access, account)?,
-        Change::DeleteAccount(name) => drop(access.accounts.remove(name).ok_or_else(|| no_account(name))?),
+        Change::DeleteAccount(name) => drop(
+            access
+                .accounts
+                .remove(name)
+                .ok_or_else(|| no_account(name))?,
+        ),
         Change::RevokeAccount(name) => {
-            access.accounts.get_mut(name).ok_or_else(|| no_account(name))?.epoch = access.version
+            access
+                .accounts
+                .get_mut(name)
+                .ok_or_else(|| no_account(name))?
+                .epoch = access.version
         }
         // Twice the longest life leaves room for wrong clocks.
-        Change::RevokeToken(id) => drop(access.revoked_tokens.insert(*id, now_ms + 2 * token::TTL_MAX_MS)),
+        Change::RevokeToken(id) => drop(
+            access
+                .revoked_tokens
+                .insert(*id, now_ms + 2 * token::TTL_MAX_MS),
+        ),
         Change::SetLibrary(library) if !is_name(&library.library) => {
             return Err(Failure::invalid_field("library", "is no library's name"));
         }
-        Change::SetLibrary(library) if library.roles.is_empty() => drop(access.libraries.remove(&library.library)),
+        Change::SetLibrary(library) if library.roles.is_empty() => {
+            drop(access.libraries.remove(&library.library))
+        }
         Change::SetLibrary(library) => {
             check_roles(&access, &library.roles)?;
-            access.libraries.insert(library.library.clone(), library.clone());
+            access
+                .libraries
+                .insert(library.library.clone(), library.clone());
         }
         Change::SetQuota(quota) => set_quota(&mut access, quota)?,
     }
@@ -63,7 +82,8 @@ pub fn apply(before: &Policy, change: &Change, now_ms: u64) -> Result<StoredAcce
     }
     if before.is_enforced() && !Policy::new(access.clone())?.is_enforced() {
         return Err(refused(
-            "this would leave the cluster without an administrator, an account with the right \"access\"",
+            "this would leave the cluster without an administrator, an account with the right \
+             \"access\"",
         ));
     }
     Ok(access)
@@ -74,49 +94,91 @@ pub fn describe(change: &Change) -> String {
     match change {
         Change::SetRole(role) => format!("set role {}: {}", role.name, role.rules.join("; ")),
         Change::DeleteRole(name) => format!("delete role {name}"),
-        Change::SetAccount(SetAccount { name, roles, keep_roles, password }) => {
-            let roles = if *keep_roles { String::new() } else { format!(", roles [{}]", roles.join(",")) };
-            format!("set account {name}{roles}{}", if password.is_some() { ", password" } else { "" })
+        Change::SetAccount(SetAccount {
+            name,
+            roles,
+            keep_roles,
+            password,
+        }) => {
+            let roles = if *keep_roles {
+                String::new()
+            } else {
+                format!(", roles [{}]", roles.join(","))
+            };
+            format!(
+                "set account {name}{roles}{}",
+                if password.is_some() { ", password" } else { "" }
+            )
         }
         Change::DeleteAccount(name) => format!("delete account {name}"),
         Change::RevokeAccount(name) => format!("revoke account {name}"),
         Change::RevokeToken(id) => format!("revoke token {id:016x}"),
-        Change::SetLibrary(library) => format!("set library {}, roles [{}]", library.library, library.roles.join(",")),
+        Change::SetLibrary(library) => format!(
+            "set library {}, roles [{}]",
+            library.library,
+            library.roles.join(",")
+        ),
         Change::SetQuota(quota) => format!("set quota of {}", quota.user.escape_ascii()),
     }
 }
 
 /// Adds the account that a cluster with TLS begins with.
 pub fn add_first_administrator(access: &mut StoredAccess) {
-    let account = StoredAccount { roles: vec![ADMINISTRATOR.to_owned()], epoch: FIRST_EPOCH, ..Default::default() };
+    let account = StoredAccount {
+        roles: vec![ADMINISTRATOR.to_owned()],
+        epoch: FIRST_EPOCH,
+        ..Default::default()
+    };
     access.accounts.insert(ADMINISTRATOR.to_owned(), account);
     access.version += 1;
 }
 
 /// Adds what a backup has and the cluster lacks. What the cluster has stays, so that a restore locks nobody out.
 pub fn merge(access: &mut StoredAccess, restored: &StoredAccess) {
-    fn add<V: Clone>(own: &mut std::collections::BTreeMap<String, V>, more: &std::collections::BTreeMap<String, V>) {
-        more.iter().for_each(|(name, value)| _ = own.entry(name.clone()).or_insert_with(|| value.clone()));
+    fn add<V: Clone>(
+        own: &mut std::collections::BTreeMap<String, V>,
+        more: &std::collections::BTreeMap<String, V>,
+    ) {
+        more.iter()
+            .for_each(|(name, value)| _ = own.entry(name.clone()).or_insert_with(|| value.clone()));
     }
     access.version = access.version.max(restored.version) + 1;
     add(&mut access.roles, &restored.roles);
     add(&mut access.accounts, &restored.accounts);
     add(&mut access.libraries, &restored.libraries);
-    let own: std::collections::HashSet<_> = access.quotas.iter().map(|quota| quota.user.clone()).collect();
-    access.quotas.extend(restored.quotas.iter().filter(|quota| !own.contains(&quota.user)).cloned());
+    let own: std::collections::HashSet<_> = access
+        .quotas
+        .iter()
+        .map(|quota| quota.user.clone())
+        .collect();
+    access.quotas.extend(
+        restored
+            .quotas
+            .iter()
+            .filter(|quota| !own.contains(&quota.user))
+            .cloned(),
+    );
 }
 
 /// Returns the failure for a name that no account has.
 pub fn no_account(name: &str) -> Failure {
-    Failure::invalid_field("account", format!("there is no account {:?}", format!("{name:.64}")))
+    Failure::invalid_field(
+        "account",
+        format!("there is no account {:?}", format!("{name:.64}")),
+    )
 }
 
 fn check_name(field: &str, name: &str) -> Result<(), Failure> {
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte));
+    let is_plain = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte));
     if is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) {
         return Ok(());
     }
-    let problem = format!("must be 1 to {NAME_BYTES_MAX} letters, digits and -_.@, not {:?}", format!("{name:.80}"));
+    let problem = format!(
+        "must be 1 to {NAME_BYTES_MAX} letters, digits and -_.@, not {:?}",
+        format!("{name:.80}")
+    );
     Err(Failure::invalid_field(field, problem))
 }
 
@@ -126,7 +188,13 @@ fn is_built_in(name: &str) -> bool {
 
 fn check_own_role(name: &str) -> Result<(), Failure> {
     check_name("role", name)?;
-    if is_built_in(name) { Err(refused(format!("the role {name} is built in, and cannot be changed"))) } else { Ok(()) }
+    if is_built_in(name) {
+        Err(refused(format!(
+            "the role {name} is built in, and cannot be changed"
+        )))
+    } else {
+        Ok(())
+    }
 }
 
 fn checked_role(role: &Role) -> Result<Role, Failure> {
@@ -137,17 +205,35 @@ fn checked_role(role: &Role) -> Result<Role, Failure> {
             format!("{} rules, above the limit of {RULES_MAX}", role.rules.len()),
         ));
     }
-    let rules = role.rules.iter().map(|rule| Rule::parse(rule).map(|rule| rule.text)).collect::<Result<_, _>>();
-    Ok(Role { name: role.name.clone(), rules: rules.map_err(|problem| Failure::invalid_field("rules", problem))? })
+    let rules = role
+        .rules
+        .iter()
+        .map(|rule| Rule::parse(rule).map(|rule| rule.text))
+        .collect::<Result<_, _>>();
+    Ok(Role {
+        name: role.name.clone(),
+        rules: rules.map_err(|problem| Failure::invalid_field("rules", problem))?,
+    })
 }
 
 fn delete_role(access: &mut StoredAccess, name: &String) -> Result<(), Failure> {
     check_own_role(name)?;
     check_roles(access, std::slice::from_ref(name))?;
-    let accounts = access.accounts.iter().map(|(holder, account)| ("account", holder, &account.roles));
-    let libraries = access.libraries.iter().map(|(holder, library)| ("library", holder, &library.roles));
-    if let Some((kind, holder, _)) = accounts.chain(libraries).find(|(.., roles)| roles.contains(name)) {
-        return Err(refused(format!("the {kind} {holder} still has the role {name}")));
+    let accounts = access
+        .accounts
+        .iter()
+        .map(|(holder, account)| ("account", holder, &account.roles));
+    let libraries = access
+        .libraries
+        .iter()
+        .map(|(holder, library)| ("library", holder, &library.roles));
+    if let Some((kind, holder, _)) = accounts
+        .chain(libraries)
+        .find(|(.., roles)| roles.contains(name))
+    {
+        return Err(refused(format!(
+            "the {kind} {holder} still has the role {name}"
+        )));
     }
     access.roles.remove(name);
     Ok(())
@@ -155,10 +241,19 @@ fn delete_role(access: &mut StoredAccess, name: &String) -> Result<(), Failure> 
 
 fn check_roles(access: &StoredAccess, roles: &[String]) -> Result<(), Failure> {
     if roles.len() > ROLES_MAX {
-        return Err(Failure::invalid_field("roles", format!("{} roles, above the limit of {ROLES_MAX}", roles.len())));
+        return Err(Failure::invalid_field(
+            "roles",
+            format!("{} roles, above the limit of {ROLES_MAX}", roles.len()),
+        ));
     }
-    match roles.iter().find(|role| !is_built_in(role) && !access.roles.contains_key(*role)) {
-        Some(role) => Err(Failure::invalid_field("roles", format!("there is no role {:?}", format!("{role:.64}")))),
+    match roles
+        .iter()
+        .find(|role| !is_built_in(role) && !access.roles.contains_key(*role))
+    {
+        Some(role) => Err(Failure::invalid_field(
+            "roles",
+            format!("there is no role {:?}", format!("{role:.64}")),
+        )),
         None => Ok(()),
     }
 }
@@ -167,7 +262,13 @@ fn set_account(access: &mut StoredAccess, wanted: &SetAccount) -> Result<(), Fai
     check_name("account", &wanted.name)?;
     check_roles(access, &wanted.roles)?;
     let epoch = access.version;
-    let account = access.accounts.entry(wanted.name.clone()).or_insert(StoredAccount { epoch, ..Default::default() });
+    let account = access
+        .accounts
+        .entry(wanted.name.clone())
+        .or_insert(StoredAccount {
+            epoch,
+            ..Default::default()
+        });
     if !wanted.keep_roles {
         account.roles.clone_from(&wanted.roles);
     }
@@ -179,10 +280,20 @@ fn set_account(access: &mut StoredAccess, wanted: &SetAccount) -> Result<(), Fai
 
 fn set_quota(access: &mut StoredAccess, quota: &Quota) -> Result<(), Failure> {
     if quota.user.len() > USER_BYTES_MAX {
-        return Err(Failure::too_large(Reason::InvalidField, "user", quota.user.len(), USER_BYTES_MAX));
+        return Err(Failure::too_large(
+            Reason::InvalidField,
+            "user",
+            quota.user.len(),
+            USER_BYTES_MAX,
+        ));
     }
     access.quotas.retain(|other| other.user != quota.user);
-    if *quota != (Quota { user: quota.user.clone(), ..Quota::default() }) {
+    if *quota
+        != (Quota {
+            user: quota.user.clone(),
+            ..Quota::default()
+        })
+    {
         access.quotas.push(quota.clone());
     }
     Ok(())

@@ -38,14 +38,27 @@ impl PublicKeys {
     /// # Errors
     /// If there is no usable key.
     pub fn parse(json: &[u8]) -> Result<PublicKeys, String> {
-        let set: Value = serde_json::from_slice(json).map_err(|error| format!("no JSON: {error}"))?;
+        let set: Value =
+            serde_json::from_slice(json).map_err(|error| format!("no JSON: {error}"))?;
         let usable = |key: &Value| {
             let key: Jwk = serde_json::from_value(key.clone()).ok()?;
             let is_public = !matches!(key.algorithm, AlgorithmParameters::OctetKey(_));
-            Some((key.common.key_id.clone(), DecodingKey::from_jwk(&key).ok().filter(|_| is_public)?))
+            Some((
+                key.common.key_id.clone(),
+                DecodingKey::from_jwk(&key).ok().filter(|_| is_public)?,
+            ))
         };
-        let keys: Vec<_> = set["keys"].as_array().into_iter().flatten().filter_map(usable).collect();
-        if keys.is_empty() { Err("no RSA, ECDSA or EdDSA key in \"keys\"".to_owned()) } else { Ok(PublicKeys(keys)) }
+        let keys: Vec<_> = set["keys"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(usable)
+            .collect();
+        if keys.is_empty() {
+            Err("no RSA, ECDSA or EdDSA key in \"keys\"".to_owned())
+        } else {
+            Ok(PublicKeys(keys))
+        }
     }
 }
 
@@ -55,7 +68,9 @@ impl Provider {
     /// # Errors
     /// UNAUTHENTICATED.
     pub fn verify(&self, keys: &PublicKeys, jwt: &str, now_ms: u64) -> Result<Caller, Failure> {
-        let refused = |problem: &dyn std::fmt::Display| unauthenticated(format!("the JWT is refused: {problem}"));
+        let refused = |problem: &dyn std::fmt::Display| {
+            unauthenticated(format!("the JWT is refused: {problem}"))
+        };
         let header = decode_header(jwt).map_err(|_| refused(&"its header is unreadable"))?;
         // The library refuses an algorithm that does not belong to the key's kind.
         let mut validation = Validation::new(header.alg);
@@ -64,26 +79,53 @@ impl Provider {
         validation.set_required_spec_claims(&["iss", "aud", "exp"]);
         validation.validate_exp = false;
         let mut verified = Err(refused(&"the provider has no key with its id"));
-        for (_, key) in keys.0.iter().filter(|(id, _)| header.kid.is_none() || *id == header.kid) {
-            verified = verified.or_else(|_| decode::<Value>(jwt, key, &validation).map_err(|error| refused(&error)));
+        for (_, key) in keys
+            .0
+            .iter()
+            .filter(|(id, _)| header.kid.is_none() || *id == header.kid)
+        {
+            verified = verified.or_else(|_| {
+                decode::<Value>(jwt, key, &validation).map_err(|error| refused(&error))
+            });
         }
         let claims = verified?.claims;
-        let time_ms = |name: &str| claims[name].as_f64().map(|seconds| (seconds * 1000.0) as u64);
+        let time_ms = |name: &str| {
+            claims[name]
+                .as_f64()
+                .map(|seconds| (seconds * 1000.0) as u64)
+        };
         if time_ms("nbf").is_some_and(|from_ms| from_ms > now_ms + AHEAD_MAX_MS) {
             return Err(refused(&"it is not valid yet"));
         }
-        let name = claims[&self.name_claim].as_str().filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
-        let name =
-            name.ok_or_else(|| refused(&format!("{:?} must have 1 to {NAME_BYTES_MAX} bytes", self.name_claim)))?;
+        let name = claims[&self.name_claim]
+            .as_str()
+            .filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
+        let name = name.ok_or_else(|| {
+            refused(&format!(
+                "{:?} must have 1 to {NAME_BYTES_MAX} bytes",
+                self.name_claim
+            ))
+        })?;
         let mut roles = self.roles.clone();
-        match claims.get(&self.roles_claim).filter(|_| !self.roles_claim.is_empty()) {
-            Some(Value::Array(stated)) => roles.extend(stated.iter().filter_map(Value::as_str).map(str::to_owned)),
-            Some(Value::String(stated)) => roles.extend(stated.split_whitespace().map(str::to_owned)),
+        match claims
+            .get(&self.roles_claim)
+            .filter(|_| !self.roles_claim.is_empty())
+        {
+            Some(Value::Array(stated)) => {
+                roles.extend(stated.iter().filter_map(Value::as_str).map(str::to_owned))
+            }
+            Some(Value::String(stated)) => {
+                roles.extend(stated.split_whitespace().map(str::to_owned))
+            }
             _ => {}
         }
         // Dropping some roles could drop one that denies.
         if roles.len() > 4 * ROLES_MAX {
-            return Err(refused(&format!("{} roles, above the limit of {}", roles.len(), 4 * ROLES_MAX)));
+            return Err(refused(&format!(
+                "{} roles, above the limit of {}",
+                roles.len(),
+                4 * ROLES_MAX
+            )));
         }
         // 0 would mean that the caller never expires.
         let expires_at_ms = time_ms("exp").unwrap_or_default().max(1);

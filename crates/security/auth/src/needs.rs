@@ -46,11 +46,19 @@ fn of_right(right: Right<'_>, check: Check<'_>) -> Result<(), Failure> {
         Right::ListDatabases(dbname) => check(Action::Read, Resource::Databases(dbname)),
         Right::QueryDatabase(named) => of_sql_query(database(named)?, check),
         Right::QueryDatabases(dbname) => of_sql_query(Resource::Databases(dbname), check),
-        Right::SendSql { database: named, statements, are_scripts } => {
+        Right::SendSql {
+            database: named,
+            statements,
+            are_scripts,
+        } => {
             let resource = database(named)?;
             check(Action::Sql, resource)?;
 
-            let is_ddl = if are_scripts { script_may_change_schema } else { may_change_schema };
+            let is_ddl = if are_scripts {
+                script_may_change_schema
+            } else {
+                may_change_schema
+            };
             if statements.iter().any(|statement| is_ddl(&statement.sql)) {
                 check(Action::Ddl, resource)?;
             }
@@ -65,10 +73,22 @@ fn of_right(right: Right<'_>, check: Check<'_>) -> Result<(), Failure> {
 fn of_call(call: &CallRequest, read_only: bool, check: Check<'_>) -> Result<(), Failure> {
     // These show what the procedure reads and writes, or bring back code that was replaced for a reason.
     if call.dry_run || call.trace || call.procedure.contains('@') {
-        check(Action::Upload, Resource::Request("a dry run, a trace, or a call to a chosen version"))?;
+        check(
+            Action::Upload,
+            Resource::Request("a dry run, a trace, or a call to a chosen version"),
+        )?;
     }
     let mut keys = [&call.key].into_iter().chain(&call.more_keys);
-    keys.try_for_each(|key| check(Action::Call, Resource::Call { procedure: &call.procedure, key, read_only }))
+    keys.try_for_each(|key| {
+        check(
+            Action::Call,
+            Resource::Call {
+                procedure: &call.procedure,
+                key,
+                read_only,
+            },
+        )
+    })
 }
 
 /// Returns a request's database as a resource.
@@ -76,7 +96,8 @@ fn of_call(call: &CallRequest, read_only: bool, check: Check<'_>) -> Result<(), 
 /// # Errors
 /// INVALID_FIELD if the request names none.
 pub fn database(database: Option<&SqlDatabase>) -> Result<Resource<'_>, Failure> {
-    cirrus_kv::named_database(database).map(|database| Resource::Database(&database.user, &database.dbname))
+    cirrus_kv::named_database(database)
+        .map(|database| Resource::Database(&database.user, &database.dbname))
 }
 
 /// Returns the longest prefix that all keys with `start <= key < end` have. An empty `end` stands for no end.
@@ -85,7 +106,9 @@ pub fn common_prefix<'k>(start: &'k [u8], end: &[u8]) -> &'k [u8] {
     let (rest, end) = (&start[shared..], &end[shared..]);
     let highest = |bytes: &[u8]| bytes.iter().take_while(|byte| **byte == u8::MAX).count();
     match (rest, end) {
-        ([last, after @ ..], [next]) if last.checked_add(1) == Some(*next) => &start[..shared + 1 + highest(after)],
+        ([last, after @ ..], [next]) if last.checked_add(1) == Some(*next) => {
+            &start[..shared + 1 + highest(after)]
+        }
         (_, []) if shared == 0 => &start[..highest(start)],
         _ => &start[..shared],
     }

@@ -17,8 +17,10 @@ pub const ADMINISTRATOR: &str = "admin";
 /// The role of a library that has no others.
 const PROCEDURE: &str = "procedure";
 /// The roles that every cluster has.
-pub(crate) const BUILT_IN: [(&str, &str); 2] =
-    [(ADMINISTRATOR, "allow all"), (PROCEDURE, "allow read,write user=$call")];
+pub(crate) const BUILT_IN: [(&str, &str); 2] = [
+    (ADMINISTRATOR, "allow all"),
+    (PROCEDURE, "allow read,write user=$call"),
+];
 
 /// Whether something is allowed, and why.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +35,11 @@ pub struct Decision<'p> {
 
 impl Decision<'_> {
     const fn because(allowed: bool, reason: &'static str) -> Self {
-        Decision { allowed, role: "", rule: reason }
+        Decision {
+            allowed,
+            role: "",
+            rule: reason,
+        }
     }
 
     /// Returns the failure for a caller who was denied something.
@@ -44,15 +50,22 @@ impl Decision<'_> {
             _ if action.is_administration() => format!("lacks the right \"{}\" for", action.name()),
             _ => format!("may not {}", action.name()),
         };
-        Failure::new(Reason::PermissionDenied, format!("{who} {what} {resource}: {self}"))
-            .with("action", action.name())
-            .with("rule", self)
+        Failure::new(
+            Reason::PermissionDenied,
+            format!("{who} {what} {resource}: {self}"),
+        )
+        .with("action", action.name())
+        .with("rule", self)
     }
 }
 
 impl fmt::Display for Decision<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.role.is_empty() { f.write_str(self.rule) } else { write!(f, "role {}: {}", self.role, self.rule) }
+        if self.role.is_empty() {
+            f.write_str(self.rule)
+        } else {
+            write!(f, "role {}: {}", self.role, self.rule)
+        }
     }
 }
 
@@ -80,15 +93,39 @@ impl Policy {
     pub fn new(stored: StoredAccess) -> Result<Policy, Failure> {
         let mut roles = HashMap::new();
         for Role { name, rules } in all_roles(&stored) {
-            let rules = rules.iter().map(|rule| Rule::parse(rule)).collect::<Result<_, _>>();
+            let rules = rules
+                .iter()
+                .map(|rule| Rule::parse(rule))
+                .collect::<Result<_, _>>();
             roles.insert(name, rules.map_err(Failure::internal)?);
         }
-        let quotas = stored.quotas.iter().map(|quota| (quota.user.clone(), quota.clone())).collect();
+        let quotas = stored
+            .quotas
+            .iter()
+            .map(|quota| (quota.user.clone(), quota.clone()))
+            .collect();
         let has_byte_quotas = stored.quotas.iter().any(|quota| quota.stored_bytes > 0);
-        let mut policy = Policy { stored, roles, quotas, is_enforced: false, has_byte_quotas };
-        let variables = Variables { own: None, of_call: &[] };
+        let mut policy = Policy {
+            stored,
+            roles,
+            quotas,
+            is_enforced: false,
+            has_byte_quotas,
+        };
+        let variables = Variables {
+            own: None,
+            of_call: &[],
+        };
         policy.is_enforced = policy.stored.accounts.values().any(|account| {
-            policy.by_roles(&account.roles, &[], Action::Access, &Resource::Request(""), variables).allowed
+            policy
+                .by_roles(
+                    &account.roles,
+                    &[],
+                    Action::Access,
+                    &Resource::Request(""),
+                    variables,
+                )
+                .allowed
         });
         Ok(policy)
     }
@@ -110,7 +147,12 @@ impl Policy {
 
     /// Returns the feature level from which all nodes can read these rules. An older node would refuse every request.
     pub fn feature_level(&self) -> u32 {
-        self.roles.values().flatten().map(|rule| rule.feature_level).max().unwrap_or(feature_level::FIRST)
+        self.roles
+            .values()
+            .flatten()
+            .map(|rule| rule.feature_level)
+            .max()
+            .unwrap_or(feature_level::FIRST)
     }
 
     /// Returns the quota that applies to a user.
@@ -132,38 +174,58 @@ impl Policy {
     ///
     /// # Errors
     /// UNAUTHENTICATED; NOT_READY if the credentials were issued under a later policy than this one.
-    pub fn check_caller(&self, caller: &Caller, now_ms: impl FnOnce() -> u64) -> Result<(), Failure> {
+    pub fn check_caller(
+        &self,
+        caller: &Caller,
+        now_ms: impl FnOnce() -> u64,
+    ) -> Result<(), Failure> {
         if !self.is_enforced {
             return Ok(());
         }
-        let refused = |problem: String| Err(unauthenticated(format!("{}: {problem}", caller.label())));
+        let refused =
+            |problem: String| Err(unauthenticated(format!("{}: {problem}", caller.label())));
         if caller.expires_at_ms != 0 && caller.expires_at_ms <= now_ms() {
-            return refused(format!("the credentials expired at {}", time(caller.expires_at_ms)));
+            return refused(format!(
+                "the credentials expired at {}",
+                time(caller.expires_at_ms)
+            ));
         }
-        if caller.token_ids.iter().any(|id| self.stored.revoked_tokens.contains_key(id)) {
+        if caller
+            .token_ids
+            .iter()
+            .any(|id| self.stored.revoked_tokens.contains_key(id))
+        {
             return refused("the token was revoked".to_owned());
         }
-        if !caller.token_ids.is_empty() && caller.token_key_number < self.stored.oldest_token_key_number {
+        if !caller.token_ids.is_empty()
+            && caller.token_key_number < self.stored.oldest_token_key_number
+        {
             return refused("the token is from before a rotation of the authority".to_owned());
         }
         let differs = |stated: u64, stored: u64| stated != 0 && stated != stored;
         match (caller.kind(), self.account(&caller.name)) {
             (CallerKind::Unspecified, _) => Err(unauthenticated(
-                "this cluster needs a certificate, a token or a password. For `cirrus`, set CIRRUS_CREDENTIALS or CIRRUS_TOKEN",
+                "this cluster needs a certificate, a token or a password. For `cirrus`, set \
+                 CIRRUS_CREDENTIALS or CIRRUS_TOKEN",
             )),
             // An epoch is a version of the policy. A client would not retry a refusal, although this node only lags.
             (CallerKind::Account, account)
-                if caller.epoch > self.stored.version && account.is_none_or(|known| known.epoch != caller.epoch) =>
+                if caller.epoch > self.stored.version
+                    && account.is_none_or(|known| known.epoch != caller.epoch) =>
             {
-                let text =
-                    format!("{}: the credentials are newer than this node's copy of the catalog", caller.label());
+                let text = format!(
+                    "{}: the credentials are newer than this node's copy of the catalog",
+                    caller.label()
+                );
                 Err(Failure::new(Reason::NotReady, text).retry_after(Duration::from_millis(100)))
             }
             (CallerKind::Account, None) => refused("there is no such account".to_owned()),
             (CallerKind::Account, Some(account)) if differs(caller.epoch, account.epoch) => {
                 refused("the credentials were revoked".to_owned())
             }
-            (CallerKind::Account, Some(account)) if differs(caller.password_epoch, account.password_epoch) => {
+            (CallerKind::Account, Some(account))
+                if differs(caller.password_epoch, account.password_epoch) =>
+            {
                 refused("the password has changed".to_owned())
             }
             _ => Ok(()),
@@ -173,14 +235,21 @@ impl Policy {
     /// Returns a caller's roles.
     pub fn roles_of<'a>(&'a self, caller: &'a Caller) -> &'a [String] {
         match caller.kind() {
-            CallerKind::Account => self.account(&caller.name).map_or(&[], |account| &account.roles),
+            CallerKind::Account => self
+                .account(&caller.name)
+                .map_or(&[], |account| &account.roles),
             CallerKind::Jwt => &caller.roles,
             CallerKind::Unspecified | CallerKind::Node => &[],
         }
     }
 
     /// Decides for a caller that [`Policy::check_caller`] has accepted.
-    pub fn decide<'p>(&'p self, caller: &'p Caller, action: Action, resource: &Resource<'_>) -> Decision<'p> {
+    pub fn decide<'p>(
+        &'p self,
+        caller: &'p Caller,
+        action: Action,
+        resource: &Resource<'_>,
+    ) -> Decision<'p> {
         if let Some(script) = stored_code(action, resource) {
             let decision = self.decide(caller, Action::Call, &script);
             if !decision.allowed {
@@ -191,24 +260,45 @@ impl Policy {
         // What SQL or a script writes is decided separately.
         let only_reads = action == Action::Read
             || action.is_implied()
-            || matches!(resource, Resource::Call { read_only: true, .. } | Resource::Script(_));
+            || matches!(
+                resource,
+                Resource::Call {
+                    read_only: true,
+                    ..
+                } | Resource::Script(_)
+            );
         match () {
-            () if !self.is_enforced => {
-                Decision::because(true, "the cluster has no administrator, and checks no rights")
+            () if !self.is_enforced => Decision::because(
+                true,
+                "the cluster has no administrator, and checks no rights",
+            ),
+            () if caller.kind() == CallerKind::Node => {
+                Decision::because(true, "a node may do everything")
             }
-            () if caller.kind() == CallerKind::Node => Decision::because(true, "a node may do everything"),
-            () if caller.read_only && !only_reads => Decision::because(false, "the token may only read"),
+            () if caller.read_only && !only_reads => {
+                Decision::because(false, "the token may only read")
+            }
             () if !caller.only_user.is_empty() && resource.user() != Some(&caller.only_user) => {
                 Decision::because(false, "the token reaches only one user's data")
             }
             () => {
-                let variables = Variables { own: Some(&caller.name), of_call: &[] };
-                let decision = self.by_roles(self.roles_of(caller), &caller.only_roles, action, resource, variables);
+                let variables = Variables {
+                    own: Some(&caller.name),
+                    of_call: &[],
+                };
+                let decision = self.by_roles(
+                    self.roles_of(caller),
+                    &caller.only_roles,
+                    action,
+                    resource,
+                    variables,
+                );
                 match resource {
                     _ if !decision.role.is_empty() => decision,
-                    _ if action.is_implied() => {
-                        Decision::because(true, "it comes with read and write, and no rule denies it")
-                    }
+                    _ if action.is_implied() => Decision::because(
+                        true,
+                        "it comes with read and write, and no rule denies it",
+                    ),
                     Resource::Script(_) => self.decide_script_without_rule(caller),
                     _ => decision,
                 }
@@ -220,10 +310,17 @@ impl Policy {
     fn decide_script_without_rule(&self, caller: &Caller) -> Decision<'static> {
         let has_role = |roles: &[String]| roles.iter().any(|role| role == ADMINISTRATOR);
         let keeps_role = caller.only_roles.is_empty() || has_role(&caller.only_roles);
-        if has_role(self.roles_of(caller)) && keeps_role && caller.only_user.is_empty() && !caller.read_only {
+        if has_role(self.roles_of(caller))
+            && keeps_role
+            && caller.only_user.is_empty()
+            && !caller.read_only
+        {
             return Decision::because(true, "the role admin may run scripts");
         }
-        Decision::because(false, "scripts need the rule \"allow call procedure=redis.eval\"")
+        Decision::because(
+            false,
+            "scripts need the rule \"allow call procedure=redis.eval\"",
+        )
     }
 
     /// Decides for a running procedure. `users` are those of the call's keys. `is_reached` says whether the function's declaration
@@ -235,16 +332,31 @@ impl Policy {
         action: Action,
         resource: &Resource<'_>,
     ) -> Decision<'_> {
-        static DEFAULT: std::sync::LazyLock<[String; 1]> = std::sync::LazyLock::new(|| [PROCEDURE.to_owned()]);
+        static DEFAULT: std::sync::LazyLock<[String; 1]> =
+            std::sync::LazyLock::new(|| [PROCEDURE.to_owned()]);
         if stored_code(action, resource).is_some() {
             return Decision::because(false, "a procedure may not change Redis's functions");
         }
         if !is_reached && !resource.user().is_some_and(|user| users.contains(&user)) {
-            let reason = "a call reaches only the users of its keys, unless the function declares \"@reach cluster\"";
+            let reason = "a call reaches only the users of its keys, unless the function declares \
+                          \"@reach cluster\"";
             return Decision::because(false, reason);
         }
-        let roles = self.stored.libraries.get(library).map_or(&DEFAULT[..], |library| &library.roles);
-        self.by_roles(roles, &[], action, resource, Variables { own: None, of_call: users })
+        let roles = self
+            .stored
+            .libraries
+            .get(library)
+            .map_or(&DEFAULT[..], |library| &library.roles);
+        self.by_roles(
+            roles,
+            &[],
+            action,
+            resource,
+            Variables {
+                own: None,
+                of_call: users,
+            },
+        )
     }
 
     /// Whether an administrator has chosen a library's roles.
@@ -255,18 +367,41 @@ impl Policy {
     /// Decides whether a running procedure may have a handler called, by a timer or a message. `users` are those of the call's keys.
     ///
     /// The library's own functions need no rule for these users. Anything else would reach further than the call itself does.
-    pub fn decide_for_handler(&self, library: &str, users: &[&[u8]], procedure: &str, key: &[u8]) -> Decision<'_> {
-        let (resource, variables) =
-            (Resource::Call { procedure, key, read_only: false }, Variables { own: None, of_call: users });
-        let roles = self.stored.libraries.get(library).map_or(&[][..], |library| &library.roles);
-        let is_own =
-            procedure.split('.').next() == Some(library) && resource.user().is_some_and(|user| users.contains(&user));
+    pub fn decide_for_handler(
+        &self,
+        library: &str,
+        users: &[&[u8]],
+        procedure: &str,
+        key: &[u8],
+    ) -> Decision<'_> {
+        let (resource, variables) = (
+            Resource::Call {
+                procedure,
+                key,
+                read_only: false,
+            },
+            Variables {
+                own: None,
+                of_call: users,
+            },
+        );
+        let roles = self
+            .stored
+            .libraries
+            .get(library)
+            .map_or(&[][..], |library| &library.roles);
+        let is_own = procedure.split('.').next() == Some(library)
+            && resource.user().is_some_and(|user| users.contains(&user));
         match self.by_roles(roles, &[], Action::Call, &resource, variables) {
             decision if !decision.role.is_empty() => decision,
-            _ if is_own => Decision::because(true, "the handler is the library's own, for a user of the call"),
-            _ => {
-                Decision::because(false, "for another user or library, it needs a role with \"allow call procedure=…\"")
-            }
+            _ if is_own => Decision::because(
+                true,
+                "the handler is the library's own, for a user of the call",
+            ),
+            _ => Decision::because(
+                false,
+                "for another user or library, it needs a role with \"allow call procedure=…\"",
+            ),
         }
     }
 
@@ -281,9 +416,14 @@ impl Policy {
         let mut decision = Decision::because(false, "no rule allows it");
         for role in roles {
             for rule in self.roles.get(role).into_iter().flatten() {
-                let counts = rule.denies || !decision.allowed && (only_roles.is_empty() || only_roles.contains(role));
+                let counts = rule.denies
+                    || !decision.allowed && (only_roles.is_empty() || only_roles.contains(role));
                 if counts && rule.applies(action, resource, variables) {
-                    decision = Decision { allowed: !rule.denies, role, rule: &rule.text };
+                    decision = Decision {
+                        allowed: !rule.denies,
+                        role,
+                        rule: &rule.text,
+                    };
                     if rule.denies {
                         return decision;
                     }
@@ -297,12 +437,17 @@ impl Policy {
 /// Whoever writes the key with Redis's functions chooses the code that others run, and so needs the right to send scripts.
 fn stored_code<'a>(action: Action, resource: &Resource<'a>) -> Option<Resource<'a>> {
     match (action, resource) {
-        (Action::Write, Resource::Key(key)) if key.starts_with(FUNCTIONS_PREFIX) => Some(Resource::Script(key)),
+        (Action::Write, Resource::Key(key)) if key.starts_with(FUNCTIONS_PREFIX) => {
+            Some(Resource::Script(key))
+        }
         _ => None,
     }
 }
 
 fn all_roles(stored: &StoredAccess) -> impl Iterator<Item = Role> {
-    let built_in = BUILT_IN.map(|(name, rule)| Role { name: name.to_owned(), rules: vec![rule.to_owned()] });
+    let built_in = BUILT_IN.map(|(name, rule)| Role {
+        name: name.to_owned(),
+        rules: vec![rule.to_owned()],
+    });
     built_in.into_iter().chain(stored.roles.values().cloned())
 }

@@ -67,9 +67,17 @@ impl Action {
     /// # Errors
     /// The message lists all names.
     pub fn parse(name: &str) -> Result<Action, String> {
-        ACTIONS.iter().find(|(known, _)| *known == name).map(|(_, action)| *action).ok_or_else(|| {
-            format!("{:?} is no action; there are {}", format!("{name:.40}"), ACTIONS.map(|(name, _)| name).join(", "))
-        })
+        ACTIONS
+            .iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, action)| *action)
+            .ok_or_else(|| {
+                format!(
+                    "{:?} is no action; there are {}",
+                    format!("{name:.40}"),
+                    ACTIONS.map(|(name, _)| name).join(", ")
+                )
+            })
     }
 
     /// Returns the name that rules use.
@@ -123,12 +131,21 @@ pub enum Resource<'a> {
 impl fmt::Display for Resource<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown = |bytes: &[u8]| {
-            let more = if bytes.len() > SHOWN_BYTES_MAX { "…" } else { "" };
-            format!("{}{more}", bytes[..bytes.len().min(SHOWN_BYTES_MAX)].escape_ascii())
+            let more = if bytes.len() > SHOWN_BYTES_MAX {
+                "…"
+            } else {
+                ""
+            };
+            format!(
+                "{}{more}",
+                bytes[..bytes.len().min(SHOWN_BYTES_MAX)].escape_ascii()
+            )
         };
         // The hash tag of a long key may be in the part that is cut off.
         let shown_key = |key: &[u8]| match routing_key(key) {
-            user if key.len() > SHOWN_BYTES_MAX && user != key => format!("{} of user {}", shown(key), shown(user)),
+            user if key.len() > SHOWN_BYTES_MAX && user != key => {
+                format!("{} of user {}", shown(key), shown(user))
+            }
             _ => shown(key),
         };
         match self {
@@ -136,10 +153,19 @@ impl fmt::Display for Resource<'_> {
             Resource::Prefix([]) => f.write_str("all keys"),
             Resource::Prefix(prefix) => write!(f, "prefix {}", shown_key(prefix)),
             Resource::User(user) => write!(f, "user {}", shown(user)),
-            Resource::Database(user, dbname) => write!(f, "database {}/{}", shown(user), shown(dbname.as_bytes())),
-            Resource::Databases(dbname) => write!(f, "databases */{}", shown(dbname.unwrap_or("*").as_bytes())),
+            Resource::Database(user, dbname) => {
+                write!(f, "database {}/{}", shown(user), shown(dbname.as_bytes()))
+            }
+            Resource::Databases(dbname) => {
+                write!(f, "databases */{}", shown(dbname.unwrap_or("*").as_bytes()))
+            }
             Resource::Call { procedure, key, .. } => {
-                write!(f, "{} with key {}", shown(procedure.as_bytes()), shown_key(key))
+                write!(
+                    f,
+                    "{} with key {}",
+                    shown(procedure.as_bytes()),
+                    shown_key(key)
+                )
             }
             Resource::Script(key) => write!(f, "{SCRIPT_PROCEDURE} with key {}", shown_key(key)),
             Resource::Request(request) => f.write_str(&shown(request.as_bytes())),
@@ -151,9 +177,13 @@ impl<'a> Resource<'a> {
     /// Returns the user who owns all of the resource, if there is one.
     pub fn user(&self) -> Option<&'a [u8]> {
         match *self {
-            Resource::Key(key) | Resource::Script(key) | Resource::Call { key, .. } => Some(routing_key(key)),
+            Resource::Key(key) | Resource::Script(key) | Resource::Call { key, .. } => {
+                Some(routing_key(key))
+            }
             // Without a complete hash tag, longer keys belong to other users.
-            Resource::Prefix(prefix) => Some(routing_key(prefix)).filter(|tag| tag.len() < prefix.len()),
+            Resource::Prefix(prefix) => {
+                Some(routing_key(prefix)).filter(|tag| tag.len() < prefix.len())
+            }
             Resource::User(user) | Resource::Database(user, _) => Some(user),
             Resource::Databases(_) | Resource::Request(_) => None,
         }
@@ -198,7 +228,10 @@ impl Rule {
     /// The message says what is wrong.
     pub fn parse(text: &str) -> Result<Rule, String> {
         if text.len() > RULE_BYTES_MAX {
-            return Err(format!("a rule has {} bytes, above the limit of {RULE_BYTES_MAX}", text.len()));
+            return Err(format!(
+                "a rule has {} bytes, above the limit of {RULE_BYTES_MAX}",
+                text.len()
+            ));
         }
         Rule::read(text).map_err(|problem| format!("{text:?}: {problem}"))
     }
@@ -207,7 +240,9 @@ impl Rule {
         let words: Vec<&str> = text.split_whitespace().collect();
         let [effect @ ("allow" | "deny"), actions, conditions @ ..] = &words[..] else {
             return Err(
-                "write allow or deny, the actions, and perhaps conditions: \"allow read,write prefix=orders/\"".into(),
+                "write allow or deny, the actions, and perhaps conditions: \"allow read,write \
+                 prefix=orders/\""
+                    .into(),
             );
         };
         if text.contains(|letter: char| letter.is_control() && !letter.is_whitespace()) {
@@ -217,20 +252,32 @@ impl Rule {
         let mut actions = match *actions {
             "all" if conditions.is_empty() => u16::MAX,
             "all" => ON_DATA,
-            names => {
-                names.split(',').try_fold(0, |bits, name| Action::parse(name).map(|action| bits | action.bit()))?
-            }
+            names => names.split(',').try_fold(0, |bits, name| {
+                Action::parse(name).map(|action| bits | action.bit())
+            })?,
         };
         let names_implied = !is_all && actions & IMPLIED != 0;
-        let feature_level = if names_implied { feature_level::TRANSACTIONS } else { feature_level::FIRST };
+        let feature_level = if names_implied {
+            feature_level::TRANSACTIONS
+        } else {
+            feature_level::FIRST
+        };
         // An imported file brings SQL in its views and triggers.
         if actions & Action::Sql.bit() != 0 {
             actions |= Action::Ddl.bit();
         }
 
         let (text, denies) = (words.join(" "), *effect == "deny");
-        let mut rule =
-            Rule { text, denies, actions, feature_level, prefix: None, user: None, dbname: None, procedure: None };
+        let mut rule = Rule {
+            text,
+            denies,
+            actions,
+            feature_level,
+            prefix: None,
+            user: None,
+            dbname: None,
+            procedure: None,
+        };
         for condition in conditions {
             rule.add(condition)?;
         }
@@ -239,12 +286,18 @@ impl Rule {
                 Err("only read, write, call, sql and ddl have conditions")
             }
             // "allow sql" would look as if it left out DDL.
-            () if names_implied && !denies => Err("sql and ddl come with read and write, and can only be denied"),
+            () if names_implied && !denies => {
+                Err("sql and ddl come with read and write, and can only be denied")
+            }
             () if names_implied && rule.prefix.is_some() => {
                 Err("sql and ddl are for databases, and prefix= is for keys")
             }
-            () if rule.procedure.is_some() && actions != Action::Call.bit() => Err("procedure= is only for call"),
-            () if rule.dbname.is_some() && (rule.prefix.is_some() || actions == Action::Call.bit()) => {
+            () if rule.procedure.is_some() && actions != Action::Call.bit() => {
+                Err("procedure= is only for call")
+            }
+            () if rule.dbname.is_some()
+                && (rule.prefix.is_some() || actions == Action::Call.bit()) =>
+            {
                 Err("dbname= is for databases, and prefix= and call are for keys")
             }
             () => Ok(rule),
@@ -253,8 +306,15 @@ impl Rule {
     }
 
     fn add(&mut self, condition: &str) -> Result<(), String> {
-        let unknown = || format!("{condition:?} is no condition; there are prefix=, user=, dbname= and procedure=");
-        let (name, value) = condition.split_once('=').filter(|(_, value)| !value.is_empty()).ok_or_else(unknown)?;
+        let unknown = || {
+            format!(
+                "{condition:?} is no condition; there are prefix=, user=, dbname= and procedure="
+            )
+        };
+        let (name, value) = condition
+            .split_once('=')
+            .filter(|(_, value)| !value.is_empty())
+            .ok_or_else(unknown)?;
         let bytes = || percent_decode_str(value).collect::<Vec<u8>>();
         let is_repeated = match (name, value) {
             ("user", "$self") => self.user.replace(User::Own).is_some(),
@@ -262,33 +322,57 @@ impl Rule {
             // Such a rule would silently match nothing, which is dangerous if it denies.
             _ if value.contains(['*', '$']) => {
                 return Err(
-                    "there are no wildcards, and only user= takes $self or $call; %2A is a * and %24 a $".into()
+                    "there are no wildcards, and only user= takes $self or $call; %2A is a * and \
+                     %24 a $"
+                        .into(),
                 );
             }
-            ("user", _) if value.contains(['{', '}']) => return Err("write the user without braces".to_owned()),
+            ("user", _) if value.contains(['{', '}']) => {
+                return Err("write the user without braces".to_owned());
+            }
             ("user", _) => self.user.replace(User::Named(bytes())).is_some(),
             ("prefix", _) => self.prefix.replace(bytes()).is_some(),
-            ("dbname", _) => self.dbname.replace(String::from_utf8_lossy(&bytes()).into_owned()).is_some(),
+            ("dbname", _) => self
+                .dbname
+                .replace(String::from_utf8_lossy(&bytes()).into_owned())
+                .is_some(),
             ("procedure", _) => {
-                let (library, function) = value.split_once('.').map_or((value, None), |(a, b)| (a, Some(b.to_owned())));
+                let (library, function) = value
+                    .split_once('.')
+                    .map_or((value, None), |(a, b)| (a, Some(b.to_owned())));
                 if !is_name(library) {
                     return Err(format!("{library:?} is no library's name"));
                 }
-                self.procedure.replace((library.to_owned(), function)).is_some()
+                self.procedure
+                    .replace((library.to_owned(), function))
+                    .is_some()
             }
             _ => return Err(unknown()),
         };
-        if is_repeated { Err(format!("{name}= is given twice: write two rules")) } else { Ok(()) }
+        if is_repeated {
+            Err(format!("{name}= is given twice: write two rules"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether the rule decides about this action on this resource.
-    pub(crate) fn applies(&self, action: Action, resource: &Resource<'_>, variables: Variables<'_>) -> bool {
+    pub(crate) fn applies(
+        &self,
+        action: Action,
+        resource: &Resource<'_>,
+        variables: Variables<'_>,
+    ) -> bool {
         if self.actions & action.bit() == 0 {
             return false;
         }
         let has_dbname = |dbname: &str| self.dbname.as_ref().is_none_or(|own| own == dbname);
         let has_key = |key: &[u8]| {
-            self.dbname.is_none() && self.prefix.as_ref().is_none_or(|own| self.covers(own, key, resource))
+            self.dbname.is_none()
+                && self
+                    .prefix
+                    .as_ref()
+                    .is_none_or(|own| self.covers(own, key, resource))
         };
         let fits = match *resource {
             Resource::Key(key) | Resource::Prefix(key) => has_key(key),
@@ -298,7 +382,9 @@ impl Rule {
             Resource::Databases(dbname) if self.denies => {
                 return self.prefix.is_none() && dbname.is_none_or(has_dbname);
             }
-            Resource::Databases(dbname) => self.prefix.is_none() && dbname.map_or(self.dbname.is_none(), has_dbname),
+            Resource::Databases(dbname) => {
+                self.prefix.is_none() && dbname.map_or(self.dbname.is_none(), has_dbname)
+            }
             Resource::Call { procedure, key, .. } => has_key(key) && self.names(procedure),
             Resource::Script(key) => {
                 let names_function = matches!(self.procedure, Some((_, Some(_))));
@@ -321,7 +407,8 @@ impl Rule {
         let is_in_name = |user: &[u8]| user.starts_with(prefix);
         if self.denies {
             // A call reaches all keys of its user, whichever of them it names.
-            let is_denied = |user| is_in_name(user) || Resource::Prefix(prefix).user() == Some(user);
+            let is_denied =
+                |user| is_in_name(user) || Resource::Prefix(prefix).user() == Some(user);
             let is_call = matches!(resource, Resource::Call { .. } | Resource::Script(_));
             return key.starts_with(prefix) || is_call && resource.user().is_some_and(is_denied);
         }
@@ -332,7 +419,10 @@ impl Rule {
     fn names(&self, procedure: &str) -> bool {
         self.procedure.as_ref().is_none_or(|(library, function)| {
             ProcedureName::parse(procedure).is_ok_and(|called| {
-                called.library == library && function.as_ref().is_none_or(|function| function == called.function)
+                called.library == library
+                    && function
+                        .as_ref()
+                        .is_none_or(|function| function == called.function)
             })
         })
     }

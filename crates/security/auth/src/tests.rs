@@ -13,25 +13,49 @@ fn changed(policy: &Policy, change: Change) -> Policy {
 
 fn account(name: &str, roles: &[&str]) -> Change {
     let roles = roles.iter().map(|role| (*role).to_owned()).collect();
-    Change::SetAccount(SetAccount { name: name.to_owned(), roles, ..Default::default() })
+    Change::SetAccount(SetAccount {
+        name: name.to_owned(),
+        roles,
+        ..Default::default()
+    })
 }
 
 /// Returns a policy in which ada has a role with these rules.
 fn with_rules(rules: &[&str]) -> Policy {
     let mut access = StoredAccess::default();
     changes::add_first_administrator(&mut access);
-    let role = Role { name: "r".to_owned(), rules: rules.iter().map(|rule| (*rule).to_owned()).collect() };
-    changed(&changed(&Policy::new(access).unwrap(), Change::SetRole(role)), account("ada", &["r"]))
+    let role = Role {
+        name: "r".to_owned(),
+        rules: rules.iter().map(|rule| (*rule).to_owned()).collect(),
+    };
+    changed(
+        &changed(&Policy::new(access).unwrap(), Change::SetRole(role)),
+        account("ada", &["r"]),
+    )
 }
 
 #[test]
 fn deny_beats_allow_and_no_rule_means_no() {
-    let call = |procedure, key| Resource::Call { procedure, key, read_only: false };
+    let call = |procedure, key| Resource::Call {
+        procedure,
+        key,
+        read_only: false,
+    };
     let cases: &[(&[&str], Action, Resource<'_>, bool)] = &[
         (&[], Read, Key(b"k"), false),
         (&["allow read"], Write, Key(b"k"), false),
-        (&["allow all", "deny write prefix=k"], Write, Key(b"k1"), false),
-        (&["deny write prefix=k", "allow all"], Write, Key(b"l"), true),
+        (
+            &["allow all", "deny write prefix=k"],
+            Write,
+            Key(b"k1"),
+            false,
+        ),
+        (
+            &["deny write prefix=k", "allow all"],
+            Write,
+            Key(b"l"),
+            true,
+        ),
         (&["allow read prefix=a%20b"], Read, Key(b"a b!"), true),
         (&["allow read prefix=a"], Read, Database(b"a", "d"), false),
         (&["allow read prefix=ab"], Read, Prefix(b"a"), false),
@@ -39,30 +63,71 @@ fn deny_beats_allow_and_no_rule_means_no() {
         (&["allow read user=$self"], Read, Key(b"{bob}{ada}"), false),
         (&["allow read user=$self"], Read, Prefix(b"{ada}"), true),
         (&["allow read user=$self"], Read, Prefix(b"ada"), false),
-        (&["allow read user=$self"], Read, Database(b"ada}x", "d"), false),
+        (
+            &["allow read user=$self"],
+            Read,
+            Database(b"ada}x", "d"),
+            false,
+        ),
         (&["allow read user=$call"], Read, Key(b"ada"), false),
         (&["allow read dbname=d"], Read, Key(b"d"), false),
         (&["allow read dbname=d"], Read, User(b"bob"), false),
         (&["allow read dbname=d"], Read, Databases(Some("d")), true),
         (&["allow read dbname=d"], Read, Databases(None), false),
-        (&["allow read", "deny read user=bob"], Read, Databases(None), false),
-        (&["allow call procedure=shop"], Action::Call, call("shop.buy", b"k"), true),
-        (&["allow call procedure=shop.buy"], Action::Call, call("shop.sell", b"k"), false),
-        (&["allow call", "deny call procedure=shop.buy"], Action::Call, call("shop@2.buy", b"k"), false),
-        (&["allow call user=$self"], Action::Call, call("shop.buy", b"{bob}"), false),
+        (
+            &["allow read", "deny read user=bob"],
+            Read,
+            Databases(None),
+            false,
+        ),
+        (
+            &["allow call procedure=shop"],
+            Action::Call,
+            call("shop.buy", b"k"),
+            true,
+        ),
+        (
+            &["allow call procedure=shop.buy"],
+            Action::Call,
+            call("shop.sell", b"k"),
+            false,
+        ),
+        (
+            &["allow call", "deny call procedure=shop.buy"],
+            Action::Call,
+            call("shop@2.buy", b"k"),
+            false,
+        ),
+        (
+            &["allow call user=$self"],
+            Action::Call,
+            call("shop.buy", b"{bob}"),
+            false,
+        ),
         (&["allow all user=ada"], Action::Backup, Request(""), false),
         (&["allow upload"], Action::Schema, Request(""), false),
     ];
     for (rules, action, resource, allowed) in cases {
         let (policy, ada) = (with_rules(rules), Caller::account("ada"));
-        assert_eq!(policy.decide(&ada, *action, resource).allowed, *allowed, "{rules:?} {action:?} {resource}");
+        assert_eq!(
+            policy.decide(&ada, *action, resource).allowed,
+            *allowed,
+            "{rules:?} {action:?} {resource}"
+        );
     }
 }
 
 #[test]
 fn a_rule_that_could_mislead_is_refused() {
-    let refused =
-        ["", "allow", "permit read", "allow get", "deny read prefix=a*", "deny read user={bob}", "deny read key=a"];
+    let refused = [
+        "",
+        "allow",
+        "permit read",
+        "allow get",
+        "deny read prefix=a*",
+        "deny read user={bob}",
+        "deny read key=a",
+    ];
     let more = [
         "allow backup user=a",
         "allow read procedure=a",
@@ -80,13 +145,29 @@ fn every_key_of_a_range_has_its_common_prefix() {
     let bytes = [0, 1, 2, 254, 255];
     let mut keys = vec![vec![]];
     for length in 0..3 {
-        let shorter: Vec<Vec<u8>> = keys.iter().filter(|key| key.len() == length).cloned().collect();
-        keys.extend(shorter.iter().flat_map(|key| bytes.map(|byte| [&key[..], &[byte]].concat())));
+        let shorter: Vec<Vec<u8>> = keys
+            .iter()
+            .filter(|key| key.len() == length)
+            .cloned()
+            .collect();
+        keys.extend(
+            shorter
+                .iter()
+                .flat_map(|key| bytes.map(|byte| [&key[..], &[byte]].concat())),
+        );
     }
-    for (start, end) in keys.iter().flat_map(|start| keys.iter().map(move |end| (start, end))) {
+    for (start, end) in keys
+        .iter()
+        .flat_map(|start| keys.iter().map(move |end| (start, end)))
+    {
         let prefix = needs::common_prefix(start, end);
-        let mut inside = keys.iter().filter(|key| *key >= start && (end.is_empty() || *key < end));
-        assert!(inside.all(|key| key.starts_with(prefix)), "{start:?}..{end:?}");
+        let mut inside = keys
+            .iter()
+            .filter(|key| *key >= start && (end.is_empty() || *key < end));
+        assert!(
+            inside.all(|key| key.starts_with(prefix)),
+            "{start:?}..{end:?}"
+        );
     }
     assert_eq!(needs::common_prefix(b"{ada}.mail", b"{ada~"), b"{ada}");
 }
@@ -94,10 +175,15 @@ fn every_key_of_a_range_has_its_common_prefix() {
 #[test]
 fn a_procedure_leaves_its_users_only_if_it_says_so_and_is_granted_it() {
     let default = with_rules(&["allow read"]);
-    let roles = LibraryRoles { library: "notes".to_owned(), roles: vec!["procedure".to_owned(), "r".to_owned()] };
+    let roles = LibraryRoles {
+        library: "notes".to_owned(),
+        roles: vec!["procedure".to_owned(), "r".to_owned()],
+    };
     let granted = changed(&default, Change::SetLibrary(roles));
     let may = |policy: &Policy, declares, action, key| {
-        policy.decide_for_library(("notes", declares), &[b"mallory"], action, &Key(key)).allowed
+        policy
+            .decide_for_library(("notes", declares), &[b"mallory"], action, &Key(key))
+            .allowed
     };
     assert!(may(&default, false, Write, b"{mallory}.a") && may(&granted, true, Read, b"{bob}.a"));
     assert!(!may(&default, true, Read, b"{bob}.a") && !may(&granted, false, Read, b"{bob}.a"));
@@ -107,53 +193,126 @@ fn a_procedure_leaves_its_users_only_if_it_says_so_and_is_granted_it() {
 #[test]
 fn a_derived_token_never_has_more() {
     let policy = with_rules(&["allow all"]);
-    let narrow = CreateTokenRequest { only_user: "bob".into(), read_only: true, ttl_ms: 10, ..Default::default() };
+    let narrow = CreateTokenRequest {
+        only_user: "bob".into(),
+        read_only: true,
+        ttl_ms: 10,
+        ..Default::default()
+    };
     let parent = token::derive(&Caller::account("ada"), &narrow, 1, 100).unwrap();
     let child = token::derive(&parent, &CreateTokenRequest::default(), 2, 105).unwrap();
-    assert!(policy.decide(&child, Read, &Key(b"{bob}")).allowed && policy.check_caller(&child, || 109).is_ok());
-    for (action, resource) in [(Write, Key(b"{bob}")), (Read, Key(b"{ada}")), (Action::Access, Request(""))] {
+    assert!(
+        policy.decide(&child, Read, &Key(b"{bob}")).allowed
+            && policy.check_caller(&child, || 109).is_ok()
+    );
+    for (action, resource) in [
+        (Write, Key(b"{bob}")),
+        (Read, Key(b"{ada}")),
+        (Action::Access, Request("")),
+    ] {
         assert!(!policy.decide(&child, action, &resource).allowed);
     }
     assert!(policy.check_caller(&child, || 110).is_err());
-    assert!(token::derive(&parent, &CreateTokenRequest { only_user: "ada".into(), ..narrow }, 3, 100).is_err());
-    assert!(changed(&policy, Change::RevokeToken(1)).check_caller(&child, || 105).is_err());
-    assert!(changed(&policy, Change::RevokeToken(2)).check_caller(&parent, || 105).is_ok());
+    assert!(
+        token::derive(
+            &parent,
+            &CreateTokenRequest {
+                only_user: "ada".into(),
+                ..narrow
+            },
+            3,
+            100
+        )
+        .is_err()
+    );
+    assert!(
+        changed(&policy, Change::RevokeToken(1))
+            .check_caller(&child, || 105)
+            .is_err()
+    );
+    assert!(
+        changed(&policy, Change::RevokeToken(2))
+            .check_caller(&parent, || 105)
+            .is_ok()
+    );
 
     let text = token::sign(b"key", &child);
     let verify = |key: &'static str, text: &str| {
-        token::verify(&cirrus_proto::internal::v1::StoredSecrets { token_key: key.into(), ..Default::default() }, text)
+        token::verify(
+            &cirrus_proto::internal::v1::StoredSecrets {
+                token_key: key.into(),
+                ..Default::default()
+            },
+            text,
+        )
     };
     assert_eq!(verify("key", &text).unwrap(), child);
     assert!(verify("other", &text).is_err() && verify("", &token::sign(b"", &child)).is_err());
-    assert!(verify("key", &token::sign(b"key", &Caller { token_ids: vec![1], ..Caller::node(3) })).is_err());
+    assert!(
+        verify(
+            "key",
+            &token::sign(
+                b"key",
+                &Caller {
+                    token_ids: vec![1],
+                    ..Caller::node(3)
+                }
+            )
+        )
+        .is_err()
+    );
 }
 
 #[test]
 fn a_node_that_lags_asks_the_holder_of_newer_credentials_to_retry() {
     let old = with_rules(&[]);
-    for (name, change) in [("bob", account("bob", &[])), ("ada", Change::RevokeAccount("ada".to_owned()))] {
+    for (name, change) in [
+        ("bob", account("bob", &[])),
+        ("ada", Change::RevokeAccount("ada".to_owned())),
+    ] {
         let new = changed(&old, change);
-        let caller = Caller { epoch: new.account(name.as_bytes()).unwrap().epoch, ..Caller::account(name) };
+        let caller = Caller {
+            epoch: new.account(name.as_bytes()).unwrap().epoch,
+            ..Caller::account(name)
+        };
         assert!(new.check_caller(&caller, || 0).is_ok());
-        assert_eq!(old.check_caller(&caller, || 0).unwrap_err().reason, Reason::NotReady);
+        assert_eq!(
+            old.check_caller(&caller, || 0).unwrap_err().reason,
+            Reason::NotReady
+        );
     }
 }
 
 #[test]
 fn an_account_that_is_made_again_does_not_get_the_old_credentials() {
     let policy = with_rules(&[]);
-    let ada = Caller { epoch: policy.account(b"ada").unwrap().epoch, ..Caller::account("ada") };
+    let ada = Caller {
+        epoch: policy.account(b"ada").unwrap().epoch,
+        ..Caller::account("ada")
+    };
     assert!(policy.check_caller(&ada, || 0).is_ok());
-    let again = changed(&changed(&policy, Change::DeleteAccount("ada".to_owned())), account("ada", &[]));
-    assert_eq!(again.check_caller(&ada, || 0).unwrap_err().reason, Reason::Unauthenticated);
+    let again = changed(
+        &changed(&policy, Change::DeleteAccount("ada".to_owned())),
+        account("ada", &[]),
+    );
+    assert_eq!(
+        again.check_caller(&ada, || 0).unwrap_err().reason,
+        Reason::Unauthenticated
+    );
 }
 
 #[test]
 fn the_last_administrator_stays() {
     let policy = with_rules(&["deny access"]);
-    for change in [Change::DeleteAccount("admin".to_owned()), account("admin", &[]), account("admin", &["admin", "r"])]
-    {
-        assert_eq!(changes::apply(&policy, &change, 0).unwrap_err().reason, Reason::ChangeRefused);
+    for change in [
+        Change::DeleteAccount("admin".to_owned()),
+        account("admin", &[]),
+        account("admin", &["admin", "r"]),
+    ] {
+        assert_eq!(
+            changes::apply(&policy, &change, 0).unwrap_err().reason,
+            Reason::ChangeRefused
+        );
     }
 }
 
@@ -173,15 +332,22 @@ fn a_flood_of_denials_pushes_out_no_administration() {
     let events = audit.take(0);
     assert_eq!(events.iter().filter(|(_, event)| event.allowed).count(), 1);
     assert_eq!(
-        events.iter().filter(|(_, event)| !event.allowed).map(|(_, event)| event.dropped.max(1)).sum::<u64>(),
+        events
+            .iter()
+            .filter(|(_, event)| !event.allowed)
+            .map(|(_, event)| event.dropped.max(1))
+            .sum::<u64>(),
         1000
     );
 }
 
 #[test]
 fn a_flood_is_counted_for_its_user_and_pushes_out_no_other_user() {
-    let of =
-        |user: &str| Caller { only_user: user.to_owned().into(), token_ids: vec![7, 8], ..Caller::account("shop") };
+    let of = |user: &str| Caller {
+        only_user: user.to_owned().into(),
+        token_ids: vec![7, 8],
+        ..Caller::account("shop")
+    };
     let audit = Audit::default();
     for user in ["ada", "eve", "mia", "tom", "zoe"] {
         (0..1000).for_each(|_| audit.record(AuditLevel::Denials, &of(user), AuditEvent::default));
@@ -189,7 +355,17 @@ fn a_flood_is_counted_for_its_user_and_pushes_out_no_other_user() {
     audit.record(AuditLevel::Denials, &of("bob"), AuditEvent::default);
     let events: Vec<_> = audit.take(0).into_iter().map(|(_, event)| event).collect();
     let of_ada = events.iter().filter(|event| event.user == "ada");
-    assert!(of_ada.clone().count() < 100 && of_ada.map(|event| event.dropped.max(1)).sum::<u64>() == 1000);
+    assert!(
+        of_ada.clone().count() < 100
+            && of_ada.map(|event| event.dropped.max(1)).sum::<u64>() == 1000
+    );
     let of_bob = events.iter().find(|event| event.user == "bob").unwrap();
-    assert_eq!((of_bob.dropped, of_bob.token_id, &of_bob.parent_token_ids[..]), (0, 8, &[7][..]));
+    assert_eq!(
+        (
+            of_bob.dropped,
+            of_bob.token_id,
+            &of_bob.parent_token_ids[..]
+        ),
+        (0, 8, &[7][..])
+    );
 }

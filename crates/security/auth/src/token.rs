@@ -23,17 +23,36 @@ const SIGNATURE_BYTES: usize = 32;
 ///
 /// # Errors
 /// INVALID_FIELD; PERMISSION_DENIED if the request asks for more than the parent has.
-pub fn derive(parent: &Caller, request: &CreateTokenRequest, id: u64, now_ms: u64) -> Result<Caller, Failure> {
-    let wider = |what: &str| Err(Failure::new(Reason::PermissionDenied, format!("a derived token cannot have {what}")));
+pub fn derive(
+    parent: &Caller,
+    request: &CreateTokenRequest,
+    id: u64,
+    now_ms: u64,
+) -> Result<Caller, Failure> {
+    let wider = |what: &str| {
+        Err(Failure::new(
+            Reason::PermissionDenied,
+            format!("a derived token cannot have {what}"),
+        ))
+    };
     if !matches!(parent.kind(), CallerKind::Account | CallerKind::Jwt) {
-        return Err(Failure::invalid_field("account", "must be set, since the caller has no account"));
+        return Err(Failure::invalid_field(
+            "account",
+            "must be set, since the caller has no account",
+        ));
     }
     if request.ttl_ms > TTL_MAX_MS {
-        let problem = format!("{} is above the limit of {TTL_MAX_MS}, which is 30 days", request.ttl_ms);
+        let problem = format!(
+            "{} is above the limit of {TTL_MAX_MS}, which is 30 days",
+            request.ttl_ms
+        );
         return Err(Failure::invalid_field("ttl_ms", problem));
     }
     if request.only_roles.len() > ROLES_MAX {
-        let problem = format!("{} roles, above the limit of {ROLES_MAX}", request.only_roles.len());
+        let problem = format!(
+            "{} roles, above the limit of {ROLES_MAX}",
+            request.only_roles.len()
+        );
         return Err(Failure::invalid_field("only_roles", problem));
     }
     if parent.token_ids.len() >= ANCESTORS_MAX {
@@ -41,7 +60,10 @@ pub fn derive(parent: &Caller, request: &CreateTokenRequest, id: u64, now_ms: u6
     }
     // A closing brace ends a hash tag, so the databases of "bob}x" would share bob's lock.
     if request.only_user.starts_with(b"{") || request.only_user.contains(&b'}') {
-        return Err(Failure::invalid_field("only_user", "write the user without braces"));
+        return Err(Failure::invalid_field(
+            "only_user",
+            "write the user without braces",
+        ));
     }
     let mut caller = parent.clone();
     if !request.only_user.is_empty() {
@@ -51,19 +73,36 @@ pub fn derive(parent: &Caller, request: &CreateTokenRequest, id: u64, now_ms: u6
         caller.only_user = request.only_user.clone();
     }
     if !request.only_roles.is_empty() {
-        if !parent.only_roles.is_empty() && !request.only_roles.iter().all(|role| parent.only_roles.contains(role)) {
+        if !parent.only_roles.is_empty()
+            && !request
+                .only_roles
+                .iter()
+                .all(|role| parent.only_roles.contains(role))
+        {
             return wider("more roles than its parent");
         }
         caller.only_roles.clone_from(&request.only_roles);
     }
     caller.read_only |= request.read_only;
-    let wanted_ms = now_ms + if request.ttl_ms == 0 { HOUR_MS } else { request.ttl_ms };
-    caller.expires_at_ms = if parent.expires_at_ms == 0 { wanted_ms } else { wanted_ms.min(parent.expires_at_ms) };
+    let wanted_ms = now_ms
+        + if request.ttl_ms == 0 {
+            HOUR_MS
+        } else {
+            request.ttl_ms
+        };
+    caller.expires_at_ms = if parent.expires_at_ms == 0 {
+        wanted_ms
+    } else {
+        wanted_ms.min(parent.expires_at_ms)
+    };
     caller.token_ids.push(id);
     match caller.encoded_len() {
-        bytes if bytes > CALLER_BYTES_MAX => {
-            Err(Failure::too_large(Reason::InvalidField, "token", bytes, CALLER_BYTES_MAX))
-        }
+        bytes if bytes > CALLER_BYTES_MAX => Err(Failure::too_large(
+            Reason::InvalidField,
+            "token",
+            bytes,
+            CALLER_BYTES_MAX,
+        )),
         _ => Ok(caller),
     }
 }
@@ -81,19 +120,35 @@ pub fn sign(key: &[u8], caller: &Caller) -> String {
 /// UNAUTHENTICATED unless one of the cluster's keys has signed the token.
 pub fn verify(secrets: &StoredSecrets, token: &str) -> Result<Caller, Failure> {
     let number = secrets.token_key_number;
-    let keys = [(&secrets.token_key, number), (&secrets.previous_token_key, number.saturating_sub(1))];
-    let verified =
-        |(key, token_key_number): (&bytes::Bytes, u32)| Some(Caller { token_key_number, ..signed_by(key, token)? });
-    let invalid =
-        || unauthenticated("the token is incomplete, from another cluster, or from before a rotation of the authority");
+    let keys = [
+        (&secrets.token_key, number),
+        (&secrets.previous_token_key, number.saturating_sub(1)),
+    ];
+    let verified = |(key, token_key_number): (&bytes::Bytes, u32)| {
+        Some(Caller {
+            token_key_number,
+            ..signed_by(key, token)?
+        })
+    };
+    let invalid = || {
+        unauthenticated(
+            "the token is incomplete, from another cluster, or from before a rotation of the \
+             authority",
+        )
+    };
     keys.into_iter().find_map(verified).ok_or_else(invalid)
 }
 
 fn signed_by(key: &[u8], token: &str) -> Option<Caller> {
-    let bytes = BASE64_URL_SAFE_NO_PAD.decode(token.strip_prefix(TOKEN_PREFIX)?).ok()?;
+    let bytes = BASE64_URL_SAFE_NO_PAD
+        .decode(token.strip_prefix(TOKEN_PREFIX)?)
+        .ok()?;
     let (caller, signature) = bytes.split_last_chunk::<SIGNATURE_BYTES>()?;
     hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), caller, signature).ok()?;
     // Anybody could sign with an empty key, and a former node could sign what `derive` never returns.
-    let is_derived = |caller: &Caller| caller.kind() != CallerKind::Node && !caller.token_ids.is_empty();
-    Caller::decode(caller).ok().filter(|caller| !key.is_empty() && is_derived(caller))
+    let is_derived =
+        |caller: &Caller| caller.kind() != CallerKind::Node && !caller.token_ids.is_empty();
+    Caller::decode(caller)
+        .ok()
+        .filter(|caller| !key.is_empty() && is_derived(caller))
 }

@@ -11,13 +11,32 @@ fn allows(rules: &[&str], action: Action, resource: Resource<'_>) -> bool {
     let mut access = StoredAccess::default();
     changes::add_first_administrator(&mut access);
     let rules = rules.iter().map(|rule| (*rule).to_owned()).collect();
-    access.roles.insert("r".to_owned(), Role { name: "r".to_owned(), rules });
-    access.accounts.insert("eve".to_owned(), StoredAccount { roles: vec!["r".to_owned()], ..Default::default() });
-    Policy::new(access).unwrap().decide(&Caller::account("eve"), action, &resource).allowed
+    access.roles.insert(
+        "r".to_owned(),
+        Role {
+            name: "r".to_owned(),
+            rules,
+        },
+    );
+    access.accounts.insert(
+        "eve".to_owned(),
+        StoredAccount {
+            roles: vec!["r".to_owned()],
+            ..Default::default()
+        },
+    );
+    Policy::new(access)
+        .unwrap()
+        .decide(&Caller::account("eve"), action, &resource)
+        .allowed
 }
 
 fn call(key: &[u8]) -> Resource<'_> {
-    Resource::Call { procedure: "bank.deposit", key, read_only: false }
+    Resource::Call {
+        procedure: "bank.deposit",
+        key,
+        read_only: false,
+    }
 }
 
 #[test]
@@ -33,21 +52,50 @@ fn a_prefix_allows_nothing_of_another_user() {
         ("allow all prefix={eve}", b"{eve}{bob}", true),
     ];
     for (rule, key, allowed) in cases {
-        for (action, resource) in [(Read, Key(key)), (Write, Key(key)), (Read, Prefix(key)), (Call, call(key))] {
-            assert_eq!(allows(&[rule], action, resource), *allowed, "{rule}: {action:?} {resource}");
+        for (action, resource) in [
+            (Read, Key(key)),
+            (Write, Key(key)),
+            (Read, Prefix(key)),
+            (Call, call(key)),
+        ] {
+            assert_eq!(
+                allows(&[rule], action, resource),
+                *allowed,
+                "{rule}: {action:?} {resource}"
+            );
         }
     }
 }
 
 #[test]
 fn a_hash_tag_does_not_get_around_a_denial() {
-    assert!(!allows(&["allow all", "deny all prefix=eve/"], Read, Key(b"eve/{bob}")));
-    assert!(!allows(&["allow all", "deny all prefix=secret/"], Call, call(b"{secret/a}")));
-    assert!(!allows(&["allow all", "deny all prefix={bob}"], Call, call(b"x{bob}")));
-    assert!(allows(&["allow all", "deny all prefix={bob}"], Call, call(b"x{ada}")));
+    assert!(!allows(
+        &["allow all", "deny all prefix=eve/"],
+        Read,
+        Key(b"eve/{bob}")
+    ));
+    assert!(!allows(
+        &["allow all", "deny all prefix=secret/"],
+        Call,
+        call(b"{secret/a}")
+    ));
+    assert!(!allows(
+        &["allow all", "deny all prefix={bob}"],
+        Call,
+        call(b"x{bob}")
+    ));
+    assert!(allows(
+        &["allow all", "deny all prefix={bob}"],
+        Call,
+        call(b"x{ada}")
+    ));
 }
 
 #[test]
 fn a_key_that_is_cut_in_messages_still_names_its_user() {
-    assert!(Key(("p".repeat(300) + "{victim}").as_bytes()).to_string().ends_with("p… of user victim"));
+    assert!(
+        Key(("p".repeat(300) + "{victim}").as_bytes())
+            .to_string()
+            .ends_with("p… of user victim")
+    );
 }

@@ -40,7 +40,10 @@ pub struct KeyRing {
 fn next(key: &SecretKey, purpose: u8) -> SecretKey {
     let mut input = [purpose; 33];
     input[..32].copy_from_slice(key);
-    digest(&SHA256, &input).as_ref().try_into().expect("SHA-256 has 32 bytes")
+    digest(&SHA256, &input)
+        .as_ref()
+        .try_into()
+        .expect("SHA-256 has 32 bytes")
 }
 
 /// Returns the bit of a leaf that decides between the children at this depth.
@@ -57,7 +60,13 @@ impl KeyRing {
     /// Creates a key ring with random keys.
     pub fn generate() -> KeyRing {
         let id = format!("{:016x}", rand::random::<u64>());
-        KeyRing::new(id, 0, rand::random(), [(0, (0, rand::random()))].into(), BTreeMap::new())
+        KeyRing::new(
+            id,
+            0,
+            rand::random(),
+            [(0, (0, rand::random()))].into(),
+            BTreeMap::new(),
+        )
     }
 
     fn new(
@@ -68,7 +77,15 @@ impl KeyRing {
         renewed: BTreeMap<u64, (u32, SecretKey)>,
     ) -> KeyRing {
         let leaves = hmac::Key::new(hmac::HMAC_SHA256, &salt);
-        KeyRing { id, version, salt, leaves, subtrees, renewed, cached: Mutex::default() }
+        KeyRing {
+            id,
+            version,
+            salt,
+            leaves,
+            subtrees,
+            renewed,
+            cached: Mutex::default(),
+        }
     }
 
     /// Reads a stored key ring.
@@ -81,11 +98,22 @@ impl KeyRing {
             let (depth, key) = rest.split_first().filter(|(depth, _)| **depth <= DEPTH)?;
             Some((u64::from_be_bytes(*first), (*depth, key.try_into().ok()?)))
         };
-        let renewed = |user: &RenewedKey| Some((user.leaf, (user.generation, user.key[..].try_into().ok()?)));
+        let renewed =
+            |user: &RenewedKey| Some((user.leaf, (user.generation, user.key[..].try_into().ok()?)));
         let read = || {
-            let subtrees = stored.subtrees.chunks(SUBTREE_BYTES).map(subtree).collect::<Option<_>>()?;
+            let subtrees = stored
+                .subtrees
+                .chunks(SUBTREE_BYTES)
+                .map(subtree)
+                .collect::<Option<_>>()?;
             let renewed = stored.renewed.iter().map(renewed).collect::<Option<_>>()?;
-            Some(KeyRing::new(stored.id.clone(), stored.version, stored.salt[..].try_into().ok()?, subtrees, renewed))
+            Some(KeyRing::new(
+                stored.id.clone(),
+                stored.version,
+                stored.salt[..].try_into().ok()?,
+                subtrees,
+                renewed,
+            ))
         };
         read().ok_or_else(|| Failure::internal("the key ring is malformed"))
     }
@@ -122,32 +150,62 @@ impl KeyRing {
 
     /// Returns a user's leaf.
     pub fn leaf(&self, user: &[u8]) -> u64 {
-        u64::from_be_bytes(*hmac::sign(&self.leaves, user).as_ref().first_chunk().expect("an HMAC has 32 bytes"))
+        u64::from_be_bytes(
+            *hmac::sign(&self.leaves, user)
+                .as_ref()
+                .first_chunk()
+                .expect("an HMAC has 32 bytes"),
+        )
     }
 
     /// Returns how often a leaf's key was destroyed.
     pub fn generation(&self, leaf: u64) -> u32 {
-        self.renewed.get(&leaf).map_or(0, |(generation, _)| *generation)
+        self.renewed
+            .get(&leaf)
+            .map_or(0, |(generation, _)| *generation)
     }
 
     /// Returns the leaves of all erased users, and their generations.
     pub fn generations(&self) -> impl Iterator<Item = (u64, u32)> {
-        self.renewed.iter().map(|(leaf, (generation, _))| (*leaf, *generation))
+        self.renewed
+            .iter()
+            .map(|(leaf, (generation, _))| (*leaf, *generation))
     }
 
     /// Returns a key ring without the keys below these generations.
     #[must_use]
-    pub fn advanced(&self, version: u64, generations: impl IntoIterator<Item = (u64, u32)>) -> KeyRing {
-        let mut ring = KeyRing::new(self.id.clone(), version, self.salt, self.subtrees.clone(), self.renewed.clone());
+    pub fn advanced(
+        &self,
+        version: u64,
+        generations: impl IntoIterator<Item = (u64, u32)>,
+    ) -> KeyRing {
+        let mut ring = KeyRing::new(
+            self.id.clone(),
+            version,
+            self.salt,
+            self.subtrees.clone(),
+            self.renewed.clone(),
+        );
         for (leaf, wanted) in generations {
             let present = ring.generation(leaf);
             if wanted <= present || wanted > GENERATION_MAX {
                 continue;
             }
-            let Some(key) = ring.renewed.get(&leaf).map(|(_, key)| *key).or_else(|| ring.cut_out(leaf)) else {
+            let Some(key) = ring
+                .renewed
+                .get(&leaf)
+                .map(|(_, key)| *key)
+                .or_else(|| ring.cut_out(leaf))
+            else {
                 continue;
             };
-            ring.renewed.insert(leaf, (wanted, (present..wanted).fold(key, |key, _| next(&key, RENEWAL))));
+            ring.renewed.insert(
+                leaf,
+                (
+                    wanted,
+                    (present..wanted).fold(key, |key, _| next(&key, RENEWAL)),
+                ),
+            );
         }
         ring
     }
@@ -163,7 +221,10 @@ impl KeyRing {
         self.subtrees.remove(&first);
         for depth in from..DEPTH {
             let side = u8::from(leaf & bit(depth) != 0);
-            self.subtrees.insert(first_leaf(leaf, depth + 1) ^ bit(depth), (depth + 1, next(&key, 1 - side)));
+            self.subtrees.insert(
+                first_leaf(leaf, depth + 1) ^ bit(depth),
+                (depth + 1, next(&key, 1 - side)),
+            );
             key = next(&key, side);
         }
         Some(key)
@@ -171,10 +232,16 @@ impl KeyRing {
 
     /// Returns a leaf's present key. Only a damaged key ring has none.
     pub(crate) fn key(&self, leaf: u64) -> Option<SecretKey> {
-        let known = self.renewed.get(&leaf).map(|(_, key)| *key).or_else(|| self.cached.lock().get(&leaf).copied());
+        let known = self
+            .renewed
+            .get(&leaf)
+            .map(|(_, key)| *key)
+            .or_else(|| self.cached.lock().get(&leaf).copied());
         known.or_else(|| {
             let (_, from, key) = self.subtree(leaf)?;
-            let key = (from..DEPTH).fold(key, |key, depth| next(&key, u8::from(leaf & bit(depth) != 0)));
+            let key = (from..DEPTH).fold(key, |key, depth| {
+                next(&key, u8::from(leaf & bit(depth) != 0))
+            });
             let mut cached = self.cached.lock();
             if cached.len() >= CACHED_MAX {
                 cached.clear();
@@ -192,7 +259,10 @@ mod tests {
     use super::*;
 
     fn leaves() -> impl Strategy<Value = Vec<u64>> {
-        prop::collection::vec(prop_oneof![any::<u64>(), 0..4u64, u64::MAX - 3..=u64::MAX], 1..8)
+        prop::collection::vec(
+            prop_oneof![any::<u64>(), 0..4u64, u64::MAX - 3..=u64::MAX],
+            1..8,
+        )
     }
 
     proptest! {

@@ -58,11 +58,21 @@ impl Keys {
         let Some(shared) = &self.0 else { return };
         let (held, record) = &mut *shared.known.lock();
         change(held, record);
-        let Some(ring) = held.as_mut().filter(|ring| ring.id() == record.key_ring_id && record.version > 0) else {
+        let Some(ring) = held
+            .as_mut()
+            .filter(|ring| ring.id() == record.key_ring_id && record.version > 0)
+        else {
             return;
         };
-        let generations = || record.generations.iter().map(|(leaf, generation)| (*leaf, *generation));
-        if ring.version() != record.version || generations().any(|(leaf, wanted)| ring.generation(leaf) < wanted) {
+        let generations = || {
+            record
+                .generations
+                .iter()
+                .map(|(leaf, generation)| (*leaf, *generation))
+        };
+        if ring.version() != record.version
+            || generations().any(|(leaf, wanted)| ring.generation(leaf) < wanted)
+        {
             *ring = Arc::new(ring.advanced(record.version, generations()));
         }
         *shared.in_force.write() = Some(ring.clone());
@@ -79,10 +89,16 @@ impl Keys {
     /// NOT_READY if the node encrypts, and still waits for its key ring.
     pub fn ring(&self) -> Result<Option<Arc<KeyRing>>, Failure> {
         let waits = || {
-            Failure::new(Reason::NotReady, "this node does not have the cluster's key ring yet")
-                .retry_after(Duration::from_millis(100))
+            Failure::new(
+                Reason::NotReady,
+                "this node does not have the cluster's key ring yet",
+            )
+            .retry_after(Duration::from_millis(100))
         };
-        self.0.as_ref().map(|shared| shared.in_force.read().clone().ok_or_else(waits)).transpose()
+        self.0
+            .as_ref()
+            .map(|shared| shared.in_force.read().clone().ok_or_else(waits))
+            .transpose()
     }
 
     /// Opens a sealed value. Returns `None` if its key was destroyed.
@@ -100,8 +116,14 @@ impl Keys {
     pub fn open_effect<'e>(&self, effect: &'e Effect) -> Result<Cow<'e, Effect>, Failure> {
         match &effect.change {
             Some(Change::Put(stored)) if is_sealed(stored) => {
-                let change = self.open(effect.table(), &effect.key, stored)?.map_or(Change::Delete(true), Change::Put);
-                Ok(Cow::Owned(Effect { table: effect.table, key: effect.key.clone(), change: Some(change) }))
+                let change = self
+                    .open(effect.table(), &effect.key, stored)?
+                    .map_or(Change::Delete(true), Change::Put);
+                Ok(Cow::Owned(Effect {
+                    table: effect.table,
+                    key: effect.key.clone(),
+                    change: Some(change),
+                }))
             }
             _ => Ok(Cow::Borrowed(effect)),
         }
@@ -127,6 +149,10 @@ impl Sealer for KeyRing {
         // Saves the hash if nobody was erased.
         self.generations().next()?;
         let leaf = self.leaf(user);
-        Some(UserGeneration { leaf, generation: self.generation(leaf) }).filter(|holder| holder.generation > 0)
+        Some(UserGeneration {
+            leaf,
+            generation: self.generation(leaf),
+        })
+        .filter(|holder| holder.generation > 0)
     }
 }

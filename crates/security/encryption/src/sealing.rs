@@ -25,12 +25,17 @@ const TAG_BYTES: usize = 16;
 
 /// Returns the size that a stored value has once it is opened.
 pub fn plain_bytes(stored: &[u8]) -> usize {
-    stored.len().saturating_sub(if is_sealed(stored) { HEADER_BYTES + SALT_BYTES + TAG_BYTES } else { 0 })
+    stored.len().saturating_sub(if is_sealed(stored) {
+        HEADER_BYTES + SALT_BYTES + TAG_BYTES
+    } else {
+        0
+    })
 }
 
 fn cipher(key: &SecretKey, salt: &[u8]) -> (LessSafeKey, Nonce) {
     let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), salt);
-    let key = UnboundKey::new(&CHACHA20_POLY1305, derived.as_ref()).expect("an HMAC is as long as the cipher's key");
+    let key = UnboundKey::new(&CHACHA20_POLY1305, derived.as_ref())
+        .expect("an HMAC is as long as the cipher's key");
     // The key is used only once, so the nonce may be constant.
     (LessSafeKey::new(key), Nonce::assume_unique_for_key([0; 12]))
 }
@@ -39,10 +44,19 @@ fn cipher(key: &SecretKey, salt: &[u8]) -> (LessSafeKey, Nonce) {
 pub fn wrap(key: &SecretKey, header: &[u8], context: &[u8], plain: &[u8]) -> Vec<u8> {
     let salt: [u8; SALT_BYTES] = rand::random();
     let mut sealed = Vec::with_capacity(header.len() + SALT_BYTES + plain.len() + TAG_BYTES);
-    [header, &salt, plain].iter().for_each(|part| sealed.extend_from_slice(part));
+    [header, &salt, plain]
+        .iter()
+        .for_each(|part| sealed.extend_from_slice(part));
     let (cipher, nonce) = cipher(key, &salt);
-    let tag = cipher.seal_in_place_separate_tag(nonce, Aad::from(context), &mut sealed[header.len() + SALT_BYTES..]);
-    sealed.extend_from_slice(tag.expect("no value is near the cipher's limit of 256 GB").as_ref());
+    let tag = cipher.seal_in_place_separate_tag(
+        nonce,
+        Aad::from(context),
+        &mut sealed[header.len() + SALT_BYTES..],
+    );
+    sealed.extend_from_slice(
+        tag.expect("no value is near the cipher's limit of 256 GB")
+            .as_ref(),
+    );
     sealed
 }
 
@@ -50,7 +64,10 @@ pub fn wrap(key: &SecretKey, header: &[u8], context: &[u8], plain: &[u8]) -> Vec
 pub fn unwrap(key: &SecretKey, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
     let (salt, rest) = sealed.split_at_checked(SALT_BYTES)?;
     let ((cipher, nonce), mut plain) = (cipher(key, salt), rest.to_vec());
-    let bytes = cipher.open_in_place(nonce, Aad::from(context), &mut plain).ok()?.len();
+    let bytes = cipher
+        .open_in_place(nonce, Aad::from(context), &mut plain)
+        .ok()?
+        .len();
     plain.truncate(bytes);
     Some(plain)
 }
@@ -64,10 +81,23 @@ impl KeyRing {
     ///
     /// # Errors
     /// INTERNAL if the key ring is damaged.
-    pub fn seal(&self, user: &[u8], table: Table, key: &[u8], plain: &[u8]) -> Result<Bytes, Failure> {
+    pub fn seal(
+        &self,
+        user: &[u8],
+        table: Table,
+        key: &[u8],
+        plain: &[u8],
+    ) -> Result<Bytes, Failure> {
         let leaf = self.leaf(user);
-        let secret = self.key(leaf).ok_or_else(|| Failure::internal("the key ring lacks a user's key"))?;
-        let header = [SEALED_MARK, &leaf.to_be_bytes(), &self.generation(leaf).to_be_bytes()].concat();
+        let secret = self
+            .key(leaf)
+            .ok_or_else(|| Failure::internal("the key ring lacks a user's key"))?;
+        let header = [
+            SEALED_MARK,
+            &leaf.to_be_bytes(),
+            &self.generation(leaf).to_be_bytes(),
+        ]
+        .concat();
         Ok(wrap(&secret, &header, &context(table, key), plain).into())
     }
 
@@ -76,18 +106,24 @@ impl KeyRing {
     /// # Errors
     /// NOT_READY if the value is newer than this key ring; INTERNAL if it is damaged, or was sealed with another key ring.
     pub fn open(&self, table: Table, key: &[u8], sealed: &[u8]) -> Result<Option<Bytes>, Failure> {
-        let unreadable = || Failure::internal("a value was encrypted with another key ring, or is damaged");
-        let (leaf, rest) =
-            sealed.strip_prefix(SEALED_MARK).and_then(<[u8]>::split_first_chunk).ok_or_else(unreadable)?;
+        let unreadable =
+            || Failure::internal("a value was encrypted with another key ring, or is damaged");
+        let (leaf, rest) = sealed
+            .strip_prefix(SEALED_MARK)
+            .and_then(<[u8]>::split_first_chunk)
+            .ok_or_else(unreadable)?;
         let (generation, rest) = rest.split_first_chunk().ok_or_else(unreadable)?;
         let leaf = u64::from_be_bytes(*leaf);
         match u32::from_be_bytes(*generation).cmp(&self.generation(leaf)) {
             std::cmp::Ordering::Less => Ok(None),
-            std::cmp::Ordering::Greater => {
-                Err(Failure::new(Reason::NotReady, "a value was written after an erasure that this key ring lacks"))
-            }
+            std::cmp::Ordering::Greater => Err(Failure::new(
+                Reason::NotReady,
+                "a value was written after an erasure that this key ring lacks",
+            )),
             std::cmp::Ordering::Equal => {
-                let plain = self.key(leaf).and_then(|secret| unwrap(&secret, &context(table, key), rest));
+                let plain = self
+                    .key(leaf)
+                    .and_then(|secret| unwrap(&secret, &context(table, key), rest));
                 plain.map(|plain| Some(plain.into())).ok_or_else(unreadable)
             }
         }
@@ -102,27 +138,48 @@ mod tests {
     fn a_value_opens_only_unchanged_in_its_place_with_its_key() {
         let ring = KeyRing::generate();
         let sealed = ring.seal(b"ada", Table::Data, b"k", b"marker").unwrap();
-        assert!(is_sealed(&sealed) && plain_bytes(&sealed) == 6 && !sealed.windows(6).any(|bytes| bytes == b"marker"));
-        assert_eq!(ring.open(Table::Data, b"k", &sealed).unwrap().unwrap(), "marker");
-        assert!(ring.open(Table::Data, b"l", &sealed).is_err() && ring.open(Table::Sql, b"k", &sealed).is_err());
-        assert!(KeyRing::generate().open(Table::Data, b"k", &sealed).is_err());
+        assert!(
+            is_sealed(&sealed)
+                && plain_bytes(&sealed) == 6
+                && !sealed.windows(6).any(|bytes| bytes == b"marker")
+        );
+        assert_eq!(
+            ring.open(Table::Data, b"k", &sealed).unwrap().unwrap(),
+            "marker"
+        );
+        assert!(
+            ring.open(Table::Data, b"l", &sealed).is_err()
+                && ring.open(Table::Sql, b"k", &sealed).is_err()
+        );
+        assert!(
+            KeyRing::generate()
+                .open(Table::Data, b"k", &sealed)
+                .is_err()
+        );
         for at in 0..sealed.len() {
             let mut damaged = sealed.to_vec();
             damaged[at] ^= 1;
             assert!(ring.open(Table::Data, b"k", &damaged).is_err(), "byte {at}");
-            assert!(ring.open(Table::Data, b"k", &sealed[..at]).is_err(), "{at} bytes");
+            assert!(
+                ring.open(Table::Data, b"k", &sealed[..at]).is_err(),
+                "{at} bytes"
+            );
         }
     }
 
     #[test]
     fn an_erased_users_values_are_missing_and_new_ones_are_not() {
         let ring = KeyRing::generate();
-        let [ada, bob] = [b"ada", b"bob"].map(|user| ring.seal(user, Table::Data, b"k", b"old").unwrap());
+        let [ada, bob] =
+            [b"ada", b"bob"].map(|user| ring.seal(user, Table::Data, b"k", b"old").unwrap());
         let after = ring.advanced(1, [(ring.leaf(b"ada"), 1)]);
         assert_eq!(after.open(Table::Data, b"k", &ada).unwrap(), None);
         assert_eq!(after.open(Table::Data, b"k", &bob).unwrap().unwrap(), "old");
         let new = after.seal(b"ada", Table::Data, b"k", b"new").unwrap();
         assert_eq!(after.open(Table::Data, b"k", &new).unwrap().unwrap(), "new");
-        assert_eq!(ring.open(Table::Data, b"k", &new).unwrap_err().reason, Reason::NotReady);
+        assert_eq!(
+            ring.open(Table::Data, b"k", &new).unwrap_err().reason,
+            Reason::NotReady
+        );
     }
 }

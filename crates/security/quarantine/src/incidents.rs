@@ -42,14 +42,21 @@ impl Incidents {
             }
         }
 
-        self.sorted.sort_by(|a, b| a.at_ms.cmp(&b.at_ms).then_with(|| a.id.cmp(&b.id)));
+        self.sorted
+            .sort_by(|a, b| a.at_ms.cmp(&b.at_ms).then_with(|| a.id.cmp(&b.id)));
         let excess = self.sorted.len().saturating_sub(INCIDENTS_MAX);
         self.sorted.drain(..excess);
     }
 
     /// Lifts an incident, and those that the same request has caused on other nodes. Does nothing unless it is active.
     pub fn lift(&mut self, id: &str) {
-        let Some(lifted) = self.active().find(|incident| incident.id == id).map(fingerprints) else { return };
+        let Some(lifted) = self
+            .active()
+            .find(|incident| incident.id == id)
+            .map(fingerprints)
+        else {
+            return;
+        };
         for incident in &mut self.sorted {
             incident.is_lifted |= blocks_directly(&fingerprints(incident), &lifted);
         }
@@ -57,19 +64,28 @@ impl Incidents {
 
     /// Returns an incident because of which work must be refused.
     pub fn blocking(&self, work: &Fingerprints) -> Option<&Incident> {
-        if let Some(incident) = self.active().find(|incident| blocks_directly(&fingerprints(incident), work)) {
+        if let Some(incident) = self
+            .active()
+            .find(|incident| blocks_directly(&fingerprints(incident), work))
+        {
             return Some(incident);
         }
 
-        let of_caller = self.matching(|known| known.code == work.code && known.caller == work.caller);
+        let of_caller =
+            self.matching(|known| known.code == work.code && known.caller == work.caller);
         // Timers and upgrades have no caller, and may belong to any end user.
-        let subjects_max = if work.caller == NO_CALLER { END_USERS_MAX } else { SUBJECTS_PER_CALLER_MAX };
+        let subjects_max = if work.caller == NO_CALLER {
+            END_USERS_MAX
+        } else {
+            SUBJECTS_PER_CALLER_MAX
+        };
         if count_distinct(&of_caller, |known| known.subject) >= subjects_max {
             return of_caller.last().copied();
         }
 
         let end_users = work.end_users?;
-        let of_end_users = self.matching(|known| known.code == work.code && known.end_users == Some(end_users));
+        let of_end_users =
+            self.matching(|known| known.code == work.code && known.end_users == Some(end_users));
         if count_distinct(&of_end_users, |known| known.caller) >= END_USERS_MAX {
             return of_end_users.last().copied();
         }
@@ -77,17 +93,24 @@ impl Incidents {
     }
 
     fn matching(&self, matches: impl Fn(Fingerprints) -> bool) -> Vec<&Incident> {
-        self.active().filter(|incident| matches(fingerprints(incident))).collect()
+        self.active()
+            .filter(|incident| matches(fingerprints(incident)))
+            .collect()
     }
 }
 
 fn blocks_directly(known: &Fingerprints, work: &Fingerprints) -> bool {
     let is_same_request = known.request.is_some() && known.request == work.request;
-    known.code == work.code && known.caller == work.caller && (known.subject == work.subject || is_same_request)
+    known.code == work.code
+        && known.caller == work.caller
+        && (known.subject == work.subject || is_same_request)
 }
 
 fn count_distinct(incidents: &[&Incident], field: impl Fn(Fingerprints) -> u64) -> usize {
-    let values: BTreeSet<u64> = incidents.iter().map(|incident| field(fingerprints(incident))).collect();
+    let values: BTreeSet<u64> = incidents
+        .iter()
+        .map(|incident| field(fingerprints(incident)))
+        .collect();
     values.len()
 }
 
@@ -97,11 +120,27 @@ fn fingerprints(incident: &Incident) -> Fingerprints {
 
 /// Tells an operator what has happened, and how to lift the quarantine.
 pub fn describe(incident: &Incident) -> String {
-    let Incident { id, node_id, code, cause, caller, user, .. } = incident;
-    let caller = if caller.is_empty() { String::new() } else { format!(" of caller \"{caller}\"") };
-    let user = if user.is_empty() { String::new() } else { format!(" for user \"{user}\"") };
+    let Incident {
+        id,
+        node_id,
+        code,
+        cause,
+        caller,
+        user,
+        ..
+    } = incident;
+    let caller = if caller.is_empty() {
+        String::new()
+    } else {
+        format!(" of caller \"{caller}\"")
+    };
+    let user = if user.is_empty() {
+        String::new()
+    } else {
+        format!(" for user \"{user}\"")
+    };
     format!(
-        "{code}{caller}{user} is quarantined, since it {cause} on node {node_id}. \
-         Report this as a bug in Cirrus. To let it run again: `cirrus cluster lift {id}`"
+        "{code}{caller}{user} is quarantined, since it {cause} on node {node_id}. Report this as \
+         a bug in Cirrus. To let it run again: `cirrus cluster lift {id}`"
     )
 }

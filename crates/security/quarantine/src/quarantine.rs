@@ -57,7 +57,10 @@ pub struct Quarantine {
 impl Quarantine {
     /// Creates a quarantine without incidents.
     pub fn new(settings: QuarantineSettings) -> Quarantine {
-        metrics::describe_gauge!("cirrus_quarantine_incidents", "Incidents of users' code that have not been lifted.");
+        metrics::describe_gauge!(
+            "cirrus_quarantine_incidents",
+            "Incidents of users' code that have not been lifted."
+        );
         Quarantine {
             settings,
             incidents: watch::Sender::default(),
@@ -102,7 +105,12 @@ impl Quarantine {
             return Ok(());
         }
         let code = suspect.code.name();
-        if self.incidents.borrow().active().all(|incident| incident.code != code) {
+        if self
+            .incidents
+            .borrow()
+            .active()
+            .all(|incident| incident.code != code)
+        {
             return Ok(());
         }
 
@@ -118,8 +126,15 @@ impl Quarantine {
     /// # Errors
     /// QUARANTINED if the work was aborted.
     #[inline]
-    pub fn supervise<R>(&self, suspect: &Suspect<'_>, work: impl FnOnce() -> R) -> Result<R, Failure> {
-        if SIMULATED_FAULTS.get().is_some_and(|crashes| crashes(suspect)) {
+    pub fn supervise<R>(
+        &self,
+        suspect: &Suspect<'_>,
+        work: impl FnOnce() -> R,
+    ) -> Result<R, Failure> {
+        if SIMULATED_FAULTS
+            .get()
+            .is_some_and(|crashes| crashes(suspect))
+        {
             return Err(self.record(suspect, Cause::Fault { signal: "SIGSEGV" }));
         }
 
@@ -128,7 +143,11 @@ impl Quarantine {
             failure.get_or_init(|| self.record(suspect, cause));
         };
         let outcome = cirrus_guarded_stack::supervise(&report, work);
-        outcome.map_err(|_| failure.into_inner().expect("work is reported before it is aborted"))
+        outcome.map_err(|_| {
+            failure
+                .into_inner()
+                .expect("work is reported before it is aborted")
+        })
     }
 
     /// Runs on the watchdog's thread, while the suspect's thread waits. Returns the request's answer.
@@ -152,17 +171,30 @@ impl Quarantine {
 
     fn new_incident(&self, suspect: &Suspect<'_>, cause: Cause) -> Incident {
         let names_users = !self.settings.encrypts;
-        let caller = suspect.caller.filter(|caller| names_users || caller.kind() != CallerKind::Jwt);
+        let caller = suspect
+            .caller
+            .filter(|caller| names_users || caller.kind() != CallerKind::Jwt);
         // Whatever the clocks say, a new incident must not be the first to be forgotten.
-        let latest_ms = self.incidents.borrow().all().last().map_or(0, |latest| latest.at_ms);
+        let latest_ms = self
+            .incidents
+            .borrow()
+            .all()
+            .last()
+            .map_or(0, |latest| latest.at_ms);
         Incident {
             id: format!("{:016x}", rand::random::<u64>()),
             node_id: self.settings.node_id,
             at_ms: self.settings.clock.now_ms().max(latest_ms + 1),
             code: suspect.code.name(),
             cause: cause.to_string(),
-            caller: caller.map(|caller| printable(&caller.name)).unwrap_or_default(),
-            user: if names_users { printable(suspect.user) } else { String::new() },
+            caller: caller
+                .map(|caller| printable(&caller.name))
+                .unwrap_or_default(),
+            user: if names_users {
+                printable(suspect.user)
+            } else {
+                String::new()
+            },
             fingerprints: Some(suspect.fingerprints()),
             is_lifted: false,
         }
@@ -199,16 +231,22 @@ impl Quarantine {
 
     /// Waits until code has been aborted in this process.
     pub async fn tainted(&self) {
-        self.is_tainted.subscribe().wait_for(|is_tainted| *is_tainted).await.expect("the sender is borrowed");
+        self.is_tainted
+            .subscribe()
+            .wait_for(|is_tainted| *is_tainted)
+            .await
+            .expect("the sender is borrowed");
     }
 }
 
 /// Names neither the caller nor the user, who may be somebody else.
 fn quarantined(incident: &Incident) -> Failure {
-    let Incident { id, code, cause, .. } = incident;
+    let Incident {
+        id, code, cause, ..
+    } = incident;
     let message = format!(
-        "{code} has {cause}, so this request is quarantined, and has changed nothing. \
-         An operator can allow it again with `cirrus cluster lift {id}`"
+        "{code} has {cause}, so this request is quarantined, and has changed nothing. An operator \
+         can allow it again with `cirrus cluster lift {id}`"
     );
     Failure::new(Reason::Quarantined, message).with("incident", id)
 }

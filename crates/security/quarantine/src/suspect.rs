@@ -42,7 +42,11 @@ pub enum Code<'a> {
 impl<'a> Suspect<'a> {
     /// Describes the check of a library or a schema.
     pub fn definition(source: &'a [u8]) -> Suspect<'a> {
-        Suspect { code: Code::Definition(source), caller: None, user: b"" }
+        Suspect {
+            code: Code::Definition(source),
+            caller: None,
+            user: b"",
+        }
     }
 
     /// Returns hashes that are the same on all nodes, and for all tokens that reach the same data.
@@ -57,9 +61,13 @@ impl<'a> Suspect<'a> {
             code: hash(&[self.code.name().as_bytes()]),
             request: self.code.request_hash(),
             subject: hash(&[subject]),
-            caller: self
-                .caller
-                .map_or(NO_CALLER, |caller| hash(&[&caller.kind.to_le_bytes()[..], &caller.name, &caller.only_user])),
+            caller: self.caller.map_or(NO_CALLER, |caller| {
+                hash(&[
+                    &caller.kind.to_le_bytes()[..],
+                    &caller.name,
+                    &caller.only_user,
+                ])
+            }),
             end_users: self.caller.and_then(end_users_hash),
         }
     }
@@ -84,10 +92,18 @@ impl Code<'_> {
             // Without arguments, only the user's data can have caused a crash that other users do not have.
             Code::Call(request) if request.args.is_empty() && request.values.is_empty() => None,
             Code::Call(CallRequest { args, values, .. }) => {
-                let arguments = CallRequest { args: args.clone(), values: values.clone(), ..Default::default() };
+                let arguments = CallRequest {
+                    args: args.clone(),
+                    values: values.clone(),
+                    ..Default::default()
+                };
                 Some(hash(&[arguments.encode_to_vec()]))
             }
-            Code::Sql([]) | Code::Script(_) | Code::Handler(_) | Code::Upgrade(_) | Code::Definition(_) => None,
+            Code::Sql([])
+            | Code::Script(_)
+            | Code::Handler(_)
+            | Code::Upgrade(_)
+            | Code::Definition(_) => None,
             Code::Sql(statements) => {
                 let encoded: Vec<_> = statements.iter().map(SqlStatement::encode_to_vec).collect();
                 Some(hash(&encoded))
@@ -106,7 +122,11 @@ fn end_users_hash(caller: &Caller) -> Option<u64> {
 
 fn without_version(procedure: &str) -> String {
     match ProcedureName::parse(procedure) {
-        Ok(name) => format!("{}.{}", printable(name.library.as_bytes()), printable(name.function.as_bytes())),
+        Ok(name) => format!(
+            "{}.{}",
+            printable(name.library.as_bytes()),
+            printable(name.function.as_bytes())
+        ),
         // The call will fail for its name.
         Err(_) => printable(procedure.as_bytes()),
     }
@@ -114,7 +134,9 @@ fn without_version(procedure: &str) -> String {
 
 /// Makes a name that a client has chosen safe for a terminal.
 pub(crate) fn printable(name: &[u8]) -> String {
-    name[..name.len().min(NAME_BYTES_MAX)].escape_ascii().to_string()
+    name[..name.len().min(NAME_BYTES_MAX)]
+        .escape_ascii()
+        .to_string()
 }
 
 fn hash(parts: &[impl AsRef<[u8]>]) -> u64 {

@@ -5,11 +5,17 @@ use cirrus_platform::SystemClock;
 use cirrus_proto::Reason;
 use cirrus_proto::internal::v1::{Caller, CallerKind, Incident};
 use cirrus_proto::v1::CallRequest;
-use cirrus_quarantine::{Code, Incidents, Quarantine, QuarantineSettings, Suspect, simulate_faults};
+use cirrus_quarantine::{
+    Code, Incidents, Quarantine, QuarantineSettings, Suspect, simulate_faults,
+};
 use proptest::prelude::*;
 
 fn settings() -> QuarantineSettings {
-    QuarantineSettings { node_id: 1, encrypts: false, clock: SystemClock::new(|| 0) }
+    QuarantineSettings {
+        node_id: 1,
+        encrypts: false,
+        clock: SystemClock::new(|| 0),
+    }
 }
 
 /// Returns the incident's id.
@@ -22,27 +28,56 @@ fn crash(quarantine: &Quarantine, suspect: &Suspect<'_>) -> String {
 }
 
 fn account(name: &'static str) -> Caller {
-    Caller { kind: CallerKind::Account.into(), name: name.into(), ..Default::default() }
+    Caller {
+        kind: CallerKind::Account.into(),
+        name: name.into(),
+        ..Default::default()
+    }
 }
 
 fn sql<'a>(caller: &'a Caller, user: &'a [u8]) -> Suspect<'a> {
-    Suspect { code: Code::Sql(&[]), caller: Some(caller), user }
+    Suspect {
+        code: Code::Sql(&[]),
+        caller: Some(caller),
+        user,
+    }
 }
 
 fn call(procedure: &str, argument: &'static str) -> CallRequest {
-    CallRequest { procedure: procedure.into(), args: vec![argument.into()], ..Default::default() }
+    CallRequest {
+        procedure: procedure.into(),
+        args: vec![argument.into()],
+        ..Default::default()
+    }
 }
 
 #[test]
 fn an_incident_blocks_its_request_and_its_user_but_nobody_else() {
     let quarantine = Quarantine::new(settings());
     let shop = account("shop");
-    crash(&quarantine, &Suspect { code: Code::Call(&call("l.f", "poison")), caller: Some(&shop), user: b"eve" });
+    crash(
+        &quarantine,
+        &Suspect {
+            code: Code::Call(&call("l.f", "poison")),
+            caller: Some(&shop),
+            user: b"eve",
+        },
+    );
     let is_blocked = |caller: &Caller, user: &[u8], request| {
-        quarantine.check(&Suspect { code: Code::Call(&request), caller: Some(caller), user }).is_err()
+        quarantine
+            .check(&Suspect {
+                code: Code::Call(&request),
+                caller: Some(caller),
+                user,
+            })
+            .is_err()
     };
 
-    let renewed = Caller { token_ids: vec![7], expires_at_ms: 9, ..shop.clone() };
+    let renewed = Caller {
+        token_ids: vec![7],
+        expires_at_ms: 9,
+        ..shop.clone()
+    };
     assert!(is_blocked(&renewed, b"eve", call("l@2.f", "other")));
     assert!(is_blocked(&shop, b"ada", call("l.f", "poison")));
 
@@ -54,11 +89,23 @@ fn an_incident_blocks_its_request_and_its_user_but_nobody_else() {
 #[test]
 fn a_procedure_without_arguments_goes_on_for_other_users() {
     let quarantine = Quarantine::new(settings());
-    let request = CallRequest { procedure: "l.f".into(), ..Default::default() };
-    let eve = Suspect { code: Code::Call(&request), caller: Some(&account("shop")), user: b"eve" };
+    let request = CallRequest {
+        procedure: "l.f".into(),
+        ..Default::default()
+    };
+    let eve = Suspect {
+        code: Code::Call(&request),
+        caller: Some(&account("shop")),
+        user: b"eve",
+    };
     crash(&quarantine, &eve);
     assert!(quarantine.check(&eve).is_err());
-    quarantine.check(&Suspect { user: b"ada", ..eve }).unwrap();
+    quarantine
+        .check(&Suspect {
+            user: b"ada",
+            ..eve
+        })
+        .unwrap();
 }
 
 #[test]
@@ -75,7 +122,10 @@ fn new_keys_cause_no_incidents_without_end() {
 #[test]
 fn new_end_users_cause_no_incidents_without_end_and_do_not_block_their_account() {
     let quarantine = Quarantine::new(settings());
-    let end_user = |number: u8| Caller { only_user: vec![number].into(), ..account("shop") };
+    let end_user = |number: u8| Caller {
+        only_user: vec![number].into(),
+        ..account("shop")
+    };
     for number in 0..8 {
         crash(&quarantine, &sql(&end_user(number), &[number]));
     }
@@ -110,8 +160,20 @@ fn one_lift_covers_all_nodes_but_no_later_incident() {
 
 #[test]
 fn a_cluster_that_can_erase_users_notes_no_names() {
-    let quarantine = Quarantine::new(QuarantineSettings { encrypts: true, ..settings() });
-    crash(&quarantine, &sql(&Caller { kind: CallerKind::Jwt.into(), ..account("mallory") }, b"mallory"));
+    let quarantine = Quarantine::new(QuarantineSettings {
+        encrypts: true,
+        ..settings()
+    });
+    crash(
+        &quarantine,
+        &sql(
+            &Caller {
+                kind: CallerKind::Jwt.into(),
+                ..account("mallory")
+            },
+            b"mallory",
+        ),
+    );
     assert!(!format!("{:?}", quarantine.incidents()).contains("mallory"));
 }
 

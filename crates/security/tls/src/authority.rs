@@ -9,8 +9,8 @@ use std::time::Duration;
 use cirrus_proto::internal::v1::StoredAuthority;
 use cirrus_proto::v1::IssuedCertificate;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType, SubjectPublicKeyInfo, date_time_ymd,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, SanType, SubjectPublicKeyInfo, date_time_ymd,
 };
 
 use crate::certificate::{AUTHORITY_NAME, Certificate, Holder, is_cluster_id};
@@ -41,11 +41,16 @@ impl NewKey {
     /// # Errors
     /// If the system has no random numbers.
     pub fn generate() -> io::Result<NewKey> {
-        KeyPair::generate().map(|pair| NewKey::of(&pair)).map_err(invalid)
+        KeyPair::generate()
+            .map(|pair| NewKey::of(&pair))
+            .map_err(invalid)
     }
 
     pub(crate) fn of(pair: &KeyPair) -> NewKey {
-        NewKey { private: pair.serialize_pem(), public: pair.public_key_pem() }
+        NewKey {
+            private: pair.serialize_pem(),
+            public: pair.public_key_pem(),
+        }
     }
 }
 
@@ -77,12 +82,23 @@ impl Authority {
     /// If the id cannot be a cluster's.
     pub fn create(cluster_id: &str, now_ms: u64) -> io::Result<Authority> {
         if !is_cluster_id(cluster_id) {
-            return Err(invalid(format!("{cluster_id:?} is no cluster id: use 1 to 64 letters, digits and hyphens")));
+            return Err(invalid(format!(
+                "{cluster_id:?} is no cluster id: use 1 to 64 letters, digits and hyphens"
+            )));
         }
         let key = KeyPair::generate().map_err(invalid)?;
-        let certificate = parameters(cluster_id, &Holder::Authority(1), now_ms, AUTHORITY_LIFETIME_MS)?;
+        let certificate = parameters(
+            cluster_id,
+            &Holder::Authority(1),
+            now_ms,
+            AUTHORITY_LIFETIME_MS,
+        )?;
         let certificate = certificate.self_signed(&key).map_err(invalid)?.pem();
-        Authority::from_stored(StoredAuthority { certificate, key: key.serialize_pem(), ..Default::default() })
+        Authority::from_stored(StoredAuthority {
+            certificate,
+            key: key.serialize_pem(),
+            ..Default::default()
+        })
     }
 
     /// Reads an authority from the catalog or from its files.
@@ -91,8 +107,14 @@ impl Authority {
     /// If the certificate is not that of a cluster's authority.
     pub fn from_stored(stored: StoredAuthority) -> io::Result<Authority> {
         match Certificate::from_pem(&stored.certificate)?.names {
-            Some((cluster_id, Holder::Authority(number))) => Ok(Authority { stored, cluster_id, number }),
-            _ => Err(invalid("the certificate does not name an authority of Cirrus")),
+            Some((cluster_id, Holder::Authority(number))) => Ok(Authority {
+                stored,
+                cluster_id,
+                number,
+            }),
+            _ => Err(invalid(
+                "the certificate does not name an authority of Cirrus",
+            )),
         }
     }
 
@@ -121,10 +143,23 @@ impl Authority {
     /// # Errors
     /// If this authority's key is unusable.
     pub fn successor(&self, now_ms: u64) -> io::Result<Authority> {
-        let (key, holder) = (KeyPair::generate().map_err(invalid)?, Holder::Authority(self.number + 1));
+        let (key, holder) = (
+            KeyPair::generate().map_err(invalid)?,
+            Holder::Authority(self.number + 1),
+        );
         let next = parameters(&self.cluster_id, &holder, now_ms, AUTHORITY_LIFETIME_MS)?;
-        let mut cross_certificates = vec![next.signed_by(&key, &self.issuer()?).map_err(invalid)?.pem()];
-        cross_certificates.extend(self.stored.cross_certificates.iter().take(CROSS_CERTIFICATES_MAX - 1).cloned());
+        let mut cross_certificates = vec![
+            next.signed_by(&key, &self.issuer()?)
+                .map_err(invalid)?
+                .pem(),
+        ];
+        cross_certificates.extend(
+            self.stored
+                .cross_certificates
+                .iter()
+                .take(CROSS_CERTIFICATES_MAX - 1)
+                .cloned(),
+        );
         Authority::from_stored(StoredAuthority {
             certificate: next.self_signed(&key).map_err(invalid)?.pem(),
             key: key.serialize_pem(),
@@ -139,19 +174,36 @@ impl Authority {
     /// If the public key or a host is invalid.
     pub fn issue(&self, order: &Order<'_>) -> io::Result<IssuedCertificate> {
         if order.hosts.len() > HOSTS_MAX {
-            return Err(invalid(format!("{} hosts, above the limit of {HOSTS_MAX}", order.hosts.len())));
+            return Err(invalid(format!(
+                "{} hosts, above the limit of {HOSTS_MAX}",
+                order.hosts.len()
+            )));
         }
-        let mut certificate = parameters(&self.cluster_id, &order.holder, order.now_ms, order.lifetime_ms)?;
+        let mut certificate = parameters(
+            &self.cluster_id,
+            &order.holder,
+            order.now_ms,
+            order.lifetime_ms,
+        )?;
         for host in order.hosts {
             certificate.subject_alt_names.push(match host.parse() {
                 Ok(address) => SanType::IpAddress(address),
-                Err(_) if is_host_name(host) => SanType::DnsName(host.as_str().try_into().map_err(invalid)?),
-                Err(_) => return Err(invalid(format!("{:?} is no host name or IP address", format!("{host:.80}")))),
+                Err(_) if is_host_name(host) => {
+                    SanType::DnsName(host.as_str().try_into().map_err(invalid)?)
+                }
+                Err(_) => {
+                    return Err(invalid(format!(
+                        "{:?} is no host name or IP address",
+                        format!("{host:.80}")
+                    )));
+                }
             });
         }
         let key = SubjectPublicKeyInfo::from_pem(order.public_key);
         let key = key.map_err(|error| invalid(format!("the public key is unreadable: {error}")))?;
-        let signed = certificate.signed_by(&key, &self.issuer()?).map_err(invalid)?;
+        let signed = certificate
+            .signed_by(&key, &self.issuer()?)
+            .map_err(invalid)?;
         Ok(IssuedCertificate {
             chain: signed.pem() + &self.stored.cross_certificates.concat(),
             authorities: self.trusted(),
@@ -167,30 +219,49 @@ impl Authority {
 
 fn is_host_name(host: &str) -> bool {
     (1..=HOST_BYTES_MAX).contains(&host.len())
-        && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        && host
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
-fn parameters(cluster_id: &str, holder: &Holder, now_ms: u64, lifetime_ms: u64) -> io::Result<CertificateParams> {
-    let time = |unix_ms: u64| date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_ms.min(TIME_MAX_MS).div_ceil(1000));
+fn parameters(
+    cluster_id: &str,
+    holder: &Holder,
+    now_ms: u64,
+    lifetime_ms: u64,
+) -> io::Result<CertificateParams> {
+    let time = |unix_ms: u64| {
+        date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_ms.min(TIME_MAX_MS).div_ceil(1000))
+    };
     let mut parameters = CertificateParams::default();
     parameters.not_before = time(now_ms.saturating_sub(BACKDATED_MS));
     parameters.not_after = time(now_ms.saturating_add(lifetime_ms));
-    parameters.subject_alt_names = vec![SanType::URI(holder.uri(cluster_id).try_into().map_err(invalid)?)];
+    parameters.subject_alt_names = vec![SanType::URI(
+        holder.uri(cluster_id).try_into().map_err(invalid)?,
+    )];
     parameters.use_authority_key_identifier_extension = true;
     parameters.distinguished_name = DistinguishedName::new();
-    parameters.distinguished_name.push(DnType::OrganizationName, cluster_id);
+    parameters
+        .distinguished_name
+        .push(DnType::OrganizationName, cluster_id);
     if let Holder::Authority(number) = holder {
-        parameters.distinguished_name.push(DnType::CommonName, format!("{AUTHORITY_NAME}{number}"));
+        parameters
+            .distinguished_name
+            .push(DnType::CommonName, format!("{AUTHORITY_NAME}{number}"));
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         return Ok(parameters);
     }
-    parameters.distinguished_name.push(DnType::CommonName, format!("{:.64}", holder.to_string()));
+    parameters
+        .distinguished_name
+        .push(DnType::CommonName, format!("{:.64}", holder.to_string()));
     parameters.is_ca = IsCa::ExplicitNoCa;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     if let Holder::Node(_) = holder {
-        parameters.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        parameters
+            .extended_key_usages
+            .push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     Ok(parameters)
 }

@@ -44,7 +44,9 @@ impl Holder {
     pub(crate) fn uri(&self, cluster_id: &str) -> String {
         match self {
             Holder::Node(node_id) => format!("cirrus://{cluster_id}/node/{node_id}"),
-            Holder::Account { name, epoch } => format!("cirrus://{cluster_id}/account/{name}/{epoch}"),
+            Holder::Account { name, epoch } => {
+                format!("cirrus://{cluster_id}/account/{name}/{epoch}")
+            }
             Holder::Authority(number) => format!("cirrus://{cluster_id}/authority/{number}"),
         }
     }
@@ -53,8 +55,14 @@ impl Holder {
         let parts: Vec<&str> = uri.strip_prefix("cirrus://")?.split('/').collect();
         let holder = match parts[1..] {
             ["node", node_id] => Holder::Node(node_id.parse().ok()?),
-            ["account", name] => Holder::Account { name: name.to_owned(), epoch: 0 },
-            ["account", name, epoch] => Holder::Account { name: name.to_owned(), epoch: epoch.parse().ok()? },
+            ["account", name] => Holder::Account {
+                name: name.to_owned(),
+                epoch: 0,
+            },
+            ["account", name, epoch] => Holder::Account {
+                name: name.to_owned(),
+                epoch: epoch.parse().ok()?,
+            },
             ["authority", number] => Holder::Authority(number.parse().ok()?),
             _ => return None,
         };
@@ -64,7 +72,10 @@ impl Holder {
 
 /// Whether a text can be a cluster's id, which is part of URIs, headers and file names.
 pub(crate) fn is_cluster_id(text: &str) -> bool {
-    (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    (1..=64).contains(&text.len())
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
 impl fmt::Display for Holder {
@@ -86,9 +97,14 @@ impl Certificate {
         let (_, parsed) = x509_parser::parse_x509_certificate(der).map_err(invalid)?;
         let (mut names, mut hosts) = (None, Vec::new());
         let alternatives = parsed.subject_alternative_name().map_err(invalid)?;
-        for name in alternatives.iter().flat_map(|extension| &extension.value.general_names) {
+        for name in alternatives
+            .iter()
+            .flat_map(|extension| &extension.value.general_names)
+        {
             match name {
-                GeneralName::URI(uri) if Holder::parse(uri).is_some_and(|named| names.replace(named).is_some()) => {
+                GeneralName::URI(uri)
+                    if Holder::parse(uri).is_some_and(|named| names.replace(named).is_some()) =>
+                {
                     return Err(invalid("the certificate names several holders"));
                 }
                 GeneralName::DNSName(host) => hosts.push((*host).to_owned()),
@@ -100,10 +116,23 @@ impl Certificate {
                 _ => {}
             }
         }
-        let issuer = parsed.issuer().iter_common_name().next().and_then(|name| name.as_str().ok());
-        let authority = issuer.and_then(|name| name.strip_prefix(AUTHORITY_NAME)?.parse().ok()).unwrap_or(0);
-        let expires_at_ms = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0).saturating_mul(1000);
-        Ok(Certificate { names, hosts, expires_at_ms, authority })
+        let issuer = parsed
+            .issuer()
+            .iter_common_name()
+            .next()
+            .and_then(|name| name.as_str().ok());
+        let authority = issuer
+            .and_then(|name| name.strip_prefix(AUTHORITY_NAME)?.parse().ok())
+            .unwrap_or(0);
+        let expires_at_ms = u64::try_from(parsed.validity().not_after.timestamp())
+            .unwrap_or(0)
+            .saturating_mul(1000);
+        Ok(Certificate {
+            names,
+            hosts,
+            expires_at_ms,
+            authority,
+        })
     }
 
     /// Reads the first certificate in a PEM text.
@@ -116,7 +145,9 @@ impl Certificate {
 
     /// Returns the id of the cluster that the certificate names.
     pub fn cluster_id(&self) -> Option<&str> {
-        self.names.as_ref().map(|(cluster_id, _)| cluster_id.as_str())
+        self.names
+            .as_ref()
+            .map(|(cluster_id, _)| cluster_id.as_str())
     }
 
     /// Returns the holder.
@@ -126,11 +157,17 @@ impl Certificate {
 
     /// Returns the holder's id if it is a node.
     pub fn node_id(&self) -> Option<u64> {
-        if let Some(Holder::Node(node_id)) = self.holder() { Some(*node_id) } else { None }
+        if let Some(Holder::Node(node_id)) = self.holder() {
+            Some(*node_id)
+        } else {
+            None
+        }
     }
 }
 
 /// Returns all certificates in a PEM text.
 pub(crate) fn certificates(pem: &str) -> io::Result<Vec<CertificateDer<'static>>> {
-    CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().map_err(invalid)
+    CertificateDer::pem_slice_iter(pem.as_bytes())
+        .collect::<Result<_, _>>()
+        .map_err(invalid)
 }

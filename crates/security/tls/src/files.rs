@@ -53,13 +53,23 @@ impl Files {
 
     pub(crate) fn read(&self) -> io::Result<Contents> {
         if self.0.is_file() {
-            return Ok(Contents { authorities: read(&self.0)?, ..Contents::default() });
+            return Ok(Contents {
+                authorities: read(&self.0)?,
+                ..Contents::default()
+            });
         }
         let authorities = read(&self.0.join(AUTHORITIES))?;
         if !self.has_certificate() {
-            return Ok(Contents { authorities, ..Contents::default() });
+            return Ok(Contents {
+                authorities,
+                ..Contents::default()
+            });
         }
-        Ok(Contents { authorities, chain: read(&self.0.join(CHAIN))?, keys: read(&self.0.join(KEY))? })
+        Ok(Contents {
+            authorities,
+            chain: read(&self.0.join(CHAIN))?,
+            keys: read(&self.0.join(KEY))?,
+        })
     }
 
     /// Stores a certificate with its key. After a crash, the files have either the old pair or the new one.
@@ -92,7 +102,9 @@ impl Files {
     /// Those of the file system.
     pub fn first_key(&self) -> io::Result<NewKey> {
         if let Some(stored) = read_if_there(&self.0.join(KEY))? {
-            return KeyPair::from_pem(&stored).map(|pair| NewKey::of(&pair)).map_err(invalid);
+            return KeyPair::from_pem(&stored)
+                .map(|pair| NewKey::of(&pair))
+                .map_err(invalid);
         }
         let key = NewKey::generate()?;
         self.replace(KEY, &key.private)?;
@@ -112,9 +124,16 @@ impl Files {
     /// # Errors
     /// Those of the file system; if the files are not an authority's.
     pub fn authority(&self) -> io::Result<Option<Authority>> {
-        let Some(key) = read_if_there(&self.0.join(AUTHORITY_KEY))? else { return Ok(None) };
+        let Some(key) = read_if_there(&self.0.join(AUTHORITY_KEY))? else {
+            return Ok(None);
+        };
         let certificate = read(&self.0.join(AUTHORITIES))?;
-        Authority::from_stored(StoredAuthority { certificate, key, ..Default::default() }).map(Some)
+        Authority::from_stored(StoredAuthority {
+            certificate,
+            key,
+            ..Default::default()
+        })
+        .map(Some)
     }
 
     /// Removes the authority's key.
@@ -123,15 +142,27 @@ impl Files {
     /// Those of the file system.
     pub fn remove_authority(&self) -> io::Result<()> {
         let path = self.0.join(AUTHORITY_KEY);
-        if path.exists() { fs::remove_file(&path).map_err(|error| at(&path, &error)) } else { Ok(()) }
+        if path.exists() {
+            fs::remove_file(&path).map_err(|error| at(&path, &error))
+        } else {
+            Ok(())
+        }
     }
 
     fn replace(&self, name: &str, contents: &str) -> io::Result<()> {
         let (path, temporary) = (self.0.join(name), self.0.join(format!("{name}.tmp")));
         let write = || {
-            DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&self.0)?;
             let mode = if name.ends_with(".key") { 0o600 } else { 0o644 };
-            let mut file = File::options().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
+            let mut file = File::options()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(mode)
+                .open(&temporary)?;
             file.write_all(contents.as_bytes())?;
             file.sync_all()?;
             fs::rename(&temporary, &path)?;

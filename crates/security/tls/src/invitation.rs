@@ -18,9 +18,19 @@ const PEM_LINE_BYTES: usize = 48;
 /// # Errors
 /// If the authority's certificates are unreadable.
 pub fn encode(authority: &Authority, node_id: u64, secret: &[u8]) -> io::Result<String> {
-    let authorities = certificates(&authority.trusted())?.iter().map(|der| der.to_vec().into()).collect();
-    let invitation = Invitation { node_id, secret: secret.to_vec().into(), authorities };
-    Ok(format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(invitation.encode_to_vec())))
+    let authorities = certificates(&authority.trusted())?
+        .iter()
+        .map(|der| der.to_vec().into())
+        .collect();
+    let invitation = Invitation {
+        node_id,
+        secret: secret.to_vec().into(),
+        authorities,
+    };
+    Ok(format!(
+        "{PREFIX}{}",
+        BASE64_URL_SAFE_NO_PAD.encode(invitation.encode_to_vec())
+    ))
 }
 
 /// Reads the text of an invitation.
@@ -28,17 +38,28 @@ pub fn encode(authority: &Authority, node_id: u64, secret: &[u8]) -> io::Result<
 /// # Errors
 /// If the text is none. The message does not repeat it.
 pub fn decode(text: &str) -> io::Result<Invitation> {
-    let bytes = text.trim().strip_prefix(PREFIX).and_then(|rest| BASE64_URL_SAFE_NO_PAD.decode(rest).ok());
+    let bytes = text
+        .trim()
+        .strip_prefix(PREFIX)
+        .and_then(|rest| BASE64_URL_SAFE_NO_PAD.decode(rest).ok());
     let invitation = bytes.and_then(|bytes| Invitation::decode(&bytes[..]).ok());
-    invitation.filter(|invitation| invitation.node_id > 0 && !invitation.authorities.is_empty()).ok_or_else(|| {
-        invalid(format!("this is not a whole invitation: `cirrus node invite` prints one, which begins with {PREFIX}"))
-    })
+    invitation
+        .filter(|invitation| invitation.node_id > 0 && !invitation.authorities.is_empty())
+        .ok_or_else(|| {
+            invalid(format!(
+                "this is not a whole invitation: `cirrus node invite` prints one, which begins \
+                 with {PREFIX}"
+            ))
+        })
 }
 
 /// Returns the authorities that an invited node trusts, as PEM.
 pub fn authorities(invitation: &Invitation) -> String {
     let pem = |der: &[u8]| {
-        let lines: String = der.chunks(PEM_LINE_BYTES).map(|line| BASE64_STANDARD.encode(line) + "\n").collect();
+        let lines: String = der
+            .chunks(PEM_LINE_BYTES)
+            .map(|line| BASE64_STANDARD.encode(line) + "\n")
+            .collect();
         format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
     };
     invitation.authorities.iter().map(|der| pem(der)).collect()

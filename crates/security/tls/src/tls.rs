@@ -72,7 +72,11 @@ impl Tls {
     /// If they are unreadable, or do not fit together.
     pub fn load(files: Files) -> io::Result<Arc<Tls>> {
         let loaded = RwLock::new(Arc::new(Loaded::from(&files, files.read()?)?));
-        Ok(Arc::new(Tls { files, loaded, loads: AtomicU64::new(0) }))
+        Ok(Arc::new(Tls {
+            files,
+            loaded,
+            loads: AtomicU64::new(0),
+        }))
     }
 
     /// Reads the files again. Returns whether they have changed.
@@ -85,15 +89,25 @@ impl Tls {
             return Ok(false);
         }
         let loaded = Loaded::from(&self.files, contents)?;
-        if let Some(own) = before.certificate.as_ref().filter(|own| own.node_id().is_some()) {
+        if let Some(own) = before
+            .certificate
+            .as_ref()
+            .filter(|own| own.node_id().is_some())
+        {
             let path = self.files.path().display();
-            if loaded.certificate.as_ref().is_none_or(|new| new.names != own.names) {
-                return Err(invalid(format!("{path}: the new certificate names another node or cluster")));
+            if loaded
+                .certificate
+                .as_ref()
+                .is_none_or(|new| new.names != own.names)
+            {
+                return Err(invalid(format!(
+                    "{path}: the new certificate names another node or cluster"
+                )));
             }
             let chain = certificates(&loaded.contents.chain)?;
-            loaded
-                .verify(&chain, UnixTime::now())
-                .map_err(|error| invalid(format!("{path}: the new certificate is invalid: {error}")))?;
+            loaded.verify(&chain, UnixTime::now()).map_err(|error| {
+                invalid(format!("{path}: the new certificate is invalid: {error}"))
+            })?;
         }
         *self.loaded.write() = Arc::new(loaded);
         self.loads.fetch_add(1, Ordering::Release);
@@ -117,7 +131,10 @@ impl Tls {
     /// Returns the trusted authorities, and their PEM.
     pub fn authorities(&self) -> (Vec<Certificate>, String) {
         let loaded = self.loaded();
-        (loaded.authorities.clone(), loaded.contents.authorities.clone())
+        (
+            loaded.authorities.clone(),
+            loaded.contents.authorities.clone(),
+        )
     }
 
     /// Answers a client's handshake. Also returns its certificate, if it has sent one.
@@ -129,10 +146,20 @@ impl Tls {
         listener: Listener,
         stream: S,
     ) -> io::Result<(TlsStream<BufReader<S>>, Option<Certified>)> {
-        let (verified_at, loaded) = (AtomicU64::new(self.loads.load(Ordering::Acquire)), self.loaded());
-        let servers = loaded.servers.as_ref().ok_or_else(|| invalid("a server needs a certificate"))?;
-        let stream = servers[listener as usize].accept(BufReader::with_capacity(READ_BUFFER_BYTES, stream)).await?;
-        let Some(chain @ [own, ..]) = stream.get_ref().1.peer_certificates() else { return Ok((stream, None)) };
+        let (verified_at, loaded) = (
+            AtomicU64::new(self.loads.load(Ordering::Acquire)),
+            self.loaded(),
+        );
+        let servers = loaded
+            .servers
+            .as_ref()
+            .ok_or_else(|| invalid("a server needs a certificate"))?;
+        let stream = servers[listener as usize]
+            .accept(BufReader::with_capacity(READ_BUFFER_BYTES, stream))
+            .await?;
+        let Some(chain @ [own, ..]) = stream.get_ref().1.peer_certificates() else {
+            return Ok((stream, None));
+        };
         let certified = Certified {
             certificate: Certificate::from_der(own)?,
             chain: chain.to_vec(),
@@ -146,8 +173,13 @@ impl Tls {
     pub fn still_trusts(&self, certified: &Certified) -> bool {
         let loads = self.loads.load(Ordering::Acquire);
         certified.verified_at.load(Ordering::Relaxed) == loads || {
-            let is_valid = self.loaded().verify(&certified.chain, certified.accepted_at).is_ok();
-            certified.verified_at.store(if is_valid { loads } else { u64::MAX }, Ordering::Relaxed);
+            let is_valid = self
+                .loaded()
+                .verify(&certified.chain, certified.accepted_at)
+                .is_ok();
+            certified
+                .verified_at
+                .store(if is_valid { loads } else { u64::MAX }, Ordering::Relaxed);
             is_valid
         }
     }
@@ -160,7 +192,8 @@ impl Tls {
             async move {
                 match loaded.connect(&address, node_id).await {
                     Err(error) if or_plain && error.kind() == io::ErrorKind::Unsupported => {
-                        Ok(Box::new(Connector::default().connect(&address).await?) as Box<dyn Stream>)
+                        Ok(Box::new(Connector::default().connect(&address).await?)
+                            as Box<dyn Stream>)
                     }
                     other => other,
                 }
@@ -175,10 +208,15 @@ impl Tls {
         Connector::new(Arc::new(move |address, node_id| {
             let (reloaded, loaded) = (tls.reload(), tls.loaded());
             async move {
-                loaded.connect(&address, node_id).await.map_err(|error| match reloaded {
-                    Ok(_) => error,
-                    Err(problem) => io::Error::new(error.kind(), format!("{error} (and {problem})")),
-                })
+                loaded
+                    .connect(&address, node_id)
+                    .await
+                    .map_err(|error| match reloaded {
+                        Ok(_) => error,
+                        Err(problem) => {
+                            io::Error::new(error.kind(), format!("{error} (and {problem})"))
+                        }
+                    })
             }
             .boxed()
         }))
@@ -187,11 +225,13 @@ impl Tls {
 
 impl Loaded {
     fn from(files: &Files, contents: Contents) -> io::Result<Loaded> {
-        Loaded::new(contents).map_err(|error| invalid(format!("{}: {error}", files.path().display())))
+        Loaded::new(contents)
+            .map_err(|error| invalid(format!("{}: {error}", files.path().display())))
     }
 
     fn new(contents: Contents) -> io::Result<Loaded> {
-        let (provider, mut roots, mut authorities) = (Arc::new(provider()), RootCertStore::empty(), Vec::new());
+        let (provider, mut roots, mut authorities) =
+            (Arc::new(provider()), RootCertStore::empty(), Vec::new());
         for authority in certificates(&contents.authorities)? {
             authorities.push(Certificate::from_der(&authority)?);
             roots.add(authority).map_err(invalid)?;
@@ -199,15 +239,32 @@ impl Loaded {
         if roots.is_empty() {
             return Err(invalid("ca.crt contains no certificate"));
         }
-        let own = (!contents.chain.is_empty()).then(|| certified_key(&contents, &provider)).transpose()?;
-        let certificate = own.as_ref().map(|own| Certificate::from_der(&own.cert[0])).transpose()?;
+        let own = (!contents.chain.is_empty())
+            .then(|| certified_key(&contents, &provider))
+            .transpose()?;
+        let certificate = own
+            .as_ref()
+            .map(|own| Certificate::from_der(&own.cert[0]))
+            .transpose()?;
         let own = own.map(|own| Arc::new(SingleCertAndKey::from(own)));
-        let cluster_id = certificate.iter().chain(&authorities).find_map(Certificate::cluster_id).map(str::to_owned);
+        let cluster_id = certificate
+            .iter()
+            .chain(&authorities)
+            .find_map(Certificate::cluster_id)
+            .map(str::to_owned);
         let (roots, algorithms) = (Arc::new(roots), provider.signature_verification_algorithms);
 
-        let client = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
-        let verifier = Arc::new(NodeVerifier { roots: roots.clone(), cluster_id, algorithms });
-        let client = client.map_err(invalid)?.dangerous().with_custom_certificate_verifier(verifier);
+        let client = ClientConfig::builder_with_provider(provider.clone())
+            .with_safe_default_protocol_versions();
+        let verifier = Arc::new(NodeVerifier {
+            roots: roots.clone(),
+            cluster_id,
+            algorithms,
+        });
+        let client = client
+            .map_err(invalid)?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier);
         let mut client = match &own {
             Some(own) => client.with_client_cert_resolver(own.clone()),
             None => client.with_no_client_auth(),
@@ -218,41 +275,78 @@ impl Loaded {
 
         let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
         // Without hints, a client also sends a certificate from an authority that this node only knows through a cross certificate.
-        let client_verifier = client_verifier.clear_root_hint_subjects().allow_unauthenticated();
+        let client_verifier = client_verifier
+            .clear_root_hint_subjects()
+            .allow_unauthenticated();
         let client_verifier = client_verifier.build().map_err(invalid)?;
         let server = |own: &Arc<SingleCertAndKey>, protocol: &[u8]| {
-            let server = ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
-            let server = server.map_err(invalid)?.with_client_cert_verifier(client_verifier.clone());
+            let server = ServerConfig::builder_with_provider(provider.clone())
+                .with_safe_default_protocol_versions();
+            let server = server
+                .map_err(invalid)?
+                .with_client_cert_verifier(client_verifier.clone());
             let mut server = server.with_cert_resolver(own.clone());
             server.alpn_protocols = vec![protocol.to_vec()];
-            (server.session_storage, server.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+            (server.session_storage, server.send_tls13_tickets) =
+                (Arc::new(NoServerSessionStorage {}), 0);
             io::Result::Ok(TlsAcceptor::from(Arc::new(server)))
         };
-        let servers = own.map(|own| io::Result::Ok([server(&own, b"h2")?, server(&own, b"http/1.1")?])).transpose()?;
-        Ok(Loaded { contents, certificate, authorities, client: Arc::new(client).into(), client_verifier, servers })
+        let servers = own
+            .map(|own| io::Result::Ok([server(&own, b"h2")?, server(&own, b"http/1.1")?]))
+            .transpose()?;
+        Ok(Loaded {
+            contents,
+            certificate,
+            authorities,
+            client: Arc::new(client).into(),
+            client_verifier,
+            servers,
+        })
     }
 
     fn verify(&self, chain: &[CertificateDer<'_>], at: UnixTime) -> io::Result<()> {
-        let (own, intermediates) = chain.split_first().ok_or_else(|| invalid("there is no certificate"))?;
-        self.client_verifier.verify_client_cert(own, intermediates, at).map(drop).map_err(invalid)
+        let (own, intermediates) = chain
+            .split_first()
+            .ok_or_else(|| invalid("there is no certificate"))?;
+        self.client_verifier
+            .verify_client_cert(own, intermediates, at)
+            .map(drop)
+            .map_err(invalid)
     }
 
     /// Fails with `Unsupported` if the other side does not speak TLS.
     async fn connect(&self, address: &str, node_id: Option<u64>) -> io::Result<Box<dyn Stream>> {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+        let host = address
+            .rsplit_once(':')
+            .map_or(address, |(host, _)| host)
+            .trim_matches(['[', ']']);
         let name = ServerName::try_from(host.to_owned()).map_err(invalid)?;
-        let socket = BufReader::with_capacity(READ_BUFFER_BYTES, Connector::default().connect(address).await?);
+        let socket = BufReader::with_capacity(
+            READ_BUFFER_BYTES,
+            Connector::default().connect(address).await?,
+        );
         let stream = self.client.connect(name, socket).await.map_err(|error| {
-            match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-                Some(rustls::Error::InvalidMessage(_)) | None => {
-                    io::Error::new(io::ErrorKind::Unsupported, format!("the node does not answer with TLS: {error}"))
-                }
+            match error
+                .get_ref()
+                .and_then(|inner| inner.downcast_ref::<rustls::Error>())
+            {
+                Some(rustls::Error::InvalidMessage(_)) | None => io::Error::new(
+                    io::ErrorKind::Unsupported,
+                    format!("the node does not answer with TLS: {error}"),
+                ),
                 Some(_) => io::Error::new(error.kind(), format!("TLS: {error}")),
             }
         })?;
         if let Some(expected) = node_id {
-            let own = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let reached = own.map(|own| Certificate::from_der(own)).transpose()?.and_then(|own| own.node_id());
+            let own = stream
+                .get_ref()
+                .1
+                .peer_certificates()
+                .and_then(<[_]>::first);
+            let reached = own
+                .map(|own| Certificate::from_der(own))
+                .transpose()?
+                .and_then(|own| own.node_id());
             if reached != node_id {
                 let reached = reached.unwrap_or_default();
                 return Err(invalid(format!(

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
@@ -38,13 +40,24 @@ impl ServerCertVerifier for NodeVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(own)?;
-        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
-        let certificate = Certificate::from_der(own).map_err(|error| Error::General(error.to_string()))?;
+        verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &self.roots,
+            intermediates,
+            now,
+            self.algorithms.all,
+        )?;
+        let certificate =
+            Certificate::from_der(own).map_err(|error| Error::General(error.to_string()))?;
         match self.cluster_id.as_deref() {
-            _ if certificate.node_id().is_none() => Err(Error::General("the certificate names no node".to_owned())),
+            _ if certificate.node_id().is_none() => {
+                Err(Error::General("the certificate names no node".to_owned()))
+            }
             None => verify_server_name(&parsed, name),
             Some(expected) if certificate.cluster_id() == Some(expected) => Ok(()),
-            Some(expected) => Err(Error::General(format!("the node does not belong to cluster {expected}"))),
+            Some(expected) => Err(Error::General(format!(
+                "the node does not belong to cluster {expected}"
+            ))),
         }?;
         Ok(ServerCertVerified::assertion())
     }

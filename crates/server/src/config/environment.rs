@@ -16,9 +16,13 @@ impl Environment {
         let known = known_keys();
         let mut keys = Dict::new();
         for (name, text) in variables {
-            let Some(name) = name.strip_prefix(ENVIRONMENT_PREFIX) else { continue };
+            let Some(name) = name.strip_prefix(ENVIRONMENT_PREFIX) else {
+                continue;
+            };
             let name = name.to_ascii_lowercase();
-            let Some(key) = known.iter().find(|key| key.replace('.', "_") == name) else { continue };
+            let Some(key) = known.iter().find(|key| key.replace('.', "_") == name) else {
+                continue;
+            };
             insert(&mut keys, key, parse(&text));
         }
         Environment(keys)
@@ -28,7 +32,10 @@ impl Environment {
 impl Provider for Environment {
     fn metadata(&self) -> Metadata {
         Metadata::named("the environment").interpolater(|_: &Profile, keys: &[&str]| {
-            format!("{ENVIRONMENT_PREFIX}{}", keys.join("_").to_ascii_uppercase())
+            format!(
+                "{ENVIRONMENT_PREFIX}{}",
+                keys.join("_").to_ascii_uppercase()
+            )
         })
     }
 
@@ -56,7 +63,13 @@ fn known_keys() -> Vec<String> {
     };
     let value = Value::serialize(every).expect("the configuration is a tree of plain values");
     let mut keys = Vec::new();
-    collect("", value.as_dict().expect("a struct serializes to a dictionary"), &mut keys);
+    collect(
+        "",
+        value
+            .as_dict()
+            .expect("a struct serializes to a dictionary"),
+        &mut keys,
+    );
     keys
 }
 
@@ -66,7 +79,9 @@ fn insert(dict: &mut Dict, key: &str, value: Value) {
             dict.insert(key.to_owned(), value);
         }
         Some((section, rest)) => {
-            let entry = dict.entry(section.to_owned()).or_insert_with(|| Dict::new().into());
+            let entry = dict
+                .entry(section.to_owned())
+                .or_insert_with(|| Dict::new().into());
             if let Value::Dict(_, section) = entry {
                 insert(section, rest, value);
             }
@@ -78,6 +93,9 @@ fn insert(dict: &mut Dict, key: &str, value: Value) {
 fn parse(text: &str) -> Value {
     match text.trim().parse::<u64>() {
         Ok(number) => Value::from(number),
-        Err(_) => text.trim().parse::<bool>().map_or_else(|_| Value::from(text.trim()), Value::from),
+        Err(_) => text
+            .trim()
+            .parse::<bool>()
+            .map_or_else(|_| Value::from(text.trim()), Value::from),
     }
 }

@@ -20,7 +20,9 @@ impl ServerConfig {
     /// Returns a TOML file with every setting commented out below its explanation.
     pub fn explained() -> String {
         let settings = SchemaSettings::default().with(|settings| settings.inline_subschemas = true);
-        let schema = settings.into_generator().into_root_schema_for::<ServerConfig>();
+        let schema = settings
+            .into_generator()
+            .into_root_schema_for::<ServerConfig>();
         let mut text = HEAD.to_owned();
         let (sections, settings): (Vec<_>, Vec<_>) =
             fields(schema.as_value()).partition(|(_, field)| field["properties"].is_object());
@@ -48,11 +50,18 @@ fn explain_setting(text: &mut String, name: &str, field: &Value) {
     text.push('\n');
     explain(text, "", &field["description"]);
     for value in field["oneOf"].as_array().into_iter().flatten() {
-        explain(text, &format!("{}: ", value["const"]), &value["description"]);
+        explain(
+            text,
+            &format!("{}: ", value["const"]),
+            &value["description"],
+        );
     }
     // Numbers, strings and lists of them look the same in JSON and TOML.
     match &field["default"] {
-        Value::Null => push_line(text, format_args!("#{name} = {}  # an example", field["examples"][0])),
+        Value::Null => push_line(
+            text,
+            format_args!("#{name} = {}  # an example", field["examples"][0]),
+        ),
         default => push_line(text, format_args!("#{name} = {default}")),
     }
 }

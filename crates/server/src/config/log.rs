@@ -28,7 +28,12 @@ pub enum LogFormat {
 impl Default for LogSection {
     fn default() -> Self {
         // These two modules report an error for each message that arrives while a group stops. A group that fails is logged anyway.
-        let filter = "info,openraft=error,openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
-        LogSection { filter: filter.to_owned(), format: LogFormat::Text, file: String::new() }
+        let filter =
+            "info,openraft=error,openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
+        LogSection {
+            filter: filter.to_owned(),
+            format: LogFormat::Text,
+            file: String::new(),
+        }
     }
 }

@@ -29,7 +29,12 @@ pub(super) fn defaults(memory_mib: u64, has_cpu_quota: bool) -> ServerConfig {
         return config;
     }
     let memory_mib = memory_mib.min(MIB_MAX as u64) as usize;
-    let ServerConfig { storage, limits, sql, .. } = &mut config;
+    let ServerConfig {
+        storage,
+        limits,
+        sql,
+        ..
+    } = &mut config;
     storage.block_cache_mib = (storage.block_cache_mib * memory_mib).div_ceil(USUAL_MIB);
     for size in [
         &mut storage.write_buffer_mib,

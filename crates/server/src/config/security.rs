@@ -24,7 +24,10 @@ pub struct TlsSection {
 
 impl Default for TlsSection {
     fn default() -> Self {
-        TlsSection { dir: PathBuf::new(), certificate_lifetime_ms: 90 * DAY_MS }
+        TlsSection {
+            dir: PathBuf::new(),
+            certificate_lifetime_ms: 90 * DAY_MS,
+        }
     }
 }
 
@@ -50,7 +53,14 @@ pub struct JwtSection {
 impl Default for JwtSection {
     fn default() -> Self {
         let (keys, issuer, audience, roles_claim) = Default::default();
-        JwtSection { keys, issuer, audience, name_claim: "sub".to_owned(), roles_claim, roles: Vec::new() }
+        JwtSection {
+            keys,
+            issuer,
+            audience,
+            name_claim: "sub".to_owned(),
+            roles_claim,
+            roles: Vec::new(),
+        }
     }
 }
 
@@ -90,7 +100,11 @@ impl From<AuditLevel> for cirrus_auth::AuditLevel {
 
 impl Default for AuditSection {
     fn default() -> Self {
-        AuditSection { level: AuditLevel::Denials, keep_ms: 90 * DAY_MS, keep_mib: 256 }
+        AuditSection {
+            level: AuditLevel::Denials,
+            keep_ms: 90 * DAY_MS,
+            keep_mib: 256,
+        }
     }
 }
 
@@ -113,6 +127,9 @@ impl EncryptionSection {
         let keys = set(&self.key_dir)
             .map(ClusterKeys::Directory)
             .or_else(|| set(&self.key_command).map(ClusterKeys::command))?;
-        Some((keys, set(&self.key_ring).unwrap_or_else(|| data_dir.join("KEYRING"))))
+        Some((
+            keys,
+            set(&self.key_ring).unwrap_or_else(|| data_dir.join("KEYRING")),
+        ))
     }
 }

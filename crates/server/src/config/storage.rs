@@ -31,7 +31,9 @@ impl StorageSection {
             state_buffer_bytes: self.state_buffer_mib << 20,
             disk_reserve_bytes: (self.disk_reserve_mib as u64) << 20,
             // The total only triggers flushes. While these lag, each replica may hold three full memtables.
-            state_memtable_bytes: defaults.state_memtable_bytes.min((self.write_buffer_mib << 20) / 16),
+            state_memtable_bytes: defaults
+                .state_memtable_bytes
+                .min((self.write_buffer_mib << 20) / 16),
             log: LogConfig {
                 cache_bytes: log_cache_bytes,
                 queue_bytes_max: defaults.log.queue_bytes_max.min(log_cache_bytes),

@@ -17,18 +17,32 @@ fn file(text: &str) -> tempfile::NamedTempFile {
 
 fn load(toml: &str, environment: &[(&str, &str)], flags: &Flags) -> Result<ServerConfig, String> {
     let file = file(toml);
-    let environment = environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-    ServerConfig::from_layers(Some(file.path()), environment, flags, ResourceLimits::default())
-        .map_err(|error| error.to_string())
+    let environment = environment
+        .iter()
+        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+    ServerConfig::from_layers(
+        Some(file.path()),
+        environment,
+        flags,
+        ResourceLimits::default(),
+    )
+    .map_err(|error| error.to_string())
 }
 
 #[test]
 fn no_layer_but_the_defaults_is_a_node_on_loopback() {
-    let config = ServerConfig::from_layers(None, [], &Flags::default(), ResourceLimits::default()).unwrap();
+    let config =
+        ServerConfig::from_layers(None, [], &Flags::default(), ResourceLimits::default()).unwrap();
     assert_eq!(config, ServerConfig::default());
-    assert_eq!(config.storage.storage(), cirrus_storage::StorageConfig::default());
+    assert_eq!(
+        config.storage.storage(),
+        cirrus_storage::StorageConfig::default()
+    );
     assert_eq!(config.limits.limits(), Limits::DEFAULT);
-    assert_eq!(config.procedures.suspension(), SuspensionSettings::default());
+    assert_eq!(
+        config.procedures.suspension(),
+        SuspensionSettings::default()
+    );
     assert_eq!(config.procedures.logs(), LogSettings::default());
     assert_eq!(config.sql.limits(), SqlLimits::DEFAULT);
 }
@@ -36,27 +50,61 @@ fn no_layer_but_the_defaults_is_a_node_on_loopback() {
 #[test]
 fn defaults_follow_the_containers_limits_and_settings_win() {
     let within = |mib: u64, toml: &str| {
-        let limits = ResourceLimits { memory_bytes: Some(mib << 20), has_cpu_quota: true };
+        let limits = ResourceLimits {
+            memory_bytes: Some(mib << 20),
+            has_cpu_quota: true,
+        };
         ServerConfig::from_layers(Some(file(toml).path()), [], &Flags::default(), limits).unwrap()
     };
-    let sizes = |config: ServerConfig| (config.storage.block_cache_mib, config.storage.write_buffer_mib);
+    let sizes = |config: ServerConfig| {
+        (
+            config.storage.block_cache_mib,
+            config.storage.write_buffer_mib,
+        )
+    };
     assert_eq!(sizes(within(512, "")), (64, 64));
     assert_eq!(sizes(within(16_384, "")), (2048, 256));
     assert_eq!(sizes(within(512, "memory_mib = 1024")), (128, 128));
-    assert_eq!(sizes(within(512, "memory_mib = 0\n[storage]\nblock_cache_mib = 256")), (256, 64));
-    assert_eq!(within(1, "").shared_settings(), ServerConfig::default().shared_settings());
-    assert_eq!((within(512, "").idle_poll_us, within(512, "idle_poll_us = 9").idle_poll_us), (0, 9));
+    assert_eq!(
+        sizes(within(
+            512,
+            "memory_mib = 0\n[storage]\nblock_cache_mib = 256"
+        )),
+        (256, 64)
+    );
+    assert_eq!(
+        within(1, "").shared_settings(),
+        ServerConfig::default().shared_settings()
+    );
+    assert_eq!(
+        (
+            within(512, "").idle_poll_us,
+            within(512, "idle_poll_us = 9").idle_poll_us
+        ),
+        (0, 9)
+    );
 }
 
 #[test]
 fn later_layers_win() {
-    let flags = Flags { node_id: Some(4), ..Flags::default() };
-    let toml = "node_id = 2\nshards = 16\nlisten = \"127.0.0.1:1\"\n[replication]\nheartbeat_ms = 50\n";
+    let flags = Flags {
+        node_id: Some(4),
+        ..Flags::default()
+    };
+    let toml =
+        "node_id = 2\nshards = 16\nlisten = \"127.0.0.1:1\"\n[replication]\nheartbeat_ms = 50\n";
     let environment = [("CIRRUS_NODE_ID", "3"), ("CIRRUS_SHARDS", "32")];
     let config = load(toml, &environment, &flags).unwrap();
-    assert_eq!(config.node_id, Some(4), "a flag wins over the environment and the file");
+    assert_eq!(
+        config.node_id,
+        Some(4),
+        "a flag wins over the environment and the file"
+    );
     assert_eq!(config.shards, 32, "the environment wins over the file");
-    assert_eq!(config.listen, "127.0.0.1:1", "the file wins over the default");
+    assert_eq!(
+        config.listen, "127.0.0.1:1",
+        "the file wins over the default"
+    );
     assert_eq!(config.replication.heartbeat_ms, 50);
     assert_eq!(
         config.replication.election_min_ms,
@@ -93,54 +141,165 @@ fn a_mistake_is_told_with_its_key() {
     type Mistake<'a> = (&'a str, &'a [(&'a str, &'a str)], &'a [&'a str]);
     let cases: &[Mistake<'_>] = &[
         ("node = 2", &[], &["unknown field", "node"]),
-        ("[limits]\nkey_size = 2", &[], &["unknown field", "key_size", "limits"]),
+        (
+            "[limits]\nkey_size = 2",
+            &[],
+            &["unknown field", "key_size", "limits"],
+        ),
         ("node_id = \"two\"", &[], &["node_id", "expected u64"]),
         ("", &[("CIRRUS_SHARDS", "many")], &["CIRRUS_SHARDS"]),
         ("node_id = 0", &[], &["node_id", "from 1"]),
         ("scheduling = \"fast\"", &[], &["fast", "normal", "batch"]),
-        ("", &[("CIRRUS_SCHEDULING", "idle")], &["idle", "normal", "batch"]),
-        ("idle_poll_us = 10001", &[], &["idle_poll_us", "0 to 10000", "not 10001"]),
-        ("", &[("CIRRUS_IDLE_POLL_US", "-1")], &["CIRRUS_IDLE_POLL_US", "-1"]),
+        (
+            "",
+            &[("CIRRUS_SCHEDULING", "idle")],
+            &["idle", "normal", "batch"],
+        ),
+        (
+            "idle_poll_us = 10001",
+            &[],
+            &["idle_poll_us", "0 to 10000", "not 10001"],
+        ),
+        (
+            "",
+            &[("CIRRUS_IDLE_POLL_US", "-1")],
+            &["CIRRUS_IDLE_POLL_US", "-1"],
+        ),
         ("listen = \"7100\"", &[], &["listen", "host:port"]),
         ("listen = \"0.0.0.0:7100\"", &[], &["advertise", "0.0.0.0"]),
-        ("http_hosts = [\"db.example:80\"]", &[], &["http_hosts", "db.example:80", "port"]),
-        ("http_origins = [\"https://app.example/\"]", &[], &["http_origins", "https://app.example/", "path"]),
+        (
+            "http_hosts = [\"db.example:80\"]",
+            &[],
+            &["http_hosts", "db.example:80", "port"],
+        ),
+        (
+            "http_origins = [\"https://app.example/\"]",
+            &[],
+            &["http_origins", "https://app.example/", "path"],
+        ),
         ("http_origins = [\"*\"]", &[], &["http_origins", "*"]),
         ("shards = 0", &[], &["shards"]),
         ("join = [\"a:7100\"]", &[], &["node_id", "must be set"]),
-        ("node_id = 1\nexpect = 3\njoin = [\"a:7100\"]", &[], &["expect", "3 nodes", "join names 1"]),
-        ("node_id = 1\njoin = [\"here\"]", &[], &["join", "here", "host:port"]),
-        ("[replication]\nheartbeat_ms = 500", &[], &["replication.election_min_ms"]),
-        ("[replication]\nelection_max_ms = 300", &[], &["replication.election_max_ms"]),
-        ("[replication]\nsnapshot_log_mib = 0", &[], &["replication.snapshot_log_mib", "not 0"]),
-        ("[replication]\ncatch_up_log_mib = 100", &[], &["replication.catch_up_log_mib", "100 is below", "(128)"]),
+        (
+            "node_id = 1\nexpect = 3\njoin = [\"a:7100\"]",
+            &[],
+            &["expect", "3 nodes", "join names 1"],
+        ),
+        (
+            "node_id = 1\njoin = [\"here\"]",
+            &[],
+            &["join", "here", "host:port"],
+        ),
+        (
+            "[replication]\nheartbeat_ms = 500",
+            &[],
+            &["replication.election_min_ms"],
+        ),
+        (
+            "[replication]\nelection_max_ms = 300",
+            &[],
+            &["replication.election_max_ms"],
+        ),
+        (
+            "[replication]\nsnapshot_log_mib = 0",
+            &[],
+            &["replication.snapshot_log_mib", "not 0"],
+        ),
+        (
+            "[replication]\ncatch_up_log_mib = 100",
+            &[],
+            &["replication.catch_up_log_mib", "100 is below", "(128)"],
+        ),
         ("[limits]\nconnections = 0", &[], &["limits.connections"]),
-        ("[limits]\nvalue_bytes = 16000000", &[], &["limits.value_bytes"]),
-        ("[limits]\ndeadline_max_ms = 10", &[], &["limits.deadline_max_ms"]),
-        ("[procedures]\nsuspend_after_kills = 1001", &[], &["procedures.suspend_after_kills", "1000"]),
-        ("[procedures]\nsuspend_ms = 0", &[], &["procedures.suspend_ms"]),
-        ("[procedures]\nsuspend_max_ms = 9999", &[], &["procedures.suspend_max_ms", "suspend_ms (10000)"]),
-        ("[procedures]\nlog_lines_kept = 10001", &[], &["procedures.log_lines_kept", "10000"]),
-        ("[procedures]\nlog_lines_per_second = 0", &[], &["procedures.log_lines_per_second"]),
-        ("[procedures]\nsuspend_max_ms = 86400001", &[], &["procedures.suspend_max_ms", "a day"]),
+        (
+            "[limits]\nvalue_bytes = 16000000",
+            &[],
+            &["limits.value_bytes"],
+        ),
+        (
+            "[limits]\ndeadline_max_ms = 10",
+            &[],
+            &["limits.deadline_max_ms"],
+        ),
+        (
+            "[procedures]\nsuspend_after_kills = 1001",
+            &[],
+            &["procedures.suspend_after_kills", "1000"],
+        ),
+        (
+            "[procedures]\nsuspend_ms = 0",
+            &[],
+            &["procedures.suspend_ms"],
+        ),
+        (
+            "[procedures]\nsuspend_max_ms = 9999",
+            &[],
+            &["procedures.suspend_max_ms", "suspend_ms (10000)"],
+        ),
+        (
+            "[procedures]\nlog_lines_kept = 10001",
+            &[],
+            &["procedures.log_lines_kept", "10000"],
+        ),
+        (
+            "[procedures]\nlog_lines_per_second = 0",
+            &[],
+            &["procedures.log_lines_per_second"],
+        ),
+        (
+            "[procedures]\nsuspend_max_ms = 86400001",
+            &[],
+            &["procedures.suspend_max_ms", "a day"],
+        ),
         ("[sql]\npage_bytes = 1000", &[], &["sql.page_bytes"]),
         ("[sql]\ncpu_ms = 0", &[], &["sql.cpu_ms", "at least 1"]),
-        ("[sql]\nhttp_body_bytes = 0", &[], &["sql.http_body_bytes", "at least 1"]),
-        ("[sql]\ncpu_ms = \"x\"", &[], &["sql.cpu_ms", "expected u64"]),
-        ("[sql]\ncpu_seconds = 1", &[], &["unknown field", "cpu_seconds", "sql"]),
-        ("[limits]\nsession_idle_ms = 0", &[], &["limits.session_idle_ms", "at least 1"]),
+        (
+            "[sql]\nhttp_body_bytes = 0",
+            &[],
+            &["sql.http_body_bytes", "at least 1"],
+        ),
+        (
+            "[sql]\ncpu_ms = \"x\"",
+            &[],
+            &["sql.cpu_ms", "expected u64"],
+        ),
+        (
+            "[sql]\ncpu_seconds = 1",
+            &[],
+            &["unknown field", "cpu_seconds", "sql"],
+        ),
+        (
+            "[limits]\nsession_idle_ms = 0",
+            &[],
+            &["limits.session_idle_ms", "at least 1"],
+        ),
         ("[sql]\nreply_bytes = 16000000", &[], &["sql.reply_bytes"]),
-        ("[sql]\nquery_streams = 257", &[], &["sql.query_streams", "256"]),
+        (
+            "[sql]\nquery_streams = 257",
+            &[],
+            &["sql.query_streams", "256"],
+        ),
         ("[sql]\nstream_idle_ms = 0", &[], &["sql.stream_idle_ms"]),
         ("[log]\nfilter = \"cirrus=loud\"", &[], &["log.filter"]),
         ("[log]\nformat = \"xml\"", &[], &["xml", "text"]),
-        ("[storage]\nblock_cache_mib = 0", &[], &["storage.block_cache_mib"]),
-        ("[storage]\nstate_buffer_mib = 0", &[], &["storage.state_buffer_mib"]),
+        (
+            "[storage]\nblock_cache_mib = 0",
+            &[],
+            &["storage.block_cache_mib"],
+        ),
+        (
+            "[storage]\nstate_buffer_mib = 0",
+            &[],
+            &["storage.state_buffer_mib"],
+        ),
     ];
     for (toml, environment, expected) in cases {
         let message = load(toml, environment, &Flags::default()).unwrap_err();
         for part in *expected {
-            assert!(message.contains(part), "{toml:?} {environment:?} answered {message:?} without {part:?}");
+            assert!(
+                message.contains(part),
+                "{toml:?} {environment:?} answered {message:?} without {part:?}"
+            );
         }
     }
 }
@@ -153,7 +312,12 @@ fn a_file_that_is_missing_is_an_error() {
         &Flags::default(),
         ResourceLimits::default(),
     );
-    assert!(error.unwrap_err().to_string().contains("/no/such/file.toml"));
+    assert!(
+        error
+            .unwrap_err()
+            .to_string()
+            .contains("/no/such/file.toml")
+    );
 }
 
 /// Returns the settings in the explained configuration file, by section, including those that are commented out.
@@ -172,13 +336,21 @@ fn explained() -> serde_json::Value {
 
 #[test]
 fn the_explained_file_has_every_setting_with_its_default() {
-    assert_eq!(load(&ServerConfig::explained(), &[], &Flags::default()).unwrap(), ServerConfig::default());
+    assert_eq!(
+        load(&ServerConfig::explained(), &[], &Flags::default()).unwrap(),
+        ServerConfig::default()
+    );
     let explained = explained();
     let compare = |place: &str, explained: &serde_json::Value, defaults: &serde_json::Value| {
-        let (explained, defaults) = (explained.as_object().unwrap(), defaults.as_object().unwrap());
+        let (explained, defaults) = (
+            explained.as_object().unwrap(),
+            defaults.as_object().unwrap(),
+        );
         assert_eq!(explained.len(), defaults.len(), "{place}{explained:?}");
         for (name, default) in defaults {
-            let shown = explained.get(name).unwrap_or_else(|| panic!("{place}{name} is not explained"));
+            let shown = explained
+                .get(name)
+                .unwrap_or_else(|| panic!("{place}{name} is not explained"));
             assert!(
                 default.is_object() || default.is_null() || shown == default,
                 "{place}{name}: {shown}, not {default}"
@@ -187,7 +359,12 @@ fn the_explained_file_has_every_setting_with_its_default() {
     };
     let defaults = serde_json::to_value(ServerConfig::default()).unwrap();
     compare("", &explained, &defaults);
-    for (section, defaults) in defaults.as_object().unwrap().iter().filter(|(_, value)| value.is_object()) {
+    for (section, defaults) in defaults
+        .as_object()
+        .unwrap()
+        .iter()
+        .filter(|(_, value)| value.is_object())
+    {
         compare(&format!("{section}."), &explained[section], defaults);
     }
 }
@@ -198,11 +375,16 @@ fn every_setting_has_an_explanation_and_is_in_the_manual() {
     let text = ServerConfig::explained();
     let mut above = "";
     for line in text.lines() {
-        if let Some((name, _)) = line.strip_prefix('#').and_then(|setting| setting.split_once(" = "))
+        if let Some((name, _)) = line
+            .strip_prefix('#')
+            .and_then(|setting| setting.split_once(" = "))
             && !name.contains(' ')
         {
             assert!(above.starts_with("# "), "{name} has no explanation");
-            assert!(manual.contains(&format!("`{name}`")), "{name} is not in docs/operations.md");
+            assert!(
+                manual.contains(&format!("`{name}`")),
+                "{name} is not in docs/operations.md"
+            );
         }
         above = line;
     }

@@ -15,6 +15,9 @@ pub struct TracesSection {
 
 impl Default for TracesSection {
     fn default() -> Self {
-        TracesSection { collector: String::new(), one_in: 1000 }
+        TracesSection {
+            collector: String::new(),
+            one_in: 1000,
+        }
     }
 }

@@ -34,14 +34,37 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Checks everything that the types of the fields do not guarantee.
 pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
-    require(config.node_id != Some(0), "node_id", "node ids count from 1")?;
+    require(
+        config.node_id != Some(0),
+        "node_id",
+        "node ids count from 1",
+    )?;
     founding(config)?;
-    require((1..=SHARDS_MAX).contains(&config.shards), "shards", format!("must be 1 to {SHARDS_MAX}"))?;
+    require(
+        (1..=SHARDS_MAX).contains(&config.shards),
+        "shards",
+        format!("must be 1 to {SHARDS_MAX}"),
+    )?;
     let threads = format!("must be 0 to {WORKER_THREADS_MAX}");
-    require(config.worker_threads <= WORKER_THREADS_MAX, "worker_threads", threads)?;
-    let idle_poll = format!("must be 0 to {IDLE_POLL_MAX_US}, not {}", config.idle_poll_us);
-    require(config.idle_poll_us <= IDLE_POLL_MAX_US, "idle_poll_us", idle_poll)?;
-    require(!config.data_dir.as_os_str().is_empty(), "data_dir", "must not be empty")?;
+    require(
+        config.worker_threads <= WORKER_THREADS_MAX,
+        "worker_threads",
+        threads,
+    )?;
+    let idle_poll = format!(
+        "must be 0 to {IDLE_POLL_MAX_US}, not {}",
+        config.idle_poll_us
+    );
+    require(
+        config.idle_poll_us <= IDLE_POLL_MAX_US,
+        "idle_poll_us",
+        idle_poll,
+    )?;
+    require(
+        !config.data_dir.as_os_str().is_empty(),
+        "data_dir",
+        "must not be empty",
+    )?;
     cirrus_control_plane::check_zone(&config.zone).map_err(|problem| invalid("zone", problem))?;
     addresses(config)?;
     security(config)?;
@@ -56,7 +79,11 @@ pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
         ("storage.log_cache_mib", config.storage.log_cache_mib),
         ("storage.disk_reserve_mib", config.storage.disk_reserve_mib),
     ] {
-        require((1..=MIB_MAX).contains(&mib), field, format!("must be 1 to {MIB_MAX}"))?;
+        require(
+            (1..=MIB_MAX).contains(&mib),
+            field,
+            format!("must be 1 to {MIB_MAX}"),
+        )?;
     }
     match EnvFilter::try_new(&config.log.filter) {
         Ok(_) => Ok(()),
@@ -67,12 +94,19 @@ pub(crate) fn validate(config: &ServerConfig) -> Result<(), ConfigError> {
 fn addresses(config: &ServerConfig) -> Result<(), ConfigError> {
     let (listen_host, _) = host_and_port("listen", &config.listen)?;
     host_and_port("http_listen", &config.http_listen)?;
-    for (name, address) in [("redis.listen", &config.redis.listen), ("memcached.listen", &config.memcached.listen)] {
+    for (name, address) in [
+        ("redis.listen", &config.redis.listen),
+        ("memcached.listen", &config.memcached.listen),
+    ] {
         if !address.is_empty() {
             host_and_port(name, address)?;
         }
     }
-    require(!config.memcached.user.contains('}'), "memcached.user", "has a }, which no hash tag can have")?;
+    require(
+        !config.memcached.user.contains('}'),
+        "memcached.user",
+        "has a }, which no hash tag can have",
+    )?;
     for address in &config.join {
         reachable("join", address)?;
     }
@@ -93,17 +127,28 @@ fn addresses(config: &ServerConfig) -> Result<(), ConfigError> {
         let is_exact = |(scheme, host): (&str, &str)| {
             is_host(scheme)
                 && is_host(host)
-                && !matches!((scheme, host.rsplit(':').next()), ("http", Some("80")) | ("https", Some("443")))
+                && !matches!(
+                    (scheme, host.rsplit(':').next()),
+                    ("http", Some("80")) | ("https", Some("443"))
+                )
         };
         let problem = format!(
-            "{origin:?} is no origin such as https://app.example: in lower case, without *, a path or a default port"
+            "{origin:?} is no origin such as https://app.example: in lower case, without *, a \
+             path or a default port"
         );
-        require(origin.split_once("://").is_some_and(is_exact), "http_origins", problem)?;
+        require(
+            origin.split_once("://").is_some_and(is_exact),
+            "http_origins",
+            problem,
+        )?;
     }
     match &config.advertise {
         Some(address) => reachable("advertise", address)?,
         None if is_unspecified(listen_host) => {
-            let problem = format!("must be set: others cannot reach this node at {}", config.listen);
+            let problem = format!(
+                "must be set: others cannot reach this node at {}",
+                config.listen
+            );
             return Err(invalid("advertise", problem));
         }
         None => {}
@@ -130,14 +175,20 @@ fn founding(config: &ServerConfig) -> Result<(), ConfigError> {
     require(
         expected <= 1 || expected as usize <= named + 1,
         "expect",
-        format!("{expected} nodes are to create a cluster, but join names {named}: name all of them"),
+        format!(
+            "{expected} nodes are to create a cluster, but join names {named}: name all of them"
+        ),
     )
 }
 
 fn security(config: &ServerConfig) -> Result<(), ConfigError> {
     let (lifetime_ms, most) = (config.tls.certificate_lifetime_ms, 3650 * DAY_MS);
     let problem = format!("must be 0, or 3000 to {most}, not {lifetime_ms}");
-    require(lifetime_ms == 0 || (3000..=most).contains(&lifetime_ms), "tls.certificate_lifetime_ms", problem)?;
+    require(
+        lifetime_ms == 0 || (3000..=most).contains(&lifetime_ms),
+        "tls.certificate_lifetime_ms",
+        problem,
+    )?;
     require(
         (1000..=10 * most).contains(&config.audit.keep_ms),
         "audit.keep_ms",
@@ -149,20 +200,31 @@ fn security(config: &ServerConfig) -> Result<(), ConfigError> {
         format!("must be 1 to {MIB_MAX}"),
     )?;
     let jwt = &config.jwt;
-    let named = [("jwt.keys", &jwt.keys), ("jwt.issuer", &jwt.issuer), ("jwt.audience", &jwt.audience)];
+    let named = [
+        ("jwt.keys", &jwt.keys),
+        ("jwt.issuer", &jwt.issuer),
+        ("jwt.audience", &jwt.audience),
+    ];
     if named.iter().any(|(_, value)| !value.is_empty()) {
-        named
-            .iter()
-            .try_for_each(|(field, value)| require(!value.is_empty(), field, "must be set for an identity provider"))?;
+        named.iter().try_for_each(|(field, value)| {
+            require(
+                !value.is_empty(),
+                field,
+                "must be set for an identity provider",
+            )
+        })?;
         require(
             !jwt.keys.contains("://") || jwt.keys.starts_with("https://"),
             "jwt.keys",
             "must be a file, or begin with https://",
         )?;
     }
-    let [key_dir, key_command, key_ring] =
-        [&config.encryption.key_dir, &config.encryption.key_command, &config.encryption.key_ring]
-            .map(|path| std::path::absolute(path).ok());
+    let [key_dir, key_command, key_ring] = [
+        &config.encryption.key_dir,
+        &config.encryption.key_command,
+        &config.encryption.key_ring,
+    ]
+    .map(|path| std::path::absolute(path).ok());
     require(
         key_dir.is_none() || key_command.is_none(),
         "encryption.key_command",
@@ -173,8 +235,9 @@ fn security(config: &ServerConfig) -> Result<(), ConfigError> {
         "encryption.key_ring",
         "needs key_dir or key_command",
     )?;
-    let is_inside =
-        key_dir.zip(std::path::absolute(&config.data_dir).ok()).is_some_and(|(keys, data)| keys.starts_with(data));
+    let is_inside = key_dir
+        .zip(std::path::absolute(&config.data_dir).ok())
+        .is_some_and(|(keys, data)| keys.starts_with(data));
     require(
         !is_inside,
         "encryption.key_dir",
@@ -184,28 +247,49 @@ fn security(config: &ServerConfig) -> Result<(), ConfigError> {
 
 fn replication(config: &ServerConfig) -> Result<(), ConfigError> {
     let timing = &config.replication;
-    require(timing.heartbeat_ms >= 1, "replication.heartbeat_ms", "must be at least 1")?;
+    require(
+        timing.heartbeat_ms >= 1,
+        "replication.heartbeat_ms",
+        "must be at least 1",
+    )?;
     // If the election timeout were shorter than two heartbeat intervals, a single late heartbeat would depose a healthy leader.
     require(
         timing.election_min_ms >= 2 * timing.heartbeat_ms,
         "replication.election_min_ms",
-        format!("{} is below twice heartbeat_ms ({})", timing.election_min_ms, timing.heartbeat_ms),
+        format!(
+            "{} is below twice heartbeat_ms ({})",
+            timing.election_min_ms, timing.heartbeat_ms
+        ),
     )?;
     require(
         timing.election_max_ms > timing.election_min_ms,
         "replication.election_max_ms",
-        format!("{} is not above election_min_ms ({})", timing.election_max_ms, timing.election_min_ms),
+        format!(
+            "{} is not above election_min_ms ({})",
+            timing.election_max_ms, timing.election_min_ms
+        ),
     )?;
-    require(timing.snapshot_log_entries >= 1, "replication.snapshot_log_entries", "must be at least 1")?;
+    require(
+        timing.snapshot_log_entries >= 1,
+        "replication.snapshot_log_entries",
+        "must be at least 1",
+    )?;
     for (field, mib) in [
         ("replication.snapshot_log_mib", timing.snapshot_log_mib),
         ("replication.keep_log_mib", timing.keep_log_mib),
         ("replication.catch_up_log_mib", timing.catch_up_log_mib),
         ("replication.node_log_mib", timing.node_log_mib),
     ] {
-        require((1..=MIB_MAX as u64).contains(&mib), field, format!("must be 1 to {MIB_MAX}, not {mib}"))?;
+        require(
+            (1..=MIB_MAX as u64).contains(&mib),
+            field,
+            format!("must be 1 to {MIB_MAX}, not {mib}"),
+        )?;
     }
-    let (most, least) = (timing.catch_up_log_mib, timing.snapshot_log_mib.saturating_add(timing.keep_log_mib));
+    let (most, least) = (
+        timing.catch_up_log_mib,
+        timing.snapshot_log_mib.saturating_add(timing.keep_log_mib),
+    );
     require(
         most >= least,
         "replication.catch_up_log_mib",
@@ -227,31 +311,65 @@ fn limits(config: &ServerConfig) -> Result<(), ConfigError> {
     ];
     for (field, value) in carried {
         let most = MESSAGE_BYTES_MAX / 2;
-        require(*value <= most, field, format!("{value} is above {most}, half the largest message"))?;
+        require(
+            *value <= most,
+            field,
+            format!("{value} is above {most}, half the largest message"),
+        )?;
     }
-    let (arriving, largest) = (limits.request_bytes, MESSAGE_BYTES_MAX.max(config.sql.http_body_bytes));
+    let (arriving, largest) = (
+        limits.request_bytes,
+        MESSAGE_BYTES_MAX.max(config.sql.http_body_bytes),
+    );
     let problem = format!("{arriving} is below {largest}, the largest request");
     require(arriving >= largest, "limits.request_bytes", problem)?;
     require(
         limits.deadline_max_ms >= limits.deadline_default_ms,
         "limits.deadline_max_ms",
-        format!("{} is below deadline_default_ms ({})", limits.deadline_max_ms, limits.deadline_default_ms),
+        format!(
+            "{} is below deadline_default_ms ({})",
+            limits.deadline_max_ms, limits.deadline_default_ms
+        ),
     )
 }
 
 fn procedures(config: &ServerConfig) -> Result<(), ConfigError> {
     let procedures = &config.procedures;
     let (field, most) = ("procedures.suspend_after_kills", SUSPEND_AFTER_KILLS_MAX);
-    require(procedures.suspend_after_kills <= most, field, format!("must be 0 to {most}"))?;
-    require(procedures.suspend_window_ms >= 1, "procedures.suspend_window_ms", "must be at least 1")?;
-    require(procedures.suspend_ms >= 1, "procedures.suspend_ms", "must be at least 1")?;
+    require(
+        procedures.suspend_after_kills <= most,
+        field,
+        format!("must be 0 to {most}"),
+    )?;
+    require(
+        procedures.suspend_window_ms >= 1,
+        "procedures.suspend_window_ms",
+        "must be at least 1",
+    )?;
+    require(
+        procedures.suspend_ms >= 1,
+        "procedures.suspend_ms",
+        "must be at least 1",
+    )?;
     let (longest, first) = (procedures.suspend_max_ms, procedures.suspend_ms);
     let problem = format!("{longest} is below suspend_ms ({first})");
     require(longest >= first, "procedures.suspend_max_ms", problem)?;
     let (kept, most) = (procedures.log_lines_kept, LOG_LINES_KEPT_MAX);
-    require(kept <= most, "procedures.log_lines_kept", format!("must be 0 to {most}"))?;
-    require(procedures.log_lines_per_second >= 1, "procedures.log_lines_per_second", "must be at least 1")?;
-    require(longest <= DAY_MS, "procedures.suspend_max_ms", format!("{longest} is above {DAY_MS}, a day"))
+    require(
+        kept <= most,
+        "procedures.log_lines_kept",
+        format!("must be 0 to {most}"),
+    )?;
+    require(
+        procedures.log_lines_per_second >= 1,
+        "procedures.log_lines_per_second",
+        "must be at least 1",
+    )?;
+    require(
+        longest <= DAY_MS,
+        "procedures.suspend_max_ms",
+        format!("{longest} is above {DAY_MS}, a day"),
+    )
 }
 
 fn sql(config: &ServerConfig) -> Result<(), ConfigError> {
@@ -262,10 +380,21 @@ fn sql(config: &ServerConfig) -> Result<(), ConfigError> {
         "sql.page_bytes",
         format!("{page_bytes} is not a power of two from 512 to 65536"),
     )?;
-    let (database_bytes, most) = (config.sql.database_bytes, cirrus_proto::limits::SqlLimits::DATABASE_BYTES_MAX);
-    require(database_bytes <= most, "sql.database_bytes", format!("{database_bytes} is above {most}"))?;
+    let (database_bytes, most) = (
+        config.sql.database_bytes,
+        cirrus_proto::limits::SqlLimits::DATABASE_BYTES_MAX,
+    );
+    require(
+        database_bytes <= most,
+        "sql.database_bytes",
+        format!("{database_bytes} is above {most}"),
+    )?;
     let (streams, most) = (config.sql.query_streams, SQL_QUERY_STREAMS_MAX);
-    require(streams <= most, "sql.query_streams", format!("{streams} is above {most}"))?;
+    require(
+        streams <= most,
+        "sql.query_streams",
+        format!("{streams} is above {most}"),
+    )?;
     let (reply_bytes, most) = (config.sql.reply_bytes, MESSAGE_BYTES_MAX / 2);
     let problem = format!("{reply_bytes} is above {most}, half the largest message");
     require(reply_bytes <= most, "sql.reply_bytes", problem)
@@ -274,7 +403,11 @@ fn sql(config: &ServerConfig) -> Result<(), ConfigError> {
 /// Checks that every number in a section is above 0.
 fn at_least_one(section: &str, values: &impl Serialize) -> Result<(), ConfigError> {
     let values = Value::serialize(values).expect("a section is a dictionary of plain values");
-    let zero = values.as_dict().into_iter().flatten().find(|(_, value)| value.to_u128() == Some(0));
+    let zero = values
+        .as_dict()
+        .into_iter()
+        .flatten()
+        .find(|(_, value)| value.to_u128() == Some(0));
     match zero {
         Some((key, _)) => Err(invalid(format!("{section}.{key}"), "must be at least 1")),
         None => Ok(()),
@@ -284,8 +417,12 @@ fn at_least_one(section: &str, values: &impl Serialize) -> Result<(), ConfigErro
 /// Splits "host:port". An IPv6 address must be in brackets.
 fn host_and_port<'a>(field: &'static str, address: &'a str) -> Result<(&'a str, u16), ConfigError> {
     let parts = address.rsplit_once(':').and_then(|(host, port)| {
-        let host = host.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(host);
-        Some((host, port.parse::<u16>().ok()?)).filter(|(host, _)| !host.is_empty() && !host.contains('/'))
+        let host = host
+            .strip_prefix('[')
+            .and_then(|inner| inner.strip_suffix(']'))
+            .unwrap_or(host);
+        Some((host, port.parse::<u16>().ok()?))
+            .filter(|(host, _)| !host.is_empty() && !host.contains('/'))
     });
     parts.ok_or_else(|| invalid(field, format!("{address:?} is not host:port")))
 }
@@ -293,18 +430,34 @@ fn host_and_port<'a>(field: &'static str, address: &'a str) -> Result<(&'a str, 
 /// Checks that other nodes and clients can connect to an address.
 fn reachable(field: &'static str, address: &str) -> Result<(), ConfigError> {
     let (host, port) = host_and_port(field, address)?;
-    require(port != 0 && !is_unspecified(host), field, format!("others cannot connect to {address}"))
+    require(
+        port != 0 && !is_unspecified(host),
+        field,
+        format!("others cannot connect to {address}"),
+    )
 }
 
 /// Whether a host stands for every address of the machine, such as 0.0.0.0.
 pub(crate) fn is_unspecified(host: &str) -> bool {
-    host.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified())
+    host.parse::<IpAddr>()
+        .is_ok_and(|address| address.is_unspecified())
 }
 
-fn require(holds: bool, field: &'static str, problem: impl Into<String>) -> Result<(), ConfigError> {
-    if holds { Ok(()) } else { Err(invalid(field, problem)) }
+fn require(
+    holds: bool,
+    field: &'static str,
+    problem: impl Into<String>,
+) -> Result<(), ConfigError> {
+    if holds {
+        Ok(())
+    } else {
+        Err(invalid(field, problem))
+    }
 }
 
 fn invalid(field: impl Into<Cow<'static, str>>, problem: impl Into<String>) -> ConfigError {
-    ConfigError::Invalid { field: field.into(), problem: problem.into() }
+    ConfigError::Invalid {
+        field: field.into(),
+        problem: problem.into(),
+    }
 }

@@ -15,7 +15,13 @@ const READY_LOOK_INTERVAL: Duration = Duration::from_millis(250);
 const READY_LOOK_PER_SHARD: Duration = Duration::from_millis(1);
 
 /// The services whose health is reported. "" stands for the whole node.
-const SERVICES: [&str; 5] = ["", "cirrus.v1.KeyValue", "cirrus.v1.Procedures", "cirrus.v1.Sql", "cirrus.v1.Cluster"];
+const SERVICES: [&str; 5] = [
+    "",
+    "cirrus.v1.KeyValue",
+    "cirrus.v1.Procedures",
+    "cirrus.v1.Sql",
+    "cirrus.v1.Cluster",
+];
 
 /// The node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +48,9 @@ impl State {
             State::Starting => Some("starting: opening storage".to_owned()),
             State::NotReady(reason) => Some(format!("not ready: {reason}")),
             State::Stopping => Some("stopping".to_owned()),
-            State::Restarting => Some("restarting, since users' code has crashed or stalled".to_owned()),
+            State::Restarting => {
+                Some("restarting, since users' code has crashed or stalled".to_owned())
+            }
             State::Failed(fault) => Some(format!("failed: {fault}")),
         }
     }
@@ -53,19 +61,30 @@ impl State {
 
     /// Returns the node's problem if it has failed, and otherwise `None`.
     pub(crate) fn fault(&self) -> Option<&str> {
-        if let State::Failed(fault) = self { Some(fault) } else { None }
+        if let State::Failed(fault) = self {
+            Some(fault)
+        } else {
+            None
+        }
     }
 }
 
 /// Updates the state regularly, until the node stops. If the node is shut out of its cluster, ends all streams, so that their clients move.
-pub(crate) async fn follow(node: Arc<ClusterNode>, state: watch::Sender<State>, ends_streams: watch::Sender<bool>) {
+pub(crate) async fn follow(
+    node: Arc<ClusterNode>,
+    state: watch::Sender<State>,
+    ends_streams: watch::Sender<bool>,
+) {
     loop {
         if node.cluster().check_speaks_for_cluster().is_err() {
             ends_streams.send_replace(true);
         }
         let seen = match node.replication().failed() {
             Some(fault) => State::Failed(fault),
-            None => node.status().not_ready().map_or(State::Ready, State::NotReady),
+            None => node
+                .status()
+                .not_ready()
+                .map_or(State::Ready, State::NotReady),
         };
         if state.borrow().is_final() {
             return;

@@ -38,7 +38,13 @@ impl Running {
         health: HealthReporter,
     ) -> Result<Running, ServeError> {
         let (directory, kept) = (config.data_dir.join("audit"), &config.audit);
-        let audit = AuditLog::new(node.cluster(), node.evaluators(), &directory, kept.keep_ms, kept.keep_mib << 20);
+        let audit = AuditLog::new(
+            node.cluster(),
+            node.evaluators(),
+            &directory,
+            kept.keep_ms,
+            kept.keep_mib << 20,
+        );
         let settings = gateway_settings(config);
         let forwarder = GrpcForwarder::new(
             node.replication(),
@@ -46,8 +52,13 @@ impl Running {
             settings.exports.saturating_add(settings.query_streams),
         );
         let peer_service = peers::service(node, settings.deadlines);
-        let gateway =
-            Arc::new(Gateway::new(node, audit.clone(), Arc::new(forwarder), settings, stop.streams.subscribe()));
+        let gateway = Arc::new(Gateway::new(
+            node,
+            audit.clone(),
+            Arc::new(forwarder),
+            settings,
+            stop.streams.subscribe(),
+        ));
         let dispatcher = Dispatcher::new(
             &gateway,
             peer_service,
@@ -56,7 +67,14 @@ impl Running {
             config.accepted_hosts(),
         )?;
         let streams_per_connection = config.limits.streams_per_connection;
-        Ok(Running { gateway, audit, node: node.clone(), dispatcher, streams_per_connection, stop })
+        Ok(Running {
+            gateway,
+            audit,
+            node: node.clone(),
+            dispatcher,
+            streams_per_connection,
+            stop,
+        })
     }
 
     /// Serves connections until `shutdown` completes or a restart is due, and then stops the node.
@@ -76,21 +94,35 @@ impl Running {
             let _ = closing.wait_for(|closing| *closing).await;
             on_close();
         };
-        let serving = cirrus_grpc::serve(self.dispatcher, self.streams_per_connection, connections, closes);
+        let serving = cirrus_grpc::serve(
+            self.dispatcher,
+            self.streams_per_connection,
+            connections,
+            closes,
+        );
         tokio::pin!(serving);
         let after = tokio::select! {
             () = &mut serving => return AfterStop::Exit,
             () = shutdown => AfterStop::Exit,
             () = self.node.backstop().restart_due() => AfterStop::Restart,
         };
-        self.stop.run(after, &self.node, &self.gateway, serving).await;
+        self.stop
+            .run(after, &self.node, &self.gateway, serving)
+            .await;
         after
     }
 }
 
 fn gateway_settings(config: &ServerConfig) -> Settings {
     let (limits, sql) = (&config.limits, &config.sql);
-    let JwtSection { issuer, audience, keys, name_claim, roles_claim, roles } = config.jwt.clone();
+    let JwtSection {
+        issuer,
+        audience,
+        keys,
+        name_claim,
+        roles_claim,
+        roles,
+    } = config.jwt.clone();
     Settings {
         deadlines: Deadlines {
             default: Duration::from_millis(limits.deadline_default_ms),
@@ -109,7 +141,15 @@ fn gateway_settings(config: &ServerConfig) -> Settings {
         request_bytes: limits.request_bytes,
         answer_bytes: limits.answer_bytes,
         stream_idle: Duration::from_millis(sql.stream_idle_ms),
-        identity_provider: (!keys.is_empty())
-            .then_some((Provider { issuer, audience, name_claim, roles_claim, roles }, keys)),
+        identity_provider: (!keys.is_empty()).then_some((
+            Provider {
+                issuer,
+                audience,
+                name_claim,
+                roles_claim,
+                roles,
+            },
+            keys,
+        )),
     }
 }

@@ -95,7 +95,10 @@ impl Stop {
         let drained = Instant::now();
         node.hand_over(LAST_HAND_OVER_BOUND).await;
         if timeout(FLUSH_BOUND, node.shutdown()).await.is_err() {
-            tracing::warn!("the state was not flushed within {} s; the log has it all", FLUSH_BOUND.as_secs());
+            tracing::warn!(
+                "the state was not flushed within {} s; the log has it all",
+                FLUSH_BOUND.as_secs()
+            );
         }
         // Wait for requests over HTTP, whose listener stays open for probes.
         if timeout(CLOSE_BOUND, none_under_way(gateway)).await.is_err() {

@@ -30,7 +30,10 @@ pub(crate) async fn follow(mut state: watch::Receiver<State>) {
 
 /// Returns the state in one line. A second line would be read as another message.
 fn status_line(state: &State) -> String {
-    state.not_ready().unwrap_or_else(|| "ready".to_owned()).replace(['\n', '\r'], " ")
+    state
+        .not_ready()
+        .unwrap_or_else(|| "ready".to_owned())
+        .replace(['\n', '\r'], " ")
 }
 
 fn tell(news: &[NotifyState<'_>]) {

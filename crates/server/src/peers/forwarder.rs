@@ -17,7 +17,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Response, Status, Streaming};
 
-const PIPELINE_WINDOWS: Windows = Windows { stream_bytes: 1024 * 1024, connection_bytes: 4 * 1024 * 1024 };
+const PIPELINE_WINDOWS: Windows = Windows {
+    stream_bytes: 1024 * 1024,
+    connection_bytes: 4 * 1024 * 1024,
+};
 
 pub(crate) struct GrpcForwarder {
     router: Arc<Router>,
@@ -27,7 +30,11 @@ pub(crate) struct GrpcForwarder {
 
 impl GrpcForwarder {
     /// At most `slow_streams` exports and queries are open at a time. None of them may hold up another.
-    pub(crate) fn new(replication: &Replication, router: &Arc<Router>, slow_streams: usize) -> GrpcForwarder {
+    pub(crate) fn new(
+        replication: &Replication,
+        router: &Arc<Router>,
+        slow_streams: usize,
+    ) -> GrpcForwarder {
         GrpcForwarder {
             router: router.clone(),
             pipelines: replication.channels(PIPELINE_WINDOWS),
@@ -39,9 +46,18 @@ impl GrpcForwarder {
 fn opening<M: 'static>(
     call: impl Future<Output = Result<Response<Streaming<M>>, Status>> + Send + 'static,
 ) -> Opening<M> {
-    let broken =
-        |status: Status| BrokenStream { failure: Failure::from_status(&status), message: status.message().to_owned() };
-    Box::pin(async move { Ok(call.await.map_err(broken)?.into_inner().map_err(broken).boxed()) })
+    let broken = |status: Status| BrokenStream {
+        failure: Failure::from_status(&status),
+        message: status.message().to_owned(),
+    };
+    Box::pin(async move {
+        Ok(call
+            .await
+            .map_err(broken)?
+            .into_inner()
+            .map_err(broken)
+            .boxed())
+    })
 }
 
 impl Forwarder for GrpcForwarder {
@@ -51,8 +67,11 @@ impl Forwarder for GrpcForwarder {
         caller: &Caller,
         requests: mpsc::UnboundedReceiver<v1::PipelineRequest>,
     ) -> Opening<v1::PipelineResponse> {
-        let mut leader = KeyValueClient::new(self.pipelines.to(to)).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let request = self.router.forwarded(caller, UnboundedReceiverStream::new(requests));
+        let mut leader =
+            KeyValueClient::new(self.pipelines.to(to)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let request = self
+            .router
+            .forwarded(caller, UnboundedReceiverStream::new(requests));
         opening(async move { leader.pipeline(request).await })
     }
 
@@ -63,8 +82,10 @@ impl Forwarder for GrpcForwarder {
         request: v1::SqlExportRequest,
         timeout: Duration,
     ) -> Opening<v1::SqlExportResponse> {
-        let (mut leader, mut request) =
-            (SqlClient::new(self.slow_streams.to(to)), self.router.forwarded(caller, request));
+        let (mut leader, mut request) = (
+            SqlClient::new(self.slow_streams.to(to)),
+            self.router.forwarded(caller, request),
+        );
         request.set_timeout(timeout);
         opening(async move { leader.export(request).await })
     }
@@ -76,8 +97,10 @@ impl Forwarder for GrpcForwarder {
         request: v1::SqlQueryStreamRequest,
         timeout: Duration,
     ) -> Opening<v1::SqlQueryStreamResponse> {
-        let (mut leader, mut request) =
-            (SqlClient::new(self.slow_streams.to(to)), self.router.forwarded(caller, request));
+        let (mut leader, mut request) = (
+            SqlClient::new(self.slow_streams.to(to)),
+            self.router.forwarded(caller, request),
+        );
         request.set_timeout(timeout);
         opening(async move { leader.query_stream(request).await })
     }

@@ -27,7 +27,10 @@ pub(crate) async fn serve_links(
     let is_peer = |link: &Opened| {
         gateway
             .authenticate_peer(
-                &HeaderCredentials { headers: &HeaderMap::new(), connection: Some(&link.state) },
+                &HeaderCredentials {
+                    headers: &HeaderMap::new(),
+                    connection: Some(&link.state),
+                },
                 Peer::MemberOrRemoved,
                 "a link",
             )

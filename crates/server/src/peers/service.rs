@@ -10,9 +10,10 @@ use cirrus_listener::RequestInfo;
 use cirrus_node::ClusterNode;
 use cirrus_proto::internal::v1::node_server::{Node, NodeServer};
 use cirrus_proto::internal::v1::{
-    DescribeReplicaRequest, DescribeReplicaResponse, ExecuteRequest, ExecuteResponse, FollowLocalLogsResponse,
-    GreetRequest, GreetResponse, Greeting, HashReplicaRequest, HashReplicaResponse, InstallSnapshotResponse,
-    JoinRequest, JoinResponse, SnapshotChunk, execute_request, execute_response,
+    DescribeReplicaRequest, DescribeReplicaResponse, ExecuteRequest, ExecuteResponse,
+    FollowLocalLogsResponse, GreetRequest, GreetResponse, Greeting, HashReplicaRequest,
+    HashReplicaResponse, InstallSnapshotResponse, JoinRequest, JoinResponse, SnapshotChunk,
+    execute_request, execute_response,
 };
 use cirrus_proto::v1::FollowLogsRequest;
 use cirrus_proto::{Failure, Reason};
@@ -28,7 +29,10 @@ static HASH_REPLICA: MethodMetrics = MethodMetrics::new("Node/HashReplica");
 
 /// Returns the service for other nodes.
 pub(crate) fn service(node: &Arc<ClusterNode>, deadlines: Deadlines) -> Routes {
-    let service = NodeServer::new(NodeService { node: node.clone(), deadlines });
+    let service = NodeServer::new(NodeService {
+        node: node.clone(),
+        deadlines,
+    });
     Routes::new(service.max_decoding_message_size(cirrus_replication::MESSAGE_BYTES_MAX))
 }
 
@@ -44,33 +48,58 @@ impl NodeService {
         started: tokio::time::Instant,
     ) -> Result<ExecuteResponse, Failure> {
         let (metadata, extensions, ExecuteRequest { shard_id, kind }) = request.into_parts();
-        let deadline = self.deadlines.deadline(started, timeout::of(metadata.as_ref())?);
+        let deadline = self
+            .deadlines
+            .deadline(started, timeout::of(metadata.as_ref())?);
         let node = &self.node;
         let (kind, applied_index) = match kind {
             Some(execute_request::Kind::Command(command)) => {
                 // The sender has validated the command with its own limits, but this node's limits may be different.
                 cirrus_kv::validate(&command, &self.node.cluster().limits())?;
-                node.forwarded_commands().check_forwarded(shard_id, &command).await?;
-                let executed = node.router().command_inline(shard_id, command, deadline, false).await?.value;
-                (execute_response::Kind::Reply(executed.reply), executed.applied_index)
+                node.forwarded_commands()
+                    .check_forwarded(shard_id, &command)
+                    .await?;
+                let executed = node
+                    .router()
+                    .command_inline(shard_id, command, deadline, false)
+                    .await?
+                    .value;
+                (
+                    execute_response::Kind::Reply(executed.reply),
+                    executed.applied_index,
+                )
             }
             Some(execute_request::Kind::Query(query)) => {
-                let mut routed = node.router().query_inline(shard_id, &query, deadline, false).await?;
-                let origin = extensions.get::<RequestInfo>().and_then(RequestInfo::origin);
-                if let Some(origin) = origin.filter(|origin| origin.lacks_room_for(|| routed.value.encoded_len())) {
+                let mut routed = node
+                    .router()
+                    .query_inline(shard_id, &query, deadline, false)
+                    .await?;
+                let origin = extensions
+                    .get::<RequestInfo>()
+                    .and_then(RequestInfo::origin);
+                if let Some(origin) =
+                    origin.filter(|origin| origin.lacks_room_for(|| routed.value.encoded_len()))
+                {
                     drop(routed);
                     // Boxed, since the future of every forwarded request would otherwise be larger.
                     let _room = Box::pin(origin.room_by(deadline)).await?;
-                    routed = node.router().query(shard_id, &query, deadline, false).await?;
+                    routed = node
+                        .router()
+                        .query(shard_id, &query, deadline, false)
+                        .await?;
                 }
                 (execute_response::Kind::Result(routed.value), 0)
             }
-            Some(execute_request::Kind::ListRunningCalls(_)) => {
-                (execute_response::Kind::ListRunningCalls(node.calls().local_running_calls()), 0)
-            }
-            Some(execute_request::Kind::KillCall(request)) => {
-                (execute_response::Kind::KillCall(node.calls().kill_call(request, deadline, false).await?), 0)
-            }
+            Some(execute_request::Kind::ListRunningCalls(_)) => (
+                execute_response::Kind::ListRunningCalls(node.calls().local_running_calls()),
+                0,
+            ),
+            Some(execute_request::Kind::KillCall(request)) => (
+                execute_response::Kind::KillCall(
+                    node.calls().kill_call(request, deadline, false).await?,
+                ),
+                0,
+            ),
             Some(execute_request::Kind::History(request)) => {
                 // Boxed, since the future of every forwarded request would otherwise be as large as this one.
                 (
@@ -82,16 +111,22 @@ impl NodeService {
             }
             Some(execute_request::Kind::Recovery(request)) => (
                 execute_response::Kind::Recovery(
-                    Box::pin(node.recovery_peers().answer_recovery(shard_id, request, deadline)).await?,
+                    Box::pin(
+                        node.recovery_peers()
+                            .answer_recovery(shard_id, request, deadline),
+                    )
+                    .await?,
                 ),
                 0,
             ),
-            Some(execute_request::Kind::Archiving(request)) => {
-                (execute_response::Kind::Archiving(node.archivers().describe_archiving(request)), 0)
-            }
-            Some(execute_request::Kind::Incidents(list)) => {
-                (execute_response::Kind::Incidents(node.backstop().answer_exchange(list)), 0)
-            }
+            Some(execute_request::Kind::Archiving(request)) => (
+                execute_response::Kind::Archiving(node.archivers().describe_archiving(request)),
+                0,
+            ),
+            Some(execute_request::Kind::Incidents(list)) => (
+                execute_response::Kind::Incidents(node.backstop().answer_exchange(list)),
+                0,
+            ),
             Some(execute_request::Kind::Security(request)) => (
                 execute_response::Kind::Security(
                     Box::pin(node.security().peers().answer_security(request, deadline)).await?,
@@ -100,18 +135,28 @@ impl NodeService {
             ),
             None => return Err(Failure::invalid_field("kind", "one must be set")),
         };
-        Ok(ExecuteResponse { kind: Some(kind), applied_index })
+        Ok(ExecuteResponse {
+            kind: Some(kind),
+            applied_index,
+        })
     }
 }
 
 /// Returns the id in the certificate of a request's sender, if it has shown that of a node.
 fn certified_node(extensions: &http::Extensions) -> Option<u64> {
-    extensions.get::<RequestInfo>()?.connection.as_ref()?.certificate()?.node_id()
+    extensions
+        .get::<RequestInfo>()?
+        .connection
+        .as_ref()?
+        .certificate()?
+        .node_id()
 }
 
 /// Checks that a node with a certificate greets as itself.
 fn check_sender(extensions: &http::Extensions, greeting: Option<&Greeting>) -> Result<(), Failure> {
-    let stated_id = greeting.and_then(|greeting| greeting.node.as_ref()).map_or(0, |node| node.node_id);
+    let stated_id = greeting
+        .and_then(|greeting| greeting.node.as_ref())
+        .map_or(0, |node| node.node_id);
     match certified_node(extensions).filter(|certified_id| *certified_id != stated_id) {
         None => Ok(()),
         Some(id) => Err(Failure::new(
@@ -138,21 +183,39 @@ impl Node for NodeService {
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<InstallSnapshotResponse>, Status> {
         let certified_id = certified_node(request.extensions());
-        self.node.replication().serve_snapshot(request.into_inner(), certified_id).await.map(Response::new)
+        self.node
+            .replication()
+            .serve_snapshot(request.into_inner(), certified_id)
+            .await
+            .map(Response::new)
     }
 
-    async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
+    async fn execute(
+        &self,
+        request: Request<ExecuteRequest>,
+    ) -> Result<Response<ExecuteResponse>, Status> {
         let observation = EXECUTE.begin();
-        let span = trace::span(EXECUTE.name(), TraceParent::read(|name| request.metadata().get(name)?.to_str().ok()));
-        let outcome = self.run(request, observation.started()).instrument(span.clone()).await;
+        let span = trace::span(
+            EXECUTE.name(),
+            TraceParent::read(|name| request.metadata().get(name)?.to_str().ok()),
+        );
+        let outcome = self
+            .run(request, observation.started())
+            .instrument(span.clone())
+            .await;
         trace::record(&span, &outcome);
         observation.answer(&outcome);
         Ok(Response::new(outcome?))
     }
 
-    async fn greet(&self, request: Request<GreetRequest>) -> Result<Response<GreetResponse>, Status> {
+    async fn greet(
+        &self,
+        request: Request<GreetRequest>,
+    ) -> Result<Response<GreetResponse>, Status> {
         check_sender(request.extensions(), request.get_ref().from.as_ref())?;
-        Ok(Response::new(self.node.membership().greet(request.into_inner()).await?))
+        Ok(Response::new(
+            self.node.membership().greet(request.into_inner()).await?,
+        ))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
@@ -167,7 +230,11 @@ impl Node for NodeService {
         &self,
         request: Request<DescribeReplicaRequest>,
     ) -> Result<Response<DescribeReplicaResponse>, Status> {
-        Ok(Response::new(self.node.verifier().local_replica(request.into_inner().shard_id)))
+        Ok(Response::new(
+            self.node
+                .verifier()
+                .local_replica(request.into_inner().shard_id),
+        ))
     }
 
     // This node sets no deadline, since hashing takes as long as reading the whole replica. Hashing stops when the caller disconnects.
@@ -176,7 +243,11 @@ impl Node for NodeService {
         request: Request<HashReplicaRequest>,
     ) -> Result<Response<HashReplicaResponse>, Status> {
         let observation = HASH_REPLICA.begin();
-        let outcome = self.node.verifier().hash_replica(request.into_inner()).await;
+        let outcome = self
+            .node
+            .verifier()
+            .hash_replica(request.into_inner())
+            .await;
         observation.answer(&outcome);
         Ok(Response::new(outcome?))
     }

@@ -42,16 +42,28 @@ impl PeerTransit {
         to: &HeaderValue,
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, Failure> {
-        if let Some(method) = ONLY_IN_PERSON.iter().find(|method| request.uri().path().ends_with(**method)) {
-            return Err(Failure::new(Reason::PermissionDenied, format!("{method} is not passed on to other nodes")));
+        if let Some(method) = ONLY_IN_PERSON
+            .iter()
+            .find(|method| request.uri().path().ends_with(**method))
+        {
+            return Err(Failure::new(
+                Reason::PermissionDenied,
+                format!("{method} is not passed on to other nodes"),
+            ));
         }
         let node_id = to.to_str().ok().and_then(|id| id.parse().ok());
-        let node_id =
-            node_id.ok_or_else(|| Failure::invalid_field(PASS_TO_METADATA, format!("{to:?} is no node id")))?;
-        let (mut channel, permit) = (self.channels.straight_to(node_id)?, self.limiter.try_acquire(Tenant::NONE)?);
-        let broke_off = move |status: Status| format!("node {node_id} broke off: {}", status.message());
+        let node_id = node_id.ok_or_else(|| {
+            Failure::invalid_field(PASS_TO_METADATA, format!("{to:?} is no node id"))
+        })?;
+        let (mut channel, permit) = (
+            self.channels.straight_to(node_id)?,
+            self.limiter.try_acquire(Tenant::NONE)?,
+        );
+        let broke_off =
+            move |status: Status| format!("node {node_id} broke off: {}", status.message());
         let answer = channel.call(request).await.map_err(|status| {
-            Failure::from_status(&status).unwrap_or_else(|| Failure::new(Reason::OutcomeUnknown, broke_off(status)))
+            Failure::from_status(&status)
+                .unwrap_or_else(|| Failure::new(Reason::OutcomeUnknown, broke_off(status)))
         })?;
         // The answer's body keeps the permit until the stream ends. Its errors lose their causes, which HTTP/2 would pass on as if they
         // concerned the caller's own connection.
@@ -63,8 +75,14 @@ impl PeerTransit {
 
 impl Transit for PeerTransit {
     fn next_node(&self, headers: &HeaderMap) -> Result<Option<HeaderValue>, Failure> {
-        let Some(receiver) = headers.get(const { HeaderName::from_static(RECEIVER_METADATA) }) else { return Ok(None) };
-        self.cluster.check_receiver(receiver.as_bytes(), headers.get(CLUSTER_METADATA).map(HeaderValue::as_bytes))?;
+        let Some(receiver) = headers.get(const { HeaderName::from_static(RECEIVER_METADATA) })
+        else {
+            return Ok(None);
+        };
+        self.cluster.check_receiver(
+            receiver.as_bytes(),
+            headers.get(CLUSTER_METADATA).map(HeaderValue::as_bytes),
+        )?;
         Ok(headers.get(PASS_TO_METADATA).cloned())
     }
 

@@ -25,13 +25,17 @@ type Colours = bool;
 
 /// Escapes the control characters in one event, so that a caller's text cannot forge a line or steer a terminal.
 fn on_one_line(event: &[u8], colours: Colours) -> Vec<u8> {
-    let (text, mut line) = (String::from_utf8_lossy(event), String::with_capacity(event.len()));
+    let (text, mut line) = (
+        String::from_utf8_lossy(event),
+        String::with_capacity(event.len()),
+    );
     let body = text.strip_suffix('\n').unwrap_or(&text);
     for (at, letter) in body.char_indices() {
         let sets_colour = || {
-            body[at + 1..]
-                .strip_prefix('[')
-                .is_some_and(|rest| rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';').starts_with('m'))
+            body[at + 1..].strip_prefix('[').is_some_and(|rest| {
+                rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';')
+                    .starts_with('m')
+            })
         };
         match letter {
             '\x1b' if colours && sets_colour() => line.push(letter),
@@ -50,7 +54,9 @@ impl Write for &Destination {
         let bytes = &on_one_line(event, self.1);
         match &mut *self.0.lock() {
             // If the file's disk is full, the line should at least appear somewhere.
-            Some(file) => file.write_all(bytes).or_else(|_| io::stderr().write_all(bytes))?,
+            Some(file) => file
+                .write_all(bytes)
+                .or_else(|_| io::stderr().write_all(bytes))?,
             None => io::stderr().write_all(bytes)?,
         }
         Ok(event.len())
@@ -64,8 +70,11 @@ impl Write for &Destination {
 // Simulated nodes do not set up a log.
 #[allow(clippy::disallowed_methods)]
 fn open(path: &str) -> Result<Option<File>, ServeError> {
-    let opened = (!path.is_empty()).then(|| OpenOptions::new().create(true).append(true).open(path));
-    opened.transpose().map_err(|error| ServeError::Log(format!("cannot open {path}: {error}")))
+    let opened =
+        (!path.is_empty()).then(|| OpenOptions::new().create(true).append(true).open(path));
+    opened
+        .transpose()
+        .map_err(|error| ServeError::Log(format!("cannot open {path}: {error}")))
 }
 
 /// Sets up the process's log, unless it already has one, as in a test with several nodes. From now on, SIGHUP no longer ends the process.
@@ -86,13 +95,18 @@ pub(crate) fn initialise(
         LogFormat::Text => lines.boxed(),
         LogFormat::Json => lines.json().boxed(),
     };
-    let mut layers = vec![lines.with_filter(EnvFilter::try_new(format!("{MUTED},{}", section.filter))?).boxed()];
+    let mut layers = vec![
+        lines
+            .with_filter(EnvFilter::try_new(format!("{MUTED},{}", section.filter))?)
+            .boxed(),
+    ];
     layers.extend(traces.map(|traces| traces.layer().boxed()));
     let installed = tracing_subscriber::registry().with(layers).try_init();
     if installed.is_err() {
         tracing::debug!("tracing was set up before; its settings stay");
     }
-    let mut hangups = signal(SignalKind::hangup()).map_err(|error| ServeError::Log(format!("SIGHUP: {error}")))?;
+    let mut hangups = signal(SignalKind::hangup())
+        .map_err(|error| ServeError::Log(format!("SIGHUP: {error}")))?;
     Ok(async move {
         while hangups.recv().await.is_some() {
             match open(&path) {
@@ -112,7 +126,13 @@ mod tests {
 
     #[test]
     fn a_callers_text_cannot_forge_a_line() {
-        assert_eq!(on_one_line(b"a\nERROR b\r\x1b[2J\x1b[1m\n", false), b"a\\nERROR b\\u000d\\u001b[2J\\u001b[1m\n");
-        assert_eq!(on_one_line(b"\x1b[1;31ma\x1b[2J\n", true), b"\x1b[1;31ma\\u001b[2J\n");
+        assert_eq!(
+            on_one_line(b"a\nERROR b\r\x1b[2J\x1b[1m\n", false),
+            b"a\\nERROR b\\u000d\\u001b[2J\\u001b[1m\n"
+        );
+        assert_eq!(
+            on_one_line(b"\x1b[1;31ma\x1b[2J\n", true),
+            b"\x1b[1;31ma\\u001b[2J\n"
+        );
     }
 }

@@ -7,8 +7,8 @@ use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, Promet
 
 /// Histogram buckets for times in seconds. They range from a read in memory to the maximum deadline.
 const SECONDS_BUCKETS: &[f64] = &[
-    0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
-    60.0,
+    0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0,
+    2.5, 5.0, 10.0, 60.0,
 ];
 
 /// How often collected samples are added to the histograms. Without this, they would fill the memory if nobody scrapes the metrics.
@@ -18,19 +18,40 @@ static RECORDER: OnceLock<Result<PrometheusHandle, String>> = OnceLock::new();
 
 /// Returns the process's recorder. The first node that starts in the process installs it.
 pub(crate) fn recorder() -> Result<&'static PrometheusHandle, String> {
-    RECORDER.get_or_init(|| install().map_err(|error| error.to_string())).as_ref().map_err(String::clone)
+    RECORDER
+        .get_or_init(|| install().map_err(|error| error.to_string()))
+        .as_ref()
+        .map_err(String::clone)
 }
 
 fn install() -> Result<PrometheusHandle, BuildError> {
     let handle = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), SECONDS_BUCKETS)?
         .install_recorder()?;
-    metrics::describe_counter!("cirrus_requests_total", "Requests answered, by rpc and gRPC status code");
-    metrics::describe_histogram!("cirrus_request_seconds", "From a request's arrival to its answer, by rpc");
-    metrics::describe_counter!("cirrus_denied_total", "Requests that lacked valid credentials or a right");
-    metrics::describe_counter!("cirrus_handshake_failures_total", "TLS handshakes that failed");
-    metrics::describe_counter!("cirrus_audit_failures_total", "Times that audit events could not be written");
-    metrics::describe_counter!("cirrus_share_refusals_total", "Requests whose turn did not come in time");
+    metrics::describe_counter!(
+        "cirrus_requests_total",
+        "Requests answered, by rpc and gRPC status code"
+    );
+    metrics::describe_histogram!(
+        "cirrus_request_seconds",
+        "From a request's arrival to its answer, by rpc"
+    );
+    metrics::describe_counter!(
+        "cirrus_denied_total",
+        "Requests that lacked valid credentials or a right"
+    );
+    metrics::describe_counter!(
+        "cirrus_handshake_failures_total",
+        "TLS handshakes that failed"
+    );
+    metrics::describe_counter!(
+        "cirrus_audit_failures_total",
+        "Times that audit events could not be written"
+    );
+    metrics::describe_counter!(
+        "cirrus_share_refusals_total",
+        "Requests whose turn did not come in time"
+    );
     metrics::describe_gauge!(
         "cirrus_certificate_expiry_timestamp_seconds",
         "When the node's certificate expires, in Unix seconds"
@@ -38,9 +59,18 @@ fn install() -> Result<PrometheusHandle, BuildError> {
     metrics::gauge!("cirrus_certificate_expiry_timestamp_seconds").increment(0);
     metrics::describe_gauge!("cirrus_requests_in_flight", "Requests under way, by kind");
     metrics::describe_gauge!("cirrus_connections", "Open connections, by listener");
-    metrics::describe_counter!("cirrus_connections_refused_total", "Connections closed at once: too many are open");
-    metrics::describe_counter!("cirrus_connections_closed_total", "Connections closed by the node, by why");
-    metrics::describe_gauge!("cirrus_answers_waiting_bytes", "Answers of 4 KiB and more that clients have not taken");
+    metrics::describe_counter!(
+        "cirrus_connections_refused_total",
+        "Connections closed at once: too many are open"
+    );
+    metrics::describe_counter!(
+        "cirrus_connections_closed_total",
+        "Connections closed by the node, by why"
+    );
+    metrics::describe_gauge!(
+        "cirrus_answers_waiting_bytes",
+        "Answers of 4 KiB and more that clients have not taken"
+    );
     Ok(handle)
 }
 
@@ -66,7 +96,8 @@ mod tests {
         let handle = recorder().unwrap();
         let rpc = cirrus_gateway::MethodMetrics::new("Test/Observed");
         rpc.begin().answer(&Ok(()));
-        rpc.begin().answer::<()>(&Err(Failure::new(Reason::NotReady, "starting")));
+        rpc.begin()
+            .answer::<()>(&Err(Failure::new(Reason::NotReady, "starting")));
         drop(rpc.begin());
         handle.run_upkeep();
         let text = handle.render();
@@ -74,7 +105,13 @@ mod tests {
             let line = format!("cirrus_requests_total{{rpc=\"Test/Observed\",code=\"{code}\"}} 1");
             assert!(text.contains(&line), "{line} is not in\n{text}");
         }
-        assert!(text.contains("cirrus_request_seconds_count{rpc=\"Test/Observed\"} 3"), "{text}");
-        assert!(text.contains("cirrus_request_seconds_bucket{rpc=\"Test/Observed\",le=\"0.001\"}"), "{text}");
+        assert!(
+            text.contains("cirrus_request_seconds_count{rpc=\"Test/Observed\"} 3"),
+            "{text}"
+        );
+        assert!(
+            text.contains("cirrus_request_seconds_bucket{rpc=\"Test/Observed\",le=\"0.001\"}"),
+            "{text}"
+        );
     }
 }

@@ -37,14 +37,26 @@ impl Traces {
         if section.collector.is_empty() {
             return Ok(None);
         }
+        let exporter = SpanExporter::builder()
+            .with_tonic()
+            .with_endpoint(format!("http://{}", section.collector))
+            .build();
         let exporter =
-            SpanExporter::builder().with_tonic().with_endpoint(format!("http://{}", section.collector)).build();
-        let exporter = exporter.map_err(|error| ServeError::Log(format!("traces.collector: {error}")))?;
-        let resource = Resource::builder().with_service_name("cirrus").with_attributes([
-            KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
-            KeyValue::new("service.instance.id", config.node_id.unwrap_or(1).to_string()),
-        ]);
-        let share = if section.one_in == 0 { 0.0 } else { 1.0 / f64::from(section.one_in) };
+            exporter.map_err(|error| ServeError::Log(format!("traces.collector: {error}")))?;
+        let resource = Resource::builder()
+            .with_service_name("cirrus")
+            .with_attributes([
+                KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
+                KeyValue::new(
+                    "service.instance.id",
+                    config.node_id.unwrap_or(1).to_string(),
+                ),
+            ]);
+        let share = if section.one_in == 0 {
+            0.0
+        } else {
+            1.0 / f64::from(section.one_in)
+        };
         let sampler = Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(share)));
         opentelemetry::global::set_text_map_propagator(TraceContextPropagator::new());
         Ok(Some(Traces(
@@ -66,7 +78,8 @@ impl Traces {
 
     /// Sends the last spans.
     pub(crate) async fn stop(self) {
-        let flushed = threads::spawn_blocking(move || self.0.shutdown_with_timeout(FLUSH_BOUND)).await;
+        let flushed =
+            threads::spawn_blocking(move || self.0.shutdown_with_timeout(FLUSH_BOUND)).await;
         if !matches!(flushed, Ok(Ok(()))) {
             tracing::warn!(?flushed, "the last traces were not sent");
         }

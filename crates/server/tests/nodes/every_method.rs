@@ -24,31 +24,29 @@ use super::tenants::{as_node, sphivedb_call};
 use super::{BOUND, Node, put};
 
 /// Need no credentials.
-const OPEN: &str = "Security/Enroll,grpc.health.v1.Health/Check,grpc.health.v1.Health/Watch,\
-    grpc.reflection.v1.ServerReflection/ServerReflectionInfo,grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo,\
-    GET /metrics,GET /livez,GET /readyz,GET /v1/openapi.json,GET /,GET /console/{file}";
+const OPEN: &str = "Security/Enroll,grpc.health.v1.Health/Check,grpc.health.v1.Health/Watch,grpc.\
+                    reflection.v1.ServerReflection/ServerReflectionInfo,grpc.reflection.v1alpha.\
+                    ServerReflection/ServerReflectionInfo,GET /metrics,GET /livez,GET /readyz,GET \
+                    /v1/openapi.json,GET /,GET /console/{file}";
 /// Need credentials, but no right.
-const FOR_EVERY_ACCOUNT: &str = "Cluster/Status,Access/CreateToken,Access/TestAccess,GET /v1/status";
+const FOR_EVERY_ACCOUNT: &str =
+    "Cluster/Status,Access/CreateToken,Access/TestAccess,GET /v1/status";
 /// Need a right that no token for one user can have, so there is no user whose quota they could use.
-const FOR_NO_SINGLE_USER: &str = "Sql/List,\
-    Access/GetAccess,Access/ChangeAccess,Access/FollowAudit,\
-    Access/GetUsage,Backups/CreateBackup,Backups/GetBackupStatus,\
-    Backups/ScheduleBackups,Backups/StopBackups,Backups/Restore,\
-    Cluster/GetMetrics,Cluster/Verify,Cluster/AddNode,Cluster/DrainNode,\
-    Cluster/RemoveNode,Cluster/SplitShards,Cluster/GetPlan,\
-    Cluster/PauseMoves,Cluster/ListEvents,Cluster/GetSettings,\
-    Cluster/ChangeSettings,Cluster/FinalizeUpgrade,Cluster/InitCluster,Cluster/Recover,Cluster/LiftQuarantine,\
-    History/RestoreUsers,Procedures/UploadLibrary,Procedures/ActivateLibrary,\
-    Procedures/RollbackLibrary,Procedures/SetLibraryLimits,Procedures/ListLibraries,\
-    Procedures/ListLibraryVersions,Procedures/GetLibrary,Procedures/DeleteLibrary,\
-    Procedures/ListRunningCalls,Procedures/FollowLogs,Procedures/KillCall,\
-    Procedures/ScheduleProcedure,Procedures/ListSchedules,Procedures/DeleteSchedule,\
-    Procedures/ListTimers,Procedures/ChangeTimers,Procedures/LintLibrary,Procedures/TestLibrary,\
-    Security/GetSecurityStatus,Security/InviteNode,Security/IssueCertificate,\
-    Security/RotateAuthority,Security/RotateClusterKeys,Security/ForgetClusterKey,\
-    Security/EraseUsers,Sql/PutSchema,Sql/GetSchema,\
-    Sql/ListSchemas,Sql/SchemaStatus,Sql/MigrateDatabases,\
-    Sql/PutSphivedbSettings,Sql/QueryAll,Sql/TrySchema,Sql/ChangeRollout";
+const FOR_NO_SINGLE_USER: &str = "Sql/List,Access/GetAccess,Access/ChangeAccess,Access/FollowAudit,Access/GetUsage,Backups/\
+     CreateBackup,Backups/GetBackupStatus,Backups/ScheduleBackups,Backups/StopBackups,Backups/\
+     Restore,Cluster/GetMetrics,Cluster/Verify,Cluster/AddNode,Cluster/DrainNode,Cluster/\
+     RemoveNode,Cluster/SplitShards,Cluster/GetPlan,Cluster/PauseMoves,Cluster/ListEvents,Cluster/\
+     GetSettings,Cluster/ChangeSettings,Cluster/FinalizeUpgrade,Cluster/InitCluster,Cluster/\
+     Recover,Cluster/LiftQuarantine,History/RestoreUsers,Procedures/UploadLibrary,Procedures/\
+     ActivateLibrary,Procedures/RollbackLibrary,Procedures/SetLibraryLimits,Procedures/\
+     ListLibraries,Procedures/ListLibraryVersions,Procedures/GetLibrary,Procedures/DeleteLibrary,\
+     Procedures/ListRunningCalls,Procedures/FollowLogs,Procedures/KillCall,Procedures/\
+     ScheduleProcedure,Procedures/ListSchedules,Procedures/DeleteSchedule,Procedures/ListTimers,\
+     Procedures/ChangeTimers,Procedures/LintLibrary,Procedures/TestLibrary,Security/\
+     GetSecurityStatus,Security/InviteNode,Security/IssueCertificate,Security/RotateAuthority,\
+     Security/RotateClusterKeys,Security/ForgetClusterKey,Security/EraseUsers,Sql/PutSchema,Sql/\
+     GetSchema,Sql/ListSchemas,Sql/SchemaStatus,Sql/MigrateDatabases,Sql/PutSphivedbSettings,Sql/\
+     QueryAll,Sql/TrySchema,Sql/ChangeRollout";
 
 fn is_in(list: &str, method: &str) -> bool {
     list.split(',').any(|listed| listed == method)
@@ -62,19 +60,59 @@ enum Request {
 
 /// Returns a request with which a user may use a method; `None` if the method is not listed.
 fn request(method: &str, user: &str) -> Option<Request> {
-    let (key, prefix) = (Bytes::from(user.to_owned()), Bytes::from(format!("{{{user}}}")));
-    let database = Some(v1::SqlDatabase { dbfile: 0, user: key.clone(), dbname: "notes".into() });
-    let statements = vec![v1::SqlStatement { sql: "SELECT 1".into(), ..Default::default() }];
-    let (get, put) = (v1::GetRequest { key: key.clone(), consistency: 0 }, put(key.clone(), "1"));
-    let (delete, increment) = (
-        v1::DeleteRequest { key: key.clone(), ..Default::default() },
-        v1::IncrementRequest { key: key.clone(), ..Default::default() },
+    let (key, prefix) = (
+        Bytes::from(user.to_owned()),
+        Bytes::from(format!("{{{user}}}")),
     );
-    let operations = vec![v1::WriteOperation { operation: Some(v1::write_operation::Operation::Put(put.clone())) }];
-    let success = vec![v1::TransactOperation { operation: Some(v1::transact_operation::Operation::Get(get.clone())) }];
-    let (batch, transact) =
-        (v1::BatchRequest { operations, request_id: None }, v1::TransactRequest { success, ..Default::default() });
-    let pipelined = |request| v1::PipelineRequest { id: 1, request: Some(request) }.encode_to_vec();
+    let database = Some(v1::SqlDatabase {
+        dbfile: 0,
+        user: key.clone(),
+        dbname: "notes".into(),
+    });
+    let statements = vec![v1::SqlStatement {
+        sql: "SELECT 1".into(),
+        ..Default::default()
+    }];
+    let (get, put) = (
+        v1::GetRequest {
+            key: key.clone(),
+            consistency: 0,
+        },
+        put(key.clone(), "1"),
+    );
+    let (delete, increment) = (
+        v1::DeleteRequest {
+            key: key.clone(),
+            ..Default::default()
+        },
+        v1::IncrementRequest {
+            key: key.clone(),
+            ..Default::default()
+        },
+    );
+    let operations = vec![v1::WriteOperation {
+        operation: Some(v1::write_operation::Operation::Put(put.clone())),
+    }];
+    let success = vec![v1::TransactOperation {
+        operation: Some(v1::transact_operation::Operation::Get(get.clone())),
+    }];
+    let (batch, transact) = (
+        v1::BatchRequest {
+            operations,
+            request_id: None,
+        },
+        v1::TransactRequest {
+            success,
+            ..Default::default()
+        },
+    );
+    let pipelined = |request| {
+        v1::PipelineRequest {
+            id: 1,
+            request: Some(request),
+        }
+        .encode_to_vec()
+    };
     let http = |target: String, body: &str| Some(Request::Http(target, body.to_owned()));
     Some(Request::Grpc(match method {
         "KeyValue/Get" => get.encode_to_vec(),
@@ -90,59 +128,167 @@ fn request(method: &str, user: &str) -> Option<Request> {
         "KeyValue/Pipeline#batch" => pipelined(Pipelined::Batch(batch)),
         "KeyValue/Pipeline#transact" => pipelined(Pipelined::Transact(transact)),
         "Redis/Execute" => {
-            let units =
-                vec![v1::RedisUnit { commands: "*2\r\n$4\r\nLLEN\r\n$1\r\nl\r\n".into(), ..Default::default() }];
-            v1::RedisExecuteRequest { key: prefix, within_user: true, units, ..Default::default() }.encode_to_vec()
+            let units = vec![v1::RedisUnit {
+                commands: "*2\r\n$4\r\nLLEN\r\n$1\r\nl\r\n".into(),
+                ..Default::default()
+            }];
+            v1::RedisExecuteRequest {
+                key: prefix,
+                within_user: true,
+                units,
+                ..Default::default()
+            }
+            .encode_to_vec()
         }
-        "KeyValue/Scan" => v1::ScanRequest { prefix, ..Default::default() }.encode_to_vec(),
-        "KeyValue/Watch" => v1::WatchRequest { prefix, ..Default::default() }.encode_to_vec(),
-        "Changes/Follow" => v1::FollowRequest { user: key, ..Default::default() }.encode_to_vec(),
-        "Procedures/Call" => {
-            v1::CallRequest { procedure: "shop.run".into(), key, ..Default::default() }.encode_to_vec()
+        "KeyValue/Scan" => v1::ScanRequest {
+            prefix,
+            ..Default::default()
         }
+        .encode_to_vec(),
+        "KeyValue/Watch" => v1::WatchRequest {
+            prefix,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Changes/Follow" => v1::FollowRequest {
+            user: key,
+            ..Default::default()
+        }
+        .encode_to_vec(),
+        "Procedures/Call" => v1::CallRequest {
+            procedure: "shop.run".into(),
+            key,
+            ..Default::default()
+        }
+        .encode_to_vec(),
         "Live/Subscribe" => {
-            let query = Some(v1::live_query::Query::Sql(v1::SqlQueryRequest { database, statements, consistency: 0 }));
-            v1::SubscribeRequest { queries: vec![v1::LiveQuery { query, ..Default::default() }] }.encode_to_vec()
+            let query = Some(v1::live_query::Query::Sql(v1::SqlQueryRequest {
+                database,
+                statements,
+                consistency: 0,
+            }));
+            v1::SubscribeRequest {
+                queries: vec![v1::LiveQuery {
+                    query,
+                    ..Default::default()
+                }],
+            }
+            .encode_to_vec()
         }
-        "Sql/Execute" => v1::SqlExecuteRequest { database, statements, request_id: None }.encode_to_vec(),
-        "Sql/Query" => v1::SqlQueryRequest { database, statements, consistency: 0 }.encode_to_vec(),
-        "Sql/QueryStream" => v1::SqlQueryStreamRequest { database, statements, consistency: 0 }.encode_to_vec(),
+        "Sql/Execute" => v1::SqlExecuteRequest {
+            database,
+            statements,
+            request_id: None,
+        }
+        .encode_to_vec(),
+        "Sql/Query" => v1::SqlQueryRequest {
+            database,
+            statements,
+            consistency: 0,
+        }
+        .encode_to_vec(),
+        "Sql/QueryStream" => v1::SqlQueryStreamRequest {
+            database,
+            statements,
+            consistency: 0,
+        }
+        .encode_to_vec(),
         "Sql/Run" => {
-            let action = statements.into_iter().next().map(v1::sql_run_request::Action::Statement);
-            v1::SqlRunRequest { database, action, ..Default::default() }.encode_to_vec()
+            let action = statements
+                .into_iter()
+                .next()
+                .map(v1::sql_run_request::Action::Statement);
+            v1::SqlRunRequest {
+                database,
+                action,
+                ..Default::default()
+            }
+            .encode_to_vec()
         }
-        "GET /v1/libsql/{user}/{dbname}/{*endpoint}" => return http(format!("GET /v1/libsql/{user}/notes/v3"), ""),
+        "GET /v1/libsql/{user}/{dbname}/{*endpoint}" => {
+            return http(format!("GET /v1/libsql/{user}/notes/v3"), "");
+        }
         "POST /v1/libsql/{user}/{dbname}/{*endpoint}" => {
             let body = r#"{"requests": [{"type": "execute", "stmt": {"sql": "SELECT 1"}}]}"#;
             return http(format!("POST /v1/libsql/{user}/notes/v2/pipeline"), body);
         }
-        "Sql/Remove" => v1::SqlRemoveRequest { database, request_id: None }.encode_to_vec(),
-        "Sql/Describe" => v1::SqlDescribeRequest { database, consistency: 0 }.encode_to_vec(),
-        "Sql/Export" => v1::SqlExportRequest { database, consistency: 0 }.encode_to_vec(),
-        "Sql/Import" => v1::SqlImportRequest { database, ..Default::default() }.encode_to_vec(),
+        "Sql/Remove" => v1::SqlRemoveRequest {
+            database,
+            request_id: None,
+        }
+        .encode_to_vec(),
+        "Sql/Describe" => v1::SqlDescribeRequest {
+            database,
+            consistency: 0,
+        }
+        .encode_to_vec(),
+        "Sql/Export" => v1::SqlExportRequest {
+            database,
+            consistency: 0,
+        }
+        .encode_to_vec(),
+        "Sql/Import" => v1::SqlImportRequest {
+            database,
+            ..Default::default()
+        }
+        .encode_to_vec(),
         "History/Get" => v1::HistoryGetRequest { key, moment: None }.encode_to_vec(),
-        "History/Query" => v1::HistoryQueryRequest { database, statements, moment: None }.encode_to_vec(),
+        "History/Query" => v1::HistoryQueryRequest {
+            database,
+            statements,
+            moment: None,
+        }
+        .encode_to_vec(),
         "Cluster/Status" => v1::StatusRequest::from(v1::StatusScope::Cluster).encode_to_vec(),
         "GET /v1/keys" => return http(format!("{method}?prefix=%7B{user}%7D"), ""),
         "GET /v1/watch" => return http(format!("{method}?prefix=%7B{user}%7D"), ""),
-        "GET /v1/keys/{key}" | "PUT /v1/keys/{key}" | "DELETE /v1/keys/{key}" | "POST /v1/keys/{key}/increment" => {
+        "GET /v1/keys/{key}"
+        | "PUT /v1/keys/{key}"
+        | "DELETE /v1/keys/{key}"
+        | "POST /v1/keys/{key}/increment" => {
             return http(method.replace("{key}", user), "");
         }
-        "POST /v1/call/{procedure}" => return http(format!("POST /v1/call/shop.run?key={user}"), ""),
-        "GET /v1/call/{procedure}/live" => return http(format!("GET /v1/call/shop.run/live?key={user}"), ""),
-        "GET /v1/sql/{user}/{dbname}/live" => return http(format!("GET /v1/sql/{user}/notes/live?sql=SELECT+1"), ""),
-        "POST /v1/sql/{user}/{dbname}/execute" | "POST /v1/sql/{user}/{dbname}/query" => {
-            return http(method.replace("{user}/{dbname}", &format!("{user}/notes")), r#"{"sql": "SELECT 1"}"#);
+        "POST /v1/call/{procedure}" => {
+            return http(format!("POST /v1/call/shop.run?key={user}"), "");
         }
-        "POST /v1/batch" => return http(method.to_owned(), &format!(r#"[{{"increment": {{"key": "{user}"}}}}]"#)),
+        "GET /v1/call/{procedure}/live" => {
+            return http(format!("GET /v1/call/shop.run/live?key={user}"), "");
+        }
+        "GET /v1/sql/{user}/{dbname}/live" => {
+            return http(format!("GET /v1/sql/{user}/notes/live?sql=SELECT+1"), "");
+        }
+        "POST /v1/sql/{user}/{dbname}/execute" | "POST /v1/sql/{user}/{dbname}/query" => {
+            return http(
+                method.replace("{user}/{dbname}", &format!("{user}/notes")),
+                r#"{"sql": "SELECT 1"}"#,
+            );
+        }
+        "POST /v1/batch" => {
+            return http(
+                method.to_owned(),
+                &format!(r#"[{{"increment": {{"key": "{user}"}}}}]"#),
+            );
+        }
         "POST /cirrus.v1.{service}/{method}" => {
-            let framed = [&[0, 0, 0, 0, get.encoded_len() as u8][..], &get.encode_to_vec()].concat();
-            return http("POST /cirrus.v1.KeyValue/Get".to_owned(), std::str::from_utf8(&framed).unwrap());
+            let framed = [
+                &[0, 0, 0, 0, get.encoded_len() as u8][..],
+                &get.encode_to_vec(),
+            ]
+            .concat();
+            return http(
+                "POST /cirrus.v1.KeyValue/Get".to_owned(),
+                std::str::from_utf8(&framed).unwrap(),
+            );
         }
         "POST /sphivedb" | "POST /" | "POST /any-other-path" => {
             return http(method.to_owned(), &sphivedb_call(user, "SELECT 1"));
         }
-        _ if ![OPEN, FOR_EVERY_ACCOUNT, FOR_NO_SINGLE_USER].iter().any(|list| is_in(list, method)) => return None,
+        _ if ![OPEN, FOR_EVERY_ACCOUNT, FOR_NO_SINGLE_USER]
+            .iter()
+            .any(|list| is_in(list, method)) =>
+        {
+            return None;
+        }
         _ if method.contains(' ') => return http(method.to_owned(), ""),
         _ => Vec::new(),
     }))
@@ -150,8 +296,10 @@ fn request(method: &str, user: &str) -> Option<Request> {
 
 /// Returns all methods. Each kind of a pipeline's requests counts as one.
 fn methods() -> BTreeSet<String> {
-    let mut methods: BTreeSet<String> =
-        cirrus_server::http_routes().iter().map(|(method, path)| format!("{method} {path}")).collect();
+    let mut methods: BTreeSet<String> = cirrus_server::http_routes()
+        .iter()
+        .map(|(method, path)| format!("{method} {path}"))
+        .collect();
     methods.insert("POST /any-other-path".to_owned());
     let sets = [
         cirrus_proto::PUBLIC_FILE_DESCRIPTOR_SET,
@@ -159,10 +307,18 @@ fn methods() -> BTreeSet<String> {
         tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
     ];
-    for file in sets.into_iter().flat_map(|set| prost_types::FileDescriptorSet::decode(set).unwrap().file) {
+    for file in sets
+        .into_iter()
+        .flat_map(|set| prost_types::FileDescriptorSet::decode(set).unwrap().file)
+    {
         for service in &file.service {
             let name = format!("{}.{}", file.package(), service.name()).replace("cirrus.v1.", "");
-            methods.extend(service.method.iter().map(|method| format!("{name}/{}", method.name())));
+            methods.extend(
+                service
+                    .method
+                    .iter()
+                    .map(|method| format!("{name}/{}", method.name())),
+            );
         }
         let kinds = file
             .message_type
@@ -182,15 +338,26 @@ fn methods() -> BTreeSet<String> {
 impl Node {
     /// Returns the reason of the failure, or "OK" if the answer begins with a message or has none.
     pub(super) async fn grpc(&self, token: Option<&str>, path: &str, body: Body) -> String {
-        let mut request =
-            http::Request::post(format!("http://{}/{path}", self.address)).header("content-type", "application/grpc");
+        let mut request = http::Request::post(format!("http://{}/{path}", self.address))
+            .header("content-type", "application/grpc");
         if let Some(token) = token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         let mut channel = self.channel.clone();
-        std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
-        let (head, mut body) = channel.call(request.body(body).unwrap()).await.unwrap().into_parts();
-        let headers = match body.frame().await.and_then(Result::ok).map(http_body::Frame::into_data) {
+        std::future::poll_fn(|context| channel.poll_ready(context))
+            .await
+            .unwrap();
+        let (head, mut body) = channel
+            .call(request.body(body).unwrap())
+            .await
+            .unwrap()
+            .into_parts();
+        let headers = match body
+            .frame()
+            .await
+            .and_then(Result::ok)
+            .map(http_body::Frame::into_data)
+        {
             Some(Ok(data)) if path.ends_with("/Pipeline") && !data.is_empty() => {
                 return match v1::PipelineResponse::decode(&data[5..]).unwrap().response {
                     Some(Answered::Failure(failure)) => failure.reason,
@@ -200,35 +367,62 @@ impl Node {
             Some(Err(frame)) => frame.into_trailers().unwrap(),
             _ => head.headers,
         };
-        match tonic::Status::from_header_map(&headers).filter(|status| status.code() != tonic::Code::Ok) {
-            Some(status) => Failure::from_status(&status)
-                .map_or_else(|| status.to_string(), |failure| failure.reason.as_str().to_owned()),
+        match tonic::Status::from_header_map(&headers)
+            .filter(|status| status.code() != tonic::Code::Ok)
+        {
+            Some(status) => Failure::from_status(&status).map_or_else(
+                || status.to_string(),
+                |failure| failure.reason.as_str().to_owned(),
+            ),
             None => "OK".to_owned(),
         }
     }
 
     /// Returns the reason of the failure, if it is one of those that this test is about.
     async fn refusal(&self, method: &str, token: Option<&str>, user: &str) -> Option<&'static str> {
-        let text = match request(method, user).unwrap_or_else(|| panic!("{method} is not listed in this test")) {
+        let text = match request(method, user)
+            .unwrap_or_else(|| panic!("{method} is not listed in this test"))
+        {
             Request::Grpc(message) => {
                 let path = method.split('#').next().unwrap();
-                let path = if path.starts_with("grpc.") { path.to_owned() } else { format!("cirrus.v1.{path}") };
+                let path = if path.starts_with("grpc.") {
+                    path.to_owned()
+                } else {
+                    format!("cirrus.v1.{path}")
+                };
                 let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
-                self.grpc(token, &path, Body::new(Full::new(Bytes::from(framed)))).await
+                self.grpc(token, &path, Body::new(Full::new(Bytes::from(framed))))
+                    .await
             }
             Request::Http(target, body) => {
                 // Like `EventSource`, which sends no headers.
                 let (target, token) = match token {
-                    Some(token) if target.contains("/live?") => (format!("{target}&access_token={token}"), None),
+                    Some(token) if target.contains("/live?") => {
+                        (format!("{target}&access_token={token}"), None)
+                    }
                     _ => (target, token),
                 };
-                let (mut stream, mut answer) = (self.begin_http(token, &target, body.len(), &body).await, Vec::new());
+                let (mut stream, mut answer) = (
+                    self.begin_http(token, &target, body.len(), &body).await,
+                    Vec::new(),
+                );
                 // A watcher's answer never ends, and the open pages mention all reasons.
                 let is_enough = |answer: &[u8]| {
-                    answer.starts_with(b"HTTP/1.0 200") && target.starts_with("GET") && !target.contains("/v1/keys")
+                    answer.starts_with(b"HTTP/1.0 200")
+                        && target.starts_with("GET")
+                        && !target.contains("/v1/keys")
                 };
-                while !is_enough(&answer) && stream.read_buf(&mut answer).await.is_ok_and(|read| read > 0) {}
-                if is_enough(&answer) { String::new() } else { String::from_utf8_lossy(&answer).into_owned() }
+                while !is_enough(&answer)
+                    && stream
+                        .read_buf(&mut answer)
+                        .await
+                        .is_ok_and(|read| read > 0)
+                {}
+                if is_enough(&answer) {
+                    String::new()
+                } else {
+                    String::from_utf8_lossy(&answer).into_owned()
+                }
             }
         };
         // SPHiveDB's protocol has no reasons, only texts.
@@ -237,13 +431,28 @@ impl Node {
             ("PERMISSION_DENIED", " may not "),
             ("QUOTA_EXCEEDED", "used up its quota"),
         ];
-        signs.into_iter().find(|(reason, sign)| text.contains(reason) || text.contains(sign)).map(|(reason, _)| reason)
+        signs
+            .into_iter()
+            .find(|(reason, sign)| text.contains(reason) || text.contains(sign))
+            .map(|(reason, _)| reason)
     }
 
     async fn audit_events(&self) -> Vec<AuditEvent> {
-        let kept = as_node(v1::FollowAuditRequest { since_ms: 1, denied_only: false, until_now: true });
-        let batches = AccessClient::new(self.channel.clone()).follow_audit(kept).await.unwrap().into_inner();
-        batches.map_ok(|batch| batch.events).try_concat().await.unwrap()
+        let kept = as_node(v1::FollowAuditRequest {
+            since_ms: 1,
+            denied_only: false,
+            until_now: true,
+        });
+        let batches = AccessClient::new(self.channel.clone())
+            .follow_audit(kept)
+            .await
+            .unwrap()
+            .into_inner();
+        batches
+            .map_ok(|batch| batch.events)
+            .try_concat()
+            .await
+            .unwrap()
     }
 }
 
@@ -255,10 +464,20 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
         source: "function run() return 1 end".into(),
         ..Default::default()
     };
-    v1::procedures_client::ProceduresClient::new(node.channel.clone()).upload_library(as_node(library)).await.unwrap();
-    node.change(Change::SetQuota(v1::Quota { requests_per_second: 1, ..Default::default() })).await;
+    v1::procedures_client::ProceduresClient::new(node.channel.clone())
+        .upload_library(as_node(library))
+        .await
+        .unwrap();
+    node.change(Change::SetQuota(v1::Quota {
+        requests_per_second: 1,
+        ..Default::default()
+    }))
+    .await;
     let methods = methods();
-    for listed in [OPEN, FOR_EVERY_ACCOUNT, FOR_NO_SINGLE_USER].iter().flat_map(|list| list.split(',')) {
+    for listed in [OPEN, FOR_EVERY_ACCOUNT, FOR_NO_SINGLE_USER]
+        .iter()
+        .flat_map(|list| list.split(','))
+    {
         assert!(methods.contains(listed), "{listed} no longer exists");
     }
     for (number, method) in methods.iter().enumerate() {
@@ -266,12 +485,18 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
         let anonymous = node.refusal(method, None, user).await;
         if is_in(OPEN, method) {
             // An enrolment is refused for its invitation, and not for its sender.
-            assert!(anonymous.is_none() || method == "Security/Enroll", "{method}: {anonymous:?}");
+            assert!(
+                anonymous.is_none() || method == "Security/Enroll",
+                "{method}: {anonymous:?}"
+            );
             continue;
         }
         assert_eq!(anonymous, Some("UNAUTHENTICATED"), "{method}");
         if !is_in(FOR_EVERY_ACCOUNT, method) {
-            for denied in [node.token("nobody", "").await, node.token("admin", "another-user").await] {
+            for denied in [
+                node.token("nobody", "").await,
+                node.token("admin", "another-user").await,
+            ] {
                 assert_eq!(
                     node.refusal(method, Some(&denied.token), user).await,
                     Some("PERMISSION_DENIED"),
@@ -281,13 +506,29 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
             }
         }
         let is_users = !is_in(FOR_NO_SINGLE_USER, method);
-        let allowed = if is_users { node.token("shop", user).await } else { node.token("admin", "").await };
-        assert_eq!(node.refusal(method, Some(&allowed.token), user).await, None, "{method}");
+        let allowed = if is_users {
+            node.token("shop", user).await
+        } else {
+            node.token("admin", "").await
+        };
+        assert_eq!(
+            node.refusal(method, Some(&allowed.token), user).await,
+            None,
+            "{method}"
+        );
         expected.push((allowed.id, true));
         // An import counts with its first stored part, and this file is none. So puts use up the quota, which must stop the import.
-        let (charged, deadline) =
-            (if method == "Sql/Import" { "KeyValue/Put" } else { method }, Instant::now() + BOUND);
-        while is_users && node.refusal(method, Some(&allowed.token), user).await != Some("QUOTA_EXCEEDED") {
+        let (charged, deadline) = (
+            if method == "Sql/Import" {
+                "KeyValue/Put"
+            } else {
+                method
+            },
+            Instant::now() + BOUND,
+        );
+        while is_users
+            && node.refusal(method, Some(&allowed.token), user).await != Some("QUOTA_EXCEEDED")
+        {
             node.refusal(charged, Some(&allowed.token), user).await;
             assert!(Instant::now() < deadline, "{method} escapes the quota");
         }
@@ -295,7 +536,9 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
         let events = node.audit_events().await;
         for (token_id, allowed) in expected {
             assert!(
-                events.iter().any(|event| event.token_id == token_id && event.allowed == allowed),
+                events
+                    .iter()
+                    .any(|event| event.token_id == token_id && event.allowed == allowed),
                 "{method}, allowed: {allowed}"
             );
         }
@@ -304,20 +547,40 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_build_without_the_console_tells_anybody_how_to_get_it() {
-    let (node, mut page) = (Node::with_accounts(ServerConfig::default()).await, String::new());
-    node.begin_http(None, "GET /", 0, "").await.read_to_string(&mut page).await.unwrap();
-    assert!(page.starts_with("HTTP/1.0 200") && page.contains("scripts/setup/build-console"), "{page}");
+    let (node, mut page) = (
+        Node::with_accounts(ServerConfig::default()).await,
+        String::new(),
+    );
+    node.begin_http(None, "GET /", 0, "")
+        .await
+        .read_to_string(&mut page)
+        .await
+        .unwrap();
+    assert!(
+        page.starts_with("HTTP/1.0 200") && page.contains("scripts/setup/build-console"),
+        "{page}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_method_takes_sql_from_a_role_that_denies_it() {
     let node = Node::with_accounts(ServerConfig::default()).await;
     let rules = vec!["allow read,write,call".into(), "deny sql".into()];
-    node.change(Change::SetRole(v1::Role { name: "shop".into(), rules })).await;
+    node.change(Change::SetRole(v1::Role {
+        name: "shop".into(),
+        rules,
+    }))
+    .await;
     let token = node.token("shop", "").await.token;
 
-    assert_eq!(node.refusal("Sql/QueryAll", Some(&token), "ada").await, Some("PERMISSION_DENIED"));
-    for method in methods().iter().filter(|method| !is_in(OPEN, method) && !is_in(FOR_NO_SINGLE_USER, method)) {
+    assert_eq!(
+        node.refusal("Sql/QueryAll", Some(&token), "ada").await,
+        Some("PERMISSION_DENIED")
+    );
+    for method in methods()
+        .iter()
+        .filter(|method| !is_in(OPEN, method) && !is_in(FOR_NO_SINGLE_USER, method))
+    {
         let sent = match request(method, "ada").unwrap() {
             Request::Grpc(message) => String::from_utf8_lossy(&message).into_owned(),
             Request::Http(target, body) => target + &body,

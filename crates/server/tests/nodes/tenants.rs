@@ -6,7 +6,9 @@ use cirrus_proto::codec::framing;
 use cirrus_proto::v1::access_client::AccessClient;
 use cirrus_proto::v1::change_access_request::Change;
 use cirrus_proto::v1::sql_client::SqlClient;
-use cirrus_proto::v1::{self, ChangeAccessRequest, CreateTokenRequest, CreateTokenResponse, Role, SetAccount};
+use cirrus_proto::v1::{
+    self, ChangeAccessRequest, CreateTokenRequest, CreateTokenResponse, Role, SetAccount,
+};
 use cirrus_proto::{NODE_METADATA, Reason};
 use cirrus_server::ServerConfig;
 use cirrus_server::config::AuditLevel;
@@ -19,13 +21,17 @@ use super::{BOUND, Node, reason, start_with};
 /// Without TLS, a node believes whoever claims to be a node. The tests set the cluster up in that role.
 pub(super) fn as_node<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert(NODE_METADATA, "1".parse().unwrap());
+    request
+        .metadata_mut()
+        .insert(NODE_METADATA, "1".parse().unwrap());
     request
 }
 
 pub(super) fn with_token<T>(token: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+    request
+        .metadata_mut()
+        .insert("authorization", format!("Bearer {token}").parse().unwrap());
     request
 }
 
@@ -34,9 +40,22 @@ impl Node {
     pub(super) async fn with_accounts(mut config: ServerConfig) -> Node {
         config.audit.level = AuditLevel::Reads;
         let node = start_with(1, Vec::new(), config).await;
-        node.change(Change::SetRole(Role { name: "shop".into(), rules: vec!["allow read,write,call".into()] })).await;
-        for (name, roles) in [("admin", vec!["admin".into()]), ("shop", vec!["shop".into()]), ("nobody", vec![])] {
-            node.change(Change::SetAccount(SetAccount { name: name.into(), roles, ..Default::default() })).await;
+        node.change(Change::SetRole(Role {
+            name: "shop".into(),
+            rules: vec!["allow read,write,call".into()],
+        }))
+        .await;
+        for (name, roles) in [
+            ("admin", vec!["admin".into()]),
+            ("shop", vec!["shop".into()]),
+            ("nobody", vec![]),
+        ] {
+            node.change(Change::SetAccount(SetAccount {
+                name: name.into(),
+                roles,
+                ..Default::default()
+            }))
+            .await;
         }
         let mut sql = SqlClient::new(node.channel.clone());
         let schema = v1::SqlPutSchemaRequest {
@@ -45,28 +64,48 @@ impl Node {
             ..Default::default()
         };
         sql.put_schema(as_node(schema)).await.unwrap();
-        sql.put_sphivedb_settings(as_node(v1::SqlPutSphivedbSettingsRequest::default())).await.unwrap();
+        sql.put_sphivedb_settings(as_node(v1::SqlPutSphivedbSettingsRequest::default()))
+            .await
+            .unwrap();
         node
     }
 
     pub(super) async fn change(&self, change: Change) {
         AccessClient::new(self.channel.clone())
-            .change_access(as_node(ChangeAccessRequest { change: Some(change) }))
+            .change_access(as_node(ChangeAccessRequest {
+                change: Some(change),
+            }))
             .await
             .unwrap();
     }
 
     pub(super) async fn token(&self, account: &str, user: &str) -> CreateTokenResponse {
-        let request =
-            CreateTokenRequest { account: account.into(), only_user: user.to_owned().into(), ..Default::default() };
-        AccessClient::new(self.channel.clone()).create_token(as_node(request)).await.unwrap().into_inner()
+        let request = CreateTokenRequest {
+            account: account.into(),
+            only_user: user.to_owned().into(),
+            ..Default::default()
+        };
+        AccessClient::new(self.channel.clone())
+            .create_token(as_node(request))
+            .await
+            .unwrap()
+            .into_inner()
     }
 
     /// Sends the head of an HTTP request, and the start of a body of this length.
-    pub(super) async fn begin_http(&self, token: Option<&str>, target: &str, length: usize, body: &str) -> TcpStream {
-        let authorization = token.map(|token| format!("authorization: Bearer {token}\r\n")).unwrap_or_default();
+    pub(super) async fn begin_http(
+        &self,
+        token: Option<&str>,
+        target: &str,
+        length: usize,
+        body: &str,
+    ) -> TcpStream {
+        let authorization = token
+            .map(|token| format!("authorization: Bearer {token}\r\n"))
+            .unwrap_or_default();
         let mut stream = TcpStream::connect(self.http_address).await.unwrap();
-        let request = format!("{target} HTTP/1.0\r\n{authorization}content-length: {length}\r\n\r\n{body}");
+        let request =
+            format!("{target} HTTP/1.0\r\n{authorization}content-length: {length}\r\n\r\n{body}");
         stream.write_all(request.as_bytes()).await.unwrap();
         stream
     }
@@ -79,7 +118,11 @@ impl Node {
 async fn answer(mut stream: TcpStream) -> String {
     let mut answer = Vec::new();
     // The node may reset the connection after its answer, if it has not read the whole body.
-    drop(tokio::time::timeout(2 * BOUND, stream.read_to_end(&mut answer)).await.unwrap());
+    drop(
+        tokio::time::timeout(2 * BOUND, stream.read_to_end(&mut answer))
+            .await
+            .unwrap(),
+    );
     String::from_utf8(answer).unwrap()
 }
 
@@ -92,18 +135,35 @@ pub(super) fn sphivedb_call(user: &str, sql: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_bodies_take_only_their_own_users_permits() {
     let node = Node::with_accounts(ServerConfig::default()).await;
-    for (target, status) in [("GET /x", "404"), ("POST /x", "401"), ("PUT /v1/keys/k", "401")] {
+    for (target, status) in [
+        ("GET /x", "404"),
+        ("POST /x", "401"),
+        ("PUT /v1/keys/k", "401"),
+    ] {
         let refused = answer(node.begin_http(None, target, 1000, "x").await).await;
-        assert!(refused.starts_with(&format!("HTTP/1.0 {status}")), "a stranger's body is not awaited: {refused}");
+        assert!(
+            refused.starts_with(&format!("HTTP/1.0 {status}")),
+            "a stranger's body is not awaited: {refused}"
+        );
     }
-    let (ada, bob) = (node.token("shop", "ada").await.token, node.token("shop", "bob").await.token);
+    let (ada, bob) = (
+        node.token("shop", "ada").await.token,
+        node.token("shop", "bob").await.token,
+    );
     let mut held = Vec::new();
     for _ in 0..300 {
-        held.push(Box::pin(answer(node.begin_http(Some(&ada), "PUT /v1/keys/ada", 1000, "x").await)));
+        held.push(Box::pin(answer(
+            node.begin_http(Some(&ada), "PUT /v1/keys/ada", 1000, "x")
+                .await,
+        )));
     }
     let (refused, _, _held) = futures::future::select_all(held).await;
     assert!(refused.contains("SHARE_EXCEEDED"), "{refused}");
-    assert!(node.http(&bob, "PUT /v1/keys/bob", "v").await.starts_with("HTTP/1.0 200"));
+    assert!(
+        node.http(&bob, "PUT /v1/keys/bob", "v")
+            .await
+            .starts_with("HTTP/1.0 200")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -115,11 +175,23 @@ async fn a_grpc_request_or_an_import_that_never_arrives_ends() {
         let silent = http_body_util::StreamBody::new(futures::stream::pending::<
             Result<http_body::Frame<bytes::Bytes>, tonic::Status>,
         >());
-        node.grpc(Some(&ada), "cirrus.v1.KeyValue/Put", tonic::body::Body::new(silent)).await
+        node.grpc(
+            Some(&ada),
+            "cirrus.v1.KeyValue/Put",
+            tonic::body::Body::new(silent),
+        )
+        .await
     };
-    let database = Some(v1::SqlDatabase { dbfile: 0, user: "ada".into(), dbname: "notes".into() });
+    let database = Some(v1::SqlDatabase {
+        dbfile: 0,
+        user: "ada".into(),
+        dbname: "notes".into(),
+    });
     let parts = futures::StreamExt::chain(
-        futures::stream::iter([v1::SqlImportRequest { database, ..Default::default() }]),
+        futures::stream::iter([v1::SqlImportRequest {
+            database,
+            ..Default::default()
+        }]),
         futures::stream::pending(),
     );
     let mut sql = SqlClient::new(node.channel.clone());
@@ -128,7 +200,10 @@ async fn a_grpc_request_or_an_import_that_never_arrives_ends() {
     })
     .await
     .unwrap();
-    assert_eq!((put.as_str(), reason(&import.unwrap_err())), ("DEADLINE_EXCEEDED", Reason::DeadlineExceeded));
+    assert_eq!(
+        (put.as_str(), reason(&import.unwrap_err())),
+        ("DEADLINE_EXCEEDED", Reason::DeadlineExceeded)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -138,8 +213,15 @@ async fn greedy_tenants_leave_watchers_for_the_accounts_other_tenants() {
     let (node, mut open) = (Node::with_accounts(config).await, Vec::new());
     for user in ["ada", "eve", "mia", "bob"] {
         let (token, before) = (node.token("shop", user).await.token, open.len());
-        let watch =
-            || with_token(&token, v1::WatchRequest { prefix: format!("{{{user}}}").into(), ..Default::default() });
+        let watch = || {
+            with_token(
+                &token,
+                v1::WatchRequest {
+                    prefix: format!("{{{user}}}").into(),
+                    ..Default::default()
+                },
+            )
+        };
         while let Ok(stream) = node.key_value().watch(watch()).await {
             open.push(stream);
         }
@@ -152,17 +234,40 @@ async fn the_answers_of_sphivedb_are_bounded_for_each_batch_and_each_user() {
     let mut config = ServerConfig::default();
     config.limits.answer_bytes = 64 << 20;
     let node = Node::with_accounts(config).await;
-    let (ada, bob) = (node.token("shop", "ada").await.token, node.token("shop", "bob").await.token);
-    let batch = format!("[{}]", vec![sphivedb_call("ada", "SELECT zeroblob(400000)"); 10].join(","));
+    let (ada, bob) = (
+        node.token("shop", "ada").await.token,
+        node.token("shop", "bob").await.token,
+    );
+    let batch = format!(
+        "[{}]",
+        vec![sphivedb_call("ada", "SELECT zeroblob(400000)"); 10].join(",")
+    );
     let bounded = node.http(&ada, "POST /sphivedb", &batch).await;
-    assert_eq!((bounded.matches(r#""result""#).count(), bounded.matches("the call was not made").count()), (2, 8));
+    assert_eq!(
+        (
+            bounded.matches(r#""result""#).count(),
+            bounded.matches("the call was not made").count()
+        ),
+        (2, 8)
+    );
 
     // This answer is larger than the user's share and than what the kernel buffers. Only its beginning is read.
-    let large = sphivedb_call("ada", "SELECT zeroblob(1000000) FROM (VALUES (1), (2), (3), (4))");
-    let mut unread = node.begin_http(Some(&ada), "POST /sphivedb", large.len(), &large).await;
+    let large = sphivedb_call(
+        "ada",
+        "SELECT zeroblob(1000000) FROM (VALUES (1), (2), (3), (4))",
+    );
+    let mut unread = node
+        .begin_http(Some(&ada), "POST /sphivedb", large.len(), &large)
+        .await;
     unread.read_u8().await.unwrap();
-    let ask =
-        async |token, user| node.http(token, "POST /sphivedb", &sphivedb_call(user, "SELECT zeroblob(100000)")).await;
+    let ask = async |token, user| {
+        node.http(
+            token,
+            "POST /sphivedb",
+            &sphivedb_call(user, "SELECT zeroblob(100000)"),
+        )
+        .await
+    };
     assert!(ask(&ada, "ada").await.contains("was dropped"));
     assert!(ask(&bob, "bob").await.contains(r#""result""#));
 }
@@ -176,17 +281,30 @@ async fn a_user_whose_pages_have_all_its_subscriptions_can_still_write() {
 
     let mut pages = Vec::new();
     for _ in 0..64 {
-        pages.push(Box::pin(answer(node.begin_http(Some(&ada), "GET /v1/watch?user=ada", 0, "").await)));
+        pages.push(Box::pin(answer(
+            node.begin_http(Some(&ada), "GET /v1/watch?user=ada", 0, "")
+                .await,
+        )));
     }
     let (refused, _, _open) = futures::future::select_all(pages).await;
     assert!(refused.contains("subscriptions over HTTP"), "{refused}");
-    assert!(node.http(&ada, "PUT /v1/keys/ada", "v").await.starts_with("HTTP/1.0 200"));
+    assert!(
+        node.http(&ada, "PUT /v1/keys/ada", "v")
+            .await
+            .starts_with("HTTP/1.0 200")
+    );
 }
 
 impl Node {
     async fn cpu_percent(&self, user: &str) -> f64 {
-        let request = as_node(v1::GetUsageRequest { user: user.to_owned().into() });
-        let usage = AccessClient::new(self.channel.clone()).get_usage(request).await.unwrap().into_inner();
+        let request = as_node(v1::GetUsageRequest {
+            user: user.to_owned().into(),
+        });
+        let usage = AccessClient::new(self.channel.clone())
+            .get_usage(request)
+            .await
+            .unwrap()
+            .into_inner();
         usage.users.iter().map(|user| user.cpu_percent).sum()
     }
 }
@@ -201,15 +319,34 @@ async fn parsing_a_large_request_is_charged_to_its_sender_in_every_protocol() {
     let stored = format!(r#"{{"type":"store_sql","sql_id":1,"sql":"{semicolons}"}}"#);
     let sequences = r#",{"type":"sequence","sql_id":1}"#.repeat(3);
     let over_http = [
-        ("call", "POST /v1/call/app.f?key=bob", format!("[[{numbers}1]]")),
-        ("sql", "POST /v1/sql/bob/notes/query", format!(r#"{{"sql":"SELECT 1","parameters":[{numbers}1]}}"#)),
-        ("sphivedb", "POST /sphivedb", sphivedb_call("bob", &semicolons.repeat(2))),
-        ("libsql", "POST /v1/libsql/bob/notes/v3/pipeline", format!(r#"{{"requests":[{stored}{sequences}]}}"#)),
+        (
+            "call",
+            "POST /v1/call/app.f?key=bob",
+            format!("[[{numbers}1]]"),
+        ),
+        (
+            "sql",
+            "POST /v1/sql/bob/notes/query",
+            format!(r#"{{"sql":"SELECT 1","parameters":[{numbers}1]}}"#),
+        ),
+        (
+            "sphivedb",
+            "POST /sphivedb",
+            sphivedb_call("bob", &semicolons.repeat(2)),
+        ),
+        (
+            "libsql",
+            "POST /v1/libsql/bob/notes/v3/pipeline",
+            format!(r#"{{"requests":[{stored}{sequences}]}}"#),
+        ),
     ];
     for (sender, target, body) in over_http {
         let token = node.token("shop", sender).await.token;
         let answer = node.http(&token, target, &body).await;
-        assert!(node.cpu_percent(sender).await > 0.0, "{target} was free: {answer}");
+        assert!(
+            node.cpu_percent(sender).await > 0.0,
+            "{target} was free: {answer}"
+        );
     }
 
     let call = v1::CallRequest {
@@ -218,16 +355,40 @@ async fn parsing_a_large_request_is_charged_to_its_sender_in_every_protocol() {
         args: vec![Default::default(); 20_000],
         ..Default::default()
     };
-    let put = v1::PutRequest { key: "bob".into(), value: numbers.into(), ..Default::default() };
-    let in_pipeline = v1::PipelineRequest { id: 1, request: Some(v1::pipeline_request::Request::Put(put)) };
+    let put = v1::PutRequest {
+        key: "bob".into(),
+        value: numbers.into(),
+        ..Default::default()
+    };
+    let in_pipeline = v1::PipelineRequest {
+        id: 1,
+        request: Some(v1::pipeline_request::Request::Put(put)),
+    };
     let over_grpc = [
-        ("unary", "cirrus.v1.Procedures/Call", framing::encode(&call).unwrap()),
-        ("stream", "cirrus.v1.KeyValue/Pipeline", framing::encode(&in_pipeline).unwrap()),
+        (
+            "unary",
+            "cirrus.v1.Procedures/Call",
+            framing::encode(&call).unwrap(),
+        ),
+        (
+            "stream",
+            "cirrus.v1.KeyValue/Pipeline",
+            framing::encode(&in_pipeline).unwrap(),
+        ),
     ];
     for (sender, path, message) in over_grpc {
         let token = node.token("shop", sender).await.token;
-        let answer = node.grpc(Some(&token), path, tonic::body::Body::new(http_body_util::Full::new(message))).await;
-        assert!(node.cpu_percent(sender).await > 0.0, "{path} was free: {answer}");
+        let answer = node
+            .grpc(
+                Some(&token),
+                path,
+                tonic::body::Body::new(http_body_util::Full::new(message)),
+            )
+            .await;
+        assert!(
+            node.cpu_percent(sender).await > 0.0,
+            "{path} was free: {answer}"
+        );
     }
 
     assert!(node.cpu_percent("bob").await <= 0.0);

@@ -21,11 +21,18 @@ const CHANGE_BYTES_MAX: usize = 16 * 1024;
 const CHANGE_BITS: u32 = 40;
 
 fn read(catalog: &dyn Reads) -> Result<StoredBackups, Failure> {
-    decode("record of backups", catalog.get(BACKUPS_KEY)?.unwrap_or_default())
+    decode(
+        "record of backups",
+        catalog.get(BACKUPS_KEY)?.unwrap_or_default(),
+    )
 }
 
 fn write(backups: &StoredBackups, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
-    transaction.write(Table::Catalog, Bytes::from_static(BACKUPS_KEY), backups.encode_to_vec().into())?;
+    transaction.write(
+        Table::Catalog,
+        Bytes::from_static(BACKUPS_KEY),
+        backups.encode_to_vec().into(),
+    )?;
     Ok(())
 }
 
@@ -38,18 +45,34 @@ pub fn backups(view: &dyn View) -> Result<StoredBackups, Failure> {
 }
 
 /// Replaces the record, and adds the events. Fails with NOT_READY if the change is based on an earlier record.
-pub fn change_backups(command: &pb::ChangeBackups, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+pub fn change_backups(
+    command: &pb::ChangeBackups,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
     let bytes = command.encoded_len();
     if bytes > CHANGE_BYTES_MAX {
-        return Err(Failure::too_large(Reason::ValueTooLarge, "backups", bytes, CHANGE_BYTES_MAX));
+        return Err(Failure::too_large(
+            Reason::ValueTooLarge,
+            "backups",
+            bytes,
+            CHANGE_BYTES_MAX,
+        ));
     }
-    let backups = command.backups.as_ref().ok_or_else(|| Failure::invalid_field("backups", "is missing"))?;
+    let backups = command
+        .backups
+        .as_ref()
+        .ok_or_else(|| Failure::invalid_field("backups", "is missing"))?;
     if backups.targets.len() > TARGETS_MAX {
-        let problem = format!("has {} URLs, the limit is {TARGETS_MAX}", backups.targets.len());
+        let problem = format!(
+            "has {} URLs, the limit is {TARGETS_MAX}",
+            backups.targets.len()
+        );
         return Err(Failure::invalid_field("backups", problem));
     }
-    let cluster: pb::StoredCluster =
-        decode("cluster entry", Reads::get(transaction, CLUSTER_KEY)?.unwrap_or_default())?;
+    let cluster: pb::StoredCluster = decode(
+        "cluster entry",
+        Reads::get(transaction, CLUSTER_KEY)?.unwrap_or_default(),
+    )?;
     if cluster.feature_level < feature_level::LAYOUT {
         return Err(Failure::new(
             Reason::ChangeRefused,
@@ -61,7 +84,13 @@ pub fn change_backups(command: &pb::ChangeBackups, transaction: &mut Transaction
         return Err(failure.retry_after(Duration::from_millis(20)));
     }
     events::record(&command.events, transaction)?;
-    write(&StoredBackups { version: backups.version + 1, ..backups.clone() }, transaction)?;
+    write(
+        &StoredBackups {
+            version: backups.version + 1,
+            ..backups.clone()
+        },
+        transaction,
+    )?;
     Ok(reply::Kind::Done(pb::Done {}))
 }
 
@@ -69,11 +98,16 @@ pub fn change_backups(command: &pb::ChangeBackups, transaction: &mut Transaction
 ///
 /// The version leaps above all that the catalog may have lost. A data shard keeps its log for an archive until it sees a later version
 /// without that archive.
-pub(super) fn stop_after_recovery(recoveries: u64, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+pub(super) fn stop_after_recovery(
+    recoveries: u64,
+    transaction: &mut Transaction<'_>,
+) -> Result<(), Failure> {
     let mut backups = read(transaction)?;
     let stopped = std::mem::take(&mut backups.targets);
-    let texts: Vec<_> =
-        stopped.iter().map(|target| format!("the cluster no longer writes to {}", target.url)).collect();
+    let texts: Vec<_> = stopped
+        .iter()
+        .map(|target| format!("the cluster no longer writes to {}", target.url))
+        .collect();
     events::record(&texts, transaction)?;
     backups.version = (backups.version + 1).max(u64::from(recoveries as u16) << CHANGE_BITS);
     write(&backups, transaction)
@@ -92,18 +126,46 @@ mod tests {
     fn a_change_needs_the_current_version_and_a_recovery_leaps_over_the_lost_ones() {
         let (view, limits) = (MemoryView::new(), Limits::default());
         let mut transaction = Transaction::new(&view, ShardHead::default(), &limits);
-        let cluster = pb::StoredCluster { feature_level: feature_level::LAYOUT, ..Default::default() };
-        transaction.write(Table::Catalog, Bytes::from_static(CLUSTER_KEY), cluster.encode_to_vec().into()).unwrap();
+        let cluster = pb::StoredCluster {
+            feature_level: feature_level::LAYOUT,
+            ..Default::default()
+        };
+        transaction
+            .write(
+                Table::Catalog,
+                Bytes::from_static(CLUSTER_KEY),
+                cluster.encode_to_vec().into(),
+            )
+            .unwrap();
         let change = |version, urls| {
-            let backups =
-                StoredBackups { version, targets: vec![pb::BackupTarget::default(); urls], recent: Vec::new() };
-            pb::ChangeBackups { backups: Some(backups), events: Vec::new() }
+            let backups = StoredBackups {
+                version,
+                targets: vec![pb::BackupTarget::default(); urls],
+                recent: Vec::new(),
+            };
+            pb::ChangeBackups {
+                backups: Some(backups),
+                events: Vec::new(),
+            }
         };
         change_backups(&change(0, 1), &mut transaction).unwrap();
-        assert_eq!(change_backups(&change(0, 2), &mut transaction).unwrap_err().reason, Reason::NotReady);
-        assert_eq!(change_backups(&change(1, 3), &mut transaction).unwrap_err().reason, Reason::InvalidField);
+        assert_eq!(
+            change_backups(&change(0, 2), &mut transaction)
+                .unwrap_err()
+                .reason,
+            Reason::NotReady
+        );
+        assert_eq!(
+            change_backups(&change(1, 3), &mut transaction)
+                .unwrap_err()
+                .reason,
+            Reason::InvalidField
+        );
         stop_after_recovery(1, &mut transaction).unwrap();
         let stored = read(&transaction).unwrap();
-        assert!(stored.targets.is_empty() && stored.version > u64::from(u32::MAX), "{stored:?}");
+        assert!(
+            stored.targets.is_empty() && stored.version > u64::from(u32::MAX),
+            "{stored:?}"
+        );
     }
 }

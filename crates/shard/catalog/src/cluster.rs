@@ -31,13 +31,17 @@ pub(super) fn node_key(node_id: u64) -> Bytes {
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
 pub fn cluster(view: &dyn View) -> Result<Option<pb::StoredCluster>, Failure> {
-    view.get(Table::Catalog, CLUSTER_KEY)?.map(|bytes| decode("cluster entry", bytes)).transpose()
+    view.get(Table::Catalog, CLUSTER_KEY)?
+        .map(|bytes| decode("cluster entry", bytes))
+        .transpose()
 }
 
 /// Fails with CHANGE_REFUSED before the feature level of timers and messages. Version 0.2 would lose them, and let clients call handlers.
 pub(super) fn check_has_timers(reads: &dyn Reads) -> Result<(), Failure> {
-    let cluster =
-        reads.get(CLUSTER_KEY)?.map(|bytes| decode::<pb::StoredCluster>("cluster entry", bytes)).transpose()?;
+    let cluster = reads
+        .get(CLUSTER_KEY)?
+        .map(|bytes| decode::<pb::StoredCluster>("cluster entry", bytes))
+        .transpose()?;
     check_level_has_timers(cluster.map_or(0, |cluster| cluster.feature_level))
 }
 
@@ -46,8 +50,8 @@ pub fn check_level_has_timers(level: u32) -> Result<(), Failure> {
     let needed = feature_level::TRANSACTIONS;
     if level < needed {
         let text = format!(
-            "collections, timers and messages need feature level {needed}, and the cluster is still at level {level}: \
-             see `cirrus upgrade status`"
+            "collections, timers and messages need feature level {needed}, and the cluster is \
+             still at level {level}: see `cirrus upgrade status`"
         );
         return Err(Failure::new(Reason::ChangeRefused, text));
     }
@@ -69,10 +73,18 @@ pub struct KnownNode {
 }
 
 fn known_node(stored: pb::StoredNode) -> Result<KnownNode, Failure> {
-    let unreadable = |error: Malformed| Failure::internal(format!("the catalog's node is unreadable: {error}"));
-    let replaced = stored.replaced_incarnations.iter().map(|bytes| Incarnation::from_bytes(bytes));
+    let unreadable =
+        |error: Malformed| Failure::internal(format!("the catalog's node is unreadable: {error}"));
+    let replaced = stored
+        .replaced_incarnations
+        .iter()
+        .map(|bytes| Incarnation::from_bytes(bytes));
     Ok(KnownNode {
-        node: stored.node.unwrap_or_default().try_into().map_err(unreadable)?,
+        node: stored
+            .node
+            .unwrap_or_default()
+            .try_into()
+            .map_err(unreadable)?,
         replaced: replaced.collect::<Result<_, _>>().map_err(unreadable)?,
     })
 }
@@ -84,27 +96,48 @@ fn known_node(stored: pb::StoredNode) -> Result<KnownNode, Failure> {
 pub fn nodes(view: &dyn View) -> Result<BTreeMap<u64, KnownNode>, Failure> {
     let mut nodes = BTreeMap::new();
     for (key, value) in Committed(view).entries(NODE_PREFIX)? {
-        let id = key.try_into().map_err(|_| Failure::internal("the catalog has a malformed node key"))?;
+        let id = key
+            .try_into()
+            .map_err(|_| Failure::internal("the catalog has a malformed node key"))?;
         nodes.insert(u64::from_be_bytes(id), known_node(decode("node", value)?)?);
     }
     Ok(nodes)
 }
 
 /// Creates the cluster with its first nodes. Does nothing if it already exists.
-pub fn create_cluster(command: &pb::CreateCluster, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
-    let founding = command.founding.as_ref().ok_or_else(|| Failure::invalid_field("founding", "is missing"))?;
+pub fn create_cluster(
+    command: &pb::CreateCluster,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
+    let founding = command
+        .founding
+        .as_ref()
+        .ok_or_else(|| Failure::invalid_field("founding", "is missing"))?;
     if Reads::get(transaction, CLUSTER_KEY)?.is_none() {
         let stored = pb::StoredCluster {
             cluster_id: founding.cluster_id.clone(),
             shard_count: founding.shard_count,
-            feature_level: founding.feature_level.clamp(feature_level::FIRST, feature_level::MAX),
+            feature_level: founding
+                .feature_level
+                .clamp(feature_level::FIRST, feature_level::MAX),
             closed: founding.closed,
             history_id: new_history_id(),
         };
-        transaction.write(Table::Catalog, Bytes::from_static(CLUSTER_KEY), stored.encode_to_vec().into())?;
+        transaction.write(
+            Table::Catalog,
+            Bytes::from_static(CLUSTER_KEY),
+            stored.encode_to_vec().into(),
+        )?;
         for node in &founding.nodes {
-            let stored = pb::StoredNode { node: Some(node.clone()), replaced_incarnations: Vec::new() };
-            transaction.write(Table::Catalog, node_key(node.node_id), stored.encode_to_vec().into())?;
+            let stored = pb::StoredNode {
+                node: Some(node.clone()),
+                replaced_incarnations: Vec::new(),
+            };
+            transaction.write(
+                Table::Catalog,
+                node_key(node.node_id),
+                stored.encode_to_vec().into(),
+            )?;
         }
     }
     Ok(reply::Kind::Done(pb::Done {}))
@@ -112,13 +145,27 @@ pub fn create_cluster(command: &pb::CreateCluster, transaction: &mut Transaction
 
 /// Adds a node, or records that a known node has restarted. A node that restarts without its data is a new incarnation, which permanently
 /// replaces the previous one.
-pub fn register_node(command: &pb::RegisterNode, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+pub fn register_node(
+    command: &pb::RegisterNode,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
     let malformed = |error: Malformed| Failure::invalid_field("node", error.to_string());
-    let node: Node = command.node.clone().unwrap_or_default().try_into().map_err(malformed)?;
+    let node: Node = command
+        .node
+        .clone()
+        .unwrap_or_default()
+        .try_into()
+        .map_err(malformed)?;
     if Reads::get(transaction, CLUSTER_KEY)?.is_none() {
-        return Err(Failure::new(Reason::NotReady, "the cluster is being created").retry_after(FOUNDING_PAUSE));
+        return Err(
+            Failure::new(Reason::NotReady, "the cluster is being created")
+                .retry_after(FOUNDING_PAUSE),
+        );
     }
-    if super::layout::read(transaction)?.removed_node_ids.contains(&node.node_id) {
+    if super::layout::read(transaction)?
+        .removed_node_ids
+        .contains(&node.node_id)
+    {
         let text = format!(
             "node {} was removed, and ids are never reused: `cirrus cluster add` prints a new one",
             node.node_id
@@ -126,22 +173,29 @@ pub fn register_node(command: &pb::RegisterNode, transaction: &mut Transaction<'
         return Err(Failure::new(Reason::NodeConflict, text));
     }
     let key = node_key(node.node_id);
-    let mut stored = pb::StoredNode { node: command.node.clone(), replaced_incarnations: Vec::new() };
+    let mut stored = pb::StoredNode {
+        node: command.node.clone(),
+        replaced_incarnations: Vec::new(),
+    };
     if let Some(bytes) = Reads::get(transaction, &key)? {
         let before: pb::StoredNode = decode("node", bytes)?;
         let known = known_node(before.clone())?;
         let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
         if known.replaced.contains(&node.incarnation) {
             return conflict(format!(
-                "{node} runs on data that was given up: move its data directory aside, and start it again"
+                "{node} runs on data that was given up: move its data directory aside, and start \
+                 it again"
             ));
         }
         stored.replaced_incarnations = before.replaced_incarnations;
         if known.node.incarnation != node.incarnation {
-            stored.replaced_incarnations.push(known.node.incarnation.to_bytes());
+            stored
+                .replaced_incarnations
+                .push(known.node.incarnation.to_bytes());
         } else if known.node.starts > node.starts {
             return conflict(format!(
-                "{node} runs on an older copy of its data: remove its data directory and start it again"
+                "{node} runs on an older copy of its data: remove its data directory and start it \
+                 again"
             ));
         }
     }

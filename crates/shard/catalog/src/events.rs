@@ -25,7 +25,9 @@ const EVENT_CHARACTERS_MAX: usize = 500;
 /// INTERNAL if the stored data is unreadable.
 pub fn events(view: &dyn View) -> Result<Vec<ClusterEvent>, Failure> {
     let stored = Committed(view).entries(EVENT_PREFIX)?.into_iter();
-    let mut events: Vec<ClusterEvent> = stored.map(|(_, value)| decode("event", value)).collect::<Result<_, _>>()?;
+    let mut events: Vec<ClusterEvent> = stored
+        .map(|(_, value)| decode("event", value))
+        .collect::<Result<_, _>>()?;
     events.sort_by_key(|event| event.number);
     Ok(events)
 }
@@ -35,14 +37,25 @@ pub(super) fn record(texts: &[String], transaction: &mut Transaction<'_>) -> Res
     if texts.is_empty() {
         return Ok(());
     }
-    let mut number: u64 = decode("last event", Reads::get(transaction, LAST_EVENT_KEY)?.unwrap_or_default())?;
+    let mut number: u64 = decode(
+        "last event",
+        Reads::get(transaction, LAST_EVENT_KEY)?.unwrap_or_default(),
+    )?;
     for text in texts {
         number += 1;
         let text = text.chars().take(EVENT_CHARACTERS_MAX).collect();
-        let event = ClusterEvent { number, at_ms: transaction.head().clock_ms, text };
+        let event = ClusterEvent {
+            number,
+            at_ms: transaction.head().clock_ms,
+            text,
+        };
         let key = [EVENT_PREFIX, &(number % EVENTS_KEPT).to_be_bytes()].concat();
         transaction.write(Table::Catalog, key.into(), event.encode_to_vec().into())?;
     }
-    transaction.write(Table::Catalog, Bytes::from_static(LAST_EVENT_KEY), number.encode_to_vec().into())?;
+    transaction.write(
+        Table::Catalog,
+        Bytes::from_static(LAST_EVENT_KEY),
+        number.encode_to_vec().into(),
+    )?;
     Ok(())
 }

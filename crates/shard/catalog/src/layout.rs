@@ -30,27 +30,51 @@ pub fn layout(view: &dyn View) -> Result<StoredLayout, Failure> {
 
 /// Replaces the layout, records the events, and deletes the entries of removed nodes. Fails with NOT_READY if the change is based on an
 /// earlier layout.
-pub fn change_layout(command: &pb::ChangeLayout, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+pub fn change_layout(
+    command: &pb::ChangeLayout,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
     let bytes = command.encoded_len();
     if bytes > CHANGE_BYTES_MAX {
-        return Err(Failure::too_large(Reason::ValueTooLarge, "layout", bytes, CHANGE_BYTES_MAX));
+        return Err(Failure::too_large(
+            Reason::ValueTooLarge,
+            "layout",
+            bytes,
+            CHANGE_BYTES_MAX,
+        ));
     }
-    let mut layout = command.layout.clone().ok_or_else(|| Failure::invalid_field("layout", "is missing"))?;
+    let mut layout = command
+        .layout
+        .clone()
+        .ok_or_else(|| Failure::invalid_field("layout", "is missing"))?;
     let before = read(transaction)?;
     if layout.version != before.version {
         let failure = Failure::new(Reason::NotReady, "another change to the cluster came first");
         return Err(failure.retry_after(Duration::from_millis(20)));
     }
     let stored = Reads::get(transaction, CLUSTER_KEY)?;
-    let stored = stored.ok_or_else(|| Failure::new(Reason::NotReady, "the cluster is being created"))?;
+    let stored =
+        stored.ok_or_else(|| Failure::new(Reason::NotReady, "the cluster is being created"))?;
     let cluster: pb::StoredCluster = decode("cluster entry", stored)?;
     check_splits(&layout, &before, cluster.shard_count)?;
     let feature_level = raised_feature_level(&cluster, command.feature_level)?;
     // Two groups of survivors may each be recovered, and then count the same number of recoveries.
-    let history_id = if layout.recoveries() == before.recoveries() { cluster.history_id } else { new_history_id() };
-    let changed = pb::StoredCluster { feature_level, history_id, ..cluster.clone() };
+    let history_id = if layout.recoveries() == before.recoveries() {
+        cluster.history_id
+    } else {
+        new_history_id()
+    };
+    let changed = pb::StoredCluster {
+        feature_level,
+        history_id,
+        ..cluster.clone()
+    };
     if changed != cluster {
-        transaction.write(Table::Catalog, Bytes::from_static(CLUSTER_KEY), changed.encode_to_vec().into())?;
+        transaction.write(
+            Table::Catalog,
+            Bytes::from_static(CLUSTER_KEY),
+            changed.encode_to_vec().into(),
+        )?;
     }
     check(&layout, &before, transaction)?;
     for node_id in &layout.removed_node_ids[before.removed_node_ids.len()..] {
@@ -61,7 +85,11 @@ pub fn change_layout(command: &pb::ChangeLayout, transaction: &mut Transaction<'
         backups::stop_after_recovery(layout.recoveries(), transaction)?;
     }
     layout.version += 1;
-    transaction.write(Table::Catalog, Bytes::from_static(LAYOUT_KEY), layout.encode_to_vec().into())?;
+    transaction.write(
+        Table::Catalog,
+        Bytes::from_static(LAYOUT_KEY),
+        layout.encode_to_vec().into(),
+    )?;
     Ok(reply::Kind::Done(pb::Done {}))
 }
 
@@ -69,19 +97,38 @@ fn raised_feature_level(cluster: &pb::StoredCluster, level: u32) -> Result<u32, 
     let (first, last) = (feature_level::LAYOUT, feature_level::MAX);
     match level.max(cluster.feature_level) {
         raised if (first..=last).contains(&raised) => Ok(raised),
-        _ => Err(Failure::invalid_field("feature_level", format!("must be {first} to {last}, not {level}"))),
+        _ => Err(Failure::invalid_field(
+            "feature_level",
+            format!("must be {first} to {last}, not {level}"),
+        )),
     }
 }
 
 /// Checks that the shard map only grows, by the split that was running.
-fn check_splits(layout: &StoredLayout, before: &StoredLayout, first_shard_count: u32) -> Result<(), Failure> {
-    let follows = match (layout.splits.strip_prefix(&before.splits[..]), before.running_split()) {
+fn check_splits(
+    layout: &StoredLayout,
+    before: &StoredLayout,
+    first_shard_count: u32,
+) -> Result<(), Failure> {
+    let follows = match (
+        layout.splits.strip_prefix(&before.splits[..]),
+        before.running_split(),
+    ) {
         (Some([]), running) => running.is_none() || running == layout.running_split(),
         (Some([completed]), Some(running)) => *completed == running.shard_id,
         _ => false,
     };
-    if !follows || layout.planned_splits.iter().skip(1).any(|split| split.running) {
-        return Err(Failure::invalid_field("layout", "splits run one at a time, and cannot be undone"));
+    if !follows
+        || layout
+            .planned_splits
+            .iter()
+            .skip(1)
+            .any(|split| split.running)
+    {
+        return Err(Failure::invalid_field(
+            "layout",
+            "splits run one at a time, and cannot be undone",
+        ));
     }
     layout.shard_map(first_shard_count, usize::MAX).map(drop)
 }
@@ -89,17 +136,27 @@ fn check_splits(layout: &StoredLayout, before: &StoredLayout, first_shard_count:
 /// Checks what every reader of the layout relies on.
 fn check(layout: &StoredLayout, before: &StoredLayout, catalog: &dyn Reads) -> Result<(), Failure> {
     let invalid = |problem: String| Err(Failure::invalid_field("layout", problem));
-    let Some(removed) = layout.removed_node_ids.strip_prefix(&before.removed_node_ids[..]) else {
+    let Some(removed) = layout
+        .removed_node_ids
+        .strip_prefix(&before.removed_node_ids[..])
+    else {
         return invalid("a removed node cannot return".to_owned());
     };
     let is_vacated = |id: &u64| {
-        before.nodes.get(id).is_some_and(|node| node.state().is_leaving())
+        before
+            .nodes
+            .get(id)
+            .is_some_and(|node| node.state().is_leaving())
             && !layout.nodes.contains_key(id)
-            && !before.shards.values().any(|shard| shard.voters.contains(id))
+            && !before
+                .shards
+                .values()
+                .any(|shard| shard.voters.contains(id))
     };
     // A recovery also removes lost nodes whose arrival the catalog has lost.
-    let is_unknown =
-        |id: &u64| before.is_recovering() && !before.nodes.contains_key(id) && !layout.nodes.contains_key(id);
+    let is_unknown = |id: &u64| {
+        before.is_recovering() && !before.nodes.contains_key(id) && !layout.nodes.contains_key(id)
+    };
     if let Some(node_id) = removed.iter().find(|id| !is_vacated(id) && !is_unknown(id)) {
         return invalid(format!("node {node_id} was not drained before its removal"));
     }
@@ -114,7 +171,9 @@ fn check(layout: &StoredLayout, before: &StoredLayout, catalog: &dyn Reads) -> R
     for (shard_id, shard) in &layout.shards {
         let are_nodes = shard.voters.iter().all(|id| layout.nodes.contains_key(id));
         if shard.voters.is_empty() || !are_nodes || !shard.voters.is_sorted_by(|a, b| a < b) {
-            return invalid(format!("the voters of shard {shard_id} must be one or more nodes, in ascending order"));
+            return invalid(format!(
+                "the voters of shard {shard_id} must be one or more nodes, in ascending order"
+            ));
         }
     }
     let mut values = layout.settings.iter().flat_map(|version| &version.values);

@@ -34,7 +34,9 @@ pub(super) fn library_key(name: &str) -> Bytes {
 }
 
 pub(super) fn version_key(prefix: &[u8], name: &str, version: u64) -> Bytes {
-    [prefix, name.as_bytes(), b"/", &version.to_be_bytes()].concat().into()
+    [prefix, name.as_bytes(), b"/", &version.to_be_bytes()]
+        .concat()
+        .into()
 }
 
 /// Returns a library's entry, which includes the active version.
@@ -42,7 +44,9 @@ pub(super) fn version_key(prefix: &[u8], name: &str, version: u64) -> Bytes {
 /// # Errors
 /// LIBRARY_NOT_FOUND; INTERNAL if the stored data is unreadable.
 pub fn active(reads: &dyn Reads, name: &str) -> Result<Active, Failure> {
-    let stored = reads.get(&library_key(name))?.ok_or_else(|| library_not_found(name))?;
+    let stored = reads
+        .get(&library_key(name))?
+        .ok_or_else(|| library_not_found(name))?;
     Active::new(decode("library", stored)?)
 }
 
@@ -54,17 +58,33 @@ pub fn version(reads: &dyn Reads, name: &str, version: u64) -> Result<Versioned,
     if let Some(header) = reads.get(&version_key(VERSION_PREFIX, name, version))? {
         let source = reads
             .get(&version_key(SOURCE_PREFIX, name, version))?
-            .ok_or_else(|| Failure::internal(format!("the catalog has {name} version {version} without its source")))?;
-        return Ok(Versioned { header: decode("library version", header)?, source });
+            .ok_or_else(|| {
+                Failure::internal(format!(
+                    "the catalog has {name} version {version} without its source"
+                ))
+            })?;
+        return Ok(Versioned {
+            header: decode("library version", header)?,
+            source,
+        });
     }
     // A library that was stored before Cirrus kept several versions has only its own entry, which contains its only version.
     let active = active(reads, name)?.versioned;
-    if active.header.version == version { Ok(active) } else { Err(version_not_found(name, version)) }
+    if active.header.version == version {
+        Ok(active)
+    } else {
+        Err(version_not_found(name, version))
+    }
 }
 
 /// Returns the version that a call with this routing key runs, unless the call names a version.
 pub(crate) fn version_for(name: &str, activation: &LibraryActivation, key: &[u8]) -> u64 {
-    let LibraryActivation { active_version, canary_version, canary_percent, .. } = *activation;
+    let LibraryActivation {
+        active_version,
+        canary_version,
+        canary_percent,
+        ..
+    } = *activation;
     match canary_version != 0 && share_of(name, canary_version, key) < canary_percent {
         true => canary_version,
         false => active_version,
@@ -91,7 +111,11 @@ pub fn libraries(reads: &dyn Reads) -> Result<v1::ListLibrariesResponse, Failure
     for (_, value) in reads.entries(LIBRARY_PREFIX)? {
         let active = Active::new(decode("library", value)?)?;
         let header = active.versioned.header;
-        if let Some(limits) = active.history.limits.filter(|limits| limits.concurrency > 0 || limits.cpu_percent > 0) {
+        if let Some(limits) = active
+            .history
+            .limits
+            .filter(|limits| limits.concurrency > 0 || limits.cpu_percent > 0)
+        {
             response.limits.insert(header.name.clone(), limits);
         }
         response.libraries.push(header);
@@ -112,23 +136,39 @@ pub fn versions(reads: &dyn Reads, name: &str) -> Result<v1::ListLibraryVersions
     let mut previous = active.history.previous;
     previous.reverse();
     let (activation, limits) = (Some(active.activation), active.history.limits);
-    Ok(v1::ListLibraryVersionsResponse { versions, activation, previous, limits })
+    Ok(v1::ListLibraryVersionsResponse {
+        versions,
+        activation,
+        previous,
+        limits,
+    })
 }
 
 pub(super) fn headers(reads: &dyn Reads, name: &str) -> Result<Vec<v1::Library>, Failure> {
-    let found = reads.entries(&[VERSION_PREFIX, name.as_bytes(), b"/"].concat())?.into_iter();
-    found.map(|(_, value)| decode("library version", value)).collect()
+    let found = reads
+        .entries(&[VERSION_PREFIX, name.as_bytes(), b"/"].concat())?
+        .into_iter();
+    found
+        .map(|(_, value)| decode("library version", value))
+        .collect()
 }
 
 /// Returns the failure for a missing library.
 pub(crate) fn library_not_found(name: &str) -> Failure {
-    Failure::new(Reason::LibraryNotFound, format!("there is no library named {name:?}")).with("library", name)
+    Failure::new(
+        Reason::LibraryNotFound,
+        format!("there is no library named {name:?}"),
+    )
+    .with("library", name)
 }
 
 fn version_not_found(name: &str, version: u64) -> Failure {
-    Failure::new(Reason::LibraryNotFound, format!("library {name} has no version {version}"))
-        .with("library", name)
-        .with("version", version)
+    Failure::new(
+        Reason::LibraryNotFound,
+        format!("library {name} has no version {version}"),
+    )
+    .with("library", name)
+    .with("version", version)
 }
 
 /// A version's header and source.
@@ -148,7 +188,11 @@ impl Versioned {
             version: self.header.version,
             source: self.source,
             requires: requires
-                .map(|pin| Requirement { written: pin.written, name: pin.name, version: pin.version })
+                .map(|pin| Requirement {
+                    written: pin.written,
+                    name: pin.name,
+                    version: pin.version,
+                })
                 .collect(),
         }
     }
@@ -172,7 +216,9 @@ impl Active {
     }
 
     pub(super) fn new(stored: pb::StoredLibrary) -> Result<Self, Failure> {
-        let header = stored.library.ok_or_else(|| Failure::internal("the catalog has a library without a header"))?;
+        let header = stored
+            .library
+            .ok_or_else(|| Failure::internal("the catalog has a library without a header"))?;
         let alone = stored.history.is_none();
         let history = stored.history.unwrap_or_else(|| pb::LibraryHistory {
             activation: Some(LibraryActivation {
@@ -184,7 +230,15 @@ impl Active {
             ..Default::default()
         });
         let activation = history.activation.clone().unwrap_or_default();
-        Ok(Active { versioned: Versioned { header, source: stored.source }, activation, history, alone })
+        Ok(Active {
+            versioned: Versioned {
+                header,
+                source: stored.source,
+            },
+            activation,
+            history,
+            alone,
+        })
     }
 }
 
@@ -192,7 +246,10 @@ impl Active {
 ///
 /// # Errors
 /// LIBRARY_NOT_FOUND; INTERNAL if the stored data is unreadable.
-pub(crate) fn required(reads: &dyn Reads, library: &LibrarySource) -> Result<Vec<LibrarySource>, Failure> {
+pub(crate) fn required(
+    reads: &dyn Reads,
+    library: &LibrarySource,
+) -> Result<Vec<LibrarySource>, Failure> {
     let mut found = Vec::new();
     collect_required(reads, library, &mut found)?;
     Ok(found)
@@ -200,9 +257,16 @@ pub(crate) fn required(reads: &dyn Reads, library: &LibrarySource) -> Result<Vec
 
 /// Adds the libraries that `library` requires, each after its own requirements. The recursion ends, since a version can only require
 /// versions that were stored earlier, so there are no cycles. The number of required libraries is limited when a library is uploaded.
-fn collect_required(reads: &dyn Reads, library: &LibrarySource, found: &mut Vec<LibrarySource>) -> Result<(), Failure> {
+fn collect_required(
+    reads: &dyn Reads,
+    library: &LibrarySource,
+    found: &mut Vec<LibrarySource>,
+) -> Result<(), Failure> {
     for pin in &library.requires {
-        if found.iter().any(|known| known.name == pin.name && known.version == pin.version) {
+        if found
+            .iter()
+            .any(|known| known.name == pin.name && known.version == pin.version)
+        {
             continue;
         }
         let required = version(reads, &pin.name, pin.version)?.into_source();

@@ -35,25 +35,42 @@ pub struct Runnable {
 
 impl Runnable {
     fn new(reads: &dyn Reads, versioned: Versioned) -> Result<Arc<Self>, Failure> {
-        let (declarations, functions) = (versioned.header.declarations.clone(), versioned.header.functions.clone());
+        let (declarations, functions) = (
+            versioned.header.declarations.clone(),
+            versioned.header.functions.clone(),
+        );
         let source = versioned.into_source();
         let required = libraries::required(reads, &source)?;
-        Ok(Arc::new(Runnable { source, required, declarations, functions }))
+        Ok(Arc::new(Runnable {
+            source,
+            required,
+            declarations,
+            functions,
+        }))
     }
 
     /// Returns the library's declaration of a function.
     pub fn declaration(&self, function: &str) -> Option<&ProcedureDeclaration> {
-        let place = self.declarations.binary_search_by(|declaration| declaration.name.as_str().cmp(function));
+        let place = self
+            .declarations
+            .binary_search_by(|declaration| declaration.name.as_str().cmp(function));
         place.ok().map(|place| &self.declarations[place])
     }
 
     /// Whether the library exports a function with this name.
     pub fn exports(&self, function: &str) -> bool {
-        self.functions.binary_search_by(|listed| listed.as_str().cmp(function)).is_ok()
+        self.functions
+            .binary_search_by(|listed| listed.as_str().cmp(function))
+            .is_ok()
     }
 
     fn source_bytes(&self) -> usize {
-        self.source.source.len() + self.required.iter().map(|library| library.source.len()).sum::<usize>()
+        self.source.source.len()
+            + self
+                .required
+                .iter()
+                .map(|library| library.source.len())
+                .sum::<usize>()
     }
 }
 
@@ -91,13 +108,22 @@ impl LibraryCache {
     ) -> Result<(Arc<Runnable>, Terms), Failure> {
         let mut kept = self.0.lock();
         if kept.applied_next < applied_next || kept.is_full() {
-            *kept = Kept { applied_next, ..Kept::default() };
+            *kept = Kept {
+                applied_next,
+                ..Kept::default()
+            };
         }
         let name = procedure.library;
         let chosen = |activation: &LibraryActivation| {
-            procedure.version.unwrap_or_else(|| libraries::version_for(name, activation, key))
+            procedure
+                .version
+                .unwrap_or_else(|| libraries::version_for(name, activation, key))
         };
-        let (version, terms) = match kept.libraries.get(name).and_then(|known| known.entry.as_ref()) {
+        let (version, terms) = match kept
+            .libraries
+            .get(name)
+            .and_then(|known| known.entry.as_ref())
+        {
             Some((activation, terms)) => (chosen(activation), *terms),
             None => {
                 let active = libraries::active(reads, name)?;
@@ -110,9 +136,16 @@ impl LibraryCache {
                 (version, terms)
             }
         };
-        let runnable = match kept.libraries.get(name).and_then(|known| known.versions.get(&version)) {
+        let runnable = match kept
+            .libraries
+            .get(name)
+            .and_then(|known| known.versions.get(&version))
+        {
             Some(runnable) => runnable.clone(),
-            None => kept.keep(Runnable::new(reads, libraries::version(reads, name, version)?)?),
+            None => kept.keep(Runnable::new(
+                reads,
+                libraries::version(reads, name, version)?,
+            )?),
         };
         Ok((runnable, terms))
     }
@@ -131,7 +164,9 @@ impl Kept {
         self.source_bytes += runnable.source_bytes();
         self.versions += 1;
         let LibrarySource { name, version, .. } = &runnable.source;
-        self.library(name).versions.insert(*version, runnable.clone());
+        self.library(name)
+            .versions
+            .insert(*version, runnable.clone());
         runnable
     }
 }
@@ -157,7 +192,11 @@ mod tests {
 
     fn upload(view: &mut MemoryView, source: &'static str) {
         change(view, |transaction| {
-            let request = UploadLibraryRequest { name: "l".into(), source: source.into(), ..Default::default() };
+            let request = UploadLibraryRequest {
+                name: "l".into(),
+                source: source.into(),
+                ..Default::default()
+            };
             library_changes::upload(&request, transaction).unwrap();
         });
     }
@@ -169,27 +208,49 @@ mod tests {
         let version = |view: &MemoryView, applied_next, procedure| {
             let procedure = ProcedureName::parse(procedure).unwrap();
             let runnable = cache.runnable(&Committed(view), applied_next, &procedure, b"k");
-            runnable.map(|(runnable, _)| runnable.source.version).map_err(|failure| failure.reason)
+            runnable
+                .map(|(runnable, _)| runnable.source.version)
+                .map_err(|failure| failure.reason)
         };
         assert!(version(&view, 1, "l.f").is_err());
-        upload(&mut view, "---@procedure f\n---@read_only\nfunction f() end");
+        upload(
+            &mut view,
+            "---@procedure f\n---@read_only\nfunction f() end",
+        );
         assert_eq!(version(&view, 2, "l.f"), Ok(1));
         upload(&mut view, "function f() end");
-        assert_eq!(version(&view, 2, "l.f"), Ok(1), "as long as the index stays");
+        assert_eq!(
+            version(&view, 2, "l.f"),
+            Ok(1),
+            "as long as the index stays"
+        );
         assert_eq!(version(&view, 3, "l.f"), Ok(2));
         assert_eq!(version(&view, 3, "l@1.f"), Ok(1));
-        assert_eq!(version(&view, 2, "l.f"), Ok(2), "an executor that looked earlier gets no older version");
+        assert_eq!(
+            version(&view, 2, "l.f"),
+            Ok(2),
+            "an executor that looked earlier gets no older version"
+        );
         change(&mut view, |transaction| {
             let canary_percent = 50;
-            let request = ActivateLibraryRequest { name: "l".into(), version: 1, canary_percent, ..Default::default() };
+            let request = ActivateLibraryRequest {
+                name: "l".into(),
+                version: 1,
+                canary_percent,
+                ..Default::default()
+            };
             library_changes::activate(&request, transaction).unwrap();
         });
         let procedure = ProcedureName::parse("l.f").unwrap();
         let mut seen = [0; 3];
         for key in 0..100u8 {
-            let (runnable, _) = cache.runnable(&Committed(&view), 4, &procedure, &[key]).unwrap();
+            let (runnable, _) = cache
+                .runnable(&Committed(&view), 4, &procedure, &[key])
+                .unwrap();
             seen[runnable.source.version as usize] += 1;
-            let declared = runnable.declaration("f").is_some_and(|declaration| declaration.read_only);
+            let declared = runnable
+                .declaration("f")
+                .is_some_and(|declaration| declaration.read_only);
             assert_eq!(declared, runnable.source.version == 1);
         }
         assert!(seen[1] > 20 && seen[2] > 20, "{seen:?}");

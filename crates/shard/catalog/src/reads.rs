@@ -53,5 +53,6 @@ impl Reads for Transaction<'_> {
 
 /// Decodes an entry. `what` names it in the failure.
 pub(crate) fn decode<M: Message + Default>(what: &str, bytes: Bytes) -> Result<M, Failure> {
-    M::decode(bytes).map_err(|error| Failure::internal(format!("the catalog's {what} is unreadable: {error}")))
+    M::decode(bytes)
+        .map_err(|error| Failure::internal(format!("the catalog's {what} is unreadable: {error}")))
 }

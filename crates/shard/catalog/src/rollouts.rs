@@ -15,7 +15,9 @@
 use bytes::Bytes;
 use cirrus_kv::{Transaction, View};
 use cirrus_proto::internal::v1::{SqlAdvanceRollout, StoredRollout, Table, reply};
-use cirrus_proto::v1::{SqlChangeRolloutRequest, SqlRollout, SqlRolloutOptions, SqlRolloutState as State, SqlSchema};
+use cirrus_proto::v1::{
+    SqlChangeRolloutRequest, SqlRollout, SqlRolloutOptions, SqlRolloutState as State, SqlSchema,
+};
 use cirrus_proto::{Failure, Reason, counted};
 use prost::Message as _;
 
@@ -23,20 +25,29 @@ use super::reads::{Committed, Reads, decode};
 
 const ROLLOUT_PREFIX: &[u8] = b"sql-rollout/";
 const STABLE_PREFIX: &[u8] = b"sql-stable/";
-const DEFAULTS: SqlRolloutOptions =
-    SqlRolloutOptions { percent: Some(100), databases_per_second: Some(100), failures_max: Some(0) };
+const DEFAULTS: SqlRolloutOptions = SqlRolloutOptions {
+    percent: Some(100),
+    databases_per_second: Some(100),
+    failures_max: Some(0),
+};
 
 fn key(prefix: &[u8], dbname: &str) -> Bytes {
     [prefix, dbname.as_bytes()].concat().into()
 }
 
 pub(super) fn stored(reads: &dyn Reads, dbname: &str) -> Result<StoredRollout, Failure> {
-    decode("rollout", reads.get(&key(ROLLOUT_PREFIX, dbname))?.unwrap_or_default())
+    decode(
+        "rollout",
+        reads.get(&key(ROLLOUT_PREFIX, dbname))?.unwrap_or_default(),
+    )
 }
 
 /// Returns the version for requests, if a later one is being rolled out.
 pub(super) fn stable(reads: &dyn Reads, dbname: &str) -> Result<Option<SqlSchema>, Failure> {
-    reads.get(&key(STABLE_PREFIX, dbname))?.map(|stored| decode("schema", stored)).transpose()
+    reads
+        .get(&key(STABLE_PREFIX, dbname))?
+        .map(|stored| decode("schema", stored))
+        .transpose()
 }
 
 /// Returns the rollouts that are running, with their dbnames.
@@ -47,7 +58,11 @@ pub fn running_rollouts(view: &dyn View) -> Result<Vec<(String, StoredRollout)>,
     let mut running = Vec::new();
     for (dbname, stored) in Committed(view).entries(ROLLOUT_PREFIX)? {
         let stored: StoredRollout = decode("rollout", stored)?;
-        if stored.rollout.as_ref().is_some_and(|rollout| rollout.state() == State::Running) {
+        if stored
+            .rollout
+            .as_ref()
+            .is_some_and(|rollout| rollout.state() == State::Running)
+        {
             running.push((String::from_utf8_lossy(&dbname).into_owned(), stored));
         }
     }
@@ -62,8 +77,11 @@ pub(super) fn begin(
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
     let (dbname, earlier) = (&next.dbname, stored(transaction, &next.dbname)?);
-    let unfinished =
-        earlier.rollout.as_ref().filter(|rollout| rollout.state() != State::Done).and_then(|rollout| rollout.options);
+    let unfinished = earlier
+        .rollout
+        .as_ref()
+        .filter(|rollout| rollout.state() != State::Done)
+        .and_then(|rollout| rollout.options);
     match (unfinished, options) {
         (None, None) if earlier.rollout.is_none() => return Ok(()),
         (None, None) => return transaction.remove(Table::Catalog, key(ROLLOUT_PREFIX, dbname)),
@@ -74,49 +92,101 @@ pub(super) fn begin(
         )?,
         (Some(_), _) => {}
     }
-    let options = Some(merged(unfinished.unwrap_or(DEFAULTS), options.unwrap_or_default())?);
-    let rollout = SqlRollout { version: next.version, state: State::Running.into(), options, ..Default::default() };
-    store(dbname, StoredRollout { revision: rand::random(), ..Default::default() }, rollout, transaction).map(drop)
+    let options = Some(merged(
+        unfinished.unwrap_or(DEFAULTS),
+        options.unwrap_or_default(),
+    )?);
+    let rollout = SqlRollout {
+        version: next.version,
+        state: State::Running.into(),
+        options,
+        ..Default::default()
+    };
+    store(
+        dbname,
+        StoredRollout {
+            revision: rand::random(),
+            ..Default::default()
+        },
+        rollout,
+        transaction,
+    )
+    .map(drop)
 }
 
 /// Changes the rollout of a dbname's current schema, as an operator has asked.
-pub fn change(request: &SqlChangeRolloutRequest, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+pub fn change(
+    request: &SqlChangeRolloutRequest,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
     let mut stored = stored(transaction, &request.dbname)?;
-    let Some(mut rollout) = stored.rollout.take().filter(|rollout| rollout.state() != State::Done) else {
+    let Some(mut rollout) = stored
+        .rollout
+        .take()
+        .filter(|rollout| rollout.state() != State::Done)
+    else {
         return Err(Failure::new(
             Reason::ChangeRefused,
             format!("dbname {:?} has no unfinished rollout", request.dbname),
         ));
     };
-    if !matches!(request.state(), State::Running | State::Paused | State::Done) {
-        return Err(Failure::invalid_field("state", "must be RUNNING, PAUSED or DONE"));
+    if !matches!(
+        request.state(),
+        State::Running | State::Paused | State::Done
+    ) {
+        return Err(Failure::invalid_field(
+            "state",
+            "must be RUNNING, PAUSED or DONE",
+        ));
     }
     let before = rollout.options.unwrap_or(DEFAULTS);
     let options = merged(before, request.options.unwrap_or_default())?;
     let retries = stored.is_at_end || rollout.failed > before.failures_max();
     if options.percent != before.percent || request.state() == State::Running && retries {
-        stored = StoredRollout { revision: rand::random(), ..Default::default() };
+        stored = StoredRollout {
+            revision: rand::random(),
+            ..Default::default()
+        };
         (rollout.examined, rollout.failed) = (0, 0);
     }
     store(
         &request.dbname,
         stored,
-        SqlRollout { state: request.state, options: Some(options), note: String::new(), ..rollout },
+        SqlRollout {
+            state: request.state,
+            options: Some(options),
+            note: String::new(),
+            ..rollout
+        },
         transaction,
     )
 }
 
 /// Records a page of databases that a rollout has upgraded.
-pub fn advance(page: &SqlAdvanceRollout, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+pub fn advance(
+    page: &SqlAdvanceRollout,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
     let mut stored = stored(transaction, &page.dbname)?;
-    let Some(mut rollout) = stored.rollout.take().filter(|_| stored.revision == page.revision) else {
+    let Some(mut rollout) = stored
+        .rollout
+        .take()
+        .filter(|_| stored.revision == page.revision)
+    else {
         return Ok(reply::Kind::SqlRollout(SqlRollout::default()));
     };
-    let (options, failed) = (rollout.options.unwrap_or(DEFAULTS), rollout.failed.saturating_add(page.failed));
-    (stored.revision, rollout.upgraded) = (rand::random(), rollout.upgraded.saturating_add(page.upgraded));
+    let (options, failed) = (
+        rollout.options.unwrap_or(DEFAULTS),
+        rollout.failed.saturating_add(page.failed),
+    );
+    (stored.revision, rollout.upgraded) = (
+        rand::random(),
+        rollout.upgraded.saturating_add(page.upgraded),
+    );
     // An interrupted page is read again, and its failures must not count twice.
     if page.next_page_token.is_some() || failed > options.failures_max() {
-        (rollout.examined, rollout.failed) = (rollout.examined.saturating_add(page.examined), failed);
+        (rollout.examined, rollout.failed) =
+            (rollout.examined.saturating_add(page.examined), failed);
     }
     if let Some(token) = &page.next_page_token {
         (stored.page_token, stored.is_at_end) = (token.clone(), token.is_empty());
@@ -124,15 +194,29 @@ pub fn advance(page: &SqlAdvanceRollout, transaction: &mut Transaction<'_>) -> R
     let (state, note) = match rollout.state() {
         State::Running if failed > options.failures_max() => (
             State::Stopped,
-            format!("{} failed, and at most {} may", counted(failed, "upgrade"), options.failures_max()),
+            format!(
+                "{} failed, and at most {} may",
+                counted(failed, "upgrade"),
+                options.failures_max()
+            ),
         ),
-        State::Running if stored.is_at_end && options.percent() < 100 => {
-            (State::Paused, format!("the canary of {} % is complete", options.percent()))
-        }
+        State::Running if stored.is_at_end && options.percent() < 100 => (
+            State::Paused,
+            format!("the canary of {} % is complete", options.percent()),
+        ),
         State::Running if stored.is_at_end => (State::Done, String::new()),
         state => (state, rollout.note.clone()),
     };
-    store(&page.dbname, stored, SqlRollout { state: state.into(), note, ..rollout }, transaction)
+    store(
+        &page.dbname,
+        stored,
+        SqlRollout {
+            state: state.into(),
+            note,
+            ..rollout
+        },
+        transaction,
+    )
 }
 
 fn store(
@@ -144,17 +228,31 @@ fn store(
     if rollout.state() == State::Done {
         transaction.remove(Table::Catalog, key(STABLE_PREFIX, dbname))?;
     }
-    let stored = StoredRollout { rollout: Some(rollout.clone()), ..stored };
-    transaction.write(Table::Catalog, key(ROLLOUT_PREFIX, dbname), stored.encode_to_vec().into())?;
+    let stored = StoredRollout {
+        rollout: Some(rollout.clone()),
+        ..stored
+    };
+    transaction.write(
+        Table::Catalog,
+        key(ROLLOUT_PREFIX, dbname),
+        stored.encode_to_vec().into(),
+    )?;
     Ok(reply::Kind::SqlRollout(rollout))
 }
 
-fn merged(before: SqlRolloutOptions, given: SqlRolloutOptions) -> Result<SqlRolloutOptions, Failure> {
-    for (field, value, limit) in
-        [("percent", given.percent, 100), ("databases_per_second", given.databases_per_second, 10_000)]
-    {
+fn merged(
+    before: SqlRolloutOptions,
+    given: SqlRolloutOptions,
+) -> Result<SqlRolloutOptions, Failure> {
+    for (field, value, limit) in [
+        ("percent", given.percent, 100),
+        ("databases_per_second", given.databases_per_second, 10_000),
+    ] {
         if let Some(value) = value.filter(|value| !(1..=limit).contains(value)) {
-            return Err(Failure::invalid_field(field, format!("must be from 1 to {limit}, not {value}")));
+            return Err(Failure::invalid_field(
+                field,
+                format!("must be from 1 to {limit}, not {value}"),
+            ));
         }
     }
     Ok(SqlRolloutOptions {

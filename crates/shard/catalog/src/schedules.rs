@@ -43,7 +43,10 @@ fn schedule_key(name: &str) -> Bytes {
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
 pub(crate) fn find(reads: &dyn Reads, name: &str) -> Result<Option<Schedule>, Failure> {
-    reads.get(&schedule_key(name))?.map(|stored| decode("schedule", stored)).transpose()
+    reads
+        .get(&schedule_key(name))?
+        .map(|stored| decode("schedule", stored))
+        .transpose()
 }
 
 /// Returns all schedules in a replica of the catalog, sorted by name.
@@ -59,11 +62,18 @@ pub fn schedules(view: &dyn View) -> Result<Vec<Schedule>, Failure> {
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
 pub fn all(reads: &dyn Reads) -> Result<Vec<Schedule>, Failure> {
-    reads.entries(PREFIX)?.into_iter().map(|(_, stored)| decode("schedule", stored)).collect()
+    reads
+        .entries(PREFIX)?
+        .into_iter()
+        .map(|(_, stored)| decode("schedule", stored))
+        .collect()
 }
 
 /// Creates a schedule, unless an identical one exists.
-pub fn create(request: &ScheduleProcedureRequest, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+pub fn create(
+    request: &ScheduleProcedureRequest,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
     let procedure = ProcedureName::parse(&request.procedure)?;
     let mut schedule = Schedule {
         name: request.name.clone(),
@@ -87,11 +97,25 @@ pub fn create(request: &ScheduleProcedureRequest, transaction: &mut Transaction<
         schedule.name = name_of(&procedure, &schedule.key);
     }
     let answer = |schedule, created| {
-        Ok(reply::Kind::ScheduleProcedure(ScheduleProcedureResponse { schedule: Some(schedule), created }))
+        Ok(reply::Kind::ScheduleProcedure(ScheduleProcedureResponse {
+            schedule: Some(schedule),
+            created,
+        }))
     };
     if let Some(existing) = find(transaction, &schedule.name)? {
-        let Schedule { id, created_at_ms, created_by, .. } = existing.clone();
-        return match (Schedule { id, created_at_ms, created_by, ..schedule }) == existing {
+        let Schedule {
+            id,
+            created_at_ms,
+            created_by,
+            ..
+        } = existing.clone();
+        return match (Schedule {
+            id,
+            created_at_ms,
+            created_by,
+            ..schedule
+        }) == existing
+        {
             true => answer(existing, false),
             false => Err(exists(&existing)),
         };
@@ -108,17 +132,28 @@ pub fn create(request: &ScheduleProcedureRequest, transaction: &mut Transaction<
         Bytes::from_static(LAST_ID_KEY),
         Bytes::copy_from_slice(&schedule.id.to_be_bytes()),
     )?;
-    transaction.write(Table::Catalog, schedule_key(&schedule.name), schedule.encode_to_vec().into())?;
+    transaction.write(
+        Table::Catalog,
+        schedule_key(&schedule.name),
+        schedule.encode_to_vec().into(),
+    )?;
     answer(schedule, true)
 }
 
 /// Deletes a schedule. Its id is never reused.
-pub fn delete(request: &DeleteScheduleRequest, transaction: &mut Transaction<'_>) -> Result<reply::Kind, Failure> {
+pub fn delete(
+    request: &DeleteScheduleRequest,
+    transaction: &mut Transaction<'_>,
+) -> Result<reply::Kind, Failure> {
     let schedule = find(transaction, &request.name)?;
     if schedule.is_some() {
         transaction.remove(Table::Catalog, schedule_key(&request.name))?;
     }
-    let response = DeleteScheduleResponse { deleted: schedule.is_some(), schedule, progress: None };
+    let response = DeleteScheduleResponse {
+        deleted: schedule.is_some(),
+        schedule,
+        progress: None,
+    };
     Ok(reply::Kind::DeleteSchedule(response))
 }
 
@@ -126,38 +161,66 @@ pub fn delete(request: &DeleteScheduleRequest, transaction: &mut Transaction<'_>
 ///
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
-pub(crate) fn schedule_of(reads: &dyn Reads, library: &str, version: Option<u64>) -> Result<Option<Schedule>, Failure> {
+pub(crate) fn schedule_of(
+    reads: &dyn Reads,
+    library: &str,
+    version: Option<u64>,
+) -> Result<Option<Schedule>, Failure> {
     let calls = |schedule: &Schedule| {
-        ProcedureName::parse(&schedule.procedure)
-            .is_ok_and(|procedure| procedure.library == library && (version.is_none() || procedure.version == version))
+        ProcedureName::parse(&schedule.procedure).is_ok_and(|procedure| {
+            procedure.library == library && (version.is_none() || procedure.version == version)
+        })
     };
     Ok(all(reads)?.into_iter().find(calls))
 }
 
 fn exists(existing: &Schedule) -> Failure {
-    let Schedule { name, procedure, every_ms, .. } = existing;
+    let Schedule {
+        name,
+        procedure,
+        every_ms,
+        ..
+    } = existing;
     let problem = format!(
-        "schedule {name} is there already, with other settings: {procedure} on key \"{}\" every {every_ms} ms; give \
-         this one another name, or delete that one",
+        "schedule {name} is there already, with other settings: {procedure} on key \"{}\" every \
+         {every_ms} ms; give this one another name, or delete that one",
         existing.key.escape_ascii()
     );
     Failure::new(Reason::ScheduleExists, problem).with("schedule", name)
 }
 
 /// Fails if the function does not exist, or if its declaration does not allow the schedule's arguments.
-fn check_callable(procedure: &ProcedureName<'_>, schedule: &Schedule, reads: &dyn Reads) -> Result<(), Failure> {
+fn check_callable(
+    procedure: &ProcedureName<'_>,
+    schedule: &Schedule,
+    reads: &dyn Reads,
+) -> Result<(), Failure> {
     let name = procedure.library;
     let version = match procedure.version {
         Some(version) => version,
-        None => libraries::version_for(name, &libraries::active(reads, name)?.activation, &schedule.key),
+        None => libraries::version_for(
+            name,
+            &libraries::active(reads, name)?.activation,
+            &schedule.key,
+        ),
     };
     let header = libraries::version(reads, name, version)?.header;
-    if !header.functions.iter().any(|function| function == procedure.function) {
+    if !header
+        .functions
+        .iter()
+        .any(|function| function == procedure.function)
+    {
         let function: String = procedure.function.chars().take(64).collect();
         let problem = format!("library {name} version {version} exports no function {function:?}");
-        return Err(Failure::new(Reason::FunctionNotFound, problem).with("library", name).with("function", function));
+        return Err(Failure::new(Reason::FunctionNotFound, problem)
+            .with("library", name)
+            .with("function", function));
     }
-    let Some(declaration) = header.declarations.iter().find(|declared| declared.name == procedure.function) else {
+    let Some(declaration) = header
+        .declarations
+        .iter()
+        .find(|declared| declared.name == procedure.function)
+    else {
         return Ok(());
     };
     check_trigger(&schedule.procedure, Some(declaration), Trigger::Unspecified)?;
@@ -168,8 +231,12 @@ fn check_callable(procedure: &ProcedureName<'_>, schedule: &Schedule, reads: &dy
         false => Arguments::Values(&call.values),
     };
     check_arguments(declaration, 1 + call.more_keys.len(), arguments).map_err(|failure| {
-        let hint = "behind its own arguments, a schedule adds only the parameters named tick and due_ms";
-        Failure { message: format!("{} ({hint})", failure.message), ..failure }
+        let hint =
+            "behind its own arguments, a schedule adds only the parameters named tick and due_ms";
+        Failure {
+            message: format!("{} ({hint})", failure.message),
+            ..failure
+        }
     })
 }
 
@@ -178,7 +245,9 @@ fn last_id(reads: &dyn Reads) -> Result<u64, Failure> {
         None => Ok(0),
         Some(bytes) => {
             let bytes = bytes.as_ref().try_into();
-            Ok(u64::from_be_bytes(bytes.map_err(|_| Failure::internal("the catalog has a malformed schedule id"))?))
+            Ok(u64::from_be_bytes(bytes.map_err(|_| {
+                Failure::internal("the catalog has a malformed schedule id")
+            })?))
         }
     }
 }
@@ -187,20 +256,33 @@ fn last_id(reads: &dyn Reads) -> Result<u64, Failure> {
 /// contains characters that a name cannot contain, or is too long, the name ends with a digest. The library and the function exist, so
 /// their names are valid.
 fn name_of(procedure: &ProcedureName<'_>, key: &[u8]) -> String {
-    let ProcedureName { library, version, function } = procedure;
+    let ProcedureName {
+        library,
+        version,
+        function,
+    } = procedure;
     let procedure = match version {
         None => format!("{library}-{function}"),
         Some(version) => format!("{library}-{version}-{function}"),
     };
     let allowed = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
-    let plain = key.iter().map(|byte| if allowed(byte) { char::from(*byte) } else { '-' });
+    let plain = key.iter().map(|byte| {
+        if allowed(byte) {
+            char::from(*byte)
+        } else {
+            '-'
+        }
+    });
     let name: String = procedure.chars().chain(['-']).chain(plain).collect();
     if name.len() <= NAME_BYTES_MAX && key.iter().all(allowed) {
         return name;
     }
     let digest = Sha256::digest([procedure.as_bytes(), b"\0", key].concat());
     let digest = cirrus_proto::hex(&digest[..4]);
-    let beginning: String = name.chars().take(NAME_BYTES_MAX - 1 - digest.len()).collect();
+    let beginning: String = name
+        .chars()
+        .take(NAME_BYTES_MAX - 1 - digest.len())
+        .collect();
     format!("{beginning}-{digest}")
 }
 

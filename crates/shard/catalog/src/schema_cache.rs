@@ -34,7 +34,10 @@ struct Kept {
 
 impl SchemaCache {
     pub(crate) fn new(quarantine: Arc<Quarantine>) -> Self {
-        SchemaCache { kept: Mutex::default(), quarantine }
+        SchemaCache {
+            kept: Mutex::default(),
+            quarantine,
+        }
     }
 
     /// Returns the schema of a dbname, if it has one. The caller must read `applied_next` before it creates `reads`, so that the data is at
@@ -61,7 +64,11 @@ impl SchemaCache {
             kept.current.insert(dbname.to_owned(), None);
             return Ok(None);
         };
-        let cached = kept.declared.get(dbname).filter(|declared| declared.version() == stored.version).cloned();
+        let cached = kept
+            .declared
+            .get(dbname)
+            .filter(|declared| declared.version() == stored.version)
+            .cloned();
         // Running DDL may take a while, and an abort would leave the lock locked.
         drop(kept);
 
@@ -76,12 +83,18 @@ impl SchemaCache {
 
         let mut kept = self.kept.lock();
         if kept.applied_next == applied_next {
-            kept.current.insert(dbname.to_owned(), Some(current.clone()));
+            kept.current
+                .insert(dbname.to_owned(), Some(current.clone()));
         }
         Ok(Some(current))
     }
 
-    fn load_and_cache(&self, dbname: &str, stored: SqlSchema, limits: &SqlLimits) -> Result<Arc<Schema>, Failure> {
+    fn load_and_cache(
+        &self,
+        dbname: &str,
+        stored: SqlSchema,
+        limits: &SqlLimits,
+    ) -> Result<Arc<Schema>, Failure> {
         let schema = Arc::new(self.load(stored, limits)?);
 
         let mut kept = self.kept.lock();
@@ -98,6 +111,9 @@ impl SchemaCache {
             return Schema::load(stored, limits);
         }
         let ddl = stored.ddl.clone();
-        self.quarantine.run(&Suspect::definition(ddl.as_bytes()), || Schema::load(stored, limits))?
+        self.quarantine
+            .run(&Suspect::definition(ddl.as_bytes()), || {
+                Schema::load(stored, limits)
+            })?
     }
 }

@@ -11,7 +11,9 @@ use bytes::Bytes;
 use cirrus_kv::Transaction;
 use cirrus_proto::internal::v1::{StoredSphivedbSettings, Table, reply};
 use cirrus_proto::limits::SqlLimits;
-use cirrus_proto::v1::{SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlSchema};
+use cirrus_proto::v1::{
+    SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlSchema,
+};
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_sql::DatabaseId;
 use prost::Message as _;
@@ -31,13 +33,20 @@ fn schema_key(dbname: &str) -> Bytes {
 
 /// Returns the current schema of a dbname, if it has one.
 pub fn current(reads: &dyn Reads, dbname: &str) -> Result<Option<SqlSchema>, Failure> {
-    reads.get(&schema_key(dbname))?.map(|stored| decode("schema", stored)).transpose()
+    reads
+        .get(&schema_key(dbname))?
+        .map(|stored| decode("schema", stored))
+        .transpose()
 }
 
 /// Like [`current`], but fails with SCHEMA_NOT_FOUND if there is no schema.
 pub fn required(reads: &dyn Reads, dbname: &str) -> Result<SqlSchema, Failure> {
     current(reads, dbname)?.ok_or_else(|| {
-        Failure::new(Reason::SchemaNotFound, format!("there is no schema of dbname {dbname:?}")).with("dbname", dbname)
+        Failure::new(
+            Reason::SchemaNotFound,
+            format!("there is no schema of dbname {dbname:?}"),
+        )
+        .with("dbname", dbname)
     })
 }
 
@@ -47,15 +56,27 @@ pub fn all(reads: &dyn Reads) -> Result<Vec<SqlSchema>, Failure> {
     let bare = |(_, value): (Vec<u8>, Bytes)| {
         let schema: SqlSchema = decode("schema", value)?;
         let rollout = rollouts::stored(reads, &schema.dbname)?.rollout;
-        Ok(SqlSchema { ddl: String::new(), migrations: Vec::new(), plan: None, rollout, ..schema })
+        Ok(SqlSchema {
+            ddl: String::new(),
+            migrations: Vec::new(),
+            plan: None,
+            rollout,
+            ..schema
+        })
     };
     stored.map(bare).collect()
 }
 
 /// Whether a request says the same as the current version.
 pub fn is_unchanged(current: &SqlSchema, request: &SqlPutSchemaRequest) -> bool {
-    (&current.ddl, &current.migrations) == (&request.ddl, &cirrus_sql::in_stored_order(current, &request.migrations))
-        && request.foreign_keys.is_none_or(|on| on == current.foreign_keys)
+    (&current.ddl, &current.migrations)
+        == (
+            &request.ddl,
+            &cirrus_sql::in_stored_order(current, &request.migrations),
+        )
+        && request
+            .foreign_keys
+            .is_none_or(|on| on == current.foreign_keys)
 }
 
 /// Version 0.2 ignores the plan: it adds what the DDL has, and then runs the migrations.
@@ -66,8 +87,10 @@ fn check_old_nodes_agree(request: &SqlPutSchemaRequest, schema: &SqlSchema) -> R
         _ => false,
     };
     if needs_plan || plan.objects.is_empty() || schema.foreign_keys || request.rollout.is_some() {
-        let text =
-            format!("this schema needs feature level {}: see `cirrus upgrade status`", feature_level::TRANSACTIONS);
+        let text = format!(
+            "this schema needs feature level {}: see `cirrus upgrade status`",
+            feature_level::TRANSACTIONS
+        );
         return Err(Failure::new(Reason::ChangeRefused, text));
     }
     Ok(())
@@ -85,18 +108,27 @@ pub fn put(
     if let Some(before) = &before
         && is_unchanged(before, request)
     {
-        let response = SqlPutSchemaResponse { version: before.version, changed: false };
+        let response = SqlPutSchemaResponse {
+            version: before.version,
+            changed: false,
+        };
         return Ok(reply::Kind::SqlPutSchema(response));
     }
     if before.is_none() {
         let count = Reads::entries(transaction, SCHEMA_PREFIX)?.len();
         if count >= SCHEMAS_MAX {
             let problem = format!("{count} dbnames have a schema, the limit");
-            return Err(Failure::invalid_field("dbname", problem).with("actual", count).with("limit", SCHEMAS_MAX));
+            return Err(Failure::invalid_field("dbname", problem)
+                .with("actual", count)
+                .with("limit", SCHEMAS_MAX));
         }
     }
     let floor = super::layout::read(transaction)?.number_floor();
-    let version = before.as_ref().map_or(0, |before| before.version).max(floor) + 1;
+    let version = before
+        .as_ref()
+        .map_or(0, |before| before.version)
+        .max(floor)
+        + 1;
     let schema = SqlSchema {
         created_at_ms: transaction.now_ms(),
         ..cirrus_sql::next_version(before.as_ref(), request, version, limits)?
@@ -105,14 +137,23 @@ pub fn put(
         check_old_nodes_agree(request, &schema)?;
     }
     rollouts::begin(before, &schema, request.rollout, transaction)?;
-    transaction.write(Table::Catalog, schema_key(&schema.dbname), schema.encode_to_vec().into())?;
-    Ok(reply::Kind::SqlPutSchema(SqlPutSchemaResponse { version: schema.version, changed: true }))
+    transaction.write(
+        Table::Catalog,
+        schema_key(&schema.dbname),
+        schema.encode_to_vec().into(),
+    )?;
+    Ok(reply::Kind::SqlPutSchema(SqlPutSchemaResponse {
+        version: schema.version,
+        changed: true,
+    }))
 }
 
 /// Returns the range of dbfiles that `POST /sphivedb` offers.
 pub fn sphivedb_settings(reads: &dyn Reads) -> Result<StoredSphivedbSettings, Failure> {
     let stored = reads.get(SPHIVEDB_KEY)?;
-    stored.map_or(Ok(StoredSphivedbSettings::default()), |stored| decode("settings of SPHiveDB's protocol", stored))
+    stored.map_or(Ok(StoredSphivedbSettings::default()), |stored| {
+        decode("settings of SPHiveDB's protocol", stored)
+    })
 }
 
 /// Whether the settings offer a dbfile.
@@ -125,8 +166,15 @@ pub fn put_sphivedb_settings(
     request: &SqlPutSphivedbSettingsRequest,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
-    let stored =
-        StoredSphivedbSettings { is_set: true, first_dbfile: request.first_dbfile, last_dbfile: request.last_dbfile };
-    transaction.write(Table::Catalog, Bytes::from_static(SPHIVEDB_KEY), stored.encode_to_vec().into())?;
+    let stored = StoredSphivedbSettings {
+        is_set: true,
+        first_dbfile: request.first_dbfile,
+        last_dbfile: request.last_dbfile,
+    };
+    transaction.write(
+        Table::Catalog,
+        Bytes::from_static(SPHIVEDB_KEY),
+        stored.encode_to_vec().into(),
+    )?;
     Ok(reply::Kind::Done(cirrus_proto::internal::v1::Done {}))
 }

@@ -35,9 +35,15 @@ pub struct Terms {
 
 impl Terms {
     pub(crate) fn of(activation: &LibraryActivation, limits: Option<&LibraryLimits>) -> Self {
-        let (concurrency, cpu_percent) = limits.map_or((0, 0), |limits| (limits.concurrency, limits.cpu_percent));
+        let (concurrency, cpu_percent) =
+            limits.map_or((0, 0), |limits| (limits.concurrency, limits.cpu_percent));
         let limited_at_ms = limits.map_or(0, |limits| limits.set_at_ms);
-        Terms { activated_at_ms: activation.activated_at_ms, limited_at_ms, concurrency, cpu_percent }
+        Terms {
+            activated_at_ms: activation.activated_at_ms,
+            limited_at_ms,
+            concurrency,
+            cpu_percent,
+        }
     }
 
     /// Whether the library has a limit on its concurrency or its processor time.

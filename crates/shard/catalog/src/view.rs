@@ -50,9 +50,18 @@ pub struct Found {
 impl Found {
     /// Describes the called function for the governor. Functions that the library does not export share one name, since clients could make
     /// up any number of names.
-    pub fn called<'a>(&'a self, function: &'a str, principal: Principal<'a>, key: &'a [u8]) -> Called<'a> {
+    pub fn called<'a>(
+        &'a self,
+        function: &'a str,
+        principal: Principal<'a>,
+        key: &'a [u8],
+    ) -> Called<'a> {
         let source = &self.runnable.source;
-        let function = if self.runnable.exports(function) { function } else { "other" };
+        let function = if self.runnable.exports(function) {
+            function
+        } else {
+            "other"
+        };
         Called {
             principal,
             library: &source.name,
@@ -78,21 +87,42 @@ impl CatalogHandle {
     /// Sets the replica. Called once the node knows its cluster.
     pub fn set(&self, replication: &Arc<Replication>, shard_count: u32) {
         // If this fails, the same values were already set: neither changes while the node runs.
-        let _ = self.replication.set((Arc::downgrade(replication), shard_count));
+        let _ = self
+            .replication
+            .set((Arc::downgrade(replication), shard_count));
     }
 
     /// Returns this node's replica of any shard. Fails with NO_LEADER.
     pub fn replica(&self, shard_id: u32) -> Result<Arc<cirrus_replication::Shard>, Failure> {
-        let replica = self.replication.get().and_then(|(replication, _)| replication.upgrade()?.shard(shard_id));
-        replica.ok_or_else(|| Failure::new(Reason::NoLeader, format!("this node has no replica of shard {shard_id}")))
+        let replica = self
+            .replication
+            .get()
+            .and_then(|(replication, _)| replication.upgrade()?.shard(shard_id));
+        replica.ok_or_else(|| {
+            Failure::new(
+                Reason::NoLeader,
+                format!("this node has no replica of shard {shard_id}"),
+            )
+        })
     }
 
     /// Returns the slots of the data shard with this head.
     pub fn slots_of(&self, shard_id: u32, head: &ShardHead) -> Result<SlotRange, Failure> {
-        let first = || self.replication.get().filter(|(_, count)| (1..=*count).contains(&shard_id));
-        let slots =
-            head.own_slots.map(|own| own.range()).or_else(|| Some(SlotRange::at_founding(shard_id, first()?.1)));
-        slots.ok_or_else(|| Failure::new(Reason::NotReady, format!("the replica of shard {shard_id} is still empty")))
+        let first = || {
+            self.replication
+                .get()
+                .filter(|(_, count)| (1..=*count).contains(&shard_id))
+        };
+        let slots = head
+            .own_slots
+            .map(|own| own.range())
+            .or_else(|| Some(SlotRange::at_founding(shard_id, first()?.1)));
+        slots.ok_or_else(|| {
+            Failure::new(
+                Reason::NotReady,
+                format!("the replica of shard {shard_id} is still empty"),
+            )
+        })
     }
 
     /// Returns where the data shard with this head ends.
@@ -104,7 +134,10 @@ impl CatalogHandle {
         if level < feature_level::LAYOUT && slots != SlotRange::ALL {
             return Err(Failure::unknown_feature_level());
         }
-        Ok(Boundary { slots, is_open: level >= feature_level::TRANSACTIONS })
+        Ok(Boundary {
+            slots,
+            is_open: level >= feature_level::TRANSACTIONS,
+        })
     }
 
     /// Returns the feature level that is in force on this node.
@@ -112,9 +145,15 @@ impl CatalogHandle {
         if self.has_newest_level.load(Relaxed) {
             return feature_level::MAX;
         }
-        let replication = self.replication.get().and_then(|(replication, _)| replication.upgrade());
-        let level = replication.map_or(feature_level::FIRST, |replication| replication.feature_level());
-        self.has_newest_level.fetch_or(level >= feature_level::MAX, Relaxed);
+        let replication = self
+            .replication
+            .get()
+            .and_then(|(replication, _)| replication.upgrade());
+        let level = replication.map_or(feature_level::FIRST, |replication| {
+            replication.feature_level()
+        });
+        self.has_newest_level
+            .fetch_or(level >= feature_level::MAX, Relaxed);
         level
     }
 
@@ -124,17 +163,24 @@ impl CatalogHandle {
     /// # Errors
     /// NOT_READY after [`ENTRY_WAIT`], or at the deadline.
     pub async fn entry_applied(&self, command: &Command, deadline: Instant) -> Result<(), Failure> {
-        let Some(index) = describe(command).properties().catalog_index else { return Ok(()) };
+        let Some(index) = describe(command).properties().catalog_index else {
+            return Ok(());
+        };
         self.applied(index, deadline).await
     }
 
     /// Like [`CatalogHandle::entry_applied`], but for an index.
     pub async fn applied(&self, index: u64, deadline: Instant) -> Result<(), Failure> {
         if let Some((replication, _)) = self.replication.get()
-            && let Some(shard) = replication.upgrade().and_then(|replication| replication.shard(CATALOG_SHARD))
+            && let Some(shard) = replication
+                .upgrade()
+                .and_then(|replication| replication.shard(CATALOG_SHARD))
         {
             let bound = deadline.min(Instant::now() + ENTRY_WAIT);
-            return shard.wait_applied(index, bound).await.map_err(|_| not_reached(index, ENTRY_WAIT));
+            return shard
+                .wait_applied(index, bound)
+                .await
+                .map_err(|_| not_reached(index, ENTRY_WAIT));
         }
         self.check_applied(index)
     }
@@ -158,7 +204,9 @@ impl CatalogHandle {
     ) -> Result<Found, Failure> {
         let (applied_next, state) = self.at_least(index, wait)?;
         let view = StateView(&state);
-        let (runnable, terms) = self.libraries.runnable(&Committed(&view), applied_next, procedure, key)?;
+        let (runnable, terms) =
+            self.libraries
+                .runnable(&Committed(&view), applied_next, procedure, key)?;
         Ok(Found { runnable, terms })
     }
 
@@ -175,15 +223,24 @@ impl CatalogHandle {
         let schedule = schedules::find(&Committed(&StateView(&state)), name)?;
         // Read the index after the schedule, so that it covers the state from which the schedule was read.
         let catalog_index = state.applied().log_id.map_or(0, |applied| applied.index);
-        Ok((schedule.filter(|schedule| slots.has_key(&schedule.key)), catalog_index))
+        Ok((
+            schedule.filter(|schedule| slots.has_key(&schedule.key)),
+            catalog_index,
+        ))
     }
 
     /// Whether the procedure is declared read-only, according to this node's current catalog.
     pub fn is_read_only(&self, procedure: &str, key: &[u8]) -> bool {
-        let Ok(procedure) = ProcedureName::parse(procedure) else { return false };
-        self.runnable(&procedure, key, 0, Duration::ZERO).is_ok_and(|found| {
-            found.runnable.declaration(procedure.function).is_some_and(|declaration| declaration.read_only)
-        })
+        let Ok(procedure) = ProcedureName::parse(procedure) else {
+            return false;
+        };
+        self.runnable(&procedure, key, 0, Duration::ZERO)
+            .is_ok_and(|found| {
+                found
+                    .runnable
+                    .declaration(procedure.function)
+                    .is_some_and(|declaration| declaration.read_only)
+            })
     }
 
     /// Returns the schema of a dbname, if it has one. First blocks, for at most `wait`, until this node has applied the catalog up to
@@ -196,20 +253,29 @@ impl CatalogHandle {
         limits: &SqlLimits,
     ) -> Result<Option<Arc<Schema>>, Failure> {
         let (applied_next, state) = self.at_least(index, wait)?;
-        self.schemas.schema(&Committed(&StateView(&state)), applied_next, dbname, limits)
+        self.schemas
+            .schema(&Committed(&StateView(&state)), applied_next, dbname, limits)
     }
 
     /// Calls `read` with this node's current replica of the catalog.
-    pub fn read<T>(&self, read: impl FnOnce(&dyn Reads) -> Result<T, Failure>) -> Result<T, Failure> {
+    pub fn read<T>(
+        &self,
+        read: impl FnOnce(&dyn Reads) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         let (_, state) = self.at_least(0, Duration::ZERO)?;
         read(&Committed(&StateView(&state)))
     }
 
     /// Returns the next index that the catalog will apply, and a state that is at least as new.
     pub fn at_least(&self, index: u64, wait: Duration) -> Result<(u64, Arc<ShardState>), Failure> {
-        let replica = self.replication.get().and_then(|(replication, _)| replication.upgrade()?.shard(CATALOG_SHARD));
+        let replica = self
+            .replication
+            .get()
+            .and_then(|(replication, _)| replication.upgrade()?.shard(CATALOG_SHARD));
         match replica {
-            Some(shard) if index == 0 || shard.block_until_applied(index, Instant::now() + wait) => {
+            Some(shard)
+                if index == 0 || shard.block_until_applied(index, Instant::now() + wait) =>
+            {
                 // Read the index first, so that the state is at least as new.
                 let applied_next = shard.applied_next();
                 Ok((applied_next, shard.state().clone()))
@@ -220,6 +286,9 @@ impl CatalogHandle {
 }
 
 fn not_reached(index: u64, wait: Duration) -> Failure {
-    let problem = format!("this node's catalog has not reached entry {index} in {} ms", wait.as_millis());
+    let problem = format!(
+        "this node's catalog has not reached entry {index} in {} ms",
+        wait.as_millis()
+    );
     Failure::new(Reason::NotReady, problem).retry_after(Duration::from_millis(100))
 }

@@ -34,8 +34,15 @@ impl KnownProcedures {
 
     /// Returns the labels for a procedure's metrics.
     fn labels(&self, library: &str, function: &str) -> [(&'static str, String); 2] {
-        let (library, function) = if self.admit(library, function) { (library, function) } else { (OTHER, OTHER) };
-        [("library", library.to_owned()), ("procedure", function.to_owned())]
+        let (library, function) = if self.admit(library, function) {
+            (library, function)
+        } else {
+            (OTHER, OTHER)
+        };
+        [
+            ("library", library.to_owned()),
+            ("procedure", function.to_owned()),
+        ]
     }
 
     /// Counts a call that was refused before it ran.
@@ -54,17 +61,37 @@ impl KnownProcedures {
 
 /// Registers descriptions of this module's metrics.
 pub(crate) fn describe() {
-    metrics::describe_counter!("cirrus_calls_total", "Calls evaluated, by library and procedure");
-    metrics::describe_counter!("cirrus_call_failures_total", "Calls that failed, by library, procedure and reason");
+    metrics::describe_counter!(
+        "cirrus_calls_total",
+        "Calls evaluated, by library and procedure"
+    );
+    metrics::describe_counter!(
+        "cirrus_call_failures_total",
+        "Calls that failed, by library, procedure and reason"
+    );
     metrics::describe_histogram!("cirrus_call_seconds", Unit::Seconds, "Evaluating one call");
-    metrics::describe_histogram!("cirrus_call_cpu_seconds", Unit::Seconds, "CPU time of one successful call");
-    metrics::describe_counter!("cirrus_calls_refused_total", "Calls refused before they ran, by procedure and reason");
+    metrics::describe_histogram!(
+        "cirrus_call_cpu_seconds",
+        Unit::Seconds,
+        "CPU time of one successful call"
+    );
+    metrics::describe_counter!(
+        "cirrus_calls_refused_total",
+        "Calls refused before they ran, by procedure and reason"
+    );
     metrics::describe_counter!(
         "cirrus_procedure_suspensions_total",
         "Times that a procedure was suspended, since its calls were killed again and again"
     );
-    metrics::describe_gauge!("cirrus_procedures_suspended", "Procedures that are suspended");
-    metrics::describe_counter!("cirrus_call_write_bytes_total", Unit::Bytes, "Keys and values that calls wrote");
+    metrics::describe_gauge!(
+        "cirrus_procedures_suspended",
+        "Procedures that are suspended"
+    );
+    metrics::describe_counter!(
+        "cirrus_call_write_bytes_total",
+        Unit::Bytes,
+        "Keys and values that calls wrote"
+    );
 }
 
 /// The metrics of one shard's calls.
@@ -85,7 +112,10 @@ struct Meters {
 
 impl Meters {
     fn new(library: &str, function: &str) -> Self {
-        let labels = [("library", library.to_owned()), ("procedure", function.to_owned())];
+        let labels = [
+            ("library", library.to_owned()),
+            ("procedure", function.to_owned()),
+        ];
         Meters {
             library: library.to_owned(),
             function: function.to_owned(),
@@ -99,7 +129,10 @@ impl Meters {
 
 impl CallMetrics {
     pub(crate) fn new(known: Arc<KnownProcedures>) -> Self {
-        CallMetrics { known, meters: HashMap::new() }
+        CallMetrics {
+            known,
+            meters: HashMap::new(),
+        }
     }
 
     /// Records a call to an existing library. A function that does not exist is not counted separately, since clients could make up any
@@ -122,7 +155,9 @@ impl CallMetrics {
                 meters.write_bytes.increment(write_bytes as u64);
             }
             Err(failure) => {
-                let Meters { library, function, .. } = meters;
+                let Meters {
+                    library, function, ..
+                } = meters;
                 let labels = [
                     ("library", library.clone()),
                     ("procedure", function.clone()),
@@ -140,7 +175,9 @@ impl CallMetrics {
                 args = request.args.len(),
                 args_bytes = request.args.iter().map(bytes::Bytes::len).sum::<usize>(),
                 write_bytes,
-                outcome = outcome.as_ref().map_or_else(|failure| failure.reason.as_str(), |_| "ok"),
+                outcome = outcome
+                    .as_ref()
+                    .map_or_else(|failure| failure.reason.as_str(), |_| "ok"),
                 "a slow call"
             );
         }
@@ -148,7 +185,9 @@ impl CallMetrics {
 
     fn meters_of(&mut self, library: &str, function: &str) -> &Meters {
         let is_known = |meters: &HashMap<String, HashMap<String, Meters>>| {
-            meters.get(library).is_some_and(|functions| functions.contains_key(function))
+            meters
+                .get(library)
+                .is_some_and(|functions| functions.contains_key(function))
         };
         // Do not use `entry`, since it would copy the name even if the procedure is known.
         if !is_known(&self.meters) {
@@ -157,7 +196,9 @@ impl CallMetrics {
                 false => (OTHER, OTHER),
             };
             let functions = self.meters.entry(library.to_owned()).or_default();
-            return functions.entry(function.to_owned()).or_insert_with(|| Meters::new(library, function));
+            return functions
+                .entry(function.to_owned())
+                .or_insert_with(|| Meters::new(library, function));
         }
         &self.meters[library][function]
     }
@@ -174,7 +215,10 @@ mod tests {
         for number in 0..PROCEDURES_MAX + 50 {
             one.meters_of("library", &format!("f{number}"));
         }
-        assert_eq!(one.meters.values().map(HashMap::len).sum::<usize>(), PROCEDURES_MAX + 1);
+        assert_eq!(
+            one.meters.values().map(HashMap::len).sum::<usize>(),
+            PROCEDURES_MAX + 1
+        );
         assert_eq!(one.meters_of("library", "f7").function, "f7");
         // All shards of the node share the limit and the known procedures.
         let mut two = CallMetrics::new(known);

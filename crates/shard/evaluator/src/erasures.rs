@@ -16,13 +16,19 @@ pub struct Erasures {
 
 impl Erasures {
     pub(crate) fn new(keys: &Keys) -> Erasures {
-        Erasures { keys: keys.clone(), seen: 0 }
+        Erasures {
+            keys: keys.clone(),
+            seen: 0,
+        }
     }
 
     /// Returns how often a user has been erased, as far as this node knows.
     pub fn of_user(&self, user: &[u8]) -> u32 {
         // Hashing the name is needless while nobody has been erased.
-        let ring = self.keys.held().filter(|ring| ring.generations().next().is_some());
+        let ring = self
+            .keys
+            .held()
+            .filter(|ring| ring.generations().next().is_some());
         ring.map_or(0, |ring| ring.generation(ring.leaf(user)))
     }
 
@@ -33,7 +39,9 @@ impl Erasures {
         }
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let total = self.keys.held().map_or(0, |ring| ring.generations().map(|(_, count)| u64::from(count)).sum());
+            let total = self.keys.held().map_or(0, |ring| {
+                ring.generations().map(|(_, count)| u64::from(count)).sum()
+            });
             if total != self.seen {
                 self.seen = total;
                 return;

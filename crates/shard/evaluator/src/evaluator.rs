@@ -12,7 +12,9 @@ mod yielding;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use cirrus_catalog::{self as catalog, CATALOG_SHARD, CatalogHandle, library_changes, rollouts, schedules, schemas};
+use cirrus_catalog::{
+    self as catalog, CATALOG_SHARD, CatalogHandle, library_changes, rollouts, schedules, schemas,
+};
 use cirrus_kv::sessions::{self, Admission};
 use cirrus_kv::transactions::Boundary;
 use cirrus_kv::{Cost, ShardHead, Transaction, describe, erasures, evaluate, has_sql, split};
@@ -64,8 +66,19 @@ impl Leak for ShardEvaluator {
 impl ShardEvaluator {
     pub(crate) fn new(shard_id: u32, context: &CallContext, sql: SqlLimits, gate: Gate) -> Self {
         let catalog = context.catalog.clone();
-        let sql = SqlCommands::new(Owner::Shard(shard_id), sql, Schemas::Catalog(catalog.clone())).with_gate(gate);
-        let CallContext { rights, shares, stored, quarantine, .. } = context.clone();
+        let sql = SqlCommands::new(
+            Owner::Shard(shard_id),
+            sql,
+            Schemas::Catalog(catalog.clone()),
+        )
+        .with_gate(gate);
+        let CallContext {
+            rights,
+            shares,
+            stored,
+            quarantine,
+            ..
+        } = context.clone();
         ShardEvaluator {
             shard_id,
             calls: CallRunner::new(shard_id, context),
@@ -87,20 +100,36 @@ impl ShardEvaluator {
 
     /// Runs users' code through the quarantine. If this fails, the transaction must not be used any more.
     #[inline]
-    fn supervised<R>(&mut self, suspect: &Suspect<'_>, work: impl FnOnce(&mut Self) -> R) -> Result<R, Failure> {
+    fn supervised<R>(
+        &mut self,
+        suspect: &Suspect<'_>,
+        work: impl FnOnce(&mut Self) -> R,
+    ) -> Result<R, Failure> {
         Arc::clone(&self.quarantine).run_with(suspect, self, work)
     }
 
     #[inline]
-    fn run_supervised(&mut self, command: &Command, transaction: &mut Transaction<'_>, thread: ThreadKind) -> Outcome {
+    fn run_supervised(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Outcome {
         match suspects::of_command(command) {
-            Some(suspect) => self.supervised(&suspect, |evaluator| evaluator.run(command, transaction, thread))?,
+            Some(suspect) => self.supervised(&suspect, |evaluator| {
+                evaluator.run(command, transaction, thread)
+            })?,
             None => self.run(command, transaction, thread),
         }
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]
-    fn run(&mut self, command: &Command, transaction: &mut Transaction<'_>, thread: ThreadKind) -> Outcome {
+    fn run(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Outcome {
         let Some(kind) = command.kind.as_ref() else {
             return Err(Failure::invalid_field("kind", "no command is set").into());
         };
@@ -113,41 +142,79 @@ impl ShardEvaluator {
                 &mut self.sql,
             )?),
             Kind::Call(request) => {
-                let (response, version) =
-                    self.calls.call(command.principal(), request, transaction, thread, &mut self.sql)?;
-                let procedure = response.failure.is_none().then(|| (request.procedure.clone(), version));
-                return Ok(Evaluated { procedure, ..evaluated(reply::Kind::Call(response)) });
+                let (response, version) = self.calls.call(
+                    command.principal(),
+                    request,
+                    transaction,
+                    thread,
+                    &mut self.sql,
+                )?;
+                let procedure = response
+                    .failure
+                    .is_none()
+                    .then(|| (request.procedure.clone(), version));
+                return Ok(Evaluated {
+                    procedure,
+                    ..evaluated(reply::Kind::Call(response))
+                });
             }
             Kind::ReadCall(read) => {
-                let request = read.request.as_ref().ok_or_else(|| Failure::invalid_field("request", "must be set"))?;
-                match self.calls.read(command.principal(), request, read.reports_reads, transaction, &mut self.sql)? {
+                let request = read
+                    .request
+                    .as_ref()
+                    .ok_or_else(|| Failure::invalid_field("request", "must be set"))?;
+                match self.calls.read(
+                    command.principal(),
+                    request,
+                    read.reports_reads,
+                    transaction,
+                    &mut self.sql,
+                )? {
                     (response, None) => reply::Kind::Call(response),
-                    (response, reads) => {
-                        reply::Kind::CallWithReads(pb::CallWithReads { response: Some(response), reads })
-                    }
+                    (response, reads) => reply::Kind::CallWithReads(pb::CallWithReads {
+                        response: Some(response),
+                        reads,
+                    }),
                 }
             }
             Kind::Lock(request) => {
-                self.sql.gate.as_mut().map_or(Ok(()), |gate| gate.check_lock(request, transaction))?;
+                self.sql
+                    .gate
+                    .as_mut()
+                    .map_or(Ok(()), |gate| gate.check_lock(request, transaction))?;
                 reply::Kind::Locked(self.participant().lock(request, transaction)?)
             }
             Kind::Release(request) => {
                 let released = self.participant().release(request, transaction)?;
-                let procedure =
-                    request.origin.as_ref().map(|origin| (origin.procedure.clone(), origin.library_version));
-                return Ok(Evaluated { procedure, ..evaluated(reply::Kind::Released(released)) });
+                let procedure = request
+                    .origin
+                    .as_ref()
+                    .map(|origin| (origin.procedure.clone(), origin.library_version));
+                return Ok(Evaluated {
+                    procedure,
+                    ..evaluated(reply::Kind::Released(released))
+                });
             }
             Kind::RunSchedule(request) => return self.run_schedule(request, transaction, thread),
             Kind::RunTimer(request) => return timers::run(self, request, transaction, thread),
             Kind::SweepLeftovers(_) => reply::Kind::Sweep(split::sweep_leftovers(transaction)?),
             Kind::SweepPages(_) => {
                 let (before, outcome) = (transaction.savepoint(), crate::sweep_pages(transaction)?);
-                self.stored.count_swept(self.shard_id, &self.rights.policy(), transaction, before)?;
+                self.stored.count_swept(
+                    self.shard_id,
+                    &self.rights.policy(),
+                    transaction,
+                    before,
+                )?;
                 reply::Kind::Sweep(outcome)
             }
             Kind::Redis(request) => {
                 let runner = self.redis.get_or_insert_default();
-                let pace = if thread == ThreadKind::Shared { Pace::Brief } else { Pace::Patient };
+                let pace = if thread == ThreadKind::Shared {
+                    Pace::Brief
+                } else {
+                    Pace::Patient
+                };
                 reply::Kind::Redis(crate::redis::run(
                     runner,
                     &self.rights,
@@ -167,11 +234,15 @@ impl ShardEvaluator {
             Kind::SqlRemove(command) => self.sql.remove(command, transaction)?,
             Kind::SqlImport(command) => self.sql.import(command, transaction)?,
             Kind::SqlUpgrade(command) => self.sql.upgrade(command, transaction)?,
-            Kind::SqlCommit(commit) => {
-                self.sql.commit(commit, erasures_of(&self.rights, describe(command).scope().user())?, transaction)?
-            }
+            Kind::SqlCommit(commit) => self.sql.commit(
+                commit,
+                erasures_of(&self.rights, describe(command).scope().user())?,
+                transaction,
+            )?,
             Kind::SqlRun(_) => {
-                return Err(Failure::internal("a connection's statement has reached the executor").into());
+                return Err(
+                    Failure::internal("a connection's statement has reached the executor").into(),
+                );
             }
             Kind::Put(_)
             | Kind::Delete(_)
@@ -185,7 +256,12 @@ impl ShardEvaluator {
             | Kind::SplitShard(_)
             | Kind::Resolve(_)
             | Kind::ForgetCommit(_)
-            | Kind::NoteArchive(_) => return Ok(Evaluated { reply: evaluate(command, transaction)?, procedure: None }),
+            | Kind::NoteArchive(_) => {
+                return Ok(Evaluated {
+                    reply: evaluate(command, transaction)?,
+                    procedure: None,
+                });
+            }
             Kind::RequireCatalog(request) => self.require_catalog(request, transaction)?,
             Kind::Load(request) => restores::load(request, transaction)?,
             Kind::CreateCluster(request) => catalog::create_cluster(request, transaction)?,
@@ -201,17 +277,31 @@ impl ShardEvaluator {
             Kind::ScheduleProcedure(request) => schedules::create(request, transaction)?,
             Kind::DeleteSchedule(request) => schedules::delete(request, transaction)?,
             Kind::SqlPutSchema(request) => {
-                let put = || schemas::put(request, transaction, self.sql.limits(), self.catalog.feature_level());
-                self.quarantine.run(&Suspect::definition(&request.encode_to_vec()), put)??
+                let put = || {
+                    schemas::put(
+                        request,
+                        transaction,
+                        self.sql.limits(),
+                        self.catalog.feature_level(),
+                    )
+                };
+                self.quarantine
+                    .run(&Suspect::definition(&request.encode_to_vec()), put)??
             }
             Kind::SqlChangeRollout(request) => rollouts::change(request, transaction)?,
             Kind::SqlAdvanceRollout(page) => rollouts::advance(page, transaction)?,
-            Kind::SqlPutSphivedbSettings(request) => schemas::put_sphivedb_settings(request, transaction)?,
+            Kind::SqlPutSphivedbSettings(request) => {
+                schemas::put_sphivedb_settings(request, transaction)?
+            }
         }))
     }
 
     fn participant(&self) -> Participant<'_> {
-        Participant { shard_id: self.shard_id, rights: &self.rights, stored: &self.stored }
+        Participant {
+            shard_id: self.shard_id,
+            rights: &self.rights,
+            stored: &self.stored,
+        }
     }
 
     fn require_catalog(
@@ -233,30 +323,48 @@ impl ShardEvaluator {
         Ok(reply::Kind::Done(pb::Done {}))
     }
 
-    fn admit_and_run(&mut self, command: &Command, transaction: &mut Transaction<'_>, thread: ThreadKind) -> Outcome {
+    fn admit_and_run(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Outcome {
         if let Admission::Repeat(reply) = sessions::admit(transaction, command)? {
-            return Ok(Evaluated { reply: *reply, procedure: None });
+            return Ok(Evaluated {
+                reply: *reply,
+                procedure: None,
+            });
         }
         let before = transaction.savepoint();
         let evaluated = match self.run_supervised(command, transaction, thread) {
             Ok(evaluated) => evaluated,
             // If the request has an id, a procedure's answer is stored under it, even if the answer is an error.
             Err(Stopped::Failed(failure))
-                if is_procedures_answer(Some(failure.reason)) && sessions::request_id(command).is_some() =>
+                if is_procedures_answer(Some(failure.reason))
+                    && sessions::request_id(command).is_some() =>
             {
                 transaction.rollback_to(before);
-                Evaluated { reply: failure_reply(failure), procedure: None }
+                Evaluated {
+                    reply: failure_reply(failure),
+                    procedure: None,
+                }
             }
             // A database could not be upgraded to its schema. Store only a record of this failure. The request's id stays unused, so that
             // the client can repeat the request after the schema is fixed.
             Err(Stopped::Failed(failure)) if failure.reason == Reason::SchemaUpgradeFailed => {
                 transaction.rollback_to(before);
                 self.sql.record_upgrade_failure(transaction, &failure)?;
-                return Ok(Evaluated { reply: failure_reply(failure), procedure: None });
+                return Ok(Evaluated {
+                    reply: failure_reply(failure),
+                    procedure: None,
+                });
             }
             Err(stopped) => return Err(stopped),
         };
-        if let Some(reply::Kind::Call(CallResponse { failure: Some(failure), .. })) = &evaluated.reply.kind
+        if let Some(reply::Kind::Call(CallResponse {
+            failure: Some(failure),
+            ..
+        })) = &evaluated.reply.kind
             && !is_procedures_answer(Reason::parse(&failure.reason))
         {
             return Ok(evaluated);
@@ -276,13 +384,23 @@ impl ShardEvaluator {
     }
 
     #[inline]
-    fn dispatch(&mut self, command: &Arc<Command>, transaction: &mut Transaction<'_>, attempt: Attempt) -> Outcome {
+    fn dispatch(
+        &mut self,
+        command: &Arc<Command>,
+        transaction: &mut Transaction<'_>,
+        attempt: Attempt,
+    ) -> Outcome {
         let properties = describe(command).properties();
         if !properties.shards.include(self.shard_id) {
-            return Err(Failure::internal(format!("shard {} does not evaluate this command", self.shard_id)).into());
+            return Err(Failure::internal(format!(
+                "shard {} does not evaluate this command",
+                self.shard_id
+            ))
+            .into());
         }
         // These commands bring the rights and the keys, so they cannot wait for them.
-        let brings_rights = self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
+        let brings_rights =
+            self.shard_id == CATALOG_SHARD || matches!(command.kind, Some(Kind::RequireCatalog(_)));
         if brings_rights && matches!(command.principal(), Principal::Cluster) {
             self.run_unguarded(command, transaction, attempt.thread)
         } else if yielding::may_yield(command) {
@@ -294,18 +412,32 @@ impl ShardEvaluator {
         }
     }
 
-    fn run_unguarded(&mut self, command: &Command, transaction: &mut Transaction<'_>, thread: ThreadKind) -> Outcome {
+    fn run_unguarded(
+        &mut self,
+        command: &Command,
+        transaction: &mut Transaction<'_>,
+        thread: ThreadKind,
+    ) -> Outcome {
         match &command.kind {
-            Some(Kind::Call(request)) if request.dry_run => self.run_supervised(command, transaction, thread),
+            Some(Kind::Call(request)) if request.dry_run => {
+                self.run_supervised(command, transaction, thread)
+            }
             _ => self.admit_and_run(command, transaction, thread),
         }
     }
 }
 
 impl Evaluator for ShardEvaluator {
-    fn evaluate(&mut self, command: &Arc<Command>, transaction: &mut Transaction<'_>, attempt: Attempt) -> Outcome {
+    fn evaluate(
+        &mut self,
+        command: &Arc<Command>,
+        transaction: &mut Transaction<'_>,
+        attempt: Attempt,
+    ) -> Outcome {
         let start = transaction.savepoint();
-        self.redis.iter_mut().for_each(|redis| redis.begin_command(transaction));
+        self.redis
+            .iter_mut()
+            .for_each(|redis| redis.begin_command(transaction));
         let evaluated = self.dispatch(command, transaction, attempt);
         if let Some(redis) = &mut self.redis
             && evaluated.is_ok()
@@ -315,7 +447,12 @@ impl Evaluator for ShardEvaluator {
         }
 
         // A procedure may have caught the error with which the gate has ended its request.
-        match self.sql.gate.as_mut().and_then(|gate| gate.take_deferral(command)) {
+        match self
+            .sql
+            .gate
+            .as_mut()
+            .and_then(|gate| gate.take_deferral(command))
+        {
             Some(deferral) => Err(deferral.into()),
             None => evaluated,
         }
@@ -325,7 +462,11 @@ impl Evaluator for ShardEvaluator {
         self.catalog.boundary(self.shard_id, head)
     }
 
-    fn sealed_for<'a>(&self, command: &'a Command, effect: &'a pb::Effect) -> Option<Cow<'a, [u8]>> {
+    fn sealed_for<'a>(
+        &self,
+        command: &'a Command,
+        effect: &'a pb::Effect,
+    ) -> Option<Cow<'a, [u8]>> {
         cirrus_kv::tables::sealed_for(command, effect)
     }
 
@@ -344,9 +485,15 @@ impl Evaluator for ShardEvaluator {
 }
 
 fn evaluated(kind: reply::Kind) -> Evaluated {
-    Evaluated { reply: Reply { kind: Some(kind) }, procedure: None }
+    Evaluated {
+        reply: Reply { kind: Some(kind) },
+        procedure: None,
+    }
 }
 
 fn is_procedures_answer(reason: Option<Reason>) -> bool {
-    matches!(reason, Some(Reason::ProcedureFailed | Reason::ProcedureReturnedNothing))
+    matches!(
+        reason,
+        Some(Reason::ProcedureFailed | Reason::ProcedureReturnedNothing)
+    )
 }

@@ -15,8 +15,8 @@ use cirrus_proto::limits::{Limits, SqlLimits};
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::v1::{CallCount, SqlDatabase};
 use cirrus_proto::v1::{
-    CallRequest, FollowLogsRequest, RedisExecuteRequest, RedisExecuteResponse, RunningCall, SqlQueryStreamRequest,
-    SqlQueryStreamResponse, SuspendedProcedure,
+    CallRequest, FollowLogsRequest, RedisExecuteRequest, RedisExecuteResponse, RunningCall,
+    SqlQueryStreamRequest, SqlQueryStreamResponse, SuspendedProcedure,
 };
 use cirrus_proto::{Failure, ShardMap};
 use cirrus_quarantine::Quarantine;
@@ -85,10 +85,18 @@ impl Evaluators {
         let rights = Arc::new(Rights::new(rights, catalog.clone()));
         let key_ring_version = {
             let rights = rights.clone();
-            move || rights.keys().encrypts().then(|| rights.keys().held().map_or(0, |ring| ring.version()))
+            move || {
+                rights
+                    .keys()
+                    .encrypts()
+                    .then(|| rights.keys().held().map_or(0, |ring| ring.version()))
+            }
         };
         let log_book = LogBook::new(settings.node_id, settings.logs, Box::new(key_ring_version));
-        let shares = Arc::new(Shares::new(settings.fair_shares, settings.limits.mailbox_commands));
+        let shares = Arc::new(Shares::new(
+            settings.fair_shares,
+            settings.limits.mailbox_commands,
+        ));
         let (limits, stored) = (settings.limits, Arc::default());
         let context = CallContext {
             limits,
@@ -131,9 +139,14 @@ impl Evaluators {
 
     /// Creates the evaluator for a shard's executor.
     pub fn for_shard(&self, shard_id: u32) -> Box<dyn Evaluator> {
-        let evaluator =
-            ShardEvaluator::new(shard_id, &self.context, self.settings.sql, Gate::new(shard_id, &self.large_changes));
-        self.controls.register(RuntimeId::Shard(shard_id), evaluator.control());
+        let evaluator = ShardEvaluator::new(
+            shard_id,
+            &self.context,
+            self.settings.sql,
+            Gate::new(shard_id, &self.large_changes),
+        );
+        self.controls
+            .register(RuntimeId::Shard(shard_id), evaluator.control());
         Box::new(evaluator)
     }
 
@@ -196,16 +209,28 @@ impl Evaluators {
     /// # Errors
     /// PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.
     pub fn admit(&self, shard: &Shard, command: &Command) -> Result<(), Failure> {
-        let Some(Kind::Call(request)) = &command.kind else { return Ok(()) };
+        let Some(Kind::Call(request)) = &command.kind else {
+            return Ok(());
+        };
         if shard.id() == CATALOG_SHARD {
             return Ok(());
         }
-        let refused = self.context.governor.admit_arriving(&self.context.catalog, shard, command.principal(), request);
+        let refused = self.context.governor.admit_arriving(
+            &self.context.catalog,
+            shard,
+            command.principal(),
+            request,
+        );
         let Err(refusal) = refused else { return Ok(()) };
         // If this may be a repeated request, let the evaluator decide, because such a request must get its first answer again.
         let view = shard.view();
-        let Ok(head) = shard.clock().head_now(&view) else { return Err(refusal) };
-        match sessions::admit(&mut Transaction::new(&view, head, &self.settings.limits), command) {
+        let Ok(head) = shard.clock().head_now(&view) else {
+            return Err(refusal);
+        };
+        match sessions::admit(
+            &mut Transaction::new(&view, head, &self.settings.limits),
+            command,
+        ) {
             Ok(Admission::New) => Err(refusal),
             Ok(Admission::Repeat(_)) | Err(_) => Ok(()),
         }
@@ -223,7 +248,12 @@ impl Evaluators {
     ///
     /// # Errors
     /// The query's own errors; NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED.
-    pub async fn answer(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<ReadOutcome, Failure> {
+    pub async fn answer(
+        &self,
+        shard: &Shard,
+        query: &Query,
+        deadline: Instant,
+    ) -> Result<ReadOutcome, Failure> {
         self.reader.answer(shard, query, deadline).await
     }
 
@@ -238,7 +268,9 @@ impl Evaluators {
         limits: Limits,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Option<RedisExecuteResponse>, Failure>> {
-        Box::pin(async move { crate::reads::redis::read(&self.context, shard, request, &limits, deadline).await })
+        Box::pin(async move {
+            crate::reads::redis::read(&self.context, shard, request, &limits, deadline).await
+        })
     }
 
     /// Runs a query on this node's current replica, and passes the results to `visit` until it returns `Break`. Blocks the calling thread.
@@ -253,30 +285,58 @@ impl Evaluators {
         killed: &AtomicBool,
         visit: &mut dyn FnMut(SqlQueryStreamResponse) -> ControlFlow<()>,
     ) -> Result<(), Failure> {
-        stream_query((&self.context.catalog, &self.settings.sql, &self.large_changes), shard, request, killed, visit)
+        stream_query(
+            (
+                &self.context.catalog,
+                &self.settings.sql,
+                &self.large_changes,
+            ),
+            shard,
+            request,
+            killed,
+            visit,
+        )
     }
 
     /// Whether the procedure is declared read-only, according to this node's catalog.
     pub fn is_read_only(&self, request: &CallRequest) -> bool {
-        self.context.catalog.is_read_only(&request.procedure, &request.key)
+        self.context
+            .catalog
+            .is_read_only(&request.procedure, &request.key)
     }
 
     /// Returns a number that changes with what this node's catalog says about a call and these databases: the library's version and rights,
     /// and the schemas. A part that is unreadable counts as missing.
-    pub fn digest_of_definitions(&self, call: Option<&CallRequest>, databases: &[SqlDatabase]) -> u64 {
+    pub fn digest_of_definitions(
+        &self,
+        call: Option<&CallRequest>,
+        databases: &[SqlDatabase],
+    ) -> u64 {
         let (catalog, mut hasher) = (&self.context.catalog, DefaultHasher::new());
-        if let Some((request, Ok(procedure))) = call.map(|request| (request, ProcedureName::parse(&request.procedure)))
+        if let Some((request, Ok(procedure))) =
+            call.map(|request| (request, ProcedureName::parse(&request.procedure)))
         {
             let found = catalog.runnable(&procedure, &request.key, 0, std::time::Duration::ZERO);
-            found.ok().map(|found| found.runnable.source.version).hash(&mut hasher);
+            found
+                .ok()
+                .map(|found| found.runnable.source.version)
+                .hash(&mut hasher);
             let policy = self.context.rights.policy();
             let stored = policy.stored();
-            for role in stored.libraries.get(procedure.library).iter().flat_map(|granted| &granted.roles) {
+            for role in stored
+                .libraries
+                .get(procedure.library)
+                .iter()
+                .flat_map(|granted| &granted.roles)
+            {
                 (role, stored.roles.get(role).map(|role| &role.rules)).hash(&mut hasher);
             }
         }
         for dbname in BTreeSet::from_iter(databases.iter().map(|database| &database.dbname)) {
-            let schema = catalog.schema(dbname, 0, std::time::Duration::ZERO, &self.settings.sql).ok().flatten();
+            let schema = catalog
+                .schema(dbname, 0, std::time::Duration::ZERO, &self.settings.sql)
+                .ok()
+                .flatten();
             schema.map(|schema| schema.version()).hash(&mut hasher);
         }
         hasher.finish()
@@ -289,7 +349,10 @@ impl Evaluators {
     pub fn sphivedb_offers(&self, dbfile: u32, dbname: &str) -> Result<(bool, bool), Failure> {
         self.context.catalog.read(|reads| {
             let settings = schemas::sphivedb_settings(reads)?;
-            Ok((offers_dbfile(&settings, dbfile), schemas::current(reads, dbname)?.is_some()))
+            Ok((
+                offers_dbfile(&settings, dbfile),
+                schemas::current(reads, dbname)?.is_some(),
+            ))
         })
     }
 
@@ -310,7 +373,9 @@ impl Evaluators {
 
     /// Returns the procedures that are suspended now.
     pub fn suspended(&self) -> Vec<SuspendedProcedure> {
-        self.context.governor.suspended(self.settings.node_id, Instant::now())
+        self.context
+            .governor
+            .suspended(self.settings.node_id, Instant::now())
     }
 
     /// Streams the log lines of calls. The stream begins with the kept lines, in messages that all have `more_kept` set except the last

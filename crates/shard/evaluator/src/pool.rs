@@ -30,7 +30,11 @@ impl<T: Send + 'static> ReadPool<T> {
 
     pub(crate) fn with_size(what: &'static str, per_core: usize) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        ReadPool { what, permits: FairSemaphore::new(cores.max(2) * per_core), idle: Mutex::default() }
+        ReadPool {
+            what,
+            permits: FairSemaphore::new(cores.max(2) * per_core),
+            idle: Mutex::default(),
+        }
     }
 
     /// Drops all objects. Those in use return to the old list, which ends with the last of their reads.
@@ -52,9 +56,11 @@ impl<T: Send + 'static> ReadPool<T> {
         make: impl FnOnce() -> Result<T, Failure>,
         read: impl FnOnce(&mut T, &SnapshotView<'_>) -> Result<R, Failure> + Send + 'static,
     ) -> Result<R, Failure> {
-        let on_snapshot =
-            |tool: &mut T, state: &ShardState| read(tool, &SnapshotView(state.pin().snapshot(), state.cipher()));
-        self.run_without_snapshot(shard, user, deadline, make, on_snapshot).await
+        let on_snapshot = |tool: &mut T, state: &ShardState| {
+            read(tool, &SnapshotView(state.pin().snapshot(), state.cipher()))
+        };
+        self.run_without_snapshot(shard, user, deadline, make, on_snapshot)
+            .await
     }
 
     /// Like [`Self::run`], for a read whose lookups may see different states. After a snapshot, the state keeps its buffers sorted, which
@@ -84,6 +90,8 @@ impl<T: Send + 'static> ReadPool<T> {
             idle.lock().push(tool);
             outcome
         });
-        answered.await.map_err(|error| Failure::internal(format!("a {what}: {error}")))?
+        answered
+            .await
+            .map_err(|error| Failure::internal(format!("a {what}: {error}")))?
     }
 }

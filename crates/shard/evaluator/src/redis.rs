@@ -14,8 +14,10 @@ use prost::Message as _;
 use crate::quotas::Claim;
 use crate::rights::Rights;
 
-const _: () =
-    assert!(matches!(names::FUNCTIONS, cirrus_auth::FUNCTIONS_PREFIX), "rights guard the key with the functions");
+const _: () = assert!(
+    matches!(names::FUNCTIONS, cirrus_auth::FUNCTIONS_PREFIX),
+    "rights guard the key with the functions"
+);
 
 pub(crate) type Runner = cirrus_redis_commands::Runner<cirrus_lua_redis::Interpreter>;
 
@@ -29,13 +31,20 @@ pub(crate) fn run(
 ) -> Result<RedisExecuteResponse, Failure> {
     let policy = rights.policy();
     let scope: &dyn Scope = match command.principal() {
-        Principal::Client(caller) if policy.is_enforced() => {
-            &CallerScope { rights, policy: &policy, caller, writable: RefCell::default() }
-        }
+        Principal::Client(caller) if policy.is_enforced() => &CallerScope {
+            rights,
+            policy: &policy,
+            caller,
+            writable: RefCell::default(),
+        },
         _ => &AnyKey,
     };
 
-    let supervisor = Supervisor { quarantine, command, abort: Cell::new(None) };
+    let supervisor = Supervisor {
+        quarantine,
+        command,
+        abort: Cell::new(None),
+    };
     let response = runner.run_supervised(request, transaction, scope, pace, &supervisor);
     // A refused script fails only its own unit. An aborted one may have left the whole transaction half changed.
     match supervisor.abort.into_inner() {
@@ -75,7 +84,12 @@ struct CallerScope<'a> {
 
 impl CallerScope<'_> {
     fn require(&self, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
-        self.rights.enforce(self.caller, self.policy.decide(self.caller, action, resource), action, resource)
+        self.rights.enforce(
+            self.caller,
+            self.policy.decide(self.caller, action, resource),
+            action,
+            resource,
+        )
     }
 }
 
@@ -98,7 +112,9 @@ impl KeyScope for CallerScope<'_> {
     }
 
     fn shows(&self, key: &[u8]) -> bool {
-        self.policy.decide(self.caller, Action::Read, &Resource::Key(key)).allowed
+        self.policy
+            .decide(self.caller, Action::Read, &Resource::Key(key))
+            .allowed
     }
 }
 
@@ -109,7 +125,11 @@ impl Scope for CallerScope<'_> {
 
     /// Tokens that differ only in their ids and lifetimes have the same rights. Renewing one therefore takes no further heap.
     fn script_owner(&self) -> ScriptOwner {
-        let rights = Caller { token_ids: Vec::new(), expires_at_ms: 0, ..self.caller.clone() };
+        let rights = Caller {
+            token_ids: Vec::new(),
+            expires_at_ms: 0,
+            ..self.caller.clone()
+        };
         ScriptOwner(rights.encode_to_vec())
     }
 }

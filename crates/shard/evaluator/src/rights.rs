@@ -67,7 +67,9 @@ impl Rights {
 
     /// Without a clock, all credentials that can expire have expired.
     fn now_ms(&self) -> u64 {
-        self.clock.get().map_or(u64::MAX, |clock| clock.now().now_ms)
+        self.clock
+            .get()
+            .map_or(u64::MAX, |clock| clock.now().now_ms)
     }
 
     /// Returns the policy that this node knows.
@@ -92,7 +94,10 @@ impl Rights {
     pub fn refresh(&self, index: u64, wait: Duration) -> Result<(), Failure> {
         let (_, state) = self.catalog.at_least(index, wait)?;
         // The index is read first, so that the records are at least as new.
-        let applied_next = state.applied().log_id.map_or(0, |applied| applied.index + 1);
+        let applied_next = state
+            .applied()
+            .log_id
+            .map_or(0, |applied| applied.index + 1);
         let _one_at_a_time = self.refreshing.lock();
         // A replica that is filled again passes through earlier versions.
         if applied_next > self.applied_next.load(Ordering::Acquire) {
@@ -133,7 +138,11 @@ impl Rights {
     }
 
     /// Returns the policy for a shard's command. Blocks like [`Rights::refresh`].
-    pub(crate) fn for_command(&self, head: &ShardHead, wait: Duration) -> Result<Arc<Policy>, Failure> {
+    pub(crate) fn for_command(
+        &self,
+        head: &ShardHead,
+        wait: Duration,
+    ) -> Result<Arc<Policy>, Failure> {
         if !self.has(head.security_index) {
             self.refresh(head.security_index, wait)?;
         }
@@ -157,12 +166,16 @@ impl Rights {
         }
         if consistency == ReadConsistency::Stale && shard.leader().borrow().is_overdue {
             let text = format!(
-                "this replica of shard {} has lost contact with its leader, so its rights may be outdated",
+                "this replica of shard {} has lost contact with its leader, so its rights may be \
+                 outdated",
                 shard.id()
             );
             return Err(Failure::new(Reason::NoLeader, text));
         }
-        if !shard.head_in_memory().is_some_and(|head| self.has(head.security_index)) {
+        if !shard
+            .head_in_memory()
+            .is_some_and(|head| self.has(head.security_index))
+        {
             Box::pin(self.catch_up(shard, deadline)).await?;
         }
         self.keys().ring()?;
@@ -171,8 +184,9 @@ impl Rights {
 
     async fn catch_up(&self, shard: &Shard, deadline: Instant) -> Result<(), Failure> {
         let state = shard.state().clone();
-        let head =
-            threads::spawn_blocking(move || ShardHead::load(&StateView(&state))).await.map_err(Failure::internal)??;
+        let head = threads::spawn_blocking(move || ShardHead::load(&StateView(&state)))
+            .await
+            .map_err(Failure::internal)??;
         if self.has(head.security_index) {
             return Ok(());
         }
@@ -184,40 +198,54 @@ impl Rights {
     ///
     /// # Errors
     /// UNAUTHENTICATED; NOT_READY while a secure cluster has no administrator yet.
-    pub fn check_caller(&self, policy: &Policy, caller: &Caller, request: &str) -> Result<(), Failure> {
+    pub fn check_caller(
+        &self,
+        policy: &Policy,
+        caller: &Caller,
+        request: &str,
+    ) -> Result<(), Failure> {
         self.check_ready(policy, caller)?;
-        policy.check_caller(caller, || self.now_ms()).or_else(|failure| {
-            self.check_caught_up(caller)?;
-            self.note_refused(caller, request, &failure);
-            Err(failure)
-        })
+        policy
+            .check_caller(caller, || self.now_ms())
+            .or_else(|failure| {
+                self.check_caught_up(caller)?;
+                self.note_refused(caller, request, &failure);
+                Err(failure)
+            })
     }
 
     fn check_ready(&self, policy: &Policy, caller: &Caller) -> Result<(), Failure> {
         let is_node = caller.kind() == cirrus_proto::internal::v1::CallerKind::Node;
         if self.settings.needs_administrator && !policy.is_enforced() && !is_node {
             let text = "this node does not have the cluster's roles yet";
-            return Err(Failure::new(Reason::NotReady, text).retry_after(Duration::from_millis(100)));
+            return Err(
+                Failure::new(Reason::NotReady, text).retry_after(Duration::from_millis(100))
+            );
         }
         Ok(())
     }
 
     /// Records that a request was refused before any rule was looked at.
     pub fn note_refused(&self, caller: &Caller, request: &str, failure: &Failure) {
-        self.audit.record(AuditLevel::Denials, caller, || AuditEvent {
-            at_ms: self.now_ms(),
-            action: "authenticate".to_owned(),
-            resource: Resource::Request(request).to_string(),
-            rule: format!("{:.300}", failure.message),
-            ..AuditEvent::default()
-        });
+        self.audit
+            .record(AuditLevel::Denials, caller, || AuditEvent {
+                at_ms: self.now_ms(),
+                action: "authenticate".to_owned(),
+                resource: Resource::Request(request).to_string(),
+                rule: format!("{:.300}", failure.message),
+                ..AuditEvent::default()
+            });
     }
 
     /// Decides for the node that has received a request. `needs` lists what the request needs.
     ///
     /// # Errors
     /// UNAUTHENTICATED, PERMISSION_DENIED, NOT_READY; those of `needs`.
-    pub fn check(&self, caller: &Caller, needs: impl FnOnce(Check<'_>) -> Result<(), Failure>) -> Result<(), Failure> {
+    pub fn check(
+        &self,
+        caller: &Caller,
+        needs: impl FnOnce(Check<'_>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
         self.decide(&self.policy.read(), caller, true, needs)
     }
 
@@ -250,7 +278,11 @@ impl Rights {
             if !decision.allowed {
                 self.check_caught_up(caller)?;
             }
-            if audits_allowed || !decision.allowed { self.enforce(caller, decision, action, &resource) } else { Ok(()) }
+            if audits_allowed || !decision.allowed {
+                self.enforce(caller, decision, action, &resource)
+            } else {
+                Ok(())
+            }
         })
     }
 
@@ -277,6 +309,10 @@ impl Rights {
             rule: decision.to_string(),
             ..AuditEvent::default()
         });
-        if decision.allowed { Ok(()) } else { Err(decision.refusal(&caller.label(), action, resource)) }
+        if decision.allowed {
+            Ok(())
+        } else {
+            Err(decision.refusal(&caller.label(), action, resource))
+        }
     }
 }

@@ -20,7 +20,12 @@ pub(crate) struct TokenBucket {
 impl TokenBucket {
     /// Creates a full bucket, whose size is what it gains in one second. The rate must be above 0.
     pub(crate) fn new(per_second: f64, now: Instant) -> Self {
-        TokenBucket { per_second, size: per_second, level: per_second, at: now }
+        TokenBucket {
+            per_second,
+            size: per_second,
+            level: per_second,
+            at: now,
+        }
     }
 
     /// Changes the rate. Keeps the current level or debt, up to the new size.
@@ -91,14 +96,51 @@ mod tests {
     fn what_is_owed_grows_back_before_more_is_allowed() {
         use Step::{Rate, Take, Wait};
         let cases: &[Case<'_>] = &[
-            ("it begins full", 0.5, &[(0.0, Wait(0.0)), (0.0, Take(0.4)), (0.0, Wait(0.0))]),
-            ("one that is empty is no longer enough", 0.5, &[(0.0, Take(0.5)), (0.0, Wait(0.001)), (0.1, Wait(0.0))]),
-            ("it may owe", 0.5, &[(0.0, Take(1.5)), (0.0, Wait(2.001)), (1.0, Wait(1.001)), (2.1, Wait(0.0))]),
-            ("it grows to its size", 0.5, &[(100.0, Take(0.6)), (100.0, Wait(0.201))]),
-            ("a faster one pays sooner", 0.5, &[(0.0, Take(1.5)), (1.0, Rate(5.0)), (1.0, Wait(0.101))]),
-            ("a smaller one holds less", 4.0, &[(0.0, Rate(1.0)), (0.0, Take(2.0)), (0.0, Wait(1.001))]),
-            ("a larger one is not full at once", 1.0, &[(0.0, Rate(4.0)), (0.0, Take(2.0)), (0.0, Wait(0.251))]),
-            ("an earlier moment changes nothing", 1.0, &[(5.0, Take(3.0)), (2.0, Wait(2.001)), (6.0, Wait(1.001))]),
+            (
+                "it begins full",
+                0.5,
+                &[(0.0, Wait(0.0)), (0.0, Take(0.4)), (0.0, Wait(0.0))],
+            ),
+            (
+                "one that is empty is no longer enough",
+                0.5,
+                &[(0.0, Take(0.5)), (0.0, Wait(0.001)), (0.1, Wait(0.0))],
+            ),
+            (
+                "it may owe",
+                0.5,
+                &[
+                    (0.0, Take(1.5)),
+                    (0.0, Wait(2.001)),
+                    (1.0, Wait(1.001)),
+                    (2.1, Wait(0.0)),
+                ],
+            ),
+            (
+                "it grows to its size",
+                0.5,
+                &[(100.0, Take(0.6)), (100.0, Wait(0.201))],
+            ),
+            (
+                "a faster one pays sooner",
+                0.5,
+                &[(0.0, Take(1.5)), (1.0, Rate(5.0)), (1.0, Wait(0.101))],
+            ),
+            (
+                "a smaller one holds less",
+                4.0,
+                &[(0.0, Rate(1.0)), (0.0, Take(2.0)), (0.0, Wait(1.001))],
+            ),
+            (
+                "a larger one is not full at once",
+                1.0,
+                &[(0.0, Rate(4.0)), (0.0, Take(2.0)), (0.0, Wait(0.251))],
+            ),
+            (
+                "an earlier moment changes nothing",
+                1.0,
+                &[(5.0, Take(3.0)), (2.0, Wait(2.001)), (6.0, Wait(1.001))],
+            ),
         ];
         for (what, per_second, steps) in cases {
             let start = Instant::now();
@@ -110,7 +152,10 @@ mod tests {
                     Rate(per_second) => bucket.set_rate(*per_second, now),
                     Wait(expected) => {
                         let wait = bucket.wait(now).as_secs_f64();
-                        assert!((wait - expected).abs() < 1e-6, "{what}: {wait} at {seconds}");
+                        assert!(
+                            (wait - expected).abs() < 1e-6,
+                            "{what}: {wait} at {seconds}"
+                        );
                     }
                 }
             }

@@ -15,7 +15,10 @@ pub struct Malformed {
 
 impl Malformed {
     pub(crate) fn new(message: &'static str, problem: impl fmt::Display) -> Self {
-        Malformed { message, problem: problem.to_string() }
+        Malformed {
+            message,
+            problem: problem.to_string(),
+        }
     }
 }
 
@@ -26,15 +29,23 @@ impl From<Malformed> for std::io::Error {
 }
 
 pub(crate) fn not_leader(shard_id: u32) -> Failure {
-    Failure::new(Reason::NotLeader, format!("this node does not lead shard {shard_id}"))
+    Failure::new(
+        Reason::NotLeader,
+        format!("this node does not lead shard {shard_id}"),
+    )
 }
 
 pub(crate) fn outcome_unknown(shard_id: u32) -> Failure {
-    let text = format!("the leader of shard {shard_id} changed before the request was known to be committed");
+    let text = format!(
+        "the leader of shard {shard_id} changed before the request was known to be committed"
+    );
     Failure::new(Reason::OutcomeUnknown, text)
 }
 
 pub(crate) fn no_quorum(shard_id: u32) -> Failure {
-    Failure::new(Reason::NoLeader, format!("the leader of shard {shard_id} reaches no quorum"))
-        .retry_after(Duration::from_millis(200))
+    Failure::new(
+        Reason::NoLeader,
+        format!("the leader of shard {shard_id} reaches no quorum"),
+    )
+    .retry_after(Duration::from_millis(200))
 }

@@ -22,8 +22,12 @@ impl Incarnation {
     /// # Errors
     /// If there are not exactly 16 bytes, or all are zero.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Malformed> {
-        let found = <[u8; 16]>::try_from(bytes).ok().filter(|bytes| *bytes != [0; 16]);
-        found.map(Incarnation).ok_or_else(|| Malformed::new("incarnation", format!("{} bytes", bytes.len())))
+        let found = <[u8; 16]>::try_from(bytes)
+            .ok()
+            .filter(|bytes| *bytes != [0; 16]);
+        found
+            .map(Incarnation)
+            .ok_or_else(|| Malformed::new("incarnation", format!("{} bytes", bytes.len())))
     }
 
     /// Returns the form in which an incarnation is stored and sent.
@@ -35,7 +39,10 @@ impl Incarnation {
 /// Prints the first eight hexadecimal digits, which are enough to distinguish two incarnations.
 impl fmt::Display for Incarnation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().take(4).try_for_each(|byte| write!(f, "{byte:02x}"))
+        self.0
+            .iter()
+            .take(4)
+            .try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 

@@ -18,8 +18,15 @@ fn view_error(error: StorageError) -> ViewError {
     ViewError(error.to_string())
 }
 
-fn open(cipher: Option<&dyn Cipher>, table: Table, key: &[u8], sealed: &[u8]) -> Result<Option<Bytes>, ViewError> {
-    let opened = cipher.ok_or_else(no_cipher).and_then(|cipher| cipher.open(table, key, sealed));
+fn open(
+    cipher: Option<&dyn Cipher>,
+    table: Table,
+    key: &[u8],
+    sealed: &[u8],
+) -> Result<Option<Bytes>, ViewError> {
+    let opened = cipher
+        .ok_or_else(no_cipher)
+        .and_then(|cipher| cipher.open(table, key, sealed));
     opened.map_err(|failure| ViewError(failure.message))
 }
 
@@ -43,7 +50,9 @@ fn scan_opened(
     scan: impl FnOnce(Visit<'_>) -> Result<(), StorageError>,
 ) -> Result<(), ViewError> {
     let mut failed = None;
-    let scanned = scan(&mut |key, stored| match is_sealed(stored).then(|| open(cipher, table, key, stored)) {
+    let scanned = scan(&mut |key, stored| match is_sealed(stored)
+        .then(|| open(cipher, table, key, stored))
+    {
         None => visit(key, stored),
         Some(Ok(plain)) => plain.map_or(ControlFlow::Continue(()), |plain| visit(key, &plain)),
         Some(Err(error)) => {
@@ -56,7 +65,12 @@ fn scan_opened(
 
 impl View for StateView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        opened(self.0.cipher(), table, key, self.0.get(table, key).map_err(view_error)?)
+        opened(
+            self.0.cipher(),
+            table,
+            key,
+            self.0.get(table, key).map_err(view_error)?,
+        )
     }
 
     fn scan(
@@ -66,7 +80,9 @@ impl View for StateView<'_> {
         end: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
-        scan_opened(self.0.cipher(), table, visit, |visit| self.0.scan(table, start, end, visit))
+        scan_opened(self.0.cipher(), table, visit, |visit| {
+            self.0.scan(table, start, end, visit)
+        })
     }
 
     fn scan_with_erased(
@@ -90,7 +106,10 @@ pub struct MemoryView<'a> {
 impl<'a> MemoryView<'a> {
     /// Creates a view of the newest state.
     pub fn new(state: &'a ShardState) -> Self {
-        MemoryView { state, needs_disk: Cell::new(false) }
+        MemoryView {
+            state,
+            needs_disk: Cell::new(false),
+        }
     }
 
     /// Whether a read has failed because it would need the disk.
@@ -128,7 +147,12 @@ pub struct SnapshotView<'a>(pub StateSnapshot<'a>, pub Option<&'a dyn Cipher>);
 
 impl View for SnapshotView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        opened(self.1, table, key, self.0.get(table, key).map_err(view_error)?)
+        opened(
+            self.1,
+            table,
+            key,
+            self.0.get(table, key).map_err(view_error)?,
+        )
     }
 
     fn scan(
@@ -138,7 +162,9 @@ impl View for SnapshotView<'_> {
         end: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), ViewError> {
-        scan_opened(self.1, table, visit, |visit| self.0.scan(table, start, end, visit))
+        scan_opened(self.1, table, visit, |visit| {
+            self.0.scan(table, start, end, visit)
+        })
     }
 }
 
@@ -157,7 +183,9 @@ impl OwnedSnapshot {
     /// Takes a snapshot of the newest state.
     pub fn of(state: &Arc<ShardState>) -> Self {
         let owner = (state.pin(), state.clone());
-        OwnedSnapshot(SnapshotCell::new(owner, |(pinned, state)| SnapshotView(pinned.snapshot(), state.cipher())))
+        OwnedSnapshot(SnapshotCell::new(owner, |(pinned, state)| {
+            SnapshotView(pinned.snapshot(), state.cipher())
+        }))
     }
 }
 
@@ -166,7 +194,13 @@ impl View for OwnedSnapshot {
         self.0.borrow_dependent().get(table, key)
     }
 
-    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
         self.0.borrow_dependent().scan(table, start, end, visit)
     }
 }

@@ -70,7 +70,9 @@ pub(crate) struct SilenceLimits {
 impl Timing {
     pub(crate) fn silence_limits(&self) -> SilenceLimits {
         SilenceLimits {
-            silence_max: Duration::from_millis(self.election_max_ms.saturating_mul(SILENT_ELECTIONS)),
+            silence_max: Duration::from_millis(
+                self.election_max_ms.saturating_mul(SILENT_ELECTIONS),
+            ),
             listen_interval: Duration::from_millis((self.heartbeat_ms / 2).max(1)),
         }
     }
@@ -83,7 +85,10 @@ impl Timing {
         self.heartbeat_ms.min(slack_ms) / 2
     }
 
-    pub(crate) fn raft_config(&self, shard_id: u32) -> Result<Arc<openraft::Config>, openraft::ConfigError> {
+    pub(crate) fn raft_config(
+        &self,
+        shard_id: u32,
+    ) -> Result<Arc<openraft::Config>, openraft::ConfigError> {
         let config = openraft::Config {
             cluster_name: format!("shard-{shard_id}"),
             heartbeat_interval: self.heartbeat_ms,

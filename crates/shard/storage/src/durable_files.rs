@@ -10,12 +10,16 @@ use crate::StorageError;
 
 /// Fsyncs a directory, which makes the names of its files durable.
 pub(crate) fn sync_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
-    disk.sync_directory(directory).map_err(StorageError::file("fsync directory", directory))
+    disk.sync_directory(directory)
+        .map_err(StorageError::file("fsync directory", directory))
 }
 
 /// Makes a directory and all files in it durable. The directory must not contain subdirectories.
 pub(crate) fn sync_files_in(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
-    for entry in disk.list(directory).map_err(StorageError::file("list", directory))? {
+    for entry in disk
+        .list(directory)
+        .map_err(StorageError::file("list", directory))?
+    {
         let path = directory.join(entry.name);
         disk.open(&path, OpenMode::Existing)
             .and_then(|file| file.sync_all())
@@ -32,12 +36,20 @@ pub fn create_directory(disk: &dyn Disk, directory: &Path) -> Result<(), Storage
     if disk.is_directory(directory) {
         return Ok(());
     }
-    if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+    if let Some(parent) = directory
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+    {
         create_directory(disk, parent)?;
     }
     match disk.create_directory(directory) {
         // Another thread has created it in the meantime.
-        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists && disk.is_directory(directory) => Ok(()),
+        Err(error)
+            if error.kind() == std::io::ErrorKind::AlreadyExists
+                && disk.is_directory(directory) =>
+        {
+            Ok(())
+        }
         other => other.map_err(StorageError::file("create", directory)),
     }?;
     sync_parent(disk, directory)
@@ -77,6 +89,7 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, contents: &[u8]) -> Result<(),
         // The caller gets the first error. If the file cannot be removed either, the next attempt overwrites it.
         .inspect_err(|_| drop(disk.remove_file(&temporary)))
         .map_err(StorageError::file("write", &temporary))?;
-    disk.rename(&temporary, path).map_err(StorageError::file("replace", path))?;
+    disk.rename(&temporary, path)
+        .map_err(StorageError::file("replace", path))?;
     sync_parent(disk, path)
 }

@@ -40,6 +40,6 @@ pub use log::{Done, EncodedEntry, LogConfig, LogState, NodeLog, ShardLog, fuzz_r
 pub use resources::{SharedResources, StorageConfig};
 pub use sealed::{seal, unseal};
 pub use state::{
-    Applied, ApplyBatch, Checkpoint, CheckpointFile, InMemory, PinnedState, ShardState, StateHash, StateSnapshot,
-    StateStatistics, Visit,
+    Applied, ApplyBatch, Checkpoint, CheckpointFile, InMemory, PinnedState, ShardState, StateHash,
+    StateSnapshot, StateStatistics, Visit,
 };

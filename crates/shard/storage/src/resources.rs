@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use cirrus_platform::{Disk, SystemDisk};
 use cirrus_proto::cipher::Cipher;
-use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Env, InfoLogger, LogLevel, Options, WriteBufferManager};
+use rocksdb::{
+    BlockBasedOptions, Cache, DBCompressionType, Env, InfoLogger, LogLevel, Options,
+    WriteBufferManager,
+};
 
 use crate::StorageError;
 use crate::log::LogConfig;
@@ -87,8 +90,17 @@ impl SharedResources {
     /// Like [`Self::new`].
     pub fn on(disk: Arc<dyn Disk>, config: StorageConfig) -> Result<Self, StorageError> {
         crate::state::metric_descriptions::describe_metrics();
-        let rocksdb = if disk.is_simulated() { None } else { Some(RocksDbResources::new(&config)?) };
-        Ok(Self { config, disk, rocksdb, cipher: None })
+        let rocksdb = if disk.is_simulated() {
+            None
+        } else {
+            Some(RocksDbResources::new(&config)?)
+        };
+        Ok(Self {
+            config,
+            disk,
+            rocksdb,
+            cipher: None,
+        })
     }
 
     /// Sets the cipher that readers need for the states' sealed values. Storage itself treats these like any other bytes.
@@ -104,7 +116,9 @@ impl SharedResources {
 
     /// Returns the total size of the table blocks that the cache holds for all instances.
     pub fn block_cache_usage_bytes(&self) -> usize {
-        self.rocksdb.as_ref().map_or(0, |rocksdb| rocksdb.block_cache.get_usage())
+        self.rocksdb
+            .as_ref()
+            .map_or(0, |rocksdb| rocksdb.block_cache.get_usage())
     }
 
     pub(crate) fn disk(&self) -> &Arc<dyn Disk> {
@@ -119,7 +133,8 @@ impl SharedResources {
 impl RocksDbResources {
     fn new(config: &StorageConfig) -> Result<Self, StorageError> {
         let threads = i32::from(config.background_threads.max(1));
-        let mut env = Env::new().map_err(StorageError::rocksdb("create the RocksDB environment"))?;
+        let mut env =
+            Env::new().map_err(StorageError::rocksdb("create the RocksDB environment"))?;
         env.set_low_priority_background_threads(threads);
         env.set_high_priority_background_threads(threads);
 
@@ -128,9 +143,11 @@ impl RocksDbResources {
         options.set_max_background_jobs(threads);
         // Do not stall writes when the write buffers reach their limit: one shard's writes would have to wait for another shard's flush.
         // The limit only triggers flushes.
-        let write_buffers = WriteBufferManager::new_write_buffer_manager(config.write_buffer_bytes, false);
+        let write_buffers =
+            WriteBufferManager::new_write_buffer_manager(config.write_buffer_bytes, false);
         options.set_write_buffer_manager(&write_buffers);
-        let rate = i64::try_from(config.background_bytes_per_second.max(1 << 20)).unwrap_or(i64::MAX);
+        let rate =
+            i64::try_from(config.background_bytes_per_second.max(1 << 20)).unwrap_or(i64::MAX);
         options.set_ratelimiter(rate, 100_000, 10);
 
         options.create_if_missing(true);
@@ -149,12 +166,20 @@ impl RocksDbResources {
         options.set_manifest_preallocation_size(64 << 10);
         options.set_max_file_opening_threads(1);
         options.set_table_cache_num_shard_bits(2);
-        options.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, |level, message| match level {
-            LogLevel::Error | LogLevel::Fatal => tracing::error!(target: "rocksdb", "{}", message.trim_end()),
-            LogLevel::Warn => tracing::warn!(target: "rocksdb", "{}", message.trim_end()),
-            _ => {}
-        }));
-        Ok(Self { block_cache: Cache::new_lru_cache(config.block_cache_bytes), options })
+        options.set_info_logger(InfoLogger::new_callback_logger(
+            LogLevel::Warn,
+            |level, message| match level {
+                LogLevel::Error | LogLevel::Fatal => {
+                    tracing::error!(target: "rocksdb", "{}", message.trim_end())
+                }
+                LogLevel::Warn => tracing::warn!(target: "rocksdb", "{}", message.trim_end()),
+                _ => {}
+            },
+        ));
+        Ok(Self {
+            block_cache: Cache::new_lru_cache(config.block_cache_bytes),
+            options,
+        })
     }
 
     /// Returns the options that every instance and column family starts with.

@@ -30,7 +30,9 @@ pub fn unseal<M: Message + Default>(bytes: &[u8]) -> Result<M, StorageError> {
         && let Some(contents) = sealed.strip_suffix(&KEY)
         && crc32c::crc32c(contents).to_le_bytes() != *crc
     {
-        return Err(StorageError::Damaged("the contents do not match their checksum".to_owned()));
+        return Err(StorageError::Damaged(
+            "the contents do not match their checksum".to_owned(),
+        ));
     }
     M::decode(bytes).map_err(|error| StorageError::Damaged(error.to_string()))
 }
@@ -50,7 +52,9 @@ pub(crate) fn unseal_text(bytes: &[u8]) -> Result<String, StorageError> {
     let sealed = sealed.trim_end();
     let text = sealed.split_once(TEXT_KEY).map_or(sealed, |(text, _)| text);
     if text != sealed && seal_text(text) != sealed {
-        return Err(StorageError::Damaged(format!("{sealed:?} does not match its checksum")));
+        return Err(StorageError::Damaged(format!(
+            "{sealed:?} does not match its checksum"
+        )));
     }
     Ok(text.to_owned())
 }
@@ -63,16 +67,27 @@ mod tests {
 
     #[test]
     fn a_flipped_bit_is_noticed_wherever_it_is() {
-        let identity = NodeIdentity { node_id: 3, cluster_id: "cluster".to_owned(), ..NodeIdentity::default() };
+        let identity = NodeIdentity {
+            node_id: 3,
+            cluster_id: "cluster".to_owned(),
+            ..NodeIdentity::default()
+        };
         let sealed = seal(&identity);
         assert_eq!(unseal::<NodeIdentity>(&sealed).unwrap(), identity);
-        assert_eq!(unseal::<NodeIdentity>(&identity.encode_to_vec()).unwrap(), identity, "from an earlier version");
+        assert_eq!(
+            unseal::<NodeIdentity>(&identity.encode_to_vec()).unwrap(),
+            identity,
+            "from an earlier version"
+        );
         for bit in 0..sealed.len() * 8 {
             let mut damaged = sealed.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             let read = unseal::<NodeIdentity>(&damaged);
             // If the checksum's own key is damaged, the file looks like one without a checksum. Its contents are right.
-            assert!(read.is_err() || read.as_ref() == Ok(&identity), "bit {bit}: {read:?}");
+            assert!(
+                read.is_err() || read.as_ref() == Ok(&identity),
+                "bit {bit}: {read:?}"
+            );
         }
     }
 
@@ -84,7 +99,9 @@ mod tests {
         for bit in 0..sealed.len() * 8 {
             let mut damaged = sealed.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            let number = unseal_text(&damaged).ok().and_then(|text| text.parse::<u64>().ok());
+            let number = unseal_text(&damaged)
+                .ok()
+                .and_then(|text| text.parse::<u64>().ok());
             assert!(number.is_none(), "bit {bit}: {number:?}");
         }
     }

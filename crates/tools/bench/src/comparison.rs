@@ -13,7 +13,9 @@ use crate::workload::Operation;
 
 /// Parses the output of `cirrus bench kv -o json`: one report, or several in a row.
 pub(crate) fn parse(text: &str) -> serde_json::Result<Vec<Report>> {
-    serde_json::Deserializer::from_str(text).into_iter::<Report>().collect()
+    serde_json::Deserializer::from_str(text)
+        .into_iter::<Report>()
+        .collect()
 }
 
 /// Identifies the work of a run: what the clients did, and how many there were. Runs of different systems can be compared if their work
@@ -73,11 +75,20 @@ impl Comparison {
     pub(crate) fn of(reports: &[Report]) -> Comparison {
         let mut groups: BTreeMap<(WorkKey, System), Vec<&Report>> = BTreeMap::new();
         for report in reports {
-            groups.entry((WorkKey::of(report), report.system)).or_default().push(report);
+            groups
+                .entry((WorkKey::of(report), report.system))
+                .or_default()
+                .push(report);
         }
-        let mut rows: Vec<Row> =
-            groups.iter().map(|((work, system), rounds)| Row::new(*work, *system, rounds)).collect();
-        let etcd: Vec<Row> = rows.iter().filter(|row| row.system == System::Etcd).cloned().collect();
+        let mut rows: Vec<Row> = groups
+            .iter()
+            .map(|((work, system), rounds)| Row::new(*work, *system, rounds))
+            .collect();
+        let etcd: Vec<Row> = rows
+            .iter()
+            .filter(|row| row.system == System::Etcd)
+            .cloned()
+            .collect();
         for row in &mut rows {
             row.compare_to(&etcd);
         }
@@ -87,8 +98,12 @@ impl Comparison {
 
 impl Row {
     fn new(work: WorkKey, system: System, rounds: &[&Report]) -> Row {
-        let median_of = |value: fn(&Report) -> f64| median(rounds.iter().map(|report| value(report)).collect());
-        let processors: Vec<f64> = rounds.iter().filter_map(|report| report.generator_processors).collect();
+        let median_of =
+            |value: fn(&Report) -> f64| median(rounds.iter().map(|report| value(report)).collect());
+        let processors: Vec<f64> = rounds
+            .iter()
+            .filter_map(|report| report.generator_processors)
+            .collect();
         Row {
             operation: work.operation,
             mode: work.mode,
@@ -109,13 +124,17 @@ impl Row {
 
     fn compare_to(&mut self, etcd: &[Row]) {
         let same_kind = etcd.iter().filter(|row| {
-            (row.operation, row.value_bytes, row.mode) == (self.operation, self.value_bytes, Mode::Unary)
+            (row.operation, row.value_bytes, row.mode)
+                == (self.operation, self.value_bytes, Mode::Unary)
         });
         let peer = match self.mode {
-            Mode::Unary => same_kind.into_iter().find(|row| row.clients == self.clients),
-            Mode::Pipeline => {
-                same_kind.max_by(|one, other| one.throughput_per_second.total_cmp(&other.throughput_per_second))
-            }
+            Mode::Unary => same_kind
+                .into_iter()
+                .find(|row| row.clients == self.clients),
+            Mode::Pipeline => same_kind.max_by(|one, other| {
+                one.throughput_per_second
+                    .total_cmp(&other.throughput_per_second)
+            }),
         };
         let Some(peer) = peer else { return };
         let over = |own: f64, base: f64| (own > 0.0 && base > 0.0).then(|| own / base);
@@ -138,13 +157,29 @@ fn median(mut values: Vec<f64>) -> f64 {
 
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let header =
-            ["work", "system", "clients", "ops/s", "to etcd", "p50", "to etcd", "p99", "errors", "generator", "rounds"];
+        let header = [
+            "work",
+            "system",
+            "clients",
+            "ops/s",
+            "to etcd",
+            "p50",
+            "to etcd",
+            "p99",
+            "errors",
+            "generator",
+            "rounds",
+        ];
         let mut table = table(&header, 2);
         let mut previous = None;
         for row in &self.rows {
-            let title = format!("{} · {} B", work(row.operation, row.mode, row.window), row.value_bytes);
-            let is_new = previous.replace((title.clone(), row.clients)) != Some((title.clone(), row.clients));
+            let title = format!(
+                "{} · {} B",
+                work(row.operation, row.mode, row.window),
+                row.value_bytes
+            );
+            let is_new = previous.replace((title.clone(), row.clients))
+                != Some((title.clone(), row.clients));
             let dash = || "–".to_owned();
             table.add_row([
                 if is_new { title } else { String::new() },
@@ -152,19 +187,28 @@ impl fmt::Display for Comparison {
                 row.clients.to_string(),
                 thousands(row.throughput_per_second),
                 row.throughput_to_etcd.map_or_else(dash, ratio),
-                if row.p50_us > 0.0 { latency(row.p50_us) } else { dash() },
+                if row.p50_us > 0.0 {
+                    latency(row.p50_us)
+                } else {
+                    dash()
+                },
                 row.p50_to_etcd.map_or_else(dash, ratio),
-                if row.p99_us > 0.0 { latency(row.p99_us) } else { dash() },
+                if row.p99_us > 0.0 {
+                    latency(row.p99_us)
+                } else {
+                    dash()
+                },
                 thousands(row.errors as f64),
-                row.generator_processors.map_or_else(dash, |processors| format!("{processors:.2}")),
+                row.generator_processors
+                    .map_or_else(dash, |processors| format!("{processors:.2}")),
                 row.rounds.to_string(),
             ]);
         }
         writeln!(f, "{table}")?;
         write!(
             f,
-            "To etcd: at the same work; a pipeline, at etcd's best unary throughput. \
-             Generator: processors that the load itself took. Medians over rounds."
+            "To etcd: at the same work; a pipeline, at etcd's best unary throughput. Generator: \
+             processors that the load itself took. Medians over rounds."
         )
     }
 }

@@ -43,34 +43,67 @@ pub(crate) struct ServerTime {
 
 impl ServerTime {
     pub(crate) fn since(self, before: ServerTime) -> Option<ServerTime> {
-        Some(ServerTime { all: self.all.checked_sub(before.all)?, scripts: self.scripts.checked_sub(before.scripts)? })
+        Some(ServerTime {
+            all: self.all.checked_sub(before.all)?,
+            scripts: self.scripts.checked_sub(before.scripts)?,
+        })
     }
 }
 
 /// One client's connection to the system, for one request at a time. It never repeats a request. After an error, it makes sure that the
 /// next request can be sent.
 pub(crate) trait Session: Send + 'static {
-    fn put(&mut self, key: Bytes, value: Bytes) -> impl Future<Output = Result<(), OperationError>> + Send;
+    fn put(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+    ) -> impl Future<Output = Result<(), OperationError>> + Send;
 
     /// Returns the length of the value, or `None` if the key has none.
-    fn get(&mut self, key: Bytes) -> impl Future<Output = Result<Option<usize>, OperationError>> + Send;
+    fn get(
+        &mut self,
+        key: Bytes,
+    ) -> impl Future<Output = Result<Option<usize>, OperationError>> + Send;
 
     /// Calls a procedure that adds one to the number stored under the key.
     fn call(&mut self, key: Bytes) -> impl Future<Output = Result<(), OperationError>> + Send;
 
     /// Calls a procedure that subtracts one from the number under one key, and adds it to that under another.
-    fn transfer(&mut self, _from: Bytes, _to: Bytes) -> impl Future<Output = Result<(), OperationError>> + Send {
-        async { Err(OperationError::new("UNSUPPORTED", "the bench has no transfers for this system")) }
+    fn transfer(
+        &mut self,
+        _from: Bytes,
+        _to: Bytes,
+    ) -> impl Future<Output = Result<(), OperationError>> + Send {
+        async {
+            Err(OperationError::new(
+                "UNSUPPORTED",
+                "the bench has no transfers for this system",
+            ))
+        }
     }
 
     /// Reads up to `pairs` pairs from a key on, and returns their number.
-    fn scan(&mut self, _key: Bytes, _pairs: u64) -> impl Future<Output = Result<u64, OperationError>> + Send {
-        async { Err(OperationError::new("UNSUPPORTED", "the bench cannot scan this system")) }
+    fn scan(
+        &mut self,
+        _key: Bytes,
+        _pairs: u64,
+    ) -> impl Future<Output = Result<u64, OperationError>> + Send {
+        async {
+            Err(OperationError::new(
+                "UNSUPPORTED",
+                "the bench cannot scan this system",
+            ))
+        }
     }
 
     /// Takes the first job of the queue, and appends one with this value.
     fn cycle(&mut self, _value: Bytes) -> impl Future<Output = Result<(), OperationError>> + Send {
-        async { Err(OperationError::new("UNSUPPORTED", "the bench has no queue for this system")) }
+        async {
+            Err(OperationError::new(
+                "UNSUPPORTED",
+                "the bench has no queue for this system",
+            ))
+        }
     }
 }
 
@@ -80,7 +113,9 @@ pub(crate) trait PipelinedSession: Send + 'static {
     fn submit(&mut self, id: usize, request: Request);
 
     /// Waits for the answer to any of the requests in flight. Never returns if there are none.
-    fn completion(&mut self) -> impl Future<Output = (usize, Result<Answer, OperationError>)> + Send;
+    fn completion(
+        &mut self,
+    ) -> impl Future<Output = (usize, Result<Answer, OperationError>)> + Send;
 }
 
 /// The answer to a request.
@@ -97,10 +132,14 @@ impl Answer {
         match self {
             Answer::Done => Ok(()),
             Answer::Value(Some(length)) if length == value_bytes => Ok(()),
-            Answer::Value(Some(length)) => {
-                Err(OperationError::new("WRONG_VALUE", format!("got {length} bytes, not {value_bytes}")))
-            }
-            Answer::Value(None) => Err(OperationError::new("MISSING_VALUE", "a key that was stored has no value")),
+            Answer::Value(Some(length)) => Err(OperationError::new(
+                "WRONG_VALUE",
+                format!("got {length} bytes, not {value_bytes}"),
+            )),
+            Answer::Value(None) => Err(OperationError::new(
+                "MISSING_VALUE",
+                "a key that was stored has no value",
+            )),
         }
     }
 }
@@ -122,7 +161,10 @@ pub(crate) async fn perform<S: Session>(
         }
         Request::Scan { key, pairs } => match session.scan(key, pairs).await? {
             found if found == pairs => Ok(()),
-            found => Err(OperationError::new("MISSING_VALUE", format!("a scan found {found} of {pairs} pairs"))),
+            found => Err(OperationError::new(
+                "MISSING_VALUE",
+                format!("a scan found {found} of {pairs} pairs"),
+            )),
         },
         Request::Cycle { value } => session.cycle(value).await,
     }

@@ -30,7 +30,11 @@ pub(crate) fn latency(us: f64) -> String {
 
 /// Formats a ratio as "2.53×".
 pub(crate) fn ratio(ratio: f64) -> String {
-    if ratio < 99.95 { format!("{ratio:.2}×") } else { format!("{}×", thousands(ratio)) }
+    if ratio < 99.95 {
+        format!("{ratio:.2}×")
+    } else {
+        format!("{}×", thousands(ratio))
+    }
 }
 
 #[cfg(test)]
@@ -41,13 +45,21 @@ mod tests {
     fn numbers_read_well() {
         assert_eq!(
             ["0", "999", "1,000", "1,234,568"],
-            [0.0, 999.4, 999.5, 1_234_567.8].map(thousands).each_ref().map(String::as_str)
+            [0.0, 999.4, 999.5, 1_234_567.8]
+                .map(thousands)
+                .each_ref()
+                .map(String::as_str)
         );
         let latencies = [0.5, 93.14, 882.0, 999.6, 7_312.0, 18_470.0, 1_204_000.0].map(latency);
         assert_eq!(
             latencies.each_ref().map(String::as_str),
-            ["0.50 µs", "93.1 µs", "882 µs", "1.00 ms", "7.31 ms", "18.5 ms", "1.20 s"]
+            [
+                "0.50 µs", "93.1 µs", "882 µs", "1.00 ms", "7.31 ms", "18.5 ms", "1.20 s"
+            ]
         );
-        assert_eq!(["0.45×", "120×"], [0.449, 120.4].map(ratio).each_ref().map(String::as_str));
+        assert_eq!(
+            ["0.45×", "120×"],
+            [0.449, 120.4].map(ratio).each_ref().map(String::as_str)
+        );
     }
 }

@@ -77,7 +77,11 @@ pub async fn run(
                 None => Target::cirrus(&endpoints)?,
             };
             let report = measure(kv, target).await?;
-            let text = if json { serde_json::to_string_pretty(&report)? } else { report.to_string() };
+            let text = if json {
+                serde_json::to_string_pretty(&report)?
+            } else {
+                report.to_string()
+            };
             print(&text)?;
             report.require_success()
         }
@@ -86,17 +90,28 @@ pub async fn run(
             let threads = sql.threads;
             let measuring = async move { sql::measure(&sql, &endpoints).await };
             let (report, _scratch) = on_own_threads(threads, measuring).await?;
-            print(&if json { serde_json::to_string_pretty(&report)? } else { report.to_string() })?;
+            print(&if json {
+                serde_json::to_string_pretty(&report)?
+            } else {
+                report.to_string()
+            })?;
             report.require_success()
         }
         BenchCommand::Table(table) => {
             let mut reports = Vec::new();
             for path in &table.files {
-                let text = std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
-                reports.extend(comparison::parse(&text).with_context(|| format!("in {}", path.display()))?);
+                let text = std::fs::read_to_string(path)
+                    .with_context(|| format!("reading {}", path.display()))?;
+                reports.extend(
+                    comparison::parse(&text).with_context(|| format!("in {}", path.display()))?,
+                );
             }
             let comparison = comparison::Comparison::of(&reports);
-            print(&if json { serde_json::to_string_pretty(&comparison)? } else { comparison.to_string() })
+            print(&if json {
+                serde_json::to_string_pretty(&comparison)?
+            } else {
+                comparison.to_string()
+            })
         }
     }
 }
@@ -107,7 +122,14 @@ async fn measure(args: KvArgs, target: Target) -> anyhow::Result<Report> {
             return measure_target(&args, target).await;
         }
         let transfers = measure_target(&args, target.clone()).await?;
-        let calls = measure_target(&KvArgs { operation: Operation::Call, ..args }, target).await?;
+        let calls = measure_target(
+            &KvArgs {
+                operation: Operation::Call,
+                ..args
+            },
+            target,
+        )
+        .await?;
         transfers.compared_with(calls)
     })
     .await
@@ -119,16 +141,18 @@ async fn on_own_threads<R: Send + 'static>(
     measuring: impl Future<Output = anyhow::Result<R>> + Send + 'static,
 ) -> anyhow::Result<R> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    std::thread::Builder::new().name("bench".to_owned()).spawn(move || {
-        let outcome = runtime(threads).and_then(|runtime| {
-            let report = runtime.block_on(measuring);
-            // Connections that are still waiting for a hung peer must not keep the program from ending.
-            runtime.shutdown_background();
-            report
-        });
-        // The receiver is gone only if the whole run was cancelled.
-        drop(sender.send(outcome));
-    })?;
+    std::thread::Builder::new()
+        .name("bench".to_owned())
+        .spawn(move || {
+            let outcome = runtime(threads).and_then(|runtime| {
+                let report = runtime.block_on(measuring);
+                // Connections that are still waiting for a hung peer must not keep the program from ending.
+                runtime.shutdown_background();
+                report
+            });
+            // The receiver is gone only if the whole run was cancelled.
+            drop(sender.send(outcome));
+        })?;
     receiver.await.context("the load generator's thread died")?
 }
 
@@ -146,7 +170,10 @@ fn runtime(threads: usize) -> anyhow::Result<tokio::runtime::Runtime> {
     }
     // Each client of plain SQLite blocks a thread.
     builder.max_blocking_threads(BLOCKING_THREADS);
-    builder.enable_all().build().context("starting the load generator's runtime")
+    builder
+        .enable_all()
+        .build()
+        .context("starting the load generator's runtime")
 }
 
 async fn measure_target(args: &KvArgs, target: Target) -> anyhow::Result<Report> {
@@ -159,17 +186,33 @@ async fn measure_target(args: &KvArgs, target: Target) -> anyhow::Result<Report>
     let plan = load::Plan::new(args)?;
     let measurement = match target.system {
         System::Cirrus => {
-            let driver =
-                CirrusDriver::connect(&target.endpoints, &args.credentials, args.connections, plan.patience).await?;
+            let driver = CirrusDriver::connect(
+                &target.endpoints,
+                &args.credentials,
+                args.connections,
+                plan.patience,
+            )
+            .await?;
             load::run_on_cirrus(&driver, &plan, args).await?
         }
         System::Etcd => {
-            let driver = EtcdDriver::connect(&target.endpoints, args.connections, plan.patience).await?;
+            let driver =
+                EtcdDriver::connect(&target.endpoints, args.connections, plan.patience).await?;
             load::run(&driver, &plan).await?
         }
-        System::Redis => load::run(&RedisDriver::connect(&target.endpoints, plan.patience).await?, &plan).await?,
+        System::Redis => {
+            load::run(
+                &RedisDriver::connect(&target.endpoints, plan.patience).await?,
+                &plan,
+            )
+            .await?
+        }
         System::Memcached => {
-            load::run(&MemcachedDriver::connect(&target.endpoints, plan.patience).await?, &plan).await?
+            load::run(
+                &MemcachedDriver::connect(&target.endpoints, plan.patience).await?,
+                &plan,
+            )
+            .await?
         }
     };
     Ok(Report::new(args, target, &measurement))

@@ -57,7 +57,13 @@ impl Plan {
     }
 
     fn source(&self, client: usize) -> RequestSource {
-        RequestSource::new(self.operation, self.get_percent, self.keys, self.values.clone(), (client, self.clients))
+        RequestSource::new(
+            self.operation,
+            self.get_percent,
+            self.keys,
+            self.values.clone(),
+            (client, self.clients),
+        )
     }
 }
 
@@ -80,22 +86,48 @@ pub(crate) async fn run<D: Driver>(driver: &D, plan: &Plan) -> anyhow::Result<Me
 }
 
 /// Runs clients with `in_flight` requests each, over streams.
-pub(crate) async fn run_pipelined(driver: &CirrusDriver, plan: &Plan, in_flight: usize) -> anyhow::Result<Measurement> {
+pub(crate) async fn run_pipelined(
+    driver: &CirrusDriver,
+    plan: &Plan,
+    in_flight: usize,
+) -> anyhow::Result<Measurement> {
     prepare(driver, plan).await?;
-    let sessions = (0..plan.clients).map(|client| driver.pipeline(client, in_flight)).collect();
-    drive(driver, plan, sessions, move |session, work| ask_by_window(session, work, in_flight)).await
+    let sessions = (0..plan.clients)
+        .map(|client| driver.pipeline(client, in_flight))
+        .collect();
+    drive(driver, plan, sessions, move |session, work| {
+        ask_by_window(session, work, in_flight)
+    })
+    .await
 }
 
 /// Runs any operation on Cirrus, beside the idle watchers and live queries that the arguments ask for.
-pub(crate) async fn run_on_cirrus(driver: &CirrusDriver, plan: &Plan, args: &KvArgs) -> anyhow::Result<Measurement> {
+pub(crate) async fn run_on_cirrus(
+    driver: &CirrusDriver,
+    plan: &Plan,
+    args: &KvArgs,
+) -> anyhow::Result<Measurement> {
     if plan.stores_keys {
         store_pipelined(driver, plan).await.context(STORING)?;
     }
-    let (plan, idle) = (&Plan { stores_keys: false, ..plan.clone() }, driver.idle_watchers(args.idle_watchers).await?);
+    let (plan, idle) = (
+        &Plan {
+            stores_keys: false,
+            ..plan.clone()
+        },
+        driver.idle_watchers(args.idle_watchers).await?,
+    );
     let live = driver.idle_live_queries(args.idle_live_queries).await?;
     let mut measurement = match args.mode {
         Mode::Unary if plan.operation == Operation::Watch => {
-            driver.measure_watchers(plan.clients, plan.source(0).put_of(0).1, plan.warmup, plan.length).await?
+            driver
+                .measure_watchers(
+                    plan.clients,
+                    plan.source(0).put_of(0).1,
+                    plan.warmup,
+                    plan.length,
+                )
+                .await?
         }
         Mode::Unary => run(driver, plan).await?,
         Mode::Pipeline => run_pipelined(driver, plan, args.window).await?,
@@ -108,7 +140,10 @@ pub(crate) async fn run_on_cirrus(driver: &CirrusDriver, plan: &Plan, args: &KvA
 const STORING: &str = "storing the keys that will be read";
 
 async fn prepare<D: Driver>(driver: &D, plan: &Plan) -> anyhow::Result<()> {
-    driver.prepare(plan.operation).await.context("preparing the target")?;
+    driver
+        .prepare(plan.operation)
+        .await
+        .context("preparing the target")?;
     if plan.stores_keys {
         store_all(driver, plan).await.context(STORING)?;
     }
@@ -135,25 +170,32 @@ const STORE_ATTEMPTS: u32 = 50;
 
 async fn store_all<D: Driver>(driver: &D, plan: &Plan) -> anyhow::Result<()> {
     let progress = progress_line();
-    progress.set_message(format!("storing {} keys", format::thousands(plan.keys.count() as f64)));
+    progress.set_message(format!(
+        "storing {} keys",
+        format::thousands(plan.keys.count() as f64)
+    ));
     let sessions = sessions(driver, STORING_SESSIONS).await?;
-    let stores = sessions.into_iter().enumerate().map(|(number, mut session)| {
-        let (mut source, key_count) = (plan.source(number), plan.keys.count());
-        async move {
-            for index in (number as u64..key_count).step_by(STORING_SESSIONS) {
-                let (key, value) = source.put_of(index);
-                let mut attempt = 1;
-                while let Err(error) = session.put(key.clone(), value.clone()).await {
-                    if attempt == STORE_ATTEMPTS {
-                        anyhow::bail!("{}: {}", error.kind, error.message);
+    let stores = sessions
+        .into_iter()
+        .enumerate()
+        .map(|(number, mut session)| {
+            let (mut source, key_count) = (plan.source(number), plan.keys.count());
+            async move {
+                for index in (number as u64..key_count).step_by(STORING_SESSIONS) {
+                    let (key, value) = source.put_of(index);
+                    let mut attempt = 1;
+                    while let Err(error) = session.put(key.clone(), value.clone()).await {
+                        if attempt == STORE_ATTEMPTS {
+                            anyhow::bail!("{}: {}", error.kind, error.message);
+                        }
+                        attempt += 1;
+                        tokio::time::sleep(pause_after(&error).max(Duration::from_millis(50)))
+                            .await;
                     }
-                    attempt += 1;
-                    tokio::time::sleep(pause_after(&error).max(Duration::from_millis(50))).await;
                 }
+                Ok(())
             }
-            Ok(())
-        }
-    });
+        });
     let outcome = futures::future::try_join_all(stores).await.map(drop);
     progress.finish_and_clear();
     outcome
@@ -166,10 +208,16 @@ const STORING_WINDOW_MAX: usize = 2048;
 /// Like [`store_all`], but quick enough for millions of keys.
 async fn store_pipelined(driver: &CirrusDriver, plan: &Plan) -> anyhow::Result<()> {
     let window = (STORING_BYTES / (plan.values.value_bytes() + 1)).clamp(1, STORING_WINDOW_MAX);
-    let (progress, mut source, mut pipeline) = (progress_line(), plan.source(0), driver.pipeline(0, window));
-    let mut puts = (0..plan.keys.count()).map(|nth| source.put_of(nth)).map(|(key, value)| Request::Put { key, value });
+    let (progress, mut source, mut pipeline) =
+        (progress_line(), plan.source(0), driver.pipeline(0, window));
+    let mut puts = (0..plan.keys.count())
+        .map(|nth| source.put_of(nth))
+        .map(|(key, value)| Request::Put { key, value });
     let mut in_flight: Vec<Request> = puts.by_ref().take(window).collect();
-    in_flight.iter().enumerate().for_each(|(id, put)| pipeline.submit(id, put.clone()));
+    in_flight
+        .iter()
+        .enumerate()
+        .for_each(|(id, put)| pipeline.submit(id, put.clone()));
     let (mut stored, mut stored_at) = (0, Instant::now());
     while stored < plan.keys.count() {
         match pipeline.completion().await {
@@ -180,12 +228,18 @@ async fn store_pipelined(driver: &CirrusDriver, plan: &Plan) -> anyhow::Result<(
                     pipeline.submit(id, put);
                 }
                 if stored % 10_000 == 1 {
-                    let [done, all] = [stored, plan.keys.count()].map(|count| format::thousands(count as f64));
+                    let [done, all] =
+                        [stored, plan.keys.count()].map(|count| format::thousands(count as f64));
                     progress.set_message(format!("storing {done} of {all} keys"));
                 }
             }
             (id, Err(error)) => {
-                anyhow::ensure!(stored_at.elapsed() < plan.patience, "{}: {}", error.kind, error.message);
+                anyhow::ensure!(
+                    stored_at.elapsed() < plan.patience,
+                    "{}: {}",
+                    error.kind,
+                    error.message
+                );
                 tokio::time::sleep(pause_after(&error).min(Duration::from_millis(1))).await;
                 pipeline.submit(id, in_flight[id].clone());
             }
@@ -208,7 +262,9 @@ async fn ask_one_by_one<S: Session>(mut session: S, mut work: Work) {
     while began < work.window.end {
         let outcome = perform(&mut session, work.source.next_request(), work.value_bytes).await;
         let ended = Instant::now();
-        work.notes.lock().note(&work.window, began, ended, outcome.as_ref().copied());
+        work.notes
+            .lock()
+            .note(&work.window, began, ended, outcome.as_ref().copied());
         began = match outcome {
             Ok(()) => ended,
             Err(error) => {
@@ -231,7 +287,9 @@ async fn ask_by_window<P: PipelinedSession>(mut session: P, mut work: Work, in_f
         let (id, outcome) = session.completion().await;
         let outcome = outcome.and_then(|answer: Answer| answer.check(work.value_bytes));
         let ended = Instant::now();
-        work.notes.lock().note(&work.window, began[id], ended, outcome.as_ref().copied());
+        work.notes
+            .lock()
+            .note(&work.window, began[id], ended, outcome.as_ref().copied());
         if ended >= work.window.end {
             waiting -= 1;
             continue;
@@ -255,13 +313,21 @@ async fn ask_by_window<P: PipelinedSession>(mut session: P, mut work: Work, in_f
 
 /// Returns how long a client waits after an error, so that it does not flood a target that refuses its requests.
 pub(crate) fn pause_after(error: &OperationError) -> Duration {
-    error.retry_after.unwrap_or(Duration::from_millis(5)).min(Duration::from_secs(1))
+    error
+        .retry_after
+        .unwrap_or(Duration::from_millis(5))
+        .min(Duration::from_secs(1))
 }
 
 /// How long clients may wait for their last answers after the measured time has ended.
 const GRACE: Duration = Duration::from_secs(5);
 
-async fn drive<D, S, F, R>(driver: &D, plan: &Plan, sessions: Vec<S>, client: F) -> anyhow::Result<Measurement>
+async fn drive<D, S, F, R>(
+    driver: &D,
+    plan: &Plan,
+    sessions: Vec<S>,
+    client: F,
+) -> anyhow::Result<Measurement>
 where
     D: Driver,
     F: Fn(S, Work) -> R,
@@ -274,16 +340,37 @@ where
         let own = Arc::new(Mutex::new(Recorder::new()));
         notes.push(Arc::clone(&own));
         let (source, value_bytes) = (plan.source(number), plan.values.value_bytes());
-        clients.push(tokio::spawn(client(session, Work { source, value_bytes, window, notes: own })));
+        clients.push(tokio::spawn(client(
+            session,
+            Work {
+                source,
+                value_bytes,
+                window,
+                notes: own,
+            },
+        )));
     }
     let progress = progress_line();
-    let title = format!("{} · {}", plan.operation.name(), counted(plan.clients, "client"));
-    watch(&progress, &format!("{title} · warming up"), &notes, window.start).await;
+    let title = format!(
+        "{} · {}",
+        plan.operation.name(),
+        counted(plan.clients, "client")
+    );
+    watch(
+        &progress,
+        &format!("{title} · warming up"),
+        &notes,
+        window.start,
+    )
+    .await;
     let (processor_before, server_before) = (processor::time_used(), driver.processor_time().await);
     watch(&progress, &title, &notes, window.end).await;
-    let processor_time = processor_before.and_then(|before| processor::time_used()?.checked_sub(before));
+    let processor_time =
+        processor_before.and_then(|before| processor::time_used()?.checked_sub(before));
     let server_after = driver.processor_time().await;
-    let server_time = server_after.zip(server_before).and_then(|(after, before)| after.since(before));
+    let server_time = server_after
+        .zip(server_before)
+        .and_then(|(after, before)| after.since(before));
     progress.set_message(format!("{title} · waiting for the last answers"));
     let unanswered = finish(clients).await?;
     progress.finish_and_clear();
@@ -293,10 +380,18 @@ where
         merged.merge(&own.lock());
     }
     for _ in 0..unanswered {
-        let message = format!("a client got no answer within {} s of the end", GRACE.as_secs());
+        let message = format!(
+            "a client got no answer within {} s of the end",
+            GRACE.as_secs()
+        );
         merged.note_error(&OperationError::new("NO_ANSWER", message));
     }
-    Ok(Measurement { notes: merged, length: plan.length, processor_time, server_time })
+    Ok(Measurement {
+        notes: merged,
+        length: plan.length,
+        processor_time,
+        server_time,
+    })
 }
 
 /// Waits for the clients to finish, and returns how many of them did not finish in time.
@@ -318,7 +413,12 @@ pub(crate) async fn finish(clients: Vec<JoinHandle<()>>) -> anyhow::Result<usize
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Shows the throughput of the last second, until `end`.
-pub(crate) async fn watch(progress: &ProgressBar, title: &str, notes: &[Arc<Mutex<Recorder>>], end: Instant) {
+pub(crate) async fn watch(
+    progress: &ProgressBar,
+    title: &str,
+    notes: &[Arc<Mutex<Recorder>>],
+    end: Instant,
+) {
     let began = Instant::now();
     let total_s = end.saturating_duration_since(began).as_secs_f64();
     let mut samples = std::collections::VecDeque::from([(began, succeeded(notes))]);
@@ -356,6 +456,7 @@ fn succeeded(notes: &[Arc<Mutex<Recorder>>]) -> u64 {
 
 /// Creates a progress line on standard error. It is shown only if standard error is a terminal.
 pub(crate) fn progress_line() -> ProgressBar {
-    let style = ProgressStyle::with_template("{spinner} {msg}").expect("the constant template is valid");
+    let style =
+        ProgressStyle::with_template("{spinner} {msg}").expect("the constant template is valid");
     ProgressBar::new_spinner().with_style(style)
 }

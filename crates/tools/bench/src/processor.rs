@@ -13,7 +13,10 @@ pub(crate) fn time_used() -> Option<Duration> {
 /// Parses fields 14 and 15 of proc(5)'s stat: utime and stime. Field 2, the program's name, may contain spaces.
 fn parse(stat: &str) -> Option<Duration> {
     let (_, after_name) = stat.rsplit_once(')')?;
-    let mut times = after_name.split_ascii_whitespace().skip(11).map(|field| field.parse::<u64>().ok());
+    let mut times = after_name
+        .split_ascii_whitespace()
+        .skip(11)
+        .map(|field| field.parse::<u64>().ok());
     let ticks = times.next()?? + times.next()??;
     Some(Duration::from_millis(ticks * (1000 / TICKS_PER_SECOND)))
 }

@@ -30,7 +30,11 @@ pub(crate) struct OperationError {
 
 impl OperationError {
     pub(crate) fn new(kind: impl Into<Cow<'static, str>>, message: impl ToString) -> Self {
-        OperationError { kind: kind.into(), message: message.to_string(), retry_after: None }
+        OperationError {
+            kind: kind.into(),
+            message: message.to_string(),
+            retry_after: None,
+        }
     }
 }
 
@@ -44,7 +48,10 @@ pub(crate) struct Window {
 impl Window {
     pub(crate) fn after(warmup: Duration, length: Duration) -> Window {
         let start = Instant::now() + warmup;
-        Window { start, end: start + length }
+        Window {
+            start,
+            end: start + length,
+        }
     }
 }
 
@@ -69,7 +76,12 @@ impl Recorder {
     pub(crate) fn new() -> Recorder {
         let latencies = Histogram::new_with_bounds(1, LATENCY_NS_MAX, SIGNIFICANT_DIGITS)
             .expect("the constant bounds are valid: low >= 1, high >= 2 * low, digits <= 5");
-        Recorder { latencies, succeeded: 0, errors: BTreeMap::new(), error_count: 0 }
+        Recorder {
+            latencies,
+            succeeded: 0,
+            errors: BTreeMap::new(),
+            error_count: 0,
+        }
     }
 
     /// Records an operation that ran from `began` to `ended`.
@@ -84,7 +96,8 @@ impl Recorder {
             Ok(()) => {
                 self.succeeded += 1;
                 if window.start <= ended && ended < window.end {
-                    let elapsed_ns = u64::try_from((ended - began).as_nanos()).unwrap_or(LATENCY_NS_MAX);
+                    let elapsed_ns =
+                        u64::try_from((ended - began).as_nanos()).unwrap_or(LATENCY_NS_MAX);
                     self.latencies.saturating_record(elapsed_ns);
                 }
             }
@@ -95,16 +108,27 @@ impl Recorder {
     pub(crate) fn note_error(&mut self, error: &OperationError) {
         self.error_count += 1;
         let tally = self.errors.entry(error.kind.clone());
-        tally.or_insert_with(|| ErrorTally { count: 0, example: error.message.clone() }).count += 1;
+        tally
+            .or_insert_with(|| ErrorTally {
+                count: 0,
+                example: error.message.clone(),
+            })
+            .count += 1;
     }
 
     pub(crate) fn merge(&mut self, other: &Recorder) {
-        self.latencies.add(&other.latencies).expect("all recorders have the same bounds");
+        self.latencies
+            .add(&other.latencies)
+            .expect("all recorders have the same bounds");
         self.succeeded += other.succeeded;
         self.error_count += other.error_count;
         for (kind, tally) in &other.errors {
             let own = self.errors.entry(kind.clone());
-            own.or_insert_with(|| ErrorTally { count: 0, example: tally.example.clone() }).count += tally.count;
+            own.or_insert_with(|| ErrorTally {
+                count: 0,
+                example: tally.example.clone(),
+            })
+            .count += tally.count;
         }
     }
 
@@ -121,7 +145,10 @@ impl Recorder {
     }
 
     pub(crate) fn errors(&self) -> BTreeMap<String, ErrorTally> {
-        self.errors.iter().map(|(kind, tally)| (kind.clone().into_owned(), tally.clone())).collect()
+        self.errors
+            .iter()
+            .map(|(kind, tally)| (kind.clone().into_owned(), tally.clone()))
+            .collect()
     }
 }
 
@@ -135,7 +162,12 @@ mod tests {
 
     fn note(recorder: &mut Recorder, window: &Window, ended_ms: u64, latency_ms: u64) {
         let ended = window.start + Duration::from_millis(ended_ms);
-        recorder.note(window, ended - Duration::from_millis(latency_ms), ended, Ok(()));
+        recorder.note(
+            window,
+            ended - Duration::from_millis(latency_ms),
+            ended,
+            Ok(()),
+        );
     }
 
     #[test]
@@ -167,7 +199,10 @@ mod tests {
         assert_eq!(latencies.len(), 1000);
         for (quantile, expected_ms) in [(0.5, 500.0), (0.9, 900.0), (0.99, 990.0), (1.0, 1000.0)] {
             let actual_ms = latencies.value_at_quantile(quantile) as f64 / 1e6;
-            assert!((actual_ms / expected_ms - 1.0).abs() < 0.01, "{quantile}: {actual_ms} ms");
+            assert!(
+                (actual_ms / expected_ms - 1.0).abs() < 0.01,
+                "{quantile}: {actual_ms} ms"
+            );
         }
     }
 
@@ -182,11 +217,28 @@ mod tests {
             Err(&refused),
         );
         second.note(&window, window.start, window.start, Err(&refused));
-        second.note(&window, window.start, window.start, Err(&OperationError::new("BROKEN", "reset")));
+        second.note(
+            &window,
+            window.start,
+            window.start,
+            Err(&OperationError::new("BROKEN", "reset")),
+        );
         first.merge(&second);
         let expected = [
-            ("BROKEN".to_owned(), ErrorTally { count: 1, example: "reset".to_owned() }),
-            ("MAILBOX_FULL".to_owned(), ErrorTally { count: 2, example: "full".to_owned() }),
+            (
+                "BROKEN".to_owned(),
+                ErrorTally {
+                    count: 1,
+                    example: "reset".to_owned(),
+                },
+            ),
+            (
+                "MAILBOX_FULL".to_owned(),
+                ErrorTally {
+                    count: 2,
+                    example: "full".to_owned(),
+                },
+            ),
         ];
         assert_eq!(first.errors(), BTreeMap::from(expected));
         assert_eq!((first.error_count(), first.latencies().len()), (3, 0));
@@ -196,7 +248,10 @@ mod tests {
     fn a_latency_beyond_the_bounds_is_kept_as_the_longest() {
         let (window, mut recorder) = (window(), Recorder::new());
         let began = window.start;
-        let window = Window { start: began, end: began + Duration::from_secs(4000) };
+        let window = Window {
+            start: began,
+            end: began + Duration::from_secs(4000),
+        };
         recorder.note(&window, began, began + Duration::from_secs(3000), Ok(()));
         assert_eq!(recorder.latencies().len(), 1);
         assert!(recorder.latencies().max() >= LATENCY_NS_MAX);

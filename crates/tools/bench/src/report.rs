@@ -100,13 +100,20 @@ impl Report {
         let server_time = measurement.server_time.filter(|_| !latencies.is_empty());
         let script_time = server_time.filter(|_| args.operation.runs_scripts());
         Report {
-            connections: target.system.shares_connections().then_some(args.connections),
+            connections: target
+                .system
+                .shares_connections()
+                .then_some(args.connections),
             system: target.system,
             endpoints: target.endpoints,
             operation: args.operation,
             mode: args.mode,
             clients: args.clients,
-            window: if args.mode == Mode::Pipeline { args.window } else { 1 },
+            window: if args.mode == Mode::Pipeline {
+                args.window
+            } else {
+                1
+            },
             idle_watchers: args.idle_watchers,
             idle_live_queries: args.idle_live_queries,
             keys: args.keys,
@@ -116,7 +123,9 @@ impl Report {
             throughput_per_second: latencies.len() as f64 / seconds,
             latency_us: self::latencies(latencies),
             errors: measurement.notes.errors(),
-            generator_processors: measurement.processor_time.map(|used| used.as_secs_f64() / seconds),
+            generator_processors: measurement
+                .processor_time
+                .map(|used| used.as_secs_f64() / seconds),
             server_cpu_us: server_time.map(|used| per_operation(used.all)),
             script_cpu_us: script_time.map(|used| per_operation(used.scripts)),
             baseline: None,
@@ -126,9 +135,20 @@ impl Report {
     /// Adds the calls within one shard as the baseline. Fails if none of them succeeded.
     pub(crate) fn compared_with(self, calls: Report) -> anyhow::Result<Report> {
         calls.require_success()?;
-        let Report { throughput_per_second, errors, .. } = calls;
+        let Report {
+            throughput_per_second,
+            errors,
+            ..
+        } = calls;
         let ratio = self.throughput_per_second / throughput_per_second;
-        Ok(Report { baseline: Some(Baseline { throughput_per_second, ratio, errors }), ..self })
+        Ok(Report {
+            baseline: Some(Baseline {
+                throughput_per_second,
+                ratio,
+                errors,
+            }),
+            ..self
+        })
     }
 
     /// Returns the number of errors of all kinds.
@@ -141,22 +161,52 @@ impl Report {
         if self.operations > 0 {
             return Ok(());
         }
-        let kinds: Vec<String> = self.errors.iter().map(|(kind, tally)| format!("{} {kind}", tally.count)).collect();
-        let found = if kinds.is_empty() { "no answer came in time".to_owned() } else { kinds.join(", ") };
+        let kinds: Vec<String> = self
+            .errors
+            .iter()
+            .map(|(kind, tally)| format!("{} {kind}", tally.count))
+            .collect();
+        let found = if kinds.is_empty() {
+            "no answer came in time".to_owned()
+        } else {
+            kinds.join(", ")
+        };
         anyhow::bail!("not one {} succeeded: {found}", self.operation.name())
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut table =
-            table(&["system", "work", "clients", "ops/s", "errors", "p50", "p90", "p99", "p99.9", "max"], 2);
+        let mut table = table(
+            &[
+                "system", "work", "clients", "ops/s", "errors", "p50", "p90", "p99", "p99.9", "max",
+            ],
+            2,
+        );
         let latencies = &self.latency_us;
-        let mut row =
-            vec![self.system.to_string(), work(self.operation, self.mode, self.window), self.clients.to_string()];
-        row.extend([thousands(self.throughput_per_second), thousands(self.error_count() as f64)]);
-        let quantiles = [latencies.p50, latencies.p90, latencies.p99, latencies.p99_9, latencies.max];
-        row.extend(quantiles.map(|us| if self.operations > 0 { latency(us) } else { "–".to_owned() }));
+        let mut row = vec![
+            self.system.to_string(),
+            work(self.operation, self.mode, self.window),
+            self.clients.to_string(),
+        ];
+        row.extend([
+            thousands(self.throughput_per_second),
+            thousands(self.error_count() as f64),
+        ]);
+        let quantiles = [
+            latencies.p50,
+            latencies.p90,
+            latencies.p99,
+            latencies.p99_9,
+            latencies.max,
+        ];
+        row.extend(quantiles.map(|us| {
+            if self.operations > 0 {
+                latency(us)
+            } else {
+                "–".to_owned()
+            }
+        }));
         table.add_row(row);
         writeln!(f, "{table}")?;
         write!(
@@ -168,33 +218,63 @@ impl fmt::Display for Report {
             thousands(self.keys as f64)
         )?;
         if self.idle_watchers > 0 {
-            write!(f, " · {} idle watchers", thousands(self.idle_watchers as f64))?;
+            write!(
+                f,
+                " · {} idle watchers",
+                thousands(self.idle_watchers as f64)
+            )?;
         }
         if self.idle_live_queries > 0 {
-            write!(f, " · {} idle live queries", thousands(self.idle_live_queries as f64))?;
+            write!(
+                f,
+                " · {} idle live queries",
+                thousands(self.idle_live_queries as f64)
+            )?;
         }
         if let Some(processors) = self.generator_processors {
             write!(f, " · the load generator used {processors:.2} processors")?;
         }
         writeln!(f)?;
         if let Some(server) = self.server_cpu_us {
-            write!(f, "The servers used {server:.1} us of processor time for an operation")?;
+            write!(
+                f,
+                "The servers used {server:.1} us of processor time for an operation"
+            )?;
             if let Some(script) = self.script_cpu_us {
-                write!(f, ", of which Lua took {script:.1} us ({:.0} %)", 100.0 * script / server)?;
+                write!(
+                    f,
+                    ", of which Lua took {script:.1} us ({:.0} %)",
+                    100.0 * script / server
+                )?;
             }
             writeln!(f)?;
         }
         for (kind, tally) in &self.errors {
-            writeln!(f, "{} × {kind}: {}", thousands(tally.count as f64), tally.example)?;
+            writeln!(
+                f,
+                "{} × {kind}: {}",
+                thousands(tally.count as f64),
+                tally.example
+            )?;
         }
-        if let Some(Baseline { throughput_per_second, ratio, errors }) = &self.baseline {
+        if let Some(Baseline {
+            throughput_per_second,
+            ratio,
+            errors,
+        }) = &self.baseline
+        {
             writeln!(
                 f,
                 "That is {ratio:.2} times the {} calls a second within one shard",
                 thousands(*throughput_per_second)
             )?;
             for (kind, tally) in errors {
-                writeln!(f, "{} × {kind} among these calls: {}", thousands(tally.count as f64), tally.example)?;
+                writeln!(
+                    f,
+                    "{} × {kind} among these calls: {}",
+                    thousands(tally.count as f64),
+                    tally.example
+                )?;
             }
         }
         Ok(())

@@ -46,12 +46,18 @@ const SETTLE_BOUND: Duration = Duration::from_secs(60);
 
 /// Runs the measurements that the arguments ask for. Ends early with an error if the program is interrupted. Dropping the returned folder
 /// removes it, which may take a minute or more, so show the report first.
-pub(crate) async fn measure(args: &SqlArgs, endpoints: &[String]) -> anyhow::Result<(SqlReport, Option<TempDir>)> {
+pub(crate) async fn measure(
+    args: &SqlArgs,
+    endpoints: &[String],
+) -> anyhow::Result<(SqlReport, Option<TempDir>)> {
     check(args)?;
     let scratch = match &args.scratch_dir {
         Some(parent) => {
-            std::fs::create_dir_all(parent).with_context(|| format!("creating {}", parent.display()))?;
-            let folder = tempfile::Builder::new().prefix("cirrus-bench-sql-").tempdir_in(parent);
+            std::fs::create_dir_all(parent)
+                .with_context(|| format!("creating {}", parent.display()))?;
+            let folder = tempfile::Builder::new()
+                .prefix("cirrus-bench-sql-")
+                .tempdir_in(parent);
             Some(folder.with_context(|| format!("creating a folder in {}", parent.display()))?)
         }
         None => None,
@@ -70,12 +76,19 @@ fn check(args: &SqlArgs) -> anyhow::Result<()> {
     anyhow::ensure!(args.seconds > 0.0, "--seconds must be above 0");
     for active in &args.active {
         let databases = args.databases;
-        anyhow::ensure!(*active <= databases, "--active {active} is above --databases {databases}");
+        anyhow::ensure!(
+            *active <= databases,
+            "--active {active} is above --databases {databases}"
+        );
     }
     Ok(())
 }
 
-async fn measure_all(args: &SqlArgs, endpoints: &[String], scratch: Option<&Path>) -> anyhow::Result<SqlReport> {
+async fn measure_all(
+    args: &SqlArgs,
+    endpoints: &[String],
+    scratch: Option<&Path>,
+) -> anyhow::Result<SqlReport> {
     let mut own = match scratch.filter(|_| args.dev) {
         Some(scratch) => Some(OwnCluster::start(&scratch.join("cluster")).await?),
         None => None,
@@ -114,7 +127,8 @@ async fn measure_all(args: &SqlArgs, endpoints: &[String], scratch: Option<&Path
         idle.uncompressed_bytes = Some(disk::stored_bytes_each(databases.client()).await?);
         if let Some(scratch) = scratch.filter(|_| own.is_some()) {
             let (log, snapshots) = disk::of_nodes(&scratch.join("cluster"))?;
-            (idle.log_bytes, idle.snapshot_bytes) = (Some(log / nodes as u64), Some(snapshots / nodes as u64));
+            (idle.log_bytes, idle.snapshot_bytes) =
+                (Some(log / nodes as u64), Some(snapshots / nodes as u64));
         }
     }
     measure_reads(args, &databases, &mut cirrus).await?;
@@ -126,7 +140,9 @@ async fn measure_all(args: &SqlArgs, endpoints: &[String], scratch: Option<&Path
     }
 
     if let (Some(Peer::Sqlite), Some(scratch)) = (args.compare, scratch) {
-        report.systems.extend(measure_plain(args, &scratch.join("sqlite"), shards).await?);
+        report
+            .systems
+            .extend(measure_plain(args, &scratch.join("sqlite"), shards).await?);
     }
     Ok(report)
 }
@@ -142,7 +158,14 @@ async fn connect(args: &SqlArgs, endpoints: &[String]) -> anyhow::Result<CirrusD
 
 /// Returns the number of replicas of each data shard.
 fn replicas(status: &cirrus_proto::v1::StatusResponse) -> usize {
-    status.shards.iter().skip(1).map(|shard| shard.voters.len() + shard.learners.len()).max().unwrap_or(1).max(1)
+    status
+        .shards
+        .iter()
+        .skip(1)
+        .map(|shard| shard.voters.len() + shard.learners.len())
+        .max()
+        .unwrap_or(1)
+        .max(1)
 }
 
 /// Returns the average disk space that a database takes on each replica.
@@ -167,7 +190,11 @@ fn idle_size(
     })
 }
 
-async fn measure_reads<D: Databases>(args: &SqlArgs, databases: &D, report: &mut SystemReport) -> anyhow::Result<()> {
+async fn measure_reads<D: Databases>(
+    args: &SqlArgs,
+    databases: &D,
+    report: &mut SystemReport,
+) -> anyhow::Result<()> {
     let length = Duration::from_secs_f64(args.seconds);
     let title = format!("{} · first read of each database", report.system);
     let cold = read_each_once(databases, &title, args.databases, args.rows, length).await?;
@@ -187,7 +214,11 @@ async fn measure_open_reads<D: Databases>(
     Ok(())
 }
 
-async fn measure_writes<D: Databases>(args: &SqlArgs, databases: &D, report: &mut SystemReport) -> anyhow::Result<()> {
+async fn measure_writes<D: Databases>(
+    args: &SqlArgs,
+    databases: &D,
+    report: &mut SystemReport,
+) -> anyhow::Result<()> {
     for &active in &args.active {
         let plan = WritePlan {
             active,
@@ -197,16 +228,28 @@ async fn measure_writes<D: Databases>(args: &SqlArgs, databases: &D, report: &mu
             length: Duration::from_secs_f64(args.seconds),
         };
         let title = format!("{} · writes in {active} databases", report.system);
-        report.writes.push(Writing::new(active, &write(databases, &title, plan).await?));
+        report
+            .writes
+            .push(Writing::new(active, &write(databases, &title, plan).await?));
     }
     Ok(())
 }
 
 /// Measures plain SQLite with files below `root`, once with each kind of journal.
-async fn measure_plain(args: &SqlArgs, root: &Path, shards: usize) -> anyhow::Result<[SystemReport; 2]> {
+async fn measure_plain(
+    args: &SqlArgs,
+    root: &Path,
+    shards: usize,
+) -> anyhow::Result<[SystemReport; 2]> {
     let connections_max = SqlLimits::DEFAULT.open_databases * shards;
-    let files = |connections_max, journal| PlainFiles::new(root, args.databases, args.rows, connections_max, journal);
-    let synced = async || tokio::task::spawn_blocking(plain::sync).await.context("syncing the disk");
+    let files = |connections_max, journal| {
+        PlainFiles::new(root, args.databases, args.rows, connections_max, journal)
+    };
+    let synced = async || {
+        tokio::task::spawn_blocking(plain::sync)
+            .await
+            .context("syncing the disk")
+    };
 
     let mut delete = SystemReport::new("sqlite");
     let unkept = files(0, Journal::Delete)?;
@@ -223,7 +266,9 @@ async fn measure_plain(args: &SqlArgs, root: &Path, shards: usize) -> anyhow::Re
     });
     let length = Duration::from_secs_f64(args.seconds);
     let title = "sqlite · first read of each database";
-    delete.read_cold = Some(Reads::new(&read_each_once(&unkept, title, args.databases, args.rows, length).await?));
+    delete.read_cold = Some(Reads::new(
+        &read_each_once(&unkept, title, args.databases, args.rows, length).await?,
+    ));
     let kept = files(connections_max, Journal::Delete)?;
     delete.connections_max = Some(kept.connections_max());
     measure_open_reads(args, &kept, &mut delete).await?;
@@ -231,7 +276,13 @@ async fn measure_plain(args: &SqlArgs, root: &Path, shards: usize) -> anyhow::Re
     drop(kept);
 
     let mut wal = SystemReport::new("sqlite wal");
-    let _: Filled = fill(&files(0, Journal::Wal)?, "sqlite · write-ahead logs", args.databases, args.clients).await?;
+    let _: Filled = fill(
+        &files(0, Journal::Wal)?,
+        "sqlite · write-ahead logs",
+        args.databases,
+        args.clients,
+    )
+    .await?;
     synced().await?;
     let kept = files(connections_max, Journal::Wal)?;
     wal.connections_max = Some(kept.connections_max());
@@ -255,28 +306,47 @@ mod tests {
             #[command(flatten)]
             bench: BenchArgs,
         }
-        let program =
-            <Program as clap::Parser>::try_parse_from(["bench", "sql"].into_iter().chain(line.split_whitespace()))?;
-        let BenchCommand::Sql(args) = program.bench.command else { panic!("another command") };
+        let program = <Program as clap::Parser>::try_parse_from(
+            ["bench", "sql"].into_iter().chain(line.split_whitespace()),
+        )?;
+        let BenchCommand::Sql(args) = program.bench.command else {
+            panic!("another command")
+        };
         Ok(args)
     }
 
     #[test]
     fn arguments_have_the_defaults_that_the_documentation_tells() {
         let args = parse("").unwrap();
-        assert_eq!((args.databases, args.clients, &args.active[..]), (100_000, 64, &[100, 10_000, 100_000][..]));
+        assert_eq!(
+            (args.databases, args.clients, &args.active[..]),
+            (100_000, 64, &[100, 10_000, 100_000][..])
+        );
         assert!(!args.dev && args.compare.is_none());
         check(&args).unwrap();
-        let args = parse("--databases 500 --active 10,500 --compare sqlite --dev --scratch-dir /x").unwrap();
-        assert_eq!((args.active, args.compare), (vec![10, 500], Some(Peer::Sqlite)));
+        let args = parse("--databases 500 --active 10,500 --compare sqlite --dev --scratch-dir /x")
+            .unwrap();
+        assert_eq!(
+            (args.active, args.compare),
+            (vec![10, 500], Some(Peer::Sqlite))
+        );
     }
 
     #[test]
     fn what_cannot_be_measured_is_refused() {
-        for line in ["--dev", "--compare sqlite", "--databases 0", "--active 0", "--active 1,x", "--rows 0"] {
+        for line in [
+            "--dev",
+            "--compare sqlite",
+            "--databases 0",
+            "--active 0",
+            "--active 1,x",
+            "--rows 0",
+        ] {
             assert!(parse(line).is_err(), "{line}");
         }
-        let problem = check(&parse("--databases 500 --active 100,501").unwrap()).unwrap_err().to_string();
+        let problem = check(&parse("--databases 500 --active 100,501").unwrap())
+            .unwrap_err()
+            .to_string();
         assert_eq!(problem, "--active 501 is above --databases 500");
         assert!(check(&parse("--databases 5 --active 5 --seconds 0").unwrap()).is_err());
     }
@@ -285,12 +355,31 @@ mod tests {
     fn a_size_is_told_for_each_replica_and_only_of_databases_that_this_run_made() {
         let args = parse("--databases 1000 --active 1").unwrap();
         let (before, after) = (
-            ClusterDisk { state_bytes: 5_000, memory_bytes: 0 },
-            ClusterDisk { state_bytes: 6_005_000, memory_bytes: 3_000 },
+            ClusterDisk {
+                state_bytes: 5_000,
+                memory_bytes: 0,
+            },
+            ClusterDisk {
+                state_bytes: 6_005_000,
+                memory_bytes: 3_000,
+            },
         );
         let took = Duration::from_secs(1);
-        let idle = idle_size(&args, Filled { took, created: 1000 }, before, after, 3).unwrap();
-        assert_eq!((idle.disk_bytes, idle.unflushed_memory_bytes), (2000.0, 1.0));
+        let idle = idle_size(
+            &args,
+            Filled {
+                took,
+                created: 1000,
+            },
+            before,
+            after,
+            3,
+        )
+        .unwrap();
+        assert_eq!(
+            (idle.disk_bytes, idle.unflushed_memory_bytes),
+            (2000.0, 1.0)
+        );
         assert!(idle_size(&args, Filled { took, created: 999 }, before, after, 3).is_none());
     }
 }

@@ -23,7 +23,12 @@ pub enum System {
 }
 
 impl System {
-    const ALL: [System; 4] = [System::Cirrus, System::Etcd, System::Redis, System::Memcached];
+    const ALL: [System; 4] = [
+        System::Cirrus,
+        System::Etcd,
+        System::Redis,
+        System::Memcached,
+    ];
 
     /// Returns the scheme in a target's URL.
     pub fn name(self) -> &'static str {
@@ -51,14 +56,33 @@ impl System {
 
     pub(crate) fn require_support(self, operation: Operation, mode: Mode) -> anyhow::Result<()> {
         if mode == Mode::Pipeline {
-            anyhow::ensure!(self == System::Cirrus, "--mode pipeline: only Cirrus has it, not {self}");
-            anyhow::ensure!(!operation.runs_scripts(), "--mode pipeline: a pipeline carries no procedure calls");
-            let needs_turns =
-                matches!(operation, Operation::Watch | Operation::YcsbD | Operation::YcsbE | Operation::YcsbF);
-            anyhow::ensure!(!needs_turns, "--mode pipeline: --op {} needs one request at a time", operation.name());
+            anyhow::ensure!(
+                self == System::Cirrus,
+                "--mode pipeline: only Cirrus has it, not {self}"
+            );
+            anyhow::ensure!(
+                !operation.runs_scripts(),
+                "--mode pipeline: a pipeline carries no procedure calls"
+            );
+            let needs_turns = matches!(
+                operation,
+                Operation::Watch | Operation::YcsbD | Operation::YcsbE | Operation::YcsbF
+            );
+            anyhow::ensure!(
+                !needs_turns,
+                "--mode pipeline: --op {} needs one request at a time",
+                operation.name()
+            );
         }
-        if matches!(operation, Operation::Transfer | Operation::Queue | Operation::Watch | Operation::YcsbE) {
-            anyhow::ensure!(self == System::Cirrus, "--op {}: only for Cirrus, not {self}", operation.name());
+        if matches!(
+            operation,
+            Operation::Transfer | Operation::Queue | Operation::Watch | Operation::YcsbE
+        ) {
+            anyhow::ensure!(
+                self == System::Cirrus,
+                "--op {}: only for Cirrus, not {self}",
+                operation.name()
+            );
         }
         if operation == Operation::Call {
             anyhow::ensure!(
@@ -88,13 +112,16 @@ pub struct Target {
 impl Target {
     /// Returns the target for Cirrus at these `host:port` endpoints. They may begin with `http://`.
     pub(crate) fn cirrus(endpoints: &[String]) -> anyhow::Result<Target> {
-        let bare = endpoints.iter().map(|endpoint| endpoint.strip_prefix("http://").unwrap_or(endpoint));
+        let bare = endpoints
+            .iter()
+            .map(|endpoint| endpoint.strip_prefix("http://").unwrap_or(endpoint));
         Target::new(System::Cirrus, bare).map_err(|problem| anyhow::anyhow!("endpoints: {problem}"))
     }
 
     fn new<'a>(system: System, endpoints: impl Iterator<Item = &'a str>) -> Result<Target, String> {
-        let endpoints =
-            endpoints.map(|endpoint| with_port(endpoint, system.default_port())).collect::<Result<Vec<_>, _>>()?;
+        let endpoints = endpoints
+            .map(|endpoint| with_port(endpoint, system.default_port()))
+            .collect::<Result<Vec<_>, _>>()?;
         match (system, endpoints.len()) {
             (_, 0) => Err("no endpoint given".to_owned()),
             // Only one endpoint is allowed, since several servers would not hold the same keys.
@@ -111,8 +138,13 @@ impl FromStr for Target {
         let Some((scheme, rest)) = text.split_once("://") else {
             return Err("expected SYSTEM://host:port,…".to_owned());
         };
-        let Some(system) = System::ALL.into_iter().find(|system| system.name() == scheme) else {
-            return Err(format!("unknown system {scheme:?}: expected cirrus, etcd, redis or memcached"));
+        let Some(system) = System::ALL
+            .into_iter()
+            .find(|system| system.name() == scheme)
+        else {
+            return Err(format!(
+                "unknown system {scheme:?}: expected cirrus, etcd, redis or memcached"
+            ));
         };
         Target::new(system, rest.strip_suffix('/').unwrap_or(rest).split(','))
     }
@@ -132,11 +164,19 @@ fn with_port(endpoint: &str, default_port: u16) -> Result<String, String> {
         None => (endpoint, default_port),
         Some(colon) => {
             let (host, port) = endpoint.split_at(after_host + colon);
-            (host, port[1..].parse().map_err(|_| format!("{endpoint:?}: {:?} is not a port", &port[1..]))?)
+            (
+                host,
+                port[1..]
+                    .parse()
+                    .map_err(|_| format!("{endpoint:?}: {:?} is not a port", &port[1..]))?,
+            )
         }
     };
     let is_bracketed = host.starts_with('[') && host.ends_with(']');
-    if host.is_empty() || host.contains(['/', ' ', '@']) || (host.contains([':', '[', ']']) && !is_bracketed) {
+    if host.is_empty()
+        || host.contains(['/', ' ', '@'])
+        || (host.contains([':', '[', ']']) && !is_bracketed)
+    {
         return Err(format!("{endpoint:?} is not host:port"));
     }
     Ok(format!("{host}:{port}"))
@@ -150,7 +190,11 @@ mod tests {
     #[test]
     fn a_target_names_a_system_and_its_endpoints() {
         let cases: &[(&str, System, &[&str])] = &[
-            ("etcd://10.0.0.1:2379,10.0.0.2:2380", System::Etcd, &["10.0.0.1:2379", "10.0.0.2:2380"]),
+            (
+                "etcd://10.0.0.1:2379,10.0.0.2:2380",
+                System::Etcd,
+                &["10.0.0.1:2379", "10.0.0.2:2380"],
+            ),
             ("cirrus://a,b:1", System::Cirrus, &["a:7100", "b:1"]),
             ("redis://localhost/", System::Redis, &["localhost:6379"]),
             ("memcached://[::1]:99", System::Memcached, &["[::1]:99"]),
@@ -158,7 +202,11 @@ mod tests {
         ];
         for (text, system, endpoints) in cases {
             let target: Target = text.parse().unwrap();
-            assert_eq!((target.system, &target.endpoints[..]), (*system, &endpoints.map_strings()[..]), "{text}");
+            assert_eq!(
+                (target.system, &target.endpoints[..]),
+                (*system, &endpoints.map_strings()[..]),
+                "{text}"
+            );
         }
     }
 
@@ -195,15 +243,40 @@ mod tests {
     fn a_target_reads_back_as_written() {
         let text = "etcd://10.0.0.1:2379,10.0.0.2:2380";
         assert_eq!(text.parse::<Target>().unwrap().to_string(), text);
-        assert_eq!(Target::cirrus(&["http://a:1".to_owned()]).unwrap().to_string(), "cirrus://a:1");
+        assert_eq!(
+            Target::cirrus(&["http://a:1".to_owned()])
+                .unwrap()
+                .to_string(),
+            "cirrus://a:1"
+        );
     }
 
     #[test]
     fn what_a_system_lacks_is_refused_before_any_load() {
-        assert!(System::Etcd.require_support(Operation::Put, Mode::Pipeline).is_err());
-        assert!(System::Cirrus.require_support(Operation::Call, Mode::Pipeline).is_err());
-        assert!(System::Memcached.require_support(Operation::Call, Mode::Unary).is_err());
-        assert!(System::Cirrus.require_support(Operation::Call, Mode::Unary).is_ok());
-        assert!(System::Cirrus.require_support(Operation::Mixed, Mode::Pipeline).is_ok());
+        assert!(
+            System::Etcd
+                .require_support(Operation::Put, Mode::Pipeline)
+                .is_err()
+        );
+        assert!(
+            System::Cirrus
+                .require_support(Operation::Call, Mode::Pipeline)
+                .is_err()
+        );
+        assert!(
+            System::Memcached
+                .require_support(Operation::Call, Mode::Unary)
+                .is_err()
+        );
+        assert!(
+            System::Cirrus
+                .require_support(Operation::Call, Mode::Unary)
+                .is_ok()
+        );
+        assert!(
+            System::Cirrus
+                .require_support(Operation::Mixed, Mode::Pipeline)
+                .is_ok()
+        );
     }
 }

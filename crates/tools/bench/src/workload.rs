@@ -7,7 +7,9 @@ use rand_distr::Zipf;
 use serde::{Deserialize, Serialize};
 
 /// The operation that every client repeats.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum Operation {
     /// Stores a value.
@@ -65,7 +67,10 @@ impl Operation {
 
     /// Whether the operation calls a procedure.
     pub(crate) fn runs_scripts(self) -> bool {
-        matches!(self, Operation::Call | Operation::Transfer | Operation::Queue)
+        matches!(
+            self,
+            Operation::Call | Operation::Transfer | Operation::Queue
+        )
     }
 }
 
@@ -128,7 +133,10 @@ impl KeySpace {
             Operation::Transfer => "bench/account/",
             _ => "bench/value/",
         };
-        KeySpace { prefix, count: count.clamp(1, 10u64.pow(DIGITS as u32)) }
+        KeySpace {
+            prefix,
+            count: count.clamp(1, 10u64.pow(DIGITS as u32)),
+        }
     }
 
     pub(crate) fn count(&self) -> u64 {
@@ -169,7 +177,10 @@ impl ValuePool {
     pub(crate) fn new(value_bytes: usize) -> ValuePool {
         let mut block = vec![0; value_bytes + VALUE_OFFSETS];
         StdRng::seed_from_u64(0).fill_bytes(&mut block);
-        ValuePool { block: block.into(), value_bytes }
+        ValuePool {
+            block: block.into(),
+            value_bytes,
+        }
     }
 
     pub(crate) fn value_bytes(&self) -> usize {
@@ -209,18 +220,30 @@ impl RequestSource {
     ) -> Self {
         let (client, clients) = (client as u64, clients as u64);
         let random = StdRng::seed_from_u64(client + 1);
-        let ranks =
-            Zipf::new(keys.count as f64, ZIPF_EXPONENT).expect("a key space has a key, and the exponent is positive");
-        RequestSource { operation, get_percent, keys, values, random, ranks, client, clients, inserted: 0 }
+        let ranks = Zipf::new(keys.count as f64, ZIPF_EXPONENT)
+            .expect("a key space has a key, and the exponent is positive");
+        RequestSource {
+            operation,
+            get_percent,
+            keys,
+            values,
+            random,
+            ranks,
+            client,
+            clients,
+            inserted: 0,
+        }
     }
 
     /// Returns the next request. Its key is drawn uniformly from the key space, unless the operation is one of YCSB's.
     pub(crate) fn next_request(&mut self) -> Request {
         let (operation, percent) = (self.operation, self.random.random_range(0..100));
         let (index, reads) = match operation {
-            Operation::Put | Operation::Call | Operation::Transfer | Operation::Queue | Operation::Watch => {
-                (self.any(), false)
-            }
+            Operation::Put
+            | Operation::Call
+            | Operation::Transfer
+            | Operation::Queue
+            | Operation::Watch => (self.any(), false),
             Operation::Get => (self.any(), true),
             Operation::Mixed => (self.any(), percent < self.get_percent),
             Operation::YcsbA | Operation::YcsbF => (self.popular(), percent < 50),
@@ -234,13 +257,21 @@ impl RequestSource {
         match operation {
             Operation::Call => Request::Call { key },
             Operation::Transfer => {
-                let other = (index + self.random.random_range(1..self.keys.count)) % self.keys.count;
-                Request::Transfer { from: key, to: self.keys.key(other) }
+                let other =
+                    (index + self.random.random_range(1..self.keys.count)) % self.keys.count;
+                Request::Transfer {
+                    from: key,
+                    to: self.keys.key(other),
+                }
             }
             Operation::Queue => Request::Cycle { value },
-            Operation::YcsbE if reads => {
-                Request::Scan { key, pairs: self.random.random_range(1..=SCAN_PAIRS_MAX).min(self.keys.count - index) }
-            }
+            Operation::YcsbE if reads => Request::Scan {
+                key,
+                pairs: self
+                    .random
+                    .random_range(1..=SCAN_PAIRS_MAX)
+                    .min(self.keys.count - index),
+            },
             _ if reads => Request::Get { key },
             Operation::YcsbF => Request::Modify { key, value },
             _ => Request::Put { key, value },
@@ -281,7 +312,10 @@ impl RequestSource {
 
     /// Returns the `nth` key to store before any is read, and a value for it. The keys come in no order, as an application's would.
     pub(crate) fn put_of(&mut self, nth: u64) -> (Bytes, Bytes) {
-        (self.keys.key(self.keys.shuffled(nth)), self.values.value(&mut self.random))
+        (
+            self.keys.key(self.keys.shuffled(nth)),
+            self.values.value(&mut self.random),
+        )
     }
 }
 
@@ -292,7 +326,13 @@ mod tests {
     use super::*;
 
     fn source(operation: Operation, keys: u64, client: usize) -> RequestSource {
-        RequestSource::new(operation, 50, KeySpace::new(operation, keys), ValuePool::new(256), (client, 10))
+        RequestSource::new(
+            operation,
+            50,
+            KeySpace::new(operation, keys),
+            ValuePool::new(256),
+            (client, 10),
+        )
     }
 
     #[test]
@@ -300,7 +340,10 @@ mod tests {
         let keys = KeySpace::new(Operation::Put, 10_000);
         let all: HashSet<Bytes> = (0..keys.count()).map(|index| keys.key(index)).collect();
         assert_eq!(all.len(), 10_000);
-        assert!(all.iter().all(|key| key.len() == "bench/value/".len() + DIGITS));
+        assert!(
+            all.iter()
+                .all(|key| key.len() == "bench/value/".len() + DIGITS)
+        );
         assert_eq!(keys.key(9_876_543_210), "bench/value/009876543210");
     }
 
@@ -309,16 +352,24 @@ mod tests {
         let mut source = source(Operation::Get, 10, 0);
         let mut counts = std::collections::BTreeMap::new();
         for _ in 0..10_000 {
-            *counts.entry(format!("{:?}", source.next_request())).or_insert(0) += 1;
+            *counts
+                .entry(format!("{:?}", source.next_request()))
+                .or_insert(0) += 1;
         }
         assert_eq!(counts.len(), 10);
-        assert!(counts.values().all(|count| (800..1200).contains(count)), "{counts:?}");
+        assert!(
+            counts.values().all(|count| (800..1200).contains(count)),
+            "{counts:?}"
+        );
     }
 
     #[test]
     fn a_client_asks_the_same_of_every_target_and_not_what_its_neighbour_asks() {
-        let (mut first, mut again, mut neighbour) =
-            (source(Operation::Mixed, 1000, 7), source(Operation::Mixed, 1000, 7), source(Operation::Mixed, 1000, 8));
+        let (mut first, mut again, mut neighbour) = (
+            source(Operation::Mixed, 1000, 7),
+            source(Operation::Mixed, 1000, 7),
+            source(Operation::Mixed, 1000, 8),
+        );
         let (mut same, mut different) = (0, 0);
         for _ in 0..100 {
             let request = first.next_request();
@@ -333,11 +384,18 @@ mod tests {
     fn values_have_the_size_asked_for_and_do_not_compress() {
         for value_bytes in [0, 1, 256, 100_000] {
             let mut random = StdRng::seed_from_u64(1);
-            assert_eq!(ValuePool::new(value_bytes).value(&mut random).len(), value_bytes);
+            assert_eq!(
+                ValuePool::new(value_bytes).value(&mut random).len(),
+                value_bytes
+            );
         }
         let value = ValuePool::new(100_000).value(&mut StdRng::seed_from_u64(1));
         let distinct: HashSet<&[u8]> = value.chunks(4).collect();
-        assert!(distinct.len() > 24_000, "four-byte words hardly ever repeat: {}", distinct.len());
+        assert!(
+            distinct.len() > 24_000,
+            "four-byte words hardly ever repeat: {}",
+            distinct.len()
+        );
     }
 
     #[test]
@@ -352,7 +410,8 @@ mod tests {
             let mut source = source(operation, 1000, 3);
             let mut stored: HashSet<Bytes> = (0..1000).map(|nth| source.put_of(nth).0).collect();
             assert_eq!(stored.len(), 1000);
-            let (mut writes, mut reads) = (0_usize, std::collections::BTreeMap::<Bytes, usize>::new());
+            let (mut writes, mut reads) =
+                (0_usize, std::collections::BTreeMap::<Bytes, usize>::new());
             for _ in 0..10_000 {
                 match source.next_request() {
                     Request::Get { key } | Request::Scan { key, .. } => {
@@ -361,12 +420,18 @@ mod tests {
                     }
                     Request::Put { key, .. } | Request::Modify { key, .. } => {
                         writes += 1;
-                        assert_eq!(stored.insert(key), matches!(operation, Operation::YcsbD | Operation::YcsbE));
+                        assert_eq!(
+                            stored.insert(key),
+                            matches!(operation, Operation::YcsbD | Operation::YcsbE)
+                        );
                     }
                     other => panic!("{other:?}"),
                 }
             }
-            assert!(writes.abs_diff(100 * writes_percent) < 150, "{operation:?}: {writes}");
+            assert!(
+                writes.abs_diff(100 * writes_percent) < 150,
+                "{operation:?}: {writes}"
+            );
             // Of 1,000 Zipfian keys, the first gets 13 % of the requests. In D, that is another key after each insert.
             let hottest_percent = 100 * reads.values().max().unwrap_or(&0) / (10_000 - writes);
             assert_eq!(
@@ -379,20 +444,34 @@ mod tests {
 
     #[test]
     fn transfers_between_two_users_go_both_ways() {
-        let (mut source, keys) = (source(Operation::Transfer, 2, 0), KeySpace::new(Operation::Transfer, 2));
+        let (mut source, keys) = (
+            source(Operation::Transfer, 2, 0),
+            KeySpace::new(Operation::Transfer, 2),
+        );
         let requests: Vec<Request> = (0..100).map(|_| source.next_request()).collect();
         let count = |from, to| {
-            let transfer = Request::Transfer { from: keys.key(from), to: keys.key(to) };
-            requests.iter().filter(|request| **request == transfer).count()
+            let transfer = Request::Transfer {
+                from: keys.key(from),
+                to: keys.key(to),
+            };
+            requests
+                .iter()
+                .filter(|request| **request == transfer)
+                .count()
         };
-        assert!(count(0, 1) + count(1, 0) == 100 && (30..70).contains(&count(0, 1)), "{requests:?}");
+        assert!(
+            count(0, 1) + count(1, 0) == 100 && (30..70).contains(&count(0, 1)),
+            "{requests:?}"
+        );
     }
 
     #[test]
     fn a_mix_holds_the_share_of_gets_that_was_asked_for() {
         let keys = KeySpace::new(Operation::Mixed, 100);
         let mut source = RequestSource::new(Operation::Mixed, 90, keys, ValuePool::new(8), (0, 1));
-        let gets = (0..10_000).filter(|_| matches!(source.next_request(), Request::Get { .. })).count();
+        let gets = (0..10_000)
+            .filter(|_| matches!(source.next_request(), Request::Get { .. }))
+            .count();
         assert!((8_800..9_200).contains(&gets), "{gets}");
     }
 }

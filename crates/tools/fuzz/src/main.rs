@@ -49,17 +49,26 @@ const TARGETS: [(&str, Target); 21] = [
 
 static TARGET: LazyLock<Target> = LazyLock::new(|| {
     let wanted = std::env::var("CIRRUS_FUZZ_TARGET").unwrap_or_default();
-    TARGETS.iter().find(|(name, _)| *name == wanted).map(|(_, target)| *target).unwrap_or_else(|| {
-        eprintln!("CIRRUS_FUZZ_TARGET must be one of: {}", TARGETS.map(|(name, _)| name).join(" "));
-        std::process::exit(2)
-    })
+    TARGETS
+        .iter()
+        .find(|(name, _)| *name == wanted)
+        .map(|(_, target)| *target)
+        .unwrap_or_else(|| {
+            eprintln!(
+                "CIRRUS_FUZZ_TARGET must be one of: {}",
+                TARGETS.map(|(name, _)| name).join(" ")
+            );
+            std::process::exit(2)
+        })
 });
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| TARGET(bytes));
 
 /// A command from a client or a node, with its validation, its routing and its rights.
 fn request(bytes: &[u8]) {
-    let Ok(command) = Command::decode(bytes) else { return };
+    let Ok(command) = Command::decode(bytes) else {
+        return;
+    };
     needs::of_command(&command, &mut |_, _| Ok(()));
     if cirrus_kv::validate(&command, &Limits::DEFAULT).is_ok() {
         cirrus_kv::slots_of_command(&command);
@@ -81,7 +90,9 @@ fn http(bytes: &[u8]) {
     RequestId::from_text(&text);
     ProcedureName::parse(&text);
     cirrus_proto::json::count_values(bytes);
-    if let Ok(Ok(value)) = serde_json::from_slice(bytes).map(|json| cirrus_proto::json::from_json(&json)) {
+    if let Ok(Ok(value)) =
+        serde_json::from_slice(bytes).map(|json| cirrus_proto::json::from_json(&json))
+    {
         cirrus_proto::json::to_json(&value);
     }
 }
@@ -92,7 +103,13 @@ fn sphivedb(bytes: &[u8]) {
 }
 
 fn library(bytes: &[u8]) {
-    cirrus_lua::inspect("library", bytes, &Limits::DEFAULT, &cirrus_lua_tyrant::EXTENSION, &|_, _| Ok(Vec::new()));
+    cirrus_lua::inspect(
+        "library",
+        bytes,
+        &Limits::DEFAULT,
+        &cirrus_lua_tyrant::EXTENSION,
+        &|_, _| Ok(Vec::new()),
+    );
 }
 
 fn credentials(bytes: &[u8]) {
@@ -100,7 +117,10 @@ fn credentials(bytes: &[u8]) {
         br#"{"keys":[{"kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}"#;
     let text = String::from_utf8_lossy(bytes);
     token::verify(
-        &StoredSecrets { token_key: "key".into(), ..Default::default() },
+        &StoredSecrets {
+            token_key: "key".into(),
+            ..Default::default()
+        },
         &format!("{}{text}", cirrus_proto::TOKEN_PREFIX),
     );
     cirrus_tls::invitation::decode(&text);
@@ -122,15 +142,26 @@ fn certificate(bytes: &[u8]) {
 
 /// A log entry's effects, which is also what a snapshot brings, and reading them back.
 fn state(bytes: &[u8]) {
-    let Ok(proposal) = Proposal::decode(bytes) else { return };
+    let Ok(proposal) = Proposal::decode(bytes) else {
+        return;
+    };
     let is_stored = |effect: &Effect| effect.table() != Table::Unspecified;
-    let (mut view, effects) = (MemoryView::new(), Vec::from_iter(proposal.effects.into_iter().filter(is_stored)));
+    let (mut view, effects) = (
+        MemoryView::new(),
+        Vec::from_iter(proposal.effects.into_iter().filter(is_stored)),
+    );
     view.apply(&effects);
     for effect in effects {
         ShardHead::stored_by(&effect);
         cirrus_sql::slot_of_key(&effect.key);
-        let delete = cirrus_proto::v1::DeleteRequest { key: effect.key, ..Default::default() };
-        evaluate(&Command::own(cirrus_proto::internal::v1::command::Kind::Delete(delete)), &view);
+        let delete = cirrus_proto::v1::DeleteRequest {
+            key: effect.key,
+            ..Default::default()
+        };
+        evaluate(
+            &Command::own(cirrus_proto::internal::v1::command::Kind::Delete(delete)),
+            &view,
+        );
     }
     cirrus_sql::decode_entry(bytes);
 }
@@ -146,7 +177,9 @@ fn keys(bytes: &[u8]) {
     RING.open(Table::Data, b"key", bytes);
     cirrus_encryption::plain_bytes(bytes);
     cirrus_encryption::unwrap(&[0; 32], b"", bytes);
-    if let Ok(Ok(ring)) = StoredKeyRing::decode(Bytes::copy_from_slice(bytes)).map(|ring| KeyRing::from_stored(&ring)) {
+    if let Ok(Ok(ring)) =
+        StoredKeyRing::decode(Bytes::copy_from_slice(bytes)).map(|ring| KeyRing::from_stored(&ring))
+    {
         ring.seal(b"user", Table::Data, b"key", bytes);
     }
 }

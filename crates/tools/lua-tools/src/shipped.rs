@@ -23,7 +23,8 @@ mod tests {
 
     #[test]
     fn they_are_libraries_without_warnings() {
-        let sources = BTreeMap::from(NAMES.map(|name| (name.to_owned(), Bytes::from(source(name).unwrap()))));
+        let sources =
+            BTreeMap::from(NAMES.map(|name| (name.to_owned(), Bytes::from(source(name).unwrap()))));
         for (name, source) in &sources {
             assert_eq!(lint(source), [], "{name}");
         }
@@ -32,7 +33,13 @@ mod tests {
         let test = b"function test() call('lightcloud.get', 'k') end";
         let mut settings = TestSettings::default();
         settings.limits.call_cpu_ms = 30_000;
-        let (file, linker) = (TestFile { name: "test.lua", source: test }, Linker::new(&sources, &settings.limits));
+        let (file, linker) = (
+            TestFile {
+                name: "test.lua",
+                source: test,
+            },
+            Linker::new(&sources, &settings.limits),
+        );
         let ran = run_tests(file, &linker, &settings, &|_| true, &mut |report| {
             assert!(report.failure.is_none(), "{report:?}")
         });

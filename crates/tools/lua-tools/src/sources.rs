@@ -45,7 +45,12 @@ type Name = (String, Option<u64>);
 impl<'a> Linker<'a> {
     /// Creates a linker that searches these sources, and applies the limits of an upload.
     pub fn new(sources: &'a dyn LibrarySources, limits: &Limits) -> Self {
-        Linker { sources, limits: *limits, known: RefCell::default(), wanted: RefCell::default() }
+        Linker {
+            sources,
+            limits: *limits,
+            known: RefCell::default(),
+            wanted: RefCell::default(),
+        }
     }
 
     /// Returns the library with everything that it requires.
@@ -58,8 +63,18 @@ impl<'a> Linker<'a> {
             return known.clone();
         }
         if self.wanted.borrow().contains(&wanted) {
-            let circle: Vec<String> = self.wanted.borrow().iter().chain([&wanted]).map(written).collect();
-            return Err(library_invalid(name, format!("{name} requires itself: {}", circle.join(" → ")), None));
+            let circle: Vec<String> = self
+                .wanted
+                .borrow()
+                .iter()
+                .chain([&wanted])
+                .map(written)
+                .collect();
+            return Err(library_invalid(
+                name,
+                format!("{name} requires itself: {}", circle.join(" → ")),
+                None,
+            ));
         }
         self.wanted.borrow_mut().push(wanted.clone());
         let found = self.link(name, version);
@@ -73,18 +88,35 @@ impl<'a> Linker<'a> {
         let required = RefCell::new(Vec::<LibrarySource>::new());
         let inspected = inspect(name, &source, &self.limits, &EXTENSION, &|name, version| {
             let found = self.find(name, version)?;
-            let found: Vec<_> = found.required.iter().chain([&found.source]).cloned().collect();
+            let found: Vec<_> = found
+                .required
+                .iter()
+                .chain([&found.source])
+                .cloned()
+                .collect();
             let mut required = required.borrow_mut();
             for library in &found {
-                if !required.iter().any(|known| known.name == library.name && known.version == library.version) {
+                if !required
+                    .iter()
+                    .any(|known| known.name == library.name && known.version == library.version)
+                {
                     required.push(library.clone());
                 }
             }
             Ok(found)
         })?;
         let requires = inspected.requires.clone();
-        let source = LibrarySource { name: name.to_owned(), version: version.unwrap_or(0), source, requires };
-        Ok(Rc::new(Linked { source, required: required.into_inner(), inspected }))
+        let source = LibrarySource {
+            name: name.to_owned(),
+            version: version.unwrap_or(0),
+            source,
+            requires,
+        };
+        Ok(Rc::new(Linked {
+            source,
+            required: required.into_inner(),
+            inspected,
+        }))
     }
 }
 
@@ -99,7 +131,12 @@ fn written((name, version): &Name) -> String {
 impl LibrarySources for BTreeMap<String, Bytes> {
     fn source(&self, name: &str, version: Option<u64>) -> Result<Bytes, Failure> {
         let wanted = written(&(name.to_owned(), version));
-        let missing = || Failure::new(Reason::LibraryNotFound, format!("there is no library {wanted}"));
+        let missing = || {
+            Failure::new(
+                Reason::LibraryNotFound,
+                format!("there is no library {wanted}"),
+            )
+        };
         self.get(&wanted).cloned().ok_or_else(missing)
     }
 }
@@ -110,23 +147,39 @@ mod tests {
     use super::*;
 
     fn sources(libraries: &[(&str, &str)]) -> BTreeMap<String, Bytes> {
-        libraries.iter().map(|(name, source)| ((*name).to_owned(), Bytes::from((*source).to_owned()))).collect()
+        libraries
+            .iter()
+            .map(|(name, source)| ((*name).to_owned(), Bytes::from((*source).to_owned())))
+            .collect()
     }
 
     #[test]
     fn what_a_library_requires_stands_before_it_and_once() {
         let sources = sources(&[
-            ("a", "local b, c = require('b'), require('c') function run() end"),
-            ("b", "local c, d = require('c'), require('d@3') function run() end"),
+            (
+                "a",
+                "local b, c = require('b'), require('c') function run() end",
+            ),
+            (
+                "b",
+                "local c, d = require('c'), require('d@3') function run() end",
+            ),
             ("c", "function run() end"),
             ("d@3", "function run() end"),
         ]);
         let linker = Linker::new(&sources, &Limits::DEFAULT);
         let found = linker.find("a", None).unwrap();
-        let names: Vec<_> = found.required.iter().map(|library| (library.name.as_str(), library.version)).collect();
+        let names: Vec<_> = found
+            .required
+            .iter()
+            .map(|library| (library.name.as_str(), library.version))
+            .collect();
         assert_eq!(names, [("c", 0), ("d", 3), ("b", 0)]);
         assert_eq!(found.required[2].requires[1].written, "d@3");
-        assert_eq!((found.source.version, found.source.requires[0].version), (0, 0));
+        assert_eq!(
+            (found.source.version, found.source.requires[0].version),
+            (0, 0)
+        );
     }
 
     #[test]
@@ -139,13 +192,22 @@ mod tests {
         ]);
         let linker = Linker::new(&sources, &Limits::DEFAULT);
         for (name, message) in [
-            ("a", "a requires \"b\": b requires \"a\": a requires itself: a → b → a"),
+            (
+                "a",
+                "a requires \"b\": b requires \"a\": a requires itself: a → b → a",
+            ),
             ("c", "c requires \"nowhere\": there is no library nowhere"),
         ] {
             let failure = linker.find(name, None).unwrap_err();
-            assert_eq!((failure.reason, failure.message.as_str()), (Reason::LibraryInvalid, message));
+            assert_eq!(
+                (failure.reason, failure.message.as_str()),
+                (Reason::LibraryInvalid, message)
+            );
         }
-        assert_eq!(linker.find("nowhere", None).unwrap_err().reason, Reason::LibraryNotFound);
+        assert_eq!(
+            linker.find("nowhere", None).unwrap_err().reason,
+            Reason::LibraryNotFound
+        );
         let failure = linker.find("d", None).unwrap_err();
         assert_eq!(failure.metadata["line"], "1", "{failure}");
     }

@@ -37,8 +37,13 @@ mod tests {
                 && let Some((name, rest)) = line.trim_start().split_once(": ")
                 && !name.starts_with("--")
             {
-                let function = rest.split_once('(').filter(|(generics, _)| generics.len() < 4);
-                names.insert(format!("{table}.{name}"), function.map(|(_, rest)| parameters(rest)));
+                let function = rest
+                    .split_once('(')
+                    .filter(|(generics, _)| generics.len() < 4);
+                names.insert(
+                    format!("{table}.{name}"),
+                    function.map(|(_, rest)| parameters(rest)),
+                );
             }
         }
         names
@@ -70,11 +75,24 @@ mod tests {
             }
             list.last_mut().unwrap().push(char);
         }
-        let list: Vec<&str> =
-            list.iter().map(|one| one.trim_matches([' ', ','])).filter(|one| !one.is_empty()).collect();
+        let list: Vec<&str> = list
+            .iter()
+            .map(|one| one.trim_matches([' ', ',']))
+            .filter(|one| !one.is_empty())
+            .collect();
         let is_rest = |one: &&&str| one.starts_with("...");
-        let least = list.iter().filter(|one| !is_rest(one) && !one.ends_with('?')).count();
-        (least, if list.iter().any(|one| is_rest(&one)) { MANY } else { list.len() })
+        let least = list
+            .iter()
+            .filter(|one| !is_rest(one) && !one.ends_with('?'))
+            .count();
+        (
+            least,
+            if list.iter().any(|one| is_rest(&one)) {
+                MANY
+            } else {
+                list.len()
+            },
+        )
     }
 
     fn names(table: &Table, prefix: &str) -> BTreeSet<String> {
@@ -93,7 +111,10 @@ mod tests {
     #[test]
     fn the_definitions_are_those_of_the_sandbox() {
         let sandbox = names(
-            &VirtualMachine::new(Arc::default(), Platform::default(), &EXTENSION).unwrap().shared_globals().unwrap(),
+            &VirtualMachine::new(Arc::default(), Platform::default(), &EXTENSION)
+                .unwrap()
+                .shared_globals()
+                .unwrap(),
             "",
         );
         let luau = names(&Lua::new().globals(), "");
@@ -107,13 +128,25 @@ mod tests {
     #[test]
     fn functions_take_as_many_arguments_as_they_are_declared_with() {
         let declared = declared();
-        for (table, name, arguments) in signatures(&EXTENSION).filter(|(_, name, _)| *name != "print") {
+        for (table, name, arguments) in
+            signatures(&EXTENSION).filter(|(_, name, _)| *name != "print")
+        {
             let full_name = table.map_or(name.to_owned(), |table| format!("{table}.{name}"));
-            let parameters = declared[&full_name].as_deref().unwrap_or_else(|| panic!("{full_name} is no function"));
+            let parameters = declared[&full_name]
+                .as_deref()
+                .unwrap_or_else(|| panic!("{full_name} is no function"));
             let (least, most) = count(parameters);
             // The functions of `log` are declared with any number of arguments, but accept at most 64.
-            let most = if table == Some("log") { *arguments.end() } else { most };
-            assert_eq!((least, most), (*arguments.start(), *arguments.end()), "{full_name}({parameters})");
+            let most = if table == Some("log") {
+                *arguments.end()
+            } else {
+                most
+            };
+            assert_eq!(
+                (least, most),
+                (*arguments.start(), *arguments.end()),
+                "{full_name}({parameters})"
+            );
         }
     }
 
@@ -122,12 +155,22 @@ mod tests {
     fn the_definitions_are_in_luaus_syntax() {
         let mut source = String::new();
         for (number, line) in TYPES.lines().enumerate() {
-            let line = match line.strip_prefix("declare function ").and_then(|rest| rest.split_once('(')) {
+            let line = match line
+                .strip_prefix("declare function ")
+                .and_then(|rest| rest.split_once('('))
+            {
                 Some((_, rest)) => {
                     let end = parameters(rest).len();
-                    format!("type _{number} = ({}) -> {}", &rest[..end], rest[end + 1..].trim_start_matches(": "))
+                    format!(
+                        "type _{number} = ({}) -> {}",
+                        &rest[..end],
+                        rest[end + 1..].trim_start_matches(": ")
+                    )
                 }
-                None => match line.strip_prefix("declare ").and_then(|rest| rest.split_once(": ")) {
+                None => match line
+                    .strip_prefix("declare ")
+                    .and_then(|rest| rest.split_once(": "))
+                {
                     Some((_, rest)) => format!("type _{number} = {rest}"),
                     None => line.to_owned(),
                 },
@@ -136,6 +179,9 @@ mod tests {
             source.push('\n');
         }
         compile("types", source.as_bytes()).unwrap();
-        assert!(compile("types", source.replace("Pair }", "Pair").as_bytes()).is_err(), "mistakes are noticed");
+        assert!(
+            compile("types", source.replace("Pair }", "Pair").as_bytes()).is_err(),
+            "mistakes are noticed"
+        );
     }
 }

@@ -4,7 +4,8 @@ use std::fmt::Write as _;
 
 use cirrus_proto::v1::{ParameterType, ProcedureDeclaration, ProcedureParameter, Trigger};
 
-const HEAD: &str = "// Written by `cirrus proc types --typescript`. Use it as `new Cirrus<Procedures>(…)`.
+const HEAD: &str =
+    "// Written by `cirrus proc types --typescript`. Use it as `new Cirrus<Procedures>(…)`.
 import type { Key, Value } from \"cirrus-db\";
 
 export interface Procedures {
@@ -24,9 +25,17 @@ pub struct TypedLibrary<'l> {
 /// Returns a module with the interface `Procedures`. It leaves out the handlers of timers and messages, which no client may call.
 pub fn typescript_types<'l>(libraries: impl IntoIterator<Item = TypedLibrary<'l>>) -> String {
     let (mut module, undeclared) = (HEAD.to_owned(), ProcedureDeclaration::default());
-    for TypedLibrary { name, functions, declarations } in libraries {
+    for TypedLibrary {
+        name,
+        functions,
+        declarations,
+    } in libraries
+    {
         for function in functions {
-            let declared = declarations.iter().find(|declared| declared.name == *function).unwrap_or(&undeclared);
+            let declared = declarations
+                .iter()
+                .find(|declared| declared.name == *function)
+                .unwrap_or(&undeclared);
             if declared.trigger() == Trigger::Unspecified {
                 module += &entry(&format!("{name}.{function}"), declared);
             }
@@ -45,16 +54,30 @@ fn entry(procedure: &str, declared: &ProcedureDeclaration) -> String {
     }
     let keys = match &declared.keys[..] {
         [] => "[key: Key, ...moreKeys: Key[]]".to_owned(),
-        keys => format!("[{}]", keys.iter().map(|key| format!("{}: Key", label(key))).collect::<Vec<_>>().join(", ")),
+        keys => format!(
+            "[{}]",
+            keys.iter()
+                .map(|key| format!("{}: Key", label(key)))
+                .collect::<Vec<_>>()
+                .join(", ")
+        ),
     };
-    let (procedure, args, read_only) = (format!("{procedure:?}"), arguments(&declared.parameters), declared.read_only);
-    text + &format!("  {procedure}: {{ keys: {keys}; args: {args}; result: Value; readOnly: {read_only} }};\n")
+    let (procedure, args, read_only) = (
+        format!("{procedure:?}"),
+        arguments(&declared.parameters),
+        declared.read_only,
+    );
+    text + &format!(
+        "  {procedure}: {{ keys: {keys}; args: {args}; result: Value; readOnly: {read_only} }};\n"
+    )
 }
 
 fn arguments(parameters: &[ProcedureParameter]) -> String {
     let is_rest = |parameter: &ProcedureParameter| parameter.name == "...";
     // TypeScript allows no required element after an optional one.
-    let required = parameters.iter().rposition(|parameter| !parameter.optional && !is_rest(parameter));
+    let required = parameters
+        .iter()
+        .rposition(|parameter| !parameter.optional && !is_rest(parameter));
     let element = |(place, parameter): (usize, &ProcedureParameter)| {
         let kind = match parameter.r#type() {
             ParameterType::Unspecified | ParameterType::Any => "Value",
@@ -73,7 +96,15 @@ fn arguments(parameters: &[ProcedureParameter]) -> String {
     };
     match parameters {
         [] => "Value[]".to_owned(),
-        _ => format!("[{}]", parameters.iter().enumerate().map(element).collect::<Vec<_>>().join(", ")),
+        _ => format!(
+            "[{}]",
+            parameters
+                .iter()
+                .enumerate()
+                .map(element)
+                .collect::<Vec<_>>()
+                .join(", ")
+        ),
     }
 }
 
@@ -106,11 +137,17 @@ mod tests {
             ],
             ..ProcedureDeclaration::default()
         };
-        let ring =
-            ProcedureDeclaration { name: "ring".to_owned(), trigger: Trigger::Timer.into(), ..Default::default() };
+        let ring = ProcedureDeclaration {
+            name: "ring".to_owned(),
+            trigger: Trigger::Timer.into(),
+            ..Default::default()
+        };
         let functions = ["old", "pay", "ring"].map(str::to_owned);
-        let module =
-            typescript_types([TypedLibrary { name: "bank", functions: &functions, declarations: &[pay, ring] }]);
+        let module = typescript_types([TypedLibrary {
+            name: "bank",
+            functions: &functions,
+            declarations: &[pay, ring],
+        }]);
         let expected = "  \"bank.old\": { keys: [key: Key, ...moreKeys: Key[]]; args: Value[]; result: Value; readOnly: false };
   /** Pays * / a bill. */
   \"bank.pay\": { keys: [from: Key, to: Key]; args: [urgent: boolean | null, cents: number | bigint, tags?: Value[] | null, \

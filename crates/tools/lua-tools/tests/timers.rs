@@ -25,15 +25,28 @@ fn run(settings: &TestSettings, body: &str) -> TestReport {
     let libraries = [
         ("post", include_str!("../../../../tests/lua/post.lua")),
         ("later", LATER),
-        ("own", "timer = 2 function send(key) return timer end function use(key) return send(key) + 1 end"),
+        (
+            "own",
+            "timer = 2 function send(key) return timer end function use(key) return send(key) + 1 \
+             end",
+        ),
     ];
-    let sources = BTreeMap::from(libraries.map(|(name, source)| (name.to_owned(), Bytes::from(source))));
+    let sources =
+        BTreeMap::from(libraries.map(|(name, source)| (name.to_owned(), Bytes::from(source))));
     let mut settings = settings.clone();
     settings.limits.call_cpu_ms = 30_000;
     let (source, mut reports) = (format!("function test() {body}\nend"), Vec::new());
-    let (file, linker) =
-        (TestFile { name: "test.lua", source: source.as_bytes() }, Linker::new(&sources, &settings.limits));
-    run_tests(file, &linker, &settings, &|_| true, &mut |report| reports.push(report)).unwrap();
+    let (file, linker) = (
+        TestFile {
+            name: "test.lua",
+            source: source.as_bytes(),
+        },
+        Linker::new(&sources, &settings.limits),
+    );
+    run_tests(file, &linker, &settings, &|_| true, &mut |report| {
+        reports.push(report)
+    })
+    .unwrap();
     reports.remove(0)
 }
 
@@ -68,7 +81,10 @@ fn advance_delivers_messages_in_order_and_retries_them() {
          advance(1999) expect.equal(kv.get('{bob}.got.ada'), nil)
          advance(1) expect.equal({kv.get('{bob}.got.ada'), kv.get('{ada}.got.bob'), kv.get('{bob}.wrong')}, {'3', '3'})",
     );
-    assert!(report.output.len() == 2 && report.output[1].starts_with("post.receive: attempt 2 failed"), "{report:?}");
+    assert!(
+        report.output.len() == 2 && report.output[1].starts_with("post.receive: attempt 2 failed"),
+        "{report:?}"
+    );
 }
 
 #[test]
@@ -96,7 +112,16 @@ fn wrong_timers_and_messages_are_refused_at_once() {
 
 #[test]
 fn a_timer_that_is_always_due_ends_its_test() {
-    let settings = TestSettings { test_cpu_ms: 100, ..TestSettings::default() };
+    let settings = TestSettings {
+        test_cpu_ms: 100,
+        ..TestSettings::default()
+    };
     let report = run(&settings, "call('later.again', 'k') advance(0)");
-    assert!(report.failure.as_ref().is_some_and(|failure| failure.message.contains("CPU time")), "{report:?}");
+    assert!(
+        report
+            .failure
+            .as_ref()
+            .is_some_and(|failure| failure.message.contains("CPU time")),
+        "{report:?}"
+    );
 }

@@ -83,20 +83,42 @@ pub(crate) async fn check_all_serve(
     let ends = Instant::now() + bound;
     let first = *ids.first().context("no node should serve")?;
     let has_accounts = token.is_some();
-    let token = Token(token.map(|token| format!("Bearer {token}").parse()).transpose()?);
-    let channel = |id| anyhow::Ok(connector.channel(&Endpoint::from_shared(format!("http://{}", address(id)))?));
+    let token = Token(
+        token
+            .map(|token| format!("Bearer {token}").parse())
+            .transpose()?,
+    );
+    let channel = |id| {
+        anyhow::Ok(connector.channel(&Endpoint::from_shared(format!("http://{}", address(id)))?))
+    };
     let mut cluster = ClusterClient::with_interceptor(channel(first)?, token.clone());
-    let status = timeout(PATIENCE, cluster.status(StatusRequest::default())).await??.into_inner();
+    let status = timeout(PATIENCE, cluster.status(StatusRequest::default()))
+        .await??
+        .into_inner();
     let mut writes = Vec::new();
     for id in ids {
         let client = KeyValueClient::with_interceptor(channel(id)?, token.clone());
         for shard in status.shards.iter().filter(|shard| !shard.slots.is_empty()) {
             let key = keys_of_shard(&status, shard.shard_id, "served", 1).concat();
-            let put = PutRequest { key: key.into(), value: "value".into(), ..Default::default() };
+            let put = PutRequest {
+                key: key.into(),
+                value: "value".into(),
+                ..Default::default()
+            };
             for is_pipelined in [false, true] {
-                let what = format!("a write to shard {} through node {id} (pipeline: {is_pipelined})", shard.shard_id);
+                let what = format!(
+                    "a write to shard {} through node {id} (pipeline: {is_pipelined})",
+                    shard.shard_id
+                );
                 let answered_within = answer_bound(is_pipelined && has_accounts);
-                writes.push(write_until(ends, answered_within, client.clone(), put.clone(), is_pipelined, what));
+                writes.push(write_until(
+                    ends,
+                    answered_within,
+                    client.clone(),
+                    put.clone(),
+                    is_pipelined,
+                    what,
+                ));
             }
         }
     }
@@ -108,9 +130,14 @@ pub(crate) async fn check_all_serve(
 struct Token(Option<AsciiMetadataValue>);
 
 impl Interceptor for Token {
-    fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+    fn call(
+        &mut self,
+        mut request: tonic::Request<()>,
+    ) -> Result<tonic::Request<()>, tonic::Status> {
         if let Some(token) = self.0.clone() {
-            request.metadata_mut().insert(cirrus_proto::TOKEN_METADATA, token);
+            request
+                .metadata_mut()
+                .insert(cirrus_proto::TOKEN_METADATA, token);
         }
         Ok(request)
     }
@@ -120,7 +147,11 @@ impl Interceptor for Token {
 fn answer_bound(may_meet_backpressure: bool) -> Duration {
     let deadline = Duration::from_millis(ServerConfig::default().limits.deadline_default_ms);
     // A node does not read a pipeline while other requests use up its account's share, and a deadline begins when its request is read.
-    let unread_for = if may_meet_backpressure { deadline } else { Duration::ZERO };
+    let unread_for = if may_meet_backpressure {
+        deadline
+    } else {
+        Duration::ZERO
+    };
     unread_for + deadline + ANSWER_DELAY_MAX
 }
 
@@ -133,9 +164,16 @@ async fn write_until(
     what: String,
 ) -> Result<()> {
     loop {
-        let answer = timeout(answered_within, write(&mut client, put.clone(), is_pipelined)).await;
+        let answer = timeout(
+            answered_within,
+            write(&mut client, put.clone(), is_pipelined),
+        )
+        .await;
         let answer = answer.with_context(|| format!("{what} was not answered by its deadline"))?;
-        ensure!(Instant::now() <= ends, "{what} did not succeed in time; the last answer was {answer:?}");
+        ensure!(
+            Instant::now() <= ends,
+            "{what} did not succeed in time; the last answer was {answer:?}"
+        );
         if answer.is_ok() {
             return Ok(());
         }
@@ -151,8 +189,16 @@ async fn write(
     if !is_pipelined {
         return Ok(client.put(put).await.map(drop)?);
     }
-    let request = PipelineRequest { id: 1, request: Some(Request::Put(put)) };
-    let answer = client.pipeline(futures::stream::iter([request])).await?.into_inner().message().await?;
+    let request = PipelineRequest {
+        id: 1,
+        request: Some(Request::Put(put)),
+    };
+    let answer = client
+        .pipeline(futures::stream::iter([request]))
+        .await?
+        .into_inner()
+        .message()
+        .await?;
     match answer.and_then(|answer| answer.response) {
         Some(Response::Put(_)) => Ok(()),
         other => bail!("{other:?}"),

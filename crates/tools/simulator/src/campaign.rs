@@ -40,35 +40,77 @@ const RARE_PATHS: [(&str, &str); 37] = [
     ("late_copies", "late copies of Lock and Release"),
     ("sql_commits", "transactions that span requests"),
     ("sql_aborts", "such transactions that were aborted"),
-    ("contention_rounds", "rounds in which overtaking was counted"),
-    (crate::host::RESTARTS_COUNTER, "restarts after code had crashed"),
+    (
+        "contention_rounds",
+        "rounds in which overtaking was counted",
+    ),
+    (
+        crate::host::RESTARTS_COUNTER,
+        "restarts after code had crashed",
+    ),
     ("live_results", "results of live queries"),
     ("watched_changes", "changes that watchers saw"),
-    ("cirrus_watcher_log_reads_total", "reads of the log for watchers that were behind"),
+    (
+        "cirrus_watcher_log_reads_total",
+        "reads of the log for watchers that were behind",
+    ),
     ("cirrus_splits_total", "replicas that were split"),
-    ("cirrus_requests_rerouted_total", "requests that arrived after a split"),
-    ("cirrus_group_wakes_total", "sleeping groups that were woken"),
-    ("operator_restores", "restores that were compared with the model"),
+    (
+        "cirrus_requests_rerouted_total",
+        "requests that arrived after a split",
+    ),
+    (
+        "cirrus_group_wakes_total",
+        "sleeping groups that were woken",
+    ),
+    (
+        "operator_restores",
+        "restores that were compared with the model",
+    ),
     ("cirrus_archive_gaps_total", "gaps in the archive"),
     ("operator_erasures", "users who were erased"),
     ("operator_revocations", "rights that were revoked"),
     ("operator_recoveries", "recoveries from a minority"),
-    ("operator_recoveries_of_old_catalogs", "recoveries whose catalog was behind"),
+    (
+        "operator_recoveries_of_old_catalogs",
+        "recoveries whose catalog was behind",
+    ),
     ("operator_drains", "nodes that were drained"),
-    ("operator_deaths", "dead nodes that were replaced without a command"),
+    (
+        "operator_deaths",
+        "dead nodes that were replaced without a command",
+    ),
     ("cirrus_replicas_removed_total", "replicas that moved away"),
-    ("lasting_breakages", "broken links that lasted until all served"),
+    (
+        "lasting_breakages",
+        "broken links that lasted until all served",
+    ),
     ("cirrus_early_elections_total", "early elections"),
     ("cirrus_group_failures_total", "groups that failed"),
     ("cirrus_log_failures_total", "logs that failed"),
-    ("cirrus_replicas_lost_total", "replicas whose data was unusable"),
+    (
+        "cirrus_replicas_lost_total",
+        "replicas whose data was unusable",
+    ),
     ("cirrus_state_installs_total", "installed snapshots"),
-    ("cirrus_snapshots_skipped_total", "snapshots that came too late"),
-    ("cirrus_followers_left_behind_total", "followers that were left behind"),
+    (
+        "cirrus_snapshots_skipped_total",
+        "snapshots that came too late",
+    ),
+    (
+        "cirrus_followers_left_behind_total",
+        "followers that were left behind",
+    ),
     ("cirrus_log_disk_reads_total", "reads of the log from disk"),
-    ("cirrus_state_write_stalls_total", "waits for a full buffer of a state"),
+    (
+        "cirrus_state_write_stalls_total",
+        "waits for a full buffer of a state",
+    ),
     ("cirrus_expired_total", "values and sessions that expired"),
-    ("refused_late_repetitions", "repeated requests that came too late"),
+    (
+        "refused_late_repetitions",
+        "repeated requests that came too late",
+    ),
     ("refused_DISK_FULL", "requests without space on the disks"),
     ("refused_NO_LEADER", "writes that found no leader in time"),
 ];
@@ -151,7 +193,11 @@ pub(crate) fn print_result(seed: u64, outcome: &Outcome, observer: &Observer) ->
         operations: outcome.operations,
         simulated_seconds: crate::time::now().as_secs_f64(),
         trace: format!("{:016x}", observer.hash()),
-        faults: outcome.faults.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
+        faults: outcome
+            .faults
+            .iter()
+            .map(|(name, count)| ((*name).to_owned(), *count))
+            .collect(),
         planned_faults: outcome.planned,
         counters: observer.counters(),
     };
@@ -164,7 +210,11 @@ pub(crate) fn print_result(seed: u64, outcome: &Outcome, observer: &Observer) ->
         };
         output::line(&format!("\n{}\n{verdict}", result.summary()));
     }
-    Ok(if outcome.violation.is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if outcome.violation.is_some() {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    })
 }
 
 /// Returns the command that runs one seed. The addresses in its memory are the same each time, since the order of some maps depends on
@@ -188,20 +238,34 @@ fn child(arguments: &[String]) -> Command {
 /// Repeats a run, and prints its trace.
 pub(crate) fn repeat(arguments: &[String]) -> Result<ExitCode> {
     let status = child(arguments).env(TRACE, "1").status()?;
-    Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if status.success() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Repeats a run as `--seed` does. If its trace differs, adds this to the result as a violation.
 fn check_repetition(mut result: RunResult, kind: RunKind) -> Result<RunResult> {
-    let output = child(&arguments_of(result.seed, kind)).env(TRACE, "1").stdin(Stdio::null()).output()?;
+    let output = child(&arguments_of(result.seed, kind))
+        .env(TRACE, "1")
+        .stdin(Stdio::null())
+        .output()?;
     if !String::from_utf8_lossy(&output.stdout).contains(&result.summary()) {
-        result.violation.get_or_insert_with(|| "the same seed gave two different runs".to_owned());
+        result
+            .violation
+            .get_or_insert_with(|| "the same seed gave two different runs".to_owned());
     }
     Ok(result)
 }
 
 fn arguments_of(seed: u64, kind: RunKind) -> Vec<String> {
-    let mut arguments = vec!["--seed".to_owned(), seed.to_string(), "--seconds".to_owned(), kind.seconds.to_string()];
+    let mut arguments = vec![
+        "--seed".to_owned(),
+        seed.to_string(),
+        "--seconds".to_owned(),
+        kind.seconds.to_string(),
+    ];
     arguments.extend(kind.is_bank_only.then(|| "--bank".to_owned()));
     arguments
 }
@@ -227,9 +291,14 @@ impl Campaign {
     pub(crate) fn run(&self, format: Format) -> Result<ExitCode> {
         let started = Instant::now();
         let next = AtomicU64::new(0);
-        let report = Mutex::new(Report { fewest_operations: usize::MAX, fewest_faults: u64::MAX, ..Report::default() });
+        let report = Mutex::new(Report {
+            fewest_operations: usize::MAX,
+            fewest_faults: u64::MAX,
+            ..Report::default()
+        });
         let is_over = || {
-            self.minutes.is_some_and(|minutes| started.elapsed() >= Duration::from_secs(minutes * 60))
+            self.minutes
+                .is_some_and(|minutes| started.elapsed() >= Duration::from_secs(minutes * 60))
                 || self.until_failure && !report.lock().violations.is_empty()
         };
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
@@ -257,23 +326,35 @@ impl Campaign {
         let mut report = report.into_inner();
         report.seconds = started.elapsed().as_secs_f64();
         let smallest = match report.violations.keys().next() {
-            Some(seed) if !self.until_failure => shrink(*seed, self.kind).map(|faults| (*seed, faults)),
+            Some(seed) if !self.until_failure => {
+                shrink(*seed, self.kind).map(|faults| (*seed, faults))
+            }
             _ => None,
         };
         match format {
             Format::Json => output::line(&serde_json::to_string_pretty(&report)?),
             Format::Table => report.print(self, smallest),
         }
-        Ok(if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(if report.violations.is_empty() {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::FAILURE
+        })
     }
 }
 
 fn show_progress(report: &Report, seeds: u64) {
     let violations: Vec<&u64> = report.violations.keys().collect();
     if std::io::stderr().is_terminal() {
-        eprint!("\r{} of {seeds} seeds, violations: {violations:?} ", report.seeds);
+        eprint!(
+            "\r{} of {seeds} seeds, violations: {violations:?} ",
+            report.seeds
+        );
     } else if report.seeds.is_multiple_of(100) {
-        eprintln!("{} of {seeds} seeds, violations: {violations:?}", report.seeds);
+        eprintln!(
+            "{} of {seeds} seeds, violations: {violations:?}",
+            report.seeds
+        );
     }
 }
 
@@ -281,7 +362,9 @@ fn show_progress(report: &Report, seeds: u64) {
 fn shrink(seed: u64, kind: RunKind) -> Option<Vec<usize>> {
     // A run that ends without a result cannot be shrunk, since the number of its faults is unknown.
     let first = run_one(seed, kind, None).ok()?;
-    let fails = |faults: &[usize]| run_one(seed, kind, Some(faults)).is_ok_and(|result| result.violation.is_some());
+    let fails = |faults: &[usize]| {
+        run_one(seed, kind, Some(faults)).is_ok_and(|result| result.violation.is_some())
+    };
     let planned = first.planned_faults;
     let mut needed: Vec<usize> = (0..planned).collect();
     let mut part = needed.len().div_ceil(2);
@@ -307,7 +390,8 @@ impl Report {
         let result = match result {
             Ok(result) => result,
             Err(error) => {
-                self.violations.insert(seed, format!("the run ended early: {error:#}"));
+                self.violations
+                    .insert(seed, format!("the run ended early: {error:#}"));
                 return;
             }
         };
@@ -316,10 +400,12 @@ impl Report {
         self.fewest_operations = self.fewest_operations.min(result.operations);
         self.fewest_faults = self.fewest_faults.min(result.faults.values().sum());
         for name in FaultKind::NAMES.into_iter().chain(ServiceFault::NAMES) {
-            *self.faults.entry(name.to_owned()).or_default() += result.faults.get(name).copied().unwrap_or(0);
+            *self.faults.entry(name.to_owned()).or_default() +=
+                result.faults.get(name).copied().unwrap_or(0);
         }
         for (counter, name) in RARE_PATHS {
-            *self.rare_paths.entry(name.to_owned()).or_default() += result.counters.get(counter).copied().unwrap_or(0);
+            *self.rare_paths.entry(name.to_owned()).or_default() +=
+                result.counters.get(counter).copied().unwrap_or(0);
         }
         if let Some(violation) = result.violation {
             self.violations.insert(seed, violation);
@@ -328,19 +414,24 @@ impl Report {
 
     fn print(&self, campaign: &Campaign, smallest: Option<(u64, Vec<usize>)>) {
         let mut table = Table::new();
-        table.load_preset(presets::NOTHING).set_header(["fault", "times"]);
+        table
+            .load_preset(presets::NOTHING)
+            .set_header(["fault", "times"]);
         for (name, count) in &self.faults {
             table.add_row([name.clone(), count.to_string()]);
         }
         output::line(&format!("\n{table}\n"));
         let mut table = Table::new();
-        table.load_preset(presets::NOTHING).set_header(["rare path (0: not tested)", "times"]);
+        table
+            .load_preset(presets::NOTHING)
+            .set_header(["rare path (0: not tested)", "times"]);
         for (name, count) in &self.rare_paths {
             table.add_row([name.clone(), count.to_string()]);
         }
         output::line(&format!("{table}\n"));
         output::line(&format!(
-            "Seeds {} to {}: {} operations (at least {} in each), at least {} faults in each, {:.1} simulated hours in {:.0} s",
+            "Seeds {} to {}: {} operations (at least {} in each), at least {} faults in each, \
+             {:.1} simulated hours in {:.0} s",
             campaign.from,
             campaign.from + (self.seeds.max(1) - 1) * u64::from(campaign.step),
             self.operations,
@@ -362,7 +453,8 @@ impl Report {
             let faults = faults.join(",");
             let arguments = arguments_of(seed, campaign.kind).join(" ");
             output::line(&format!(
-                "To repeat seed {seed} with fewer faults: ./scripts/ci/simulate {arguments} --faults {faults}"
+                "To repeat seed {seed} with fewer faults: ./scripts/ci/simulate {arguments} \
+                 --faults {faults}"
             ));
         } else if self.violations.is_empty() {
             output::line("No promise was broken.");

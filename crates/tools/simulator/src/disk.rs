@@ -85,10 +85,19 @@ impl Change {
             Change::Remove(path) => names.retain(|name, _| !name.starts_with(path)),
             Change::Rename(from, to) => {
                 names.retain(|name, _| !name.starts_with(to));
-                let moved: Vec<PathBuf> = names.keys().filter(|name| name.starts_with(from)).cloned().collect();
+                let moved: Vec<PathBuf> = names
+                    .keys()
+                    .filter(|name| name.starts_with(from))
+                    .cloned()
+                    .collect();
                 for name in moved {
-                    if let (Some(inode), Ok(rest)) = (names.remove(&name), name.strip_prefix(from)) {
-                        let renamed = if rest.as_os_str().is_empty() { to.clone() } else { to.join(rest) };
+                    if let (Some(inode), Ok(rest)) = (names.remove(&name), name.strip_prefix(from))
+                    {
+                        let renamed = if rest.as_os_str().is_empty() {
+                            to.clone()
+                        } else {
+                            to.join(rest)
+                        };
                         names.insert(renamed, inode);
                     }
                 }
@@ -104,7 +113,8 @@ impl Contents {
             self.newest.resize(end, 0);
         }
         self.newest[offset..end].copy_from_slice(bytes);
-        self.dirty.extend(offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
+        self.dirty
+            .extend(offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
     }
 
     /// Writes the dirty sectors that `reaches` selects to the disk.
@@ -151,7 +161,10 @@ impl SimulatedDisk {
         let mut state = self.0.lock();
         state.process += 1;
         state.operations_left = None;
-        Arc::new(Mounted { disk: self.clone(), process: state.process })
+        Arc::new(Mounted {
+            disk: self.clone(),
+            process: state.process,
+        })
     }
 
     /// Reads a file as an operator would, without disturbing the running process.
@@ -165,7 +178,11 @@ impl SimulatedDisk {
     /// The process is about to die. A few of its operations may still succeed.
     pub(crate) fn begin_crash(&self) {
         let mut state = self.0.lock();
-        let left = if state.dice.once_in(2) { 0 } else { state.dice.within(0..=12) };
+        let left = if state.dice.once_in(2) {
+            0
+        } else {
+            state.dice.within(0..=12)
+        };
         state.operations_left = Some(left.min(state.operations_left.unwrap_or(u64::MAX)));
     }
 
@@ -237,19 +254,32 @@ impl SimulatedDisk {
     /// it looks like one that was never complete, which the log cannot distinguish. The segment after it may already exist.
     pub(crate) fn flip_bit(&self) -> Option<String> {
         let state = &mut *self.0.lock();
-        let is_segment = |path: &Path| path.extension().is_some_and(|extension| extension == "segment");
-        let last_segments: Vec<PathBuf> =
-            state.names.keys().rev().filter(|path| is_segment(path)).take(2).cloned().collect();
+        let is_segment = |path: &Path| {
+            path.extension()
+                .is_some_and(|extension| extension == "segment")
+        };
+        let last_segments: Vec<PathBuf> = state
+            .names
+            .keys()
+            .rev()
+            .filter(|path| is_segment(path))
+            .take(2)
+            .cloned()
+            .collect();
         let chooses = |path: &PathBuf| {
             !last_segments.contains(path)
-                && path.extension().is_none_or(|extension| extension == "segment")
+                && path
+                    .extension()
+                    .is_none_or(|extension| extension == "segment")
                 && path.file_name().is_none_or(|name| name != "LOCK")
         };
         let files: Vec<(&PathBuf, &Arc<Mutex<Contents>>)> = state
             .names
             .iter()
             .filter_map(|(path, inode)| match inode {
-                Inode::File(contents) if chooses(path) && !contents.lock().newest.is_empty() => Some((path, contents)),
+                Inode::File(contents) if chooses(path) && !contents.lock().newest.is_empty() => {
+                    Some((path, contents))
+                }
                 _ => None,
             })
             .collect();
@@ -283,7 +313,9 @@ impl State {
     }
 
     fn inode(&self, path: &Path) -> io::Result<&Inode> {
-        self.names.get(path).ok_or_else(|| io::ErrorKind::NotFound.into())
+        self.names
+            .get(path)
+            .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     fn check_parent(&self, path: &Path) -> io::Result<()> {
@@ -309,7 +341,13 @@ impl Mounted {
     }
 
     fn file(&self, contents: Arc<Mutex<Contents>>) -> Arc<dyn DiskFile> {
-        Arc::new(OpenFile { mounted: Mounted { disk: self.disk.clone(), process: self.process }, contents })
+        Arc::new(OpenFile {
+            mounted: Mounted {
+                disk: self.disk.clone(),
+                process: self.process,
+            },
+            contents,
+        })
     }
 }
 
@@ -328,7 +366,10 @@ impl Disk for Mounted {
                 (_, OpenMode::New | OpenMode::Empty) => {
                     state.check_parent(path)?;
                     let contents = Arc::default();
-                    state.change(Change::Create(path.to_owned(), Inode::File(Arc::clone(&contents))));
+                    state.change(Change::Create(
+                        path.to_owned(),
+                        Inode::File(Arc::clone(&contents)),
+                    ));
                     Ok(contents)
                 }
             }
@@ -355,9 +396,15 @@ impl Disk for Mounted {
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
         self.operate(|state| {
             state.inode(directory)?;
-            let entries = state.names.iter().filter(|(path, _)| path.parent() == Some(directory));
+            let entries = state
+                .names
+                .iter()
+                .filter(|(path, _)| path.parent() == Some(directory));
             let entry = |(path, inode): (&PathBuf, &Inode)| Entry {
-                name: path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default(),
+                name: path
+                    .file_name()
+                    .map(|name| name.to_string_lossy().into_owned())
+                    .unwrap_or_default(),
                 kind: match inode {
                     Inode::File(contents) => Kind::File(contents.lock().newest.len() as u64),
                     Inode::Directory => Kind::Directory,
@@ -401,7 +448,10 @@ impl Disk for Mounted {
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         self.operate(|state| {
-            let last = state.changes.iter().rposition(|change| change.concerns(path));
+            let last = state
+                .changes
+                .iter()
+                .rposition(|change| change.concerns(path));
             for change in state.changes.drain(..last.map_or(0, |last| last + 1)) {
                 change.apply(&mut state.durable_names);
             }
@@ -414,7 +464,12 @@ impl Disk for Mounted {
     }
 
     fn usage(&self, _: &Path) -> io::Result<DiskUsage> {
-        self.operate(|state| Ok(DiskUsage { total: TOTAL_BYTES, free: state.free() }))
+        self.operate(|state| {
+            Ok(DiskUsage {
+                total: TOTAL_BYTES,
+                free: state.free(),
+            })
+        })
     }
 
     fn is_simulated(&self) -> bool {
@@ -424,7 +479,9 @@ impl Disk for Mounted {
     fn simulated_sync_time(&self) -> Duration {
         let state = &mut *self.disk.0.lock();
         let is_slow = state.has_spikes && state.dice.once_in(200);
-        let us = state.dice.within(200..=state.sync_us_max * if is_slow { 50 } else { 1 });
+        let us = state
+            .dice
+            .within(200..=state.sync_us_max * if is_slow { 50 } else { 1 });
         state.hangs_until.saturating_sub(time::now()) + Duration::from_micros(us)
     }
 }
@@ -439,7 +496,10 @@ impl DiskFile for OpenFile {
         self.mounted.operate(|_| {
             let contents = self.contents.lock();
             let range = offset as usize..offset as usize + buffer.len();
-            let read = contents.newest.get(range).ok_or(io::ErrorKind::UnexpectedEof)?;
+            let read = contents
+                .newest
+                .get(range)
+                .ok_or(io::ErrorKind::UnexpectedEof)?;
             buffer.copy_from_slice(read);
             Ok(())
         })
@@ -447,7 +507,8 @@ impl DiskFile for OpenFile {
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.mounted.operate(|state| {
-            let grows = (offset + bytes.len() as u64).saturating_sub(self.contents.lock().newest.len() as u64);
+            let grows = (offset + bytes.len() as u64)
+                .saturating_sub(self.contents.lock().newest.len() as u64);
             if grows > state.free() {
                 return Err(io::ErrorKind::StorageFull.into());
             }
@@ -464,7 +525,8 @@ impl DiskFile for OpenFile {
     }
 
     fn bytes(&self) -> io::Result<u64> {
-        self.mounted.operate(|_| Ok(self.contents.lock().newest.len() as u64))
+        self.mounted
+            .operate(|_| Ok(self.contents.lock().newest.len() as u64))
     }
 
     fn sync_data(&self) -> io::Result<()> {

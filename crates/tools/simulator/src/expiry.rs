@@ -46,7 +46,10 @@ impl Expiring {
             if *found {
                 // A shard's clock that was ahead runs at half speed, so that a value may live up to twice as long. While the shard has no
                 // leader, such a clock stands still.
-                ensure!(gone.is_none(), "{key} came back at {began:?}, after it had expired at {gone:?}");
+                ensure!(
+                    gone.is_none(),
+                    "{key} came back at {began:?}, after it had expired at {gone:?}"
+                );
                 ensure!(
                     *began <= acknowledged + lives * 2 + unavailable + TOLERANCE,
                     "{key} was there at {began:?}, written at {acknowledged:?} for {lives:?}"
@@ -81,7 +84,12 @@ pub(crate) async fn run(client: Client, writer: usize, progress: Arc<Progress>) 
             count_refusal(&error);
             continue;
         }
-        let mut value = Expiring { key, lives, written: (sent, now()), reads: Vec::new() };
+        let mut value = Expiring {
+            key,
+            lives,
+            written: (sent, now()),
+            reads: Vec::new(),
+        };
         // Read a few times more after the value is gone, perhaps from the next leader.
         let mut left = 8;
         while left > 0 && !progress.is_healed.load(Ordering::Relaxed) {

@@ -49,11 +49,18 @@ pub(crate) enum FaultKind {
     PowerCut { nodes: BTreeSet<usize> },
     /// A node's disk stops in the middle of its work, after this many further operations. The process runs for another moment, in which it
     /// can still send messages. Then it is killed, or its machine loses power.
-    InterruptedDisk { node: usize, operations: u64, loses_power: bool },
+    InterruptedDisk {
+        node: usize,
+        operations: u64,
+        loses_power: bool,
+    },
     /// A node's process does not run for a while, although its machine does.
     Pause { node: usize },
     /// The hosts in the set do not reach the others. If `one_way` is set, the others still reach them. Host 0 has the clients.
-    Partition { hosts: BTreeSet<usize>, one_way: bool },
+    Partition {
+        hosts: BTreeSet<usize>,
+        one_way: bool,
+    },
     /// A firewall blocks some of the connections between nodes. It drops their packets, unless it `rejects` them.
     Firewall { breakage: Breakage, rejects: bool },
     /// The nodes' addresses lead to the wrong nodes.
@@ -111,8 +118,14 @@ impl FaultKind {
             FaultKind::Pause { .. } => "paused process",
             FaultKind::Partition { one_way: false, .. } => "partition",
             FaultKind::Partition { one_way: true, .. } => "one-way partition",
-            FaultKind::Firewall { breakage: Breakage::Incoming(_), .. } => "node that accepts no connections",
-            FaultKind::Firewall { breakage: Breakage::Outgoing(_), .. } => "node that cannot connect",
+            FaultKind::Firewall {
+                breakage: Breakage::Incoming(_),
+                ..
+            } => "node that accepts no connections",
+            FaultKind::Firewall {
+                breakage: Breakage::Outgoing(_),
+                ..
+            } => "node that cannot connect",
             FaultKind::Firewall { .. } => "broken link",
             FaultKind::StaleNames => "stale names",
             FaultKind::SlowNetwork => "slow network",
@@ -166,22 +179,38 @@ pub(crate) fn plan(dice: &mut Dice, nodes: usize, from: Duration, to: Duration) 
         }
         let kind = draw(dice, nodes);
         let lasts_ms = match kind {
-            FaultKind::Kill { .. } | FaultKind::PowerCut { .. } if dice.once_in(2) => dice.within(5..=300),
+            FaultKind::Kill { .. } | FaultKind::PowerCut { .. } if dice.once_in(2) => {
+                dice.within(5..=300)
+            }
             FaultKind::WrongClock { .. } => 2 * dice.within(100..=10_000),
             FaultKind::StaleNames => dice.within(100..=4_000),
             FaultKind::HungDisk { .. } => dice.within(100..=8_000),
             FaultKind::Pause { .. } if dice.once_in(4) => dice.within(10_000..=30_000),
             _ => dice.within(100..=10_000),
         };
-        faults.push(Fault { at, kind, lasts: Duration::from_millis(lasts_ms) });
+        faults.push(Fault {
+            at,
+            kind,
+            lasts: Duration::from_millis(lasts_ms),
+        });
     }
 }
 
 /// Plans the faults that are aimed at transactions. If the bank runs alone, they are frequent, and short faults of all other kinds are
 /// among them.
-pub(crate) fn plan_for_bank(seed: u64, nodes: usize, is_alone: bool, from: Duration, to: Duration) -> Vec<Fault> {
+pub(crate) fn plan_for_bank(
+    seed: u64,
+    nodes: usize,
+    is_alone: bool,
+    from: Duration,
+    to: Duration,
+) -> Vec<Fault> {
     let (mut dice, mut faults, mut at) = (Dice::new(seed, "bank"), Vec::new(), from);
-    let pause_ms_max = if is_alone { dice.one_of(&[1_500, 3_000]) } else { 20_000 };
+    let pause_ms_max = if is_alone {
+        dice.one_of(&[1_500, 3_000])
+    } else {
+        20_000
+    };
     while at < to && nodes > 1 {
         at += Duration::from_millis(dice.within(100..=pause_ms_max));
         let delay_ms_max = dice.one_of(&[0, 10, 40]);
@@ -189,7 +218,13 @@ pub(crate) fn plan_for_bank(seed: u64, nodes: usize, is_alone: bool, from: Durat
             message: dice.one_of(&[Message::Lock, Message::Release]),
             hits_sender: !dice.once_in(3),
             delay_ms: dice.within(0..=delay_ms_max),
-            blow: dice.one_of(&[Blow::Kill, Blow::PowerCut, Blow::Pause, Blow::Isolate, Blow::Mute]),
+            blow: dice.one_of(&[
+                Blow::Kill,
+                Blow::PowerCut,
+                Blow::Pause,
+                Blow::Isolate,
+                Blow::Mute,
+            ]),
         };
         let kind = match dice.within(1..=4) {
             1 => FaultKind::LateCopies,
@@ -197,8 +232,16 @@ pub(crate) fn plan_for_bank(seed: u64, nodes: usize, is_alone: bool, from: Durat
             _ => FaultKind::Ambush(ambush),
         };
         // A shard asks about a lock after a second, and an election takes about as long.
-        let lasts_ms = if kind != FaultKind::LateCopies && dice.once_in(2) { 10..=300 } else { 1_000..=3_000 };
-        faults.extend((at < to).then_some(Fault { at, kind, lasts: Duration::from_millis(dice.within(lasts_ms)) }));
+        let lasts_ms = if kind != FaultKind::LateCopies && dice.once_in(2) {
+            10..=300
+        } else {
+            1_000..=3_000
+        };
+        faults.extend((at < to).then_some(Fault {
+            at,
+            kind,
+            lasts: Duration::from_millis(dice.within(lasts_ms)),
+        }));
     }
     faults
 }
@@ -219,27 +262,54 @@ fn draw(dice: &mut Dice, nodes: usize) -> FaultKind {
         return if dice.once_in(4) {
             FaultKind::StaleNames
         } else {
-            FaultKind::Firewall { breakage, rejects: dice.once_in(3) }
+            FaultKind::Firewall {
+                breakage,
+                rejects: dice.once_in(3),
+            }
         };
     }
     match dice.within(1..=26) {
         1..=4 => FaultKind::Kill { node },
-        5 => FaultKind::PowerCut { nodes: (1..=nodes).collect() },
-        6 => FaultKind::PowerCut { nodes: BTreeSet::from([node]) },
-        7 if nodes > 1 => FaultKind::PowerCut { nodes: some(dice, 1) },
+        5 => FaultKind::PowerCut {
+            nodes: (1..=nodes).collect(),
+        },
+        6 => FaultKind::PowerCut {
+            nodes: BTreeSet::from([node]),
+        },
+        7 if nodes > 1 => FaultKind::PowerCut {
+            nodes: some(dice, 1),
+        },
         8 | 9 => FaultKind::Pause { node },
-        7 | 10..=12 => FaultKind::Partition { hosts: some(dice, 0), one_way: dice.once_in(3) },
+        7 | 10..=12 => FaultKind::Partition {
+            hosts: some(dice, 0),
+            one_way: dice.once_in(3),
+        },
         13 => FaultKind::SlowNetwork,
-        14 | 15 => FaultKind::Reset { hosts: (node, (node + dice.within(1..=nodes as u64) as usize) % (nodes + 1)) },
+        14 | 15 => FaultKind::Reset {
+            hosts: (
+                node,
+                (node + dice.within(1..=nodes as u64) as usize) % (nodes + 1),
+            ),
+        },
         16 | 17 => {
             let ahead_ms = dice.within(100..=24 * 60 * 60 * 1000) as i64;
-            FaultKind::WrongClock { node, ahead_ms: if dice.once_in(2) { ahead_ms } else { -ahead_ms } }
+            FaultKind::WrongClock {
+                node,
+                ahead_ms: if dice.once_in(2) { ahead_ms } else { -ahead_ms },
+            }
         }
         18 => FaultKind::FailedSync { node },
         19 | 20 => FaultKind::HungDisk { node },
-        21 => FaultKind::FullDisk { node, free_mib: dice.within(4..=80) },
+        21 => FaultKind::FullDisk {
+            node,
+            free_mib: dice.within(4..=80),
+        },
         22 => FaultKind::FlippedBit { node },
-        23 | 24 => FaultKind::InterruptedDisk { node, operations: dice.within(1..=100), loses_power: !dice.once_in(3) },
+        23 | 24 => FaultKind::InterruptedDisk {
+            node,
+            operations: dice.within(1..=100),
+            loses_power: !dice.once_in(3),
+        },
         _ => FaultKind::LostDisk { node },
     }
 }

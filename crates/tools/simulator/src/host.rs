@@ -46,9 +46,16 @@ pub(crate) struct Process {
 
 impl Process {
     pub(crate) fn start() -> std::io::Result<Process> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build()?;
         let epoch = runtime.block_on(async { Instant::now() });
-        Ok(Process { runtime, tasks: LocalSet::new(), started: (time::now(), epoch) })
+        Ok(Process {
+            runtime,
+            tasks: LocalSet::new(),
+            started: (time::now(), epoch),
+        })
     }
 
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
@@ -160,12 +167,20 @@ impl Settings {
         let mut dice = Dice::new(seed, "settings");
         let resizes = seed.is_multiple_of(3);
         Settings {
-            nodes: if resizes { 5 } else { dice.one_of(&[1, 3, 3, 3, 3, 3, 5]) },
+            nodes: if resizes {
+                5
+            } else {
+                dice.one_of(&[1, 3, 3, 3, 3, 3, 5])
+            },
             resizes,
             awaits_init: seed % 3 == 1,
             replace_after_seconds: dice.one_of(&[5, 20]),
             shards: dice.within(1..=2) as u32 + u32::from(resizes),
-            splits: if seed.is_multiple_of(2) { Dice::new(seed, "splits").within(1..=3) as u32 } else { 0 },
+            splits: if seed.is_multiple_of(2) {
+                Dice::new(seed, "splits").within(1..=3) as u32
+            } else {
+                0
+            },
             session_idle_ms: dice.one_of(&[10_000, 600_000]),
             clients_ahead_ms: dice.one_of(&[0, 0, 0, 3_600_000, -3_600_000]),
             idle_heartbeats: dice.one_of(&[1, 20]),
@@ -193,7 +208,11 @@ impl Settings {
             resizes: false,
             awaits_init: false,
             shards: dice.within(2..=3) as u32,
-            splits: if seed.is_multiple_of(2) { dice.within(1..=2) as u32 } else { 0 },
+            splits: if seed.is_multiple_of(2) {
+                dice.within(1..=2) as u32
+            } else {
+                0
+            },
             archives: dice.once_in(4),
             encrypts: dice.once_in(4),
             has_roles: dice.once_in(8),
@@ -274,11 +293,17 @@ impl NodeHost {
 
     /// Makes the machine use the same services as others.
     pub(crate) fn with(self, services: &Services) -> NodeHost {
-        NodeHost { services: services.clone(), ..self }
+        NodeHost {
+            services: services.clone(),
+            ..self
+        }
     }
 
     pub(crate) fn controls(&self) -> Controls {
-        Controls { disk: self.disk.clone(), stall: self.stall.clone() }
+        Controls {
+            disk: self.disk.clone(),
+            stall: self.stall.clone(),
+        }
     }
 
     pub(crate) fn started(&self) -> Started {
@@ -287,7 +312,9 @@ impl NodeHost {
 
     /// Returns why the node is not ready, or `None` if it is.
     pub(crate) fn not_ready(&self) -> Option<String> {
-        let Some(process) = &self.process else { return Some("is off".to_owned()) };
+        let Some(process) = &self.process else {
+            return Some("is off".to_owned());
+        };
         match self.started() {
             Started::Starting => Some("starts".to_owned()),
             Started::Failed(problem) => Some(format!("failed: {problem}")),
@@ -299,12 +326,20 @@ impl NodeHost {
 
     /// Whether users' code has crashed in the running node, so that it is going to restart.
     pub(crate) fn is_tainted(&self) -> bool {
-        let Started::Runs(node) = self.started() else { return false };
-        node.evaluators().quarantine().tainted().now_or_never().is_some()
+        let Started::Runs(node) = self.started() else {
+            return false;
+        };
+        node.evaluators()
+            .quarantine()
+            .tainted()
+            .now_or_never()
+            .is_some()
     }
 
     fn incidents(&self) -> Option<Incidents> {
-        let Started::Runs(node) = self.started() else { return None };
+        let Started::Runs(node) = self.started() else {
+            return None;
+        };
         Some(node.evaluators().quarantine().incidents())
     }
 
@@ -328,7 +363,9 @@ impl NodeHost {
         process.spawn(async move {
             let adjust = |config: &mut NodeConfig| {
                 config.stores = bucket.stores();
-                config.security.encryption = settings.encrypts.then(|| (ClusterKeys::Service(keys), KEY_RING.into()));
+                config.security.encryption = settings
+                    .encrypts
+                    .then(|| (ClusterKeys::Service(keys), KEY_RING.into()));
                 config.timing.snapshot_log_entries = settings.snapshot_log_entries;
                 config.timing.idle_heartbeats = settings.idle_heartbeats;
                 config.timing.keep_log_entries = settings.keep_log_entries;
@@ -375,12 +412,20 @@ impl NodeHost {
 
     /// Ends the node's process at once. A power cut also loses what was not synced.
     pub(crate) fn crash(&mut self, network: &Network, loses_power: bool) {
-        let Some(process) = self.process.take() else { return };
+        let Some(process) = self.process.take() else {
+            return;
+        };
         network.leave(&address(self.id), self.id, !loses_power);
         self.disk.begin_crash();
         if let Started::Runs(node) = self.started() {
-            let voters = node.replication().shards().into_values().filter(|shard| shard.is_established());
-            self.durable_terms = voters.map(|shard| (shard.id(), shard.leader().borrow().term)).collect();
+            let voters = node
+                .replication()
+                .shards()
+                .into_values()
+                .filter(|shard| shard.is_established());
+            self.durable_terms = voters
+                .map(|shard| (shard.id(), shard.leader().borrow().term))
+                .collect();
         }
         *self.started.lock() = Started::Starting;
         observer::set_dying(true);
@@ -403,7 +448,11 @@ impl NodeHost {
             http_listen: format!("node-{}:7180", self.id),
             data_dir: PathBuf::from(DATA_DIR),
             join: (1..=self.settings.nodes).map(address).collect(),
-            expect: if self.settings.awaits_init { 0 } else { self.settings.nodes as u32 },
+            expect: if self.settings.awaits_init {
+                0
+            } else {
+                self.settings.nodes as u32
+            },
             shards: self.settings.shards,
             ..ServerConfig::default()
         };
@@ -420,7 +469,9 @@ impl NodeHost {
 }
 
 /// Returns the incidents, if all these nodes run and know the same ones.
-pub(crate) fn agreed_incidents<'a>(mut hosts: impl Iterator<Item = &'a NodeHost>) -> Option<Incidents> {
+pub(crate) fn agreed_incidents<'a>(
+    mut hosts: impl Iterator<Item = &'a NodeHost>,
+) -> Option<Incidents> {
     let first = hosts.next()?.incidents()?;
     let all_agree = hosts.all(|host| host.incidents().as_ref() == Some(&first));
     all_agree.then_some(first)
@@ -437,8 +488,13 @@ async fn stall_catalog(node: Arc<ClusterNode>, stall: Arc<Notify>) {
 /// Checks that a restarted node remembers its votes. If it did not, it could vote twice in one term, although this rarely happens.
 fn check_votes(node: &ClusterNode, durable_terms: &BTreeMap<u32, u64>) {
     for (shard_id, shard) in node.replication().shards() {
-        if let Some(term) = durable_terms.get(&shard_id).filter(|term| shard.term() < **term) {
-            observer::fail(format!("a replica of shard {shard_id} forgot its vote in term {term}"));
+        if let Some(term) = durable_terms
+            .get(&shard_id)
+            .filter(|term| shard.term() < **term)
+        {
+            observer::fail(format!(
+                "a replica of shard {shard_id} forgot its vote in term {term}"
+            ));
         }
     }
 }

@@ -40,15 +40,39 @@ impl Interference {
     /// Takes the messages that were sent since the last call, and returns what is due.
     pub(crate) fn step(&mut self, now: Duration, overheard: Vec<Overheard>) -> Vec<Action> {
         for overheard in overheard {
-            if let Some(index) = self.ambushes.iter().position(|(ambush, _)| ambush.message == overheard.message) {
-                let (Ambush { hits_sender, delay_ms, blow, .. }, lasts) = self.ambushes.remove(index);
-                let node = if hits_sender { overheard.sender } else { overheard.receiver };
+            if let Some(index) = self
+                .ambushes
+                .iter()
+                .position(|(ambush, _)| ambush.message == overheard.message)
+            {
+                let (
+                    Ambush {
+                        hits_sender,
+                        delay_ms,
+                        blow,
+                        ..
+                    },
+                    lasts,
+                ) = self.ambushes.remove(index);
+                let node = if hits_sender {
+                    overheard.sender
+                } else {
+                    overheard.receiver
+                };
                 let kind = match blow {
                     Blow::Kill => FaultKind::Kill { node },
-                    Blow::PowerCut => FaultKind::PowerCut { nodes: BTreeSet::from([node]) },
+                    Blow::PowerCut => FaultKind::PowerCut {
+                        nodes: BTreeSet::from([node]),
+                    },
                     Blow::Pause => FaultKind::Pause { node },
-                    Blow::Isolate => FaultKind::Partition { hosts: BTreeSet::from([node]), one_way: false },
-                    Blow::Mute => FaultKind::Partition { hosts: BTreeSet::from([node]), one_way: true },
+                    Blow::Isolate => FaultKind::Partition {
+                        hosts: BTreeSet::from([node]),
+                        one_way: false,
+                    },
+                    Blow::Mute => FaultKind::Partition {
+                        hosts: BTreeSet::from([node]),
+                        one_way: true,
+                    },
                 };
                 let at = now + Duration::from_millis(delay_ms);
                 self.plan(at, Action::Strike(Fault { at, kind, lasts }));
@@ -57,12 +81,18 @@ impl Interference {
             let mut dice = Dice::new(overheard.transaction_id, "copies");
             if now < self.copies_until && dice.once_in(COPIES_ONE_IN) {
                 let most_ms = dice.one_of(&[20, 300, 2_000]);
-                let delay = Duration::from_millis(dice.within(0..=most_ms) + rand::random_range(0..=40));
+                let delay =
+                    Duration::from_millis(dice.within(0..=most_ms) + rand::random_range(0..=40));
                 self.plan(now + delay, Action::Deliver(Box::new(overheard)));
             }
         }
-        std::iter::from_fn(|| self.actions.first_entry().filter(|first| first.key().0 <= now).map(|due| due.remove()))
-            .collect()
+        std::iter::from_fn(|| {
+            self.actions
+                .first_entry()
+                .filter(|first| first.key().0 <= now)
+                .map(|due| due.remove())
+        })
+        .collect()
     }
 
     fn plan(&mut self, at: Duration, action: Action) {

@@ -104,14 +104,20 @@ fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     let lasts = Duration::from_secs(arguments.seconds);
     let Some(seed) = arguments.seed else {
-        anyhow::ensure!(arguments.faults.is_none() && !arguments.raft, "--faults and --raft need --seed");
+        anyhow::ensure!(
+            arguments.faults.is_none() && !arguments.raft,
+            "--faults and --raft need --seed"
+        );
         let campaign = Campaign {
             from: arguments.from.unwrap_or_else(campaign::new_seed),
             step: arguments.step,
             seeds: arguments.seeds,
             minutes: arguments.minutes,
             until_failure: arguments.until_failure,
-            kind: RunKind { seconds: arguments.seconds, is_bank_only: arguments.bank },
+            kind: RunKind {
+                seconds: arguments.seconds,
+                is_bank_only: arguments.bank,
+            },
         };
         return campaign.run(arguments.output);
     };
@@ -121,7 +127,11 @@ fn main() -> anyhow::Result<ExitCode> {
     randomness::seed(seed);
     time::begin();
     let is_steady = arguments.bank || arguments.timing.is_some() || arguments.cost.is_some();
-    cirrus_platform::threads::simulate(if is_steady { time::of_steady_work } else { time::of_blocking_work });
+    cirrus_platform::threads::simulate(if is_steady {
+        time::of_steady_work
+    } else {
+        time::of_blocking_work
+    });
     let prints = std::env::var_os(campaign::TRACE).is_some();
     if !prints && arguments.cost.is_none() {
         campaign::limit_processor_time(arguments.seconds)?;
@@ -131,13 +141,32 @@ fn main() -> anyhow::Result<ExitCode> {
         return campaign::print_result(seed, &timing::run(scenario, seed, &observer), &observer);
     }
     if let Some(request) = arguments.cost {
-        return campaign::print_result(seed, &timing::cost::run(request, seed, &observer), &observer);
+        return campaign::print_result(
+            seed,
+            &timing::cost::run(request, seed, &observer),
+            &observer,
+        );
     }
-    let only = arguments.faults.map(|faults| faults.into_iter().collect::<BTreeSet<usize>>());
+    let only = arguments
+        .faults
+        .map(|faults| faults.into_iter().collect::<BTreeSet<usize>>());
     let last_wanted = only.as_ref().and_then(BTreeSet::last).copied();
-    let outcome = world::run(&Plan { seed, lasts, only, is_bank_only: arguments.bank }, &observer)?;
-    if let Some(number) = last_wanted.filter(|number| outcome.violation.is_none() && *number >= outcome.planned) {
-        anyhow::bail!("--faults names fault {number}, but the run ended before fault {}", outcome.planned);
+    let outcome = world::run(
+        &Plan {
+            seed,
+            lasts,
+            only,
+            is_bank_only: arguments.bank,
+        },
+        &observer,
+    )?;
+    if let Some(number) =
+        last_wanted.filter(|number| outcome.violation.is_none() && *number >= outcome.planned)
+    {
+        anyhow::bail!(
+            "--faults names fault {number}, but the run ended before fault {}",
+            outcome.planned
+        );
     }
     campaign::print_result(seed, &outcome, &observer)
 }

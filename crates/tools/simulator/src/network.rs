@@ -124,7 +124,12 @@ impl Network {
 
     /// Returns what the wiretaps have heard since the last call.
     pub(crate) fn take_overheard(&self) -> Vec<Overheard> {
-        self.0.lock().overheard.as_mut().map(std::mem::take).unwrap_or_default()
+        self.0
+            .lock()
+            .overheard
+            .as_mut()
+            .map(std::mem::take)
+            .unwrap_or_default()
     }
 
     /// Makes a host reachable at an address.
@@ -138,12 +143,20 @@ impl Network {
 
     /// Makes a host unreachable. If its machine has no power, nobody answers for it.
     pub(crate) fn leave(&self, address: &str, host: usize, has_power: bool) {
-        let presence = if has_power { Presence::Refuses } else { Presence::Silent };
+        let presence = if has_power {
+            Presence::Refuses
+        } else {
+            Presence::Silent
+        };
         self.set_presence(address, host, presence);
     }
 
     fn set_presence(&self, address: &str, host: usize, presence: Presence) {
-        let previous = self.0.lock().hosts.insert(address.to_owned(), (host, presence));
+        let previous = self
+            .0
+            .lock()
+            .hosts
+            .insert(address.to_owned(), (host, presence));
         // This may drop connections that were not accepted yet, which need the lock.
         drop(previous);
     }
@@ -174,7 +187,11 @@ impl Network {
         let readers: Vec<Waker> = {
             let mut state = self.0.lock();
             state.pipes.retain(|pipe| pipe.strong_count() > 0);
-            state.pipes.iter().filter_map(|pipe| pipe.upgrade()?.lock().reader.take()).collect()
+            state
+                .pipes
+                .iter()
+                .filter_map(|pipe| pipe.upgrade()?.lock().reader.take())
+                .collect()
         };
         readers.into_iter().for_each(Waker::wake);
     }
@@ -195,7 +212,13 @@ impl Network {
     }
 
     fn break_connections(&self, concerned: impl Fn(&Pipe) -> bool) {
-        let pipes: Vec<_> = self.0.lock().pipes.iter().filter_map(Weak::upgrade).collect();
+        let pipes: Vec<_> = self
+            .0
+            .lock()
+            .pipes
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect();
         for pipe in pipes {
             let mut pipe = pipe.lock();
             if concerned(&pipe) {
@@ -211,18 +234,26 @@ impl Network {
         let mut state = self.0.lock();
         let most = state.slow_max_us.unwrap_or(state.delay_max_us);
         let is_slow = state.has_spikes && state.dice.once_in(100);
-        state.distance + Duration::from_micros(state.dice.within(2_000..=if is_slow { most * 20 } else { most }))
+        state.distance
+            + Duration::from_micros(
+                state
+                    .dice
+                    .within(2_000..=if is_slow { most * 20 } else { most }),
+            )
     }
 
     fn is_cut(&self, pipe: &Pipe) -> bool {
         let state = self.0.lock();
-        state.cuts.contains(&(pipe.from, pipe.to)) || pipe.opened.0 == pipe.from && state.blocked.contains(&pipe.opened)
+        state.cuts.contains(&(pipe.from, pipe.to))
+            || pipe.opened.0 == pipe.from && state.blocked.contains(&pipe.opened)
     }
 
     /// Returns what opens connections from a host.
     pub(crate) fn connector(&self, host: usize) -> Connector {
         let network = self.clone();
-        Connector::new(Arc::new(move |address, _| network.clone().dial(host, address).boxed()))
+        Connector::new(Arc::new(move |address, _| {
+            network.clone().dial(host, address).boxed()
+        }))
     }
 
     async fn dial(self, from: usize, address: String) -> io::Result<Box<dyn Stream>> {
@@ -230,21 +261,38 @@ impl Network {
         let reached = {
             let state = self.0.lock();
             let named = match state.misdirects && from != CLIENTS {
-                true => state.hosts.iter().find(|(other, _)| **other > address).or(state.hosts.first_key_value()),
+                true => state
+                    .hosts
+                    .iter()
+                    .find(|(other, _)| **other > address)
+                    .or(state.hosts.first_key_value()),
                 false => state.hosts.get_key_value(&address),
             };
             match named.map(|(_, host)| host) {
-                Some((to, _)) if state.blocked.contains(&(from, *to)) => state.rejects.then_some(None),
-                Some((to, _)) if state.cuts.contains(&(from, *to)) || state.cuts.contains(&(*to, from)) => None,
+                Some((to, _)) if state.blocked.contains(&(from, *to)) => {
+                    state.rejects.then_some(None)
+                }
+                Some((to, _))
+                    if state.cuts.contains(&(from, *to)) || state.cuts.contains(&(*to, from)) =>
+                {
+                    None
+                }
                 Some((_, Presence::Silent)) => None,
                 Some((to, Presence::Listens(sender))) => Some(Some((*to, sender.clone()))),
                 Some((_, Presence::Refuses)) | None => Some(None),
             }
         };
         // Nobody answers, so the caller waits for its own time limit.
-        let Some(reached) = reached else { return std::future::pending().await };
-        let Some((to, accepted)) = reached else { return Err(io::ErrorKind::ConnectionRefused.into()) };
-        let (there, back) = (self.pipe(from, to, (from, to)), self.pipe(to, from, (from, to)));
+        let Some(reached) = reached else {
+            return std::future::pending().await;
+        };
+        let Some((to, accepted)) = reached else {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        };
+        let (there, back) = (
+            self.pipe(from, to, (from, to)),
+            self.pipe(to, from, (from, to)),
+        );
         let end = |incoming: &Arc<Mutex<Pipe>>, outgoing: &Arc<Mutex<Pipe>>| End {
             network: self.clone(),
             incoming: incoming.clone(),
@@ -252,9 +300,12 @@ impl Network {
             timer: None,
             wiretap: None,
         };
-        accepted.send(Box::new(end(&there, &back))).map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
+        accepted
+            .send(Box::new(end(&there, &back)))
+            .map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
         let mut near = end(&back, &there);
-        near.wiretap = (from != CLIENTS && self.0.lock().overheard.is_some()).then(|| Wiretap::new(from, to));
+        near.wiretap =
+            (from != CLIENTS && self.0.lock().overheard.is_some()).then(|| Wiretap::new(from, to));
         tokio::time::sleep(self.delay()).await;
         Ok(Box::new(near))
     }
@@ -277,7 +328,10 @@ impl Network {
 
     fn has_power(&self, host: usize) -> bool {
         let state = self.0.lock();
-        !state.hosts.values().any(|(other, presence)| *other == host && matches!(presence, Presence::Silent))
+        !state
+            .hosts
+            .values()
+            .any(|(other, presence)| *other == host && matches!(presence, Presence::Silent))
     }
 }
 
@@ -318,7 +372,12 @@ impl AsyncRead for End {
                     return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
                 }
                 let is_cut = self.network.is_cut(&pipe);
-                let next = pipe.arriving.front().map(|(at, _)| *at).or(pipe.ends).filter(|_| !is_cut);
+                let next = pipe
+                    .arriving
+                    .front()
+                    .map(|(at, _)| *at)
+                    .or(pipe.ends)
+                    .filter(|_| !is_cut);
                 match next {
                     Some(at) if at <= now => {
                         // If nothing is left, this is the end of the stream.
@@ -338,7 +397,9 @@ impl AsyncRead for End {
                     }
                 }
             };
-            let Some(arrives) = arrives else { return Poll::Pending };
+            let Some(arrives) = arrives else {
+                return Poll::Pending;
+            };
             let mut timer = Box::pin(tokio::time::sleep(arrives));
             if timer.poll_unpin(context).is_pending() {
                 self.timer = Some(timer);
@@ -349,7 +410,11 @@ impl AsyncRead for End {
 }
 
 impl AsyncWrite for End {
-    fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let (delay, now) = (self.network.delay(), time::now());
         let mut pipe = self.outgoing.lock();
         if pipe.broken || self.incoming.lock().broken {
@@ -362,7 +427,12 @@ impl AsyncWrite for End {
         drop(pipe);
         reader.into_iter().for_each(Waker::wake);
         if let Some(heard) = self.wiretap.as_mut().map(|wiretap| wiretap.hear(bytes)) {
-            self.network.0.lock().overheard.get_or_insert_default().extend(heard);
+            self.network
+                .0
+                .lock()
+                .overheard
+                .get_or_insert_default()
+                .extend(heard);
         }
         Poll::Ready(Ok(bytes.len()))
     }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use cirrus_client::ClientError;
-use metrics::{Counter, CounterFn, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+use metrics::{
+    Counter, CounterFn, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit,
+};
 use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -41,9 +43,15 @@ impl Observer {
     /// openraft, which make the trace long.
     pub(crate) fn install(prints: bool, sees_raft: bool) -> anyhow::Result<Observer> {
         std::panic::set_hook(Box::new(|panic| fail(panic.to_string())));
-        let observer = Observer(Arc::new(Seen { prints, sees_raft, ..Seen::default() }));
+        let observer = Observer(Arc::new(Seen {
+            prints,
+            sees_raft,
+            ..Seen::default()
+        }));
         metrics::set_global_recorder(observer.clone())?;
-        tracing::subscriber::set_global_default(tracing_subscriber::registry().with(observer.clone()))?;
+        tracing::subscriber::set_global_default(
+            tracing_subscriber::registry().with(observer.clone()),
+        )?;
         Ok(observer)
     }
 
@@ -58,11 +66,16 @@ impl Observer {
             0 => "world ".to_owned(),
             host => format!("node {host}"),
         };
-        let line = format!("{:>4}.{:06} {host}  {text}", at.as_secs(), at.subsec_micros());
+        let line = format!(
+            "{:>4}.{:06} {host}  {text}",
+            at.as_secs(),
+            at.subsec_micros()
+        );
         // FNV-1a. The order of the lines matters.
-        let hash = line.bytes().fold(self.0.hash.load(Ordering::Relaxed) ^ 0xcbf2_9ce4_8422_2325, |hash, byte| {
-            (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-        });
+        let hash = line.bytes().fold(
+            self.0.hash.load(Ordering::Relaxed) ^ 0xcbf2_9ce4_8422_2325,
+            |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3),
+        );
         self.0.hash.store(hash, Ordering::Relaxed);
         if self.0.prints {
             crate::output::line(&line);
@@ -76,13 +89,20 @@ impl Observer {
 
     /// Returns the value of a metric's counter.
     pub(crate) fn counter(&self, name: &str) -> u64 {
-        self.0.counters.lock().get(name).map_or(0, |value| value.load(Ordering::Relaxed))
+        self.0
+            .counters
+            .lock()
+            .get(name)
+            .map_or(0, |value| value.load(Ordering::Relaxed))
     }
 
     /// Returns the values of the counters, by the names of their metrics.
     pub(crate) fn counters(&self) -> BTreeMap<String, u64> {
         let counters = self.0.counters.lock();
-        counters.iter().map(|(name, value)| (name.clone(), value.load(Ordering::Relaxed))).collect()
+        counters
+            .iter()
+            .map(|(name, value)| (name.clone(), value.load(Ordering::Relaxed)))
+            .collect()
     }
 }
 
@@ -126,7 +146,13 @@ impl Recorder for Observer {
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        let value = self.0.counters.lock().entry(key.name().to_owned()).or_default().clone();
+        let value = self
+            .0
+            .counters
+            .lock()
+            .entry(key.name().to_owned())
+            .or_default()
+            .clone();
         Counter::from_arc(Arc::new(Count(value)))
     }
 

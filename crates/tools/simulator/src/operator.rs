@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
-use cirrus_proto::v1::{DrainNodeRequest, InitClusterRequest, NodeState, RemoveNodeRequest, SplitShardsRequest};
+use cirrus_proto::v1::{
+    DrainNodeRequest, InitClusterRequest, NodeState, RemoveNodeRequest, SplitShardsRequest,
+};
 use cirrus_tests::placement::check_replicated;
 use cirrus_tests::wait::within;
 use rand::seq::IndexedRandom as _;
@@ -20,11 +22,18 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(crate) async fn init(client: &Client) -> Result<()> {
     let request = || {
         within(PATIENCE, "the cluster is created", async || {
-            Ok(client.admin().init_cluster(InitClusterRequest::default()).await?.cluster_id)
+            Ok(client
+                .admin()
+                .init_cluster(InitClusterRequest::default())
+                .await?
+                .cluster_id)
         })
     };
     let (first, second, third) = tokio::try_join!(request(), request(), request())?;
-    ensure!(first == second && second == third, "the requests created clusters {first}, {second} and {third}");
+    ensure!(
+        first == second && second == third,
+        "the requests created clusters {first}, {second} and {third}"
+    );
     Ok(())
 }
 
@@ -33,10 +42,18 @@ pub(crate) async fn resize(client: Client, progress: Arc<Progress>) {
     for added in [[2, 3], [4, 5]] {
         operator.progress.in_service.lock().extend(added);
         operator.wait_replicated().await;
-        operator.progress.has_three_nodes.store(true, Ordering::Relaxed);
+        operator
+            .progress
+            .has_three_nodes
+            .store(true, Ordering::Relaxed);
     }
     for _ in 0..2 {
-        let node_id = operator.progress.node_ids().choose(&mut rand::rng()).copied().unwrap_or_default();
+        let node_id = operator
+            .progress
+            .node_ids()
+            .choose(&mut rand::rng())
+            .copied()
+            .unwrap_or_default();
         match rand::random_range(0..3) {
             0 => operator.drain(node_id).await,
             1 => operator.let_die(node_id).await,
@@ -50,12 +67,18 @@ pub(crate) async fn resize(client: Client, progress: Arc<Progress>) {
 /// Asks for the splits of a run, and to drain one of four nodes, at random times until the world has healed. Does not wait for the results.
 pub(crate) async fn rearrange(client: &Client, settings: &Settings, progress: &Progress) {
     let (mut shard_count, mut drains) = (settings.shards, settings.nodes == 4);
-    let request = DrainNodeRequest { node_id: rand::random_range(1..=4), ..Default::default() };
+    let request = DrainNodeRequest {
+        node_id: rand::random_range(1..=4),
+        ..Default::default()
+    };
     while !progress.is_healed.load(Ordering::Relaxed) {
         tokio::time::sleep(PAUSE.mul_f64(rand::random())).await;
         // Any request may fail during a fault.
         if shard_count < settings.shards + settings.splits && rand::random_ratio(1, 3) {
-            let split = SplitShardsRequest { shard_count: shard_count + 1, ..Default::default() };
+            let split = SplitShardsRequest {
+                shard_count: shard_count + 1,
+                ..Default::default()
+            };
             shard_count += u32::from(client.admin().split_shards(split).await.is_ok());
         } else if drains && rand::random_ratio(1, 3) {
             drains = client.admin().drain_node(request).await.is_err();
@@ -92,11 +115,17 @@ impl Operator {
             let plan = self
                 .client
                 .admin()
-                .drain_node(DrainNodeRequest { node_id, ..Default::default() })
+                .drain_node(DrainNodeRequest {
+                    node_id,
+                    ..Default::default()
+                })
                 .await?
                 .plan
                 .context("no plan")?;
-            ensure!(plan.get_nodes(node_id) == Some(NodeState::Drained), "{plan:?}");
+            ensure!(
+                plan.get_nodes(node_id) == Some(NodeState::Drained),
+                "{plan:?}"
+            );
             Ok(())
         })
         .await;
@@ -108,7 +137,10 @@ impl Operator {
     async fn let_die(&self, node_id: u64) {
         *self.progress.dying.lock() = Some(node_id as usize);
         self.insist(&format!("node {node_id} has died"), async || {
-            ensure!(self.progress.dying.lock().is_none(), "the cluster would not survive that yet");
+            ensure!(
+                self.progress.dying.lock().is_none(),
+                "the cluster would not survive that yet"
+            );
             Ok(())
         })
         .await;
@@ -121,7 +153,10 @@ impl Operator {
             let plan = self
                 .client
                 .admin()
-                .remove_node(RemoveNodeRequest { node_id, ..Default::default() })
+                .remove_node(RemoveNodeRequest {
+                    node_id,
+                    ..Default::default()
+                })
                 .await?
                 .plan
                 .context("no plan")?;

@@ -41,7 +41,9 @@ pub(crate) struct Dice(SmallRng);
 impl Dice {
     /// Creates dice for a part of the world. Different parts with the same seed get different numbers.
     pub(crate) fn new(seed: u64, part: &str) -> Dice {
-        let mixed = part.bytes().fold(seed, |mixed, byte| (mixed ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
+        let mixed = part.bytes().fold(seed, |mixed, byte| {
+            (mixed ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+        });
         Dice(SmallRng::seed_from_u64(mixed))
     }
 

@@ -36,19 +36,31 @@ const TICKS_LIBRARY: &str = r#"
 
 /// Runs the clients until the world has healed, and then checks everything.
 pub(crate) async fn run(config: ClientConfig, site: Site) {
-    let ended = if site.settings.is_bank_only { attend_bank(config, &site).await } else { attend(config, &site).await };
+    let ended = if site.settings.is_bank_only {
+        attend_bank(config, &site).await
+    } else {
+        attend(config, &site).await
+    };
     *site.progress.ended.lock() = Some(ended.map_err(|error| format!("{error:#}")));
 }
 
 async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
-    let Site { settings, progress, .. } = site;
-    let client = within(PATIENCE, "a client connects", async || Ok(Client::connect(config.clone()).await?)).await?;
+    let Site {
+        settings, progress, ..
+    } = site;
+    let client = within(PATIENCE, "a client connects", async || {
+        Ok(Client::connect(config.clone()).await?)
+    })
+    .await?;
     if settings.awaits_init {
         operator::init(&client).await?;
     }
     let upload = async |name: &str, source: &str| {
         within(PATIENCE, "a library is uploaded", async || {
-            Ok(client.admin().upload_library(name.to_owned(), source.to_owned()).await?)
+            Ok(client
+                .admin()
+                .upload_library(name.to_owned(), source.to_owned())
+                .await?)
         })
         .await
     };
@@ -62,18 +74,29 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
         missed_ticks: MissedTicks::CatchUp.into(),
         ..Default::default()
     };
-    within(PATIENCE, "a schedule is created", async || Ok(client.admin().schedule_procedure(schedule.clone()).await?))
-        .await?;
+    within(PATIENCE, "a schedule is created", async || {
+        Ok(client.admin().schedule_procedure(schedule.clone()).await?)
+    })
+    .await?;
 
     within(PATIENCE, "a setting is changed", async || {
-        set(&client, "replace_after_seconds", settings.replace_after_seconds).await
+        set(
+            &client,
+            "replace_after_seconds",
+            settings.replace_after_seconds,
+        )
+        .await
     })
     .await?;
     let workloads = Workloads::start(&client, &config, site).await?;
     let mut splitting = None;
     if settings.splits > 0 {
         splits::prepare(&client).await?;
-        splitting = Some(tokio::task::spawn_local(splits::run(client.clone(), settings.clone(), progress.clone())));
+        splitting = Some(tokio::task::spawn_local(splits::run(
+            client.clone(),
+            settings.clone(),
+            progress.clone(),
+        )));
     }
     if settings.resizes {
         *progress.operator_waits_for.lock() = Some("the first step".to_owned());
@@ -81,9 +104,19 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
     }
 
     let session_idle_ms = settings.session_idle_ms;
-    let expiring: Vec<_> = (0..2).map(|nth| tokio::spawn(expiry::run(client.clone(), nth, progress.clone()))).collect();
+    let expiring: Vec<_> = (0..2)
+        .map(|nth| tokio::spawn(expiry::run(client.clone(), nth, progress.clone())))
+        .collect();
     let repeated: Vec<_> = (0..2)
-        .map(|nth| tokio::spawn(repeats::run(client.clone(), config.clone(), nth, session_idle_ms, progress.clone())))
+        .map(|nth| {
+            tokio::spawn(repeats::run(
+                client.clone(),
+                config.clone(),
+                nth,
+                session_idle_ms,
+                progress.clone(),
+            ))
+        })
         .collect();
     progress.is_ready.store(true, Ordering::Relaxed);
     let mut rounds = Vec::new();
@@ -101,7 +134,9 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
         match check(&recorder.history()) {
             Verdict::Linearizable => {}
             Verdict::Violated(violation) => bail!("the history is not linearizable: {violation:?}"),
-            Verdict::Undecided(longest) => bail!("the checker found no legal order in time: {longest:?}"),
+            Verdict::Undecided(longest) => {
+                bail!("the checker found no legal order in time: {longest:?}")
+            }
         }
     }
     for expiring in expiring {
@@ -113,14 +148,22 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
         }
     }
     check_schedule(&client).await?;
-    within(PATIENCE, "replicas and leaders are even", async || check_even(&client, &progress.node_ids()).await).await?;
+    within(PATIENCE, "replicas and leaders are even", async || {
+        check_even(&client, &progress.node_ids()).await
+    })
+    .await?;
     workloads.check().await
 }
 
 /// Leaves out whatever transactions across shards do not depend on.
 async fn attend_bank(config: ClientConfig, site: &Site) -> Result<()> {
-    let Site { settings, progress, .. } = site;
-    let client = within(PATIENCE, "a client connects", async || Ok(Client::connect(config.clone()).await?)).await?;
+    let Site {
+        settings, progress, ..
+    } = site;
+    let client = within(PATIENCE, "a client connects", async || {
+        Ok(Client::connect(config.clone()).await?)
+    })
+    .await?;
     let workloads = Workloads::start(&client, &config, site).await?;
     progress.is_ready.store(true, Ordering::Relaxed);
     operator::rearrange(&client, settings, progress).await;
@@ -128,13 +171,30 @@ async fn attend_bank(config: ClientConfig, site: &Site) -> Result<()> {
 }
 
 /// Lets the clients work with new keys until the round is over or the world has healed. Returns the keys, and what happened to them.
-async fn round(client: &Client, number: usize, progress: &Progress) -> Result<(Vec<String>, Arc<Recorder>)> {
+async fn round(
+    client: &Client,
+    number: usize,
+    progress: &Progress,
+) -> Result<(Vec<String>, Arc<Recorder>)> {
     let keys: Vec<String> = (0..8).map(|nth| format!("key{nth}-{number}")).collect();
-    let mix = Mix { get: 5, lease_get: 3, ..Mix::ALL };
-    let workload = Workload { clients: 6, keys: keys.clone(), mix, pause: Duration::from_millis(150) };
+    let mix = Mix {
+        get: 5,
+        lease_get: 3,
+        ..Mix::ALL
+    };
+    let workload = Workload {
+        clients: 6,
+        keys: keys.clone(),
+        mix,
+        pause: Duration::from_millis(150),
+    };
     let running = workload.start(Access::Client(client.clone()));
     let before = progress.operations.load(Ordering::Relaxed);
-    let count = |recorder: &Recorder| progress.operations.store(before + recorder.counts().0, Ordering::Relaxed);
+    let count = |recorder: &Recorder| {
+        progress
+            .operations
+            .store(before + recorder.counts().0, Ordering::Relaxed)
+    };
     let ends = Instant::now() + ROUND;
     while !progress.is_healed.load(Ordering::Relaxed) && Instant::now() < ends {
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -153,7 +213,12 @@ async fn read_all(client: &Client, keys: &[String], recorder: &Recorder) -> Resu
             let found = client.get(key).await;
             let ending = match &found {
                 Ok(found) => {
-                    let value = found.as_deref().map(std::str::from_utf8).transpose()?.map(str::parse).transpose()?;
+                    let value = found
+                        .as_deref()
+                        .map(std::str::from_utf8)
+                        .transpose()?
+                        .map(str::parse)
+                        .transpose()?;
                     Ending::Answered(Outcome::Value(value))
                 }
                 Err(_) => Ending::Refused,
@@ -171,23 +236,48 @@ async fn check_schedule(client: &Client) -> Result<()> {
     let clock = time::clock(Arc::default());
     let caught_up = within(PATIENCE, "the schedule has caught up", async || {
         let progress = schedule_progress(client).await?;
-        let due_ms = progress.last_run.as_ref().context("it never ran")?.due_at_ms;
-        ensure!(due_ms + LATE_MAX_MS >= clock.now_ms(), "its last tick was due at {due_ms}");
+        let due_ms = progress
+            .last_run
+            .as_ref()
+            .context("it never ran")?
+            .due_at_ms;
+        ensure!(
+            due_ms + LATE_MAX_MS >= clock.now_ms(),
+            "its last tick was due at {due_ms}"
+        );
         Ok(progress)
     })
     .await?;
     let last = caught_up.last_run.as_ref().map_or(0, |run| run.tick);
-    ensure!(caught_up.runs == last && caught_up.skipped == 0 && caught_up.failures == 0, "{caught_up:?}");
+    ensure!(
+        caught_up.runs == last && caught_up.skipped == 0 && caught_up.failures == 0,
+        "{caught_up:?}"
+    );
     // The count is exact if no tick runs while it is read.
-    let (runs, counted) = within(PATIENCE, "the count is read between two ticks", async || {
-        let runs = schedule_progress(client).await?.runs;
-        let counted: u64 = std::str::from_utf8(&client.get("{ticks}ticks").await?.unwrap_or_default())?.parse()?;
-        ensure!(schedule_progress(client).await?.runs == runs, "another tick ran");
-        Ok((runs, counted))
+    let (runs, counted) = within(
+        PATIENCE,
+        "the count is read between two ticks",
+        async || {
+            let runs = schedule_progress(client).await?.runs;
+            let counted: u64 =
+                std::str::from_utf8(&client.get("{ticks}ticks").await?.unwrap_or_default())?
+                    .parse()?;
+            ensure!(
+                schedule_progress(client).await?.runs == runs,
+                "another tick ran"
+            );
+            Ok((runs, counted))
+        },
+    )
+    .await?;
+    ensure!(
+        counted == runs,
+        "the schedule ran {runs} times, and its procedure {counted} times"
+    );
+    within(PATIENCE, "the schedule is deleted", async || {
+        Ok(client.admin().delete_schedule("ticks").await?)
     })
     .await?;
-    ensure!(counted == runs, "the schedule ran {runs} times, and its procedure {counted} times");
-    within(PATIENCE, "the schedule is deleted", async || Ok(client.admin().delete_schedule("ticks").await?)).await?;
     Ok(())
 }
 
@@ -195,7 +285,14 @@ async fn schedule_progress(client: &Client) -> Result<ScheduleProgress> {
     let schedules = client.admin().list_schedules().await?.schedules;
     let status = schedules
         .into_iter()
-        .find(|status| status.schedule.as_ref().is_some_and(|schedule| schedule.name == "ticks"))
+        .find(|status| {
+            status
+                .schedule
+                .as_ref()
+                .is_some_and(|schedule| schedule.name == "ticks")
+        })
         .context("there is no schedule")?;
-    status.progress.context("its shard did not report its progress")
+    status
+        .progress
+        .context("its shard did not report its progress")
 }

@@ -22,14 +22,22 @@ fn kept() -> Vec<String> {
 /// Writes keys that nobody changes afterwards, so that only a split can bring them into a new shard.
 pub(crate) async fn prepare(client: &Client) -> Result<()> {
     for key in kept() {
-        within(PATIENCE, "a key is written", async || Ok(client.put(key.clone(), "value").await?)).await?;
+        within(PATIENCE, "a key is written", async || {
+            Ok(client.put(key.clone(), "value").await?)
+        })
+        .await?;
     }
     Ok(())
 }
 
 /// Asks for the splits at random times. Returns after the world has healed, and all splits are complete.
 pub(crate) async fn run(client: Client, settings: Settings, progress: Arc<Progress>) -> Result<()> {
-    let ask = |shard_count| client.admin().split_shards(SplitShardsRequest { shard_count, ..Default::default() });
+    let ask = |shard_count| {
+        client.admin().split_shards(SplitShardsRequest {
+            shard_count,
+            ..Default::default()
+        })
+    };
     let (mut asked, goal) = (settings.shards, settings.shards + settings.splits);
     while !progress.is_healed.load(Ordering::Relaxed) {
         // Any request may fail during a fault.
@@ -46,6 +54,11 @@ pub(crate) async fn run(client: Client, settings: Settings, progress: Arc<Progre
         check_split(&client, goal).await
     })
     .await?;
-    let found = within(PATIENCE, "the keys are scanned", async || scanned_keys(&client, PREFIX).await).await?;
-    (found == kept()).then_some(()).with_context(|| format!("the last scan found {found:?}"))
+    let found = within(PATIENCE, "the keys are scanned", async || {
+        scanned_keys(&client, PREFIX).await
+    })
+    .await?;
+    (found == kept())
+        .then_some(())
+        .with_context(|| format!("the last scan found {found:?}"))
 }

@@ -33,14 +33,22 @@ const READ_NS: u64 = 100;
 /// # Safety
 /// `time` must point to a writable `timespec`, as for the original function.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> libc::c_int {
+unsafe extern "C" fn clock_gettime(
+    clock: libc::clockid_t,
+    time: *mut libc::timespec,
+) -> libc::c_int {
     if MACHINE_NS.load(Ordering::Relaxed) == 0 {
         // SAFETY: the caller guarantees that `time` is writable.
         return unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) } as libc::c_int;
     }
     let ns = MACHINE_NS.fetch_add(READ_NS, Ordering::Relaxed);
     // SAFETY: the caller guarantees that `time` is writable.
-    unsafe { *time = libc::timespec { tv_sec: (ns / 1_000_000_000) as i64, tv_nsec: (ns % 1_000_000_000) as i64 } };
+    unsafe {
+        *time = libc::timespec {
+            tv_sec: (ns / 1_000_000_000) as i64,
+            tv_nsec: (ns % 1_000_000_000) as i64,
+        }
+    };
     0
 }
 
@@ -82,7 +90,8 @@ pub(crate) fn of_blocking_work() -> Duration {
         61..=150 => 500,
         _ => 0,
     };
-    DISK_HANGS_UNTIL.get().saturating_sub(now()) + Duration::from_micros(rand::rng().random_range(0..=most_us))
+    DISK_HANGS_UNTIL.get().saturating_sub(now())
+        + Duration::from_micros(rand::rng().random_range(0..=most_us))
 }
 
 /// Like [`of_blocking_work`], on a machine that is never overloaded. The promises about times assume such a machine.
@@ -98,7 +107,10 @@ pub(crate) fn disk_hangs_until(until: Duration) {
 /// Advances the world's clock, and the machine's.
 pub(crate) fn set(now: Duration) {
     WORLD.set(now);
-    MACHINE_NS.fetch_max(BEGINS_MS * 1_000_000 + now.as_nanos() as u64, Ordering::Relaxed);
+    MACHINE_NS.fetch_max(
+        BEGINS_MS * 1_000_000 + now.as_nanos() as u64,
+        Ordering::Relaxed,
+    );
 }
 
 /// Sets the host that runs now.

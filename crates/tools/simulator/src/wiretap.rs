@@ -39,7 +39,11 @@ pub(crate) struct Wiretap {
 
 impl Wiretap {
     pub(crate) fn new(sender: usize, receiver: usize) -> Wiretap {
-        Wiretap { sender, receiver, unread: None }
+        Wiretap {
+            sender,
+            receiver,
+            unread: None,
+        }
     }
 
     /// Takes the next bytes of the connection, and returns the commands that they complete. Misses those that take several frames.
@@ -47,30 +51,54 @@ impl Wiretap {
         if let Some(rest) = bytes.strip_prefix(PREFACE) {
             (self.unread, bytes) = (Some(BytesMut::new()), rest);
         }
-        let Some(unread) = &mut self.unread else { return Vec::new() };
+        let Some(unread) = &mut self.unread else {
+            return Vec::new();
+        };
         unread.extend_from_slice(bytes);
         let mut payloads = Vec::new();
         while let Some(mut header) = unread.get(..FRAME_HEADER_BYTES) {
-            let (frame_bytes, kind) = (FRAME_HEADER_BYTES + header.get_uint(3) as usize, header.get_u8());
+            let (frame_bytes, kind) = (
+                FRAME_HEADER_BYTES + header.get_uint(3) as usize,
+                header.get_u8(),
+            );
             if unread.len() < frame_bytes {
                 break;
             }
-            let payload = unread.split_to(frame_bytes).freeze().split_off(FRAME_HEADER_BYTES);
-            payloads.extend((kind == DATA_FRAME && payload.len() > MESSAGE_HEADER_BYTES).then_some(payload));
+            let payload = unread
+                .split_to(frame_bytes)
+                .freeze()
+                .split_off(FRAME_HEADER_BYTES);
+            payloads.extend(
+                (kind == DATA_FRAME && payload.len() > MESSAGE_HEADER_BYTES).then_some(payload),
+            );
         }
-        payloads.into_iter().filter_map(|payload| self.decode(payload)).collect()
+        payloads
+            .into_iter()
+            .filter_map(|payload| self.decode(payload))
+            .collect()
     }
 
     fn decode(&self, mut payload: Bytes) -> Option<Overheard> {
         let (_flag, message_bytes) = (payload.get_u8(), payload.get_u32() as usize);
-        let request = ExecuteRequest::decode(Some(payload).filter(|rest| rest.len() == message_bytes)?).ok()?;
-        let execute_request::Kind::Command(command) = request.kind? else { return None };
+        let request =
+            ExecuteRequest::decode(Some(payload).filter(|rest| rest.len() == message_bytes)?)
+                .ok()?;
+        let execute_request::Kind::Command(command) = request.kind? else {
+            return None;
+        };
         let (message, transaction_id) = match command.kind.as_ref()? {
             command::Kind::Lock(lock) => (Message::Lock, lock.transaction_id),
             command::Kind::Release(release) => (Message::Release, release.transaction_id),
             _ => return None,
         };
         let (sender, receiver, shard_id) = (self.sender, self.receiver, request.shard_id);
-        Some(Overheard { message, transaction_id, sender, receiver, shard_id, command })
+        Some(Overheard {
+            message,
+            transaction_id,
+            sender,
+            receiver,
+            shard_id,
+            command,
+        })
     }
 }

@@ -105,14 +105,23 @@ struct World {
 /// Runs a simulation to its end.
 pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
     let seed = plan_of_run.seed;
-    let settings = if plan_of_run.is_bank_only { Settings::draw_for_bank(seed) } else { Settings::draw(seed) };
+    let settings = if plan_of_run.is_bank_only {
+        Settings::draw_for_bank(seed)
+    } else {
+        Settings::draw(seed)
+    };
     observer.line(&format!("seed {seed}: {settings:?}"));
     let network = Network::new(Dice::new(seed, "network"));
     network.tap();
     let services = Services::default();
-    let (operations_min, faults_min) =
-        if settings.is_bank_only { (BANK_OPERATIONS_MIN, BANK_FAULTS_MIN) } else { (OPERATIONS_MIN, FAULTS_MIN) };
-    let nodes = (1..=settings.nodes).map(|id| NodeHost::new(id, seed, settings.clone()).with(&services)).collect();
+    let (operations_min, faults_min) = if settings.is_bank_only {
+        (BANK_OPERATIONS_MIN, BANK_FAULTS_MIN)
+    } else {
+        (OPERATIONS_MIN, FAULTS_MIN)
+    };
+    let nodes = (1..=settings.nodes)
+        .map(|id| NodeHost::new(id, seed, settings.clone()).with(&services))
+        .collect();
     let mut world = World {
         clients: Process::start()?,
         settings,
@@ -135,7 +144,11 @@ pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
         interference: Interference::default(),
         operations_min,
         // With fewer faults, the run should not last longer.
-        faults_min: if plan_of_run.only.is_none() { faults_min } else { 0 },
+        faults_min: if plan_of_run.only.is_none() {
+            faults_min
+        } else {
+            0
+        },
         outcome: Outcome::default(),
     };
     if let Err(violation) = world.run(plan_of_run) {
@@ -150,12 +163,18 @@ pub(crate) fn run(plan_of_run: &Plan, observer: &Observer) -> Result<Outcome> {
 
 impl World {
     fn run(&mut self, plan_of_run: &Plan) -> Result<()> {
-        let founders = if self.settings.resizes { 1 } else { self.settings.nodes };
+        let founders = if self.settings.resizes {
+            1
+        } else {
+            self.settings.nodes
+        };
         if self.settings.is_bank_only {
             self.nodes.iter().for_each(|host| host.disk.make_steady());
         }
         self.progress.in_service.lock().extend(1..=founders);
-        self.progress.has_three_nodes.store(founders >= 3, Ordering::Relaxed);
+        self.progress
+            .has_three_nodes
+            .store(founders >= 3, Ordering::Relaxed);
         self.follow_operator()?;
         let endpoints = (1..=self.settings.nodes).map(address);
         let config = ClientConfig {
@@ -172,42 +191,77 @@ impl World {
             machines: self.nodes.iter().map(NodeHost::controls).collect(),
         };
         self.clients.spawn(scenario::run(config, site));
-        self.run_until("the cluster is ready", PATIENCE, |world| world.progress.is_ready.load(Ordering::Relaxed))?;
+        self.run_until("the cluster is ready", PATIENCE, |world| {
+            world.progress.is_ready.load(Ordering::Relaxed)
+        })?;
 
         let begins = time::now();
         let ends = begins + plan_of_run.lasts;
         let mut dice = Dice::new(plan_of_run.seed, "faults");
         let latest = begins + plan_of_run.lasts * LONGEST;
-        let Settings { nodes, is_bank_only, .. } = self.settings;
-        let mut faults = if is_bank_only { Vec::new() } else { plan(&mut dice, nodes, begins, latest) };
-        faults.extend(plan_for_bank(plan_of_run.seed, nodes, is_bank_only, begins, latest));
-        faults.extend(services::plan(plan_of_run.seed, &self.settings, begins, latest));
+        let Settings {
+            nodes,
+            is_bank_only,
+            ..
+        } = self.settings;
+        let mut faults = if is_bank_only {
+            Vec::new()
+        } else {
+            plan(&mut dice, nodes, begins, latest)
+        };
+        faults.extend(plan_for_bank(
+            plan_of_run.seed,
+            nodes,
+            is_bank_only,
+            begins,
+            latest,
+        ));
+        faults.extend(services::plan(
+            plan_of_run.seed,
+            &self.settings,
+            begins,
+            latest,
+        ));
         faults.sort_by_key(|fault| fault.at);
         for (number, fault) in faults.into_iter().enumerate() {
             let at = fault.at;
-            self.run_until("the next fault", PATIENCE, |world| time::now() >= at || world.did_enough(ends))?;
+            self.run_until("the next fault", PATIENCE, |world| {
+                time::now() >= at || world.did_enough(ends)
+            })?;
             if self.did_enough(ends) {
                 break;
             }
             self.outcome.planned = number + 1;
-            if plan_of_run.only.as_ref().is_none_or(|only| only.contains(&number)) {
+            if plan_of_run
+                .only
+                .as_ref()
+                .is_none_or(|only| only.contains(&number))
+            {
                 self.happen(number, fault);
             }
         }
         self.heal_all()?;
         if is_bank_only {
-            let working = self.hosts().map(|host| host.disk.hangs_until()).max().unwrap_or_default();
+            let working = self
+                .hosts()
+                .map(|host| host.disk.hangs_until())
+                .max()
+                .unwrap_or_default();
             self.run_until("all disks work", PATIENCE, |_| time::now() >= working)?;
         } else {
             self.recover(plan_of_run.seed)?;
         }
         self.progress.is_healed.store(true, Ordering::Relaxed);
         self.wait_unlocked()?;
-        self.run_until("the clients are done", PATIENCE * 4 + plan_of_run.lasts / 10, |world| {
-            world.progress.ended.lock().is_some()
-        })?;
+        self.run_until(
+            "the clients are done",
+            PATIENCE * 4 + plan_of_run.lasts / 10,
+            |world| world.progress.ended.lock().is_some(),
+        )?;
         let ended = self.progress.ended.lock().take();
-        ended.context("the clients are done")?.map_err(anyhow::Error::msg)
+        ended
+            .context("the clients are done")?
+            .map_err(anyhow::Error::msg)
     }
 
     /// Lets the cluster recover from the faults while the clients go on.
@@ -233,7 +287,12 @@ impl World {
     }
 
     /// Lets all hosts run until the condition holds.
-    fn run_until(&mut self, what: &str, patience: Duration, mut holds: impl FnMut(&World) -> bool) -> Result<()> {
+    fn run_until(
+        &mut self,
+        what: &str,
+        patience: Duration,
+        mut holds: impl FnMut(&World) -> bool,
+    ) -> Result<()> {
         let deadline = time::now() + patience;
         while !holds(self) {
             if time::now() > deadline {
@@ -255,14 +314,22 @@ impl World {
 
     fn step(&mut self) -> Result<()> {
         let now = time::now() + STEP;
-        for host in self.nodes.iter().filter(|host| !self.paused.contains(&host.id)) {
+        for host in self
+            .nodes
+            .iter()
+            .filter(|host| !self.paused.contains(&host.id))
+        {
             host.run(now, self.jumping.remove(&host.id), &self.observer);
         }
         self.clients.run(now, false);
         time::set(now);
         self.crash_doomed();
         self.interfere();
-        while let Some(entry) = self.later.first_entry().filter(|entry| entry.key().0 <= now) {
+        while let Some(entry) = self
+            .later
+            .first_entry()
+            .filter(|entry| entry.key().0 <= now)
+        {
             let ((_, number), later) = entry.remove_entry();
             self.happens_later(number, later)?;
         }
@@ -275,8 +342,14 @@ impl World {
 
     /// Checks that no shard has two leaders in one term and that no replica loses its data without a reason. Starts failed nodes again.
     fn look(&mut self) -> Result<()> {
-        let before = std::mem::replace(&mut self.lost_replicas, self.observer.counter("cirrus_replicas_lost_total"));
-        ensure!(self.lost_replicas == before || !self.damaged.is_empty(), "a replica lost its data on a sound disk");
+        let before = std::mem::replace(
+            &mut self.lost_replicas,
+            self.observer.counter("cirrus_replicas_lost_total"),
+        );
+        ensure!(
+            self.lost_replicas == before || !self.damaged.is_empty(),
+            "a replica lost its data on a sound disk"
+        );
         for index in 0..self.nodes.len() {
             let id = self.nodes[index].id;
             let problem = match self.nodes[index].started() {
@@ -291,10 +364,17 @@ impl World {
                     for (shard_id, shard) in node.replication().shards() {
                         let view = shard.leader().borrow().clone();
                         if view.is_here {
-                            let first = *self.leaders.entry((shard_id, view.term)).or_insert_with(|| {
-                                self.observer.line(&format!("node {id} leads shard {shard_id} in term {}", view.term));
-                                id
-                            });
+                            let first =
+                                *self
+                                    .leaders
+                                    .entry((shard_id, view.term))
+                                    .or_insert_with(|| {
+                                        self.observer.line(&format!(
+                                            "node {id} leads shard {shard_id} in term {}",
+                                            view.term
+                                        ));
+                                        id
+                                    });
                             ensure!(
                                 first == id,
                                 "nodes {first} and {id} both lead shard {shard_id} in term {}",
@@ -316,7 +396,8 @@ impl World {
             if let Some(problem) = problem.filter(|_| self.nodes[index].process.is_some()) {
                 let is_expected = self.damaged.contains(&id) || problem.contains(DISK_ERROR);
                 ensure!(is_expected, "node {id} cannot go on: {problem}");
-                self.observer.line(&format!("node {id} failed and starts again: {problem}"));
+                self.observer
+                    .line(&format!("node {id} failed and starts again: {problem}"));
                 self.crash(id, false);
                 if !problem.contains(DISK_ERROR) && self.damaged.remove(&id) {
                     // What the error says: remove the data, so that the other nodes fill it again.
@@ -356,9 +437,23 @@ impl World {
 
     /// Says how each node is, for an error.
     fn describe(&self) -> String {
-        let node = |host: &NodeHost| format!("node {}: {}", host.id, host.not_ready().unwrap_or("is ready".to_owned()));
-        let operator =
-            self.progress.operator_waits_for.lock().as_ref().map(|what| format!("the operator waits until {what}"));
-        self.hosts().map(node).chain(operator).collect::<Vec<_>>().join("; ")
+        let node = |host: &NodeHost| {
+            format!(
+                "node {}: {}",
+                host.id,
+                host.not_ready().unwrap_or("is ready".to_owned())
+            )
+        };
+        let operator = self
+            .progress
+            .operator_waits_for
+            .lock()
+            .as_ref()
+            .map(|what| format!("the operator waits until {what}"));
+        self.hosts()
+            .map(node)
+            .chain(operator)
+            .collect::<Vec<_>>()
+            .join("; ")
     }
 }

@@ -9,8 +9,14 @@ use cirrus_tests::tier::size;
 fn holds(scenario: &str) {
     for seed in 1..=size(2, 10) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_cirrus-simulate"));
-        let output = command.args(["--timing", scenario, "--seed", &seed.to_string()]).output().unwrap();
-        let (trace, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let output = command
+            .args(["--timing", scenario, "--seed", &seed.to_string()])
+            .output()
+            .unwrap();
+        let (trace, errors) = (
+            String::from_utf8_lossy(&output.stdout),
+            String::from_utf8_lossy(&output.stderr),
+        );
         assert!(
             output.status.success(),
             "{trace}{errors}To repeat it: ./scripts/ci/simulate --timing {scenario} --seed {seed}"

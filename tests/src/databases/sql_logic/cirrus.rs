@@ -31,7 +31,12 @@ pub(super) enum CirrusAnswer {
 impl CirrusDatabase {
     /// Creates a handle for the database, without sending a request. Its methods block, so they must not run on a thread of the runtime.
     pub fn new(runtime: Handle, client: Client, database: SqlDatabase) -> CirrusDatabase {
-        CirrusDatabase { runtime, client, database, connection: None }
+        CirrusDatabase {
+            runtime,
+            client,
+            database,
+            connection: None,
+        }
     }
 
     /// Runs a statement. Without a connection, sends one that `reads` as a Query, and as an Execute only if Query refuses it.
@@ -46,7 +51,11 @@ impl CirrusDatabase {
                     .in_dbfile(self.database.dbfile)
                     .connect()
             };
-            let answered = self.runtime.block_on(self.connection.get_or_insert_with(connect).send(statement(sql)));
+            let answered = self.runtime.block_on(
+                self.connection
+                    .get_or_insert_with(connect)
+                    .send(statement(sql)),
+            );
             return asked(answered.map(|result| vec![result]));
         }
         if reads {
@@ -56,21 +65,36 @@ impl CirrusDatabase {
             }
         }
         let statements = vec![statement(sql)];
-        let answered =
-            self.runtime.block_on(self.client.raw().send(execute_request(self.database.clone(), statements)));
+        let answered = self.runtime.block_on(
+            self.client
+                .raw()
+                .send(execute_request(self.database.clone(), statements)),
+        );
         asked(answered.map(|answer| answer.results))
     }
 
     fn query(&self, sql: &str) -> Result<Vec<SqlResult>, ClientError> {
         let database = Some(self.database.clone());
-        let request = SqlQueryRequest { database, statements: vec![statement(sql)], ..Default::default() };
-        Ok(self.runtime.block_on(self.client.raw().send(request))?.results)
+        let request = SqlQueryRequest {
+            database,
+            statements: vec![statement(sql)],
+            ..Default::default()
+        };
+        Ok(self
+            .runtime
+            .block_on(self.client.raw().send(request))?
+            .results)
     }
 
     /// Removes the database if it exists.
     pub(super) fn remove(&self) -> Result<(), ClientError> {
-        let database = self.client.database(&self.database.user, &self.database.dbname);
-        match self.runtime.block_on(database.in_dbfile(self.database.dbfile).remove()) {
+        let database = self
+            .client
+            .database(&self.database.user, &self.database.dbname);
+        match self
+            .runtime
+            .block_on(database.in_dbfile(self.database.dbfile).remove())
+        {
             Err(error) if error.reason() == Some(Reason::DatabaseNotFound) => Ok(()),
             removed => removed,
         }
@@ -78,23 +102,39 @@ impl CirrusDatabase {
 }
 
 fn statement(sql: &str) -> SqlStatement {
-    SqlStatement { sql: sql.to_owned(), ..Default::default() }
+    SqlStatement {
+        sql: sql.to_owned(),
+        ..Default::default()
+    }
 }
 
 /// Whether Execute must run a query that Query refused. Execute treats a missing database as empty, and accepts the test files' queries
 /// that write.
 fn must_execute(error: &ClientError) -> bool {
-    matches!(error.reason(), Some(Reason::DatabaseNotFound | Reason::SqlReadOnly))
+    matches!(
+        error.reason(),
+        Some(Reason::DatabaseNotFound | Reason::SqlReadOnly)
+    )
 }
 
 fn asked(answered: Result<Vec<SqlResult>, ClientError>) -> Result<CirrusAnswer, ClientError> {
     let error = match answered {
-        Ok(results) => return Ok(CirrusAnswer::Answered(Ok(results.last().map(rows).unwrap_or_default()))),
+        Ok(results) => {
+            return Ok(CirrusAnswer::Answered(Ok(results
+                .last()
+                .map(rows)
+                .unwrap_or_default())));
+        }
         Err(error) => error,
     };
-    let sqlite_message = error.failure.as_ref().and_then(|failure| failure.metadata.get("sqlite_message").cloned());
+    let sqlite_message = error
+        .failure
+        .as_ref()
+        .and_then(|failure| failure.metadata.get("sqlite_message").cloned());
     match (error.reason(), sqlite_message) {
-        (Some(Reason::SqlInvalid | Reason::SqlConstraint), Some(message)) => Ok(CirrusAnswer::Answered(Err(message))),
+        (Some(Reason::SqlInvalid | Reason::SqlConstraint), Some(message)) => {
+            Ok(CirrusAnswer::Answered(Err(message)))
+        }
         (Some(Reason::SqlNotAllowed), _) => Ok(CirrusAnswer::NotAllowed(error.to_string())),
         // The outcome is known: the statement failed.
         (Some(_), _) if !error.outcome_unknown && !error.is_unavailable() => {
@@ -105,8 +145,15 @@ fn asked(answered: Result<Vec<SqlResult>, ClientError>) -> Result<CirrusAnswer, 
 }
 
 fn rows(result: &SqlResult) -> Rows {
-    let rows = result.rows.iter().map(|row| row.cells.iter().map(value).collect()).collect();
-    Rows { columns: result.columns.len(), rows }
+    let rows = result
+        .rows
+        .iter()
+        .map(|row| row.cells.iter().map(value).collect())
+        .collect();
+    Rows {
+        columns: result.columns.len(),
+        rows,
+    }
 }
 
 fn value(cell: &SqlCell) -> Value {

@@ -62,7 +62,11 @@ impl Notes {
     fn add(&mut self, location: &str, sql: &str, text: impl Into<String>) {
         self.count += 1;
         if self.first.len() < NOTES_KEPT {
-            self.first.push(Note { location: location.to_owned(), sql: sql.trim().to_owned(), text: text.into() });
+            self.first.push(Note {
+                location: location.to_owned(),
+                sql: sql.trim().to_owned(),
+                text: text.into(),
+            });
         }
     }
 }
@@ -80,7 +84,12 @@ pub fn run_file(
     records: &AtomicU64,
     stop: &AtomicBool,
 ) -> Result<Report> {
-    let mut both = Both { database, plain: Plain::new()?, labels: Labels::default(), report: Report::default() };
+    let mut both = Both {
+        database,
+        plain: Plain::new()?,
+        labels: Labels::default(),
+        report: Report::default(),
+    };
     for record in file::read(path, name)? {
         if stop.load(Ordering::Relaxed) {
             break;
@@ -113,11 +122,25 @@ enum Ran {
 impl Both {
     fn record(&mut self, record: &Record<DefaultColumnType>) -> Result<()> {
         let (conditions, loc, sql, is_query) = match record {
-            Record::Statement { conditions, loc, sql, .. } => (conditions, loc, sql, false),
-            Record::Query { conditions, loc, sql, .. } => (conditions, loc, sql, true),
+            Record::Statement {
+                conditions,
+                loc,
+                sql,
+                ..
+            } => (conditions, loc, sql, false),
+            Record::Query {
+                conditions,
+                loc,
+                sql,
+                ..
+            } => (conditions, loc, sql, true),
             // These records occur only in tests from other projects, not in SQLite's own.
             Record::Include { loc, .. } | Record::System { loc, .. } | Record::Let { loc, .. } => {
-                self.report.not_compared.add(&loc.to_string(), "", "no record of SQLite's SQL logic tests");
+                self.report.not_compared.add(
+                    &loc.to_string(),
+                    "",
+                    "no record of SQLite's SQL logic tests",
+                );
                 return Ok(());
             }
             _ => return Ok(()),
@@ -128,29 +151,43 @@ impl Both {
         self.report.records += 1;
         let location = loc.to_string();
         let sort = match record {
-            Record::Query { expected: QueryExpect::Results { sort_mode, .. }, .. } => *sort_mode,
+            Record::Query {
+                expected: QueryExpect::Results { sort_mode, .. },
+                ..
+            } => *sort_mode,
             _ => None,
         };
         // A `query` record runs only its first SQL statement; a `statement` record runs all of them.
         let mut answer: Answer = Ok(Rows::default());
         let (mut next, mut rest) = self.first(sql);
         while let Some(one) = next {
-            match self.statement(&location, one, is_query, sort).with_context(|| location.clone())? {
+            match self
+                .statement(&location, one, is_query, sort)
+                .with_context(|| location.clone())?
+            {
                 Ran::Alike(alike) => answer = alike,
                 Ran::Otherwise => return Ok(()),
             }
             if is_query || answer.is_err() {
                 break;
             }
-            (next, rest) = self.plain.split(rest).map_or((None, ""), |(one, rest)| (Some(one), rest));
+            (next, rest) = self
+                .plain
+                .split(rest)
+                .map_or((None, ""), |(one, rest)| (Some(one), rest));
         }
         let as_expected = match record {
             Record::Statement { expected, .. } => statement_is_as_expected(&answer, expected),
-            Record::Query { expected, .. } => self.labels.query_is_as_expected(&self.plain, &answer, expected)?,
+            Record::Query { expected, .. } => {
+                self.labels
+                    .query_is_as_expected(&self.plain, &answer, expected)?
+            }
             _ => true,
         };
         if !as_expected {
-            self.report.unexpected.add(&location, sql, format!("  both: {}", told(&answer, None)));
+            self.report
+                .unexpected
+                .add(&location, sql, format!("  both: {}", told(&answer, None)));
         }
         Ok(())
     }
@@ -158,17 +195,30 @@ impl Both {
     /// Returns the first statement of a record, and the rest of the record. Most records have no semicolon inside, so SQLite need not
     /// compile them to find where the first statement ends.
     fn first<'t>(&self, sql: &'t str) -> (Option<&'t str>, &'t str) {
-        if !sql.trim_end_matches(|letter: char| letter == ';' || letter.is_whitespace()).contains(';') {
+        if !sql
+            .trim_end_matches(|letter: char| letter == ';' || letter.is_whitespace())
+            .contains(';')
+        {
             return (Some(sql), "");
         }
-        self.plain.split(sql).map_or((None, ""), |(one, rest)| (Some(one), rest))
+        self.plain
+            .split(sql)
+            .map_or((None, ""), |(one, rest)| (Some(one), rest))
     }
 
-    fn statement(&mut self, location: &str, sql: &str, is_query: bool, sort: Option<SortMode>) -> Result<Ran> {
+    fn statement(
+        &mut self,
+        location: &str,
+        sql: &str,
+        is_query: bool,
+        sort: Option<SortMode>,
+    ) -> Result<Ran> {
         let word = first_word(sql);
         let cirrus = match self.database.run(sql, is_query)? {
             CirrusAnswer::Answered(answer) => answer,
-            CirrusAnswer::NotAllowed(message) if matches!(&*word, "PRAGMA" | "ATTACH" | "DETACH") => {
+            CirrusAnswer::NotAllowed(message)
+                if matches!(&*word, "PRAGMA" | "ATTACH" | "DETACH") =>
+            {
                 self.report.not_compared.add(location, sql, message);
                 return Ok(Ran::Otherwise);
             }
@@ -178,7 +228,11 @@ impl Both {
         if cirrus == plain || are_equal_sorted(&cirrus, &plain, sort) {
             return Ok(Ran::Alike(cirrus));
         }
-        let text = format!("  cirrus: {}\n  sqlite: {}", told(&cirrus, Some(&plain)), told(&plain, Some(&cirrus)));
+        let text = format!(
+            "  cirrus: {}\n  sqlite: {}",
+            told(&cirrus, Some(&plain)),
+            told(&plain, Some(&cirrus))
+        );
         self.report.different.add(location, sql, text);
         Ok(Ran::Otherwise)
     }
@@ -189,8 +243,15 @@ impl Both {
             CirrusAnswer::Answered(answer) => answer,
             CirrusAnswer::NotAllowed(message) => Err(message),
         };
-        if found != Ok(Rows { columns: 1, rows: vec![vec![Value::Text("ok".to_owned())]] }) {
-            self.report.different.add(name, sql, format!("  cirrus: {}", told(&found, None)));
+        if found
+            != Ok(Rows {
+                columns: 1,
+                rows: vec![vec![Value::Text("ok".to_owned())]],
+            })
+        {
+            self.report
+                .different
+                .add(name, sql, format!("  cirrus: {}", told(&found, None)));
         }
         Ok(())
     }
@@ -199,12 +260,22 @@ impl Both {
 /// Whether two answers are equal apart from an order that the record's sort mode ignores. `RowSort` ignores the order of the rows, and
 /// `ValueSort` ignores the order of all values.
 fn are_equal_sorted(one: &Answer, other: &Answer, sort: Option<SortMode>) -> bool {
-    let (Ok(one), Ok(other)) = (one, other) else { return false };
+    let (Ok(one), Ok(other)) = (one, other) else {
+        return false;
+    };
     let sorted = |rows: &Rows| {
-        let row = |row: &Vec<Value>| row.iter().map(|value| format!("{value:?}")).collect::<Vec<_>>();
+        let row = |row: &Vec<Value>| {
+            row.iter()
+                .map(|value| format!("{value:?}"))
+                .collect::<Vec<_>>()
+        };
         let mut rows: Vec<Vec<String>> = rows.rows.iter().map(row).collect();
         if sort == Some(SortMode::ValueSort) {
-            rows = rows.into_iter().flatten().map(|value| vec![value]).collect();
+            rows = rows
+                .into_iter()
+                .flatten()
+                .map(|value| vec![value])
+                .collect();
         }
         rows.sort_unstable();
         rows
@@ -221,12 +292,32 @@ fn told(answer: &Answer, other: Option<&Answer>) -> String {
         Err(message) => return cut(&format!("error: {message}")),
     };
     let same = match other {
-        Some(Ok(other)) => rows.rows.iter().zip(&other.rows).take_while(|(one, other)| one == other).count(),
+        Some(Ok(other)) => rows
+            .rows
+            .iter()
+            .zip(&other.rows)
+            .take_while(|(one, other)| one == other)
+            .count(),
         _ => 0,
     };
-    let shown: Vec<String> = rows.rows.iter().skip(same).take(5).map(|row| format!("{row:?}")).collect();
-    let from = if same > 0 { format!(" from row {}", same + 1) } else { String::new() };
-    cut(&format!("{} rows, {} columns{from}: {}", rows.rows.len(), rows.columns, shown.join(", ")))
+    let shown: Vec<String> = rows
+        .rows
+        .iter()
+        .skip(same)
+        .take(5)
+        .map(|row| format!("{row:?}"))
+        .collect();
+    let from = if same > 0 {
+        format!(" from row {}", same + 1)
+    } else {
+        String::new()
+    };
+    cut(&format!(
+        "{} rows, {} columns{from}: {}",
+        rows.rows.len(),
+        rows.columns,
+        shown.join(", ")
+    ))
 }
 
 fn cut(text: &str) -> String {
@@ -245,15 +336,32 @@ mod tests {
         let rows = |values: &[i64]| {
             Ok(Rows {
                 columns: 2,
-                rows: values.chunks(2).map(|row| row.iter().map(|&one| one.into()).collect()).collect(),
+                rows: values
+                    .chunks(2)
+                    .map(|row| row.iter().map(|&one| one.into()).collect())
+                    .collect(),
             })
         };
-        let (one, turned, mixed) = (rows(&[1, 2, 3, 4]), rows(&[3, 4, 1, 2]), rows(&[1, 3, 2, 4]));
+        let (one, turned, mixed) = (
+            rows(&[1, 2, 3, 4]),
+            rows(&[3, 4, 1, 2]),
+            rows(&[1, 3, 2, 4]),
+        );
         assert!(are_equal_sorted(&one, &turned, Some(SortMode::RowSort)));
         assert!(!are_equal_sorted(&one, &mixed, Some(SortMode::RowSort)));
         assert!(are_equal_sorted(&one, &mixed, Some(SortMode::ValueSort)));
-        assert!(!are_equal_sorted(&one, &turned, Some(SortMode::NoSort)) && !are_equal_sorted(&one, &turned, None));
-        assert!(!are_equal_sorted(&one, &Err("no".to_owned()), Some(SortMode::RowSort)));
-        assert_eq!(told(&one, Some(&rows(&[1, 2, 5, 6]))), "2 rows, 2 columns from row 2: [Integer(3), Integer(4)]");
+        assert!(
+            !are_equal_sorted(&one, &turned, Some(SortMode::NoSort))
+                && !are_equal_sorted(&one, &turned, None)
+        );
+        assert!(!are_equal_sorted(
+            &one,
+            &Err("no".to_owned()),
+            Some(SortMode::RowSort)
+        ));
+        assert_eq!(
+            told(&one, Some(&rows(&[1, 2, 5, 6]))),
+            "2 rows, 2 columns from row 2: [Integer(3), Integer(4)]"
+        );
     }
 }

@@ -30,7 +30,13 @@ impl Labels {
     ) -> rusqlite::Result<bool> {
         let (types, sort, label, lines) = match expected {
             QueryExpect::Error(_) => return Ok(answer.is_err()),
-            QueryExpect::Results { types, sort_mode, label, results, .. } => (types, *sort_mode, label, results),
+            QueryExpect::Results {
+                types,
+                sort_mode,
+                label,
+                results,
+                ..
+            } => (types, *sort_mode, label, results),
         };
         let rows = match answer {
             Ok(rows) => rows,
@@ -56,8 +62,17 @@ fn values(
     types: &[DefaultColumnType],
     sort: Option<SortMode>,
 ) -> rusqlite::Result<Vec<String>> {
-    let row = |row: &Vec<_>| row.iter().zip(types).map(|(value, column)| plain.written(value, column)).collect();
-    let mut rows = rows.rows.iter().map(row).collect::<rusqlite::Result<Vec<Vec<String>>>>()?;
+    let row = |row: &Vec<_>| {
+        row.iter()
+            .zip(types)
+            .map(|(value, column)| plain.written(value, column))
+            .collect()
+    };
+    let mut rows = rows
+        .rows
+        .iter()
+        .map(row)
+        .collect::<rusqlite::Result<Vec<Vec<String>>>>()?;
     if sort == Some(SortMode::RowSort) {
         rows.sort_unstable();
     }
@@ -72,8 +87,14 @@ fn values(
 /// `hash-threshold`.
 fn hash(values: &[String]) -> String {
     let mut digest = Md5::new();
-    values.iter().for_each(|value| digest.update(format!("{value}\n")));
-    let digest: String = digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+    values
+        .iter()
+        .for_each(|value| digest.update(format!("{value}\n")));
+    let digest: String = digest
+        .finalize()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
     format!("{} values hashing to {digest}", values.len())
 }
 
@@ -81,7 +102,13 @@ fn says(lines: &[String], values: &[String], hash: &str) -> bool {
     match lines {
         [line] if line.contains(" values hashing to ") => line == hash,
         // The file has one value per line, or one row per line.
-        _ if lines.len() == values.len() => lines.iter().zip(values).all(|(line, value)| line == value.trim_end()),
-        _ => lines.iter().flat_map(|line| line.split_whitespace()).eq(values.iter().map(String::as_str)),
+        _ if lines.len() == values.len() => lines
+            .iter()
+            .zip(values)
+            .all(|(line, value)| line == value.trim_end()),
+        _ => lines
+            .iter()
+            .flat_map(|line| line.split_whitespace())
+            .eq(values.iter().map(String::as_str)),
     }
 }

@@ -32,7 +32,10 @@ fn below(folder: &Path, found: &mut Vec<PathBuf>) -> std::io::Result<()> {
         let path = entry?.path();
         if path.is_dir() {
             below(&path, found)?;
-        } else if path.extension().is_some_and(|extension| extension == "test") {
+        } else if path
+            .extension()
+            .is_some_and(|extension| extension == "test")
+        {
             found.push(path);
         }
     }
@@ -43,7 +46,10 @@ fn below(folder: &Path, found: &mut Vec<PathBuf>) -> std::io::Result<()> {
 pub(super) fn read(path: &Path, name: &str) -> Result<Vec<Record<DefaultColumnType>>> {
     // Some files contain invalid UTF-8. It is replaced here, so that Cirrus and SQLite get the same text.
     let bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
-    Ok(parse_with_name(&as_the_parser_wants_it(&String::from_utf8_lossy(&bytes)), name)?)
+    Ok(parse_with_name(
+        &as_the_parser_wants_it(&String::from_utf8_lossy(&bytes)),
+        name,
+    )?)
 }
 
 /// Adapts a file's text to the parser, which does not accept white space at the end of a line, a comment after a condition, or a condition
@@ -93,12 +99,31 @@ mod tests {
 
     #[test]
     fn conditions_and_halts_are_understood() {
-        let text = "hash-threshold 8 \r\n\r\nonlyif mysql # not here\r\nhalt\r\n\r\nskipif mysql # but here\r\n\
-                    query I nosort\r\nSELECT 1\r\n----\r\n1\r\n\r\nonlyif sqlite\r\nhalt\r\n\r\nno record\r\n";
-        let expected = "hash-threshold 8\n\n\n\n\nskipif mysql\nquery I nosort\nSELECT 1\n----\n1\n\nonlyif sqlite";
+        let text = "hash-threshold 8 \r\n\r\n\
+                    onlyif mysql # not here\r\n\
+                    halt\r\n\r\n\
+                    skipif mysql # but here\r\n\
+                    query I nosort\r\n\
+                    SELECT 1\r\n\
+                    ----\r\n\
+                    1\r\n\r\n\
+                    onlyif sqlite\r\n\
+                    halt\r\n\r\n\
+                    no record\r\n";
+        let expected = "hash-threshold 8\n\n\n\n\n\
+                        skipif mysql\n\
+                        query I nosort\n\
+                        SELECT 1\n\
+                        ----\n\
+                        1\n\n\
+                        onlyif sqlite";
         assert_eq!(as_the_parser_wants_it(text), expected);
-        let skipped = Condition::SkipIf { label: "sqlite".to_owned() };
-        let only = Condition::OnlyIf { label: "sqlite".to_owned() };
+        let skipped = Condition::SkipIf {
+            label: "sqlite".to_owned(),
+        };
+        let only = Condition::OnlyIf {
+            label: "sqlite".to_owned(),
+        };
         assert!(is_ours(&[]) && is_ours(std::slice::from_ref(&only)) && !is_ours(&[only, skipped]));
     }
 }

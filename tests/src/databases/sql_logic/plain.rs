@@ -27,7 +27,10 @@ impl Plain {
             Ok(None) => None,
             Ok(Some(statement)) => {
                 let first = statement.expanded_sql().unwrap_or_default();
-                Some(text.find(&first).map_or((text, ""), |start| text.split_at(start + first.len())))
+                Some(
+                    text.find(&first)
+                        .map_or((text, ""), |start| text.split_at(start + first.len())),
+                )
             }
             Err(_) => Some((text, "")),
         }
@@ -37,13 +40,18 @@ impl Plain {
     /// nothing, even with OR FAIL.
     pub(super) fn run(&self, sql: &str) -> Answer {
         if !self.connection.is_autocommit()
-            || !matches!(&*first_word(sql), "INSERT" | "REPLACE" | "UPDATE" | "DELETE" | "WITH")
+            || !matches!(
+                &*first_word(sql),
+                "INSERT" | "REPLACE" | "UPDATE" | "DELETE" | "WITH"
+            )
         {
             return self.rows(sql).map_err(message);
         }
         let control = |sql: &str| self.connection.execute_batch(sql);
         control("BEGIN").map_err(message)?;
-        let answer = self.rows(sql).and_then(|rows| control("COMMIT").map(|()| rows));
+        let answer = self
+            .rows(sql)
+            .and_then(|rows| control("COMMIT").map(|()| rows));
         // With OR ROLLBACK, SQLite has already rolled the transaction back.
         if answer.is_err() && !self.connection.is_autocommit() {
             control("ROLLBACK").map_err(message)?;
@@ -64,8 +72,16 @@ impl Plain {
     }
 
     /// Formats a value as SQL logic tests do.
-    pub(super) fn written(&self, value: &Value, column: &DefaultColumnType) -> rusqlite::Result<String> {
-        let ask = |sql: &str| self.connection.prepare_cached(sql)?.query_row([value], |row| row.get::<_, String>(0));
+    pub(super) fn written(
+        &self,
+        value: &Value,
+        column: &DefaultColumnType,
+    ) -> rusqlite::Result<String> {
+        let ask = |sql: &str| {
+            self.connection
+                .prepare_cached(sql)?
+                .query_row([value], |row| row.get::<_, String>(0))
+        };
         match (value, column) {
             (Value::Null, _) => Ok("NULL".to_owned()),
             (Value::Integer(integer), DefaultColumnType::Integer) => Ok(integer.to_string()),
@@ -73,8 +89,17 @@ impl Plain {
             (_, DefaultColumnType::FloatingPoint) => ask("SELECT printf('%.3f', CAST(?1 AS REAL))"),
             (Value::Text(text), _) if text.is_empty() => Ok("(empty)".to_owned()),
             _ => {
-                let printable = |letter| if matches!(letter, ' '..='~') { letter } else { '@' };
-                Ok(ask("SELECT CAST(?1 AS TEXT)")?.chars().map(printable).collect())
+                let printable = |letter| {
+                    if matches!(letter, ' '..='~') {
+                        letter
+                    } else {
+                        '@'
+                    }
+                };
+                Ok(ask("SELECT CAST(?1 AS TEXT)")?
+                    .chars()
+                    .map(printable)
+                    .collect())
             }
         }
     }
@@ -107,10 +132,16 @@ mod tests {
     #[test]
     fn texts_are_split_where_statements_end() {
         let plain = Plain::new().unwrap();
-        assert_eq!(plain.split("SELECT 1; SELECT 2;"), Some(("SELECT 1;", " SELECT 2;")));
+        assert_eq!(
+            plain.split("SELECT 1; SELECT 2;"),
+            Some(("SELECT 1;", " SELECT 2;"))
+        );
         assert_eq!(plain.split(" SELECT 2"), Some((" SELECT 2", "")));
         assert_eq!(plain.split(" ; -- nothing"), None);
-        assert_eq!(plain.split("SELECT x; SELECT 2"), Some(("SELECT x; SELECT 2", "")));
+        assert_eq!(
+            plain.split("SELECT x; SELECT 2"),
+            Some(("SELECT x; SELECT 2", ""))
+        );
         plain.run("CREATE TABLE t (x UNIQUE)").unwrap();
         let trigger = "CREATE TRIGGER r AFTER INSERT ON t BEGIN DELETE FROM t; SELECT 1; END";
         assert_eq!(plain.split(trigger), Some((trigger, "")));
@@ -124,7 +155,14 @@ mod tests {
             let failed = plain.run(&format!("INSERT OR {or} INTO t VALUES (1), (2), (1)"));
             assert_eq!(failed, Err("UNIQUE constraint failed: t.x".to_owned()));
             let count = plain.run("SELECT count(*) FROM t").unwrap();
-            assert_eq!(count, Rows { columns: 1, rows: vec![vec![Value::Integer(0)]] }, "{or}");
+            assert_eq!(
+                count,
+                Rows {
+                    columns: 1,
+                    rows: vec![vec![Value::Integer(0)]]
+                },
+                "{or}"
+            );
         }
     }
 }

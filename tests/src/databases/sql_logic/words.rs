@@ -13,6 +13,10 @@ pub(super) fn first_word(sql: &str) -> String {
 
 /// Whether the statement leaves something for later ones, or ends a transaction.
 pub(super) fn needs_connection(sql: &str) -> bool {
-    matches!(&*first_word(sql), "BEGIN" | "COMMIT" | "END" | "ROLLBACK" | "SAVEPOINT" | "RELEASE" | "PRAGMA")
-        || words(sql).take(6).any(|word| word == "TEMP" || word == "TEMPORARY")
+    matches!(
+        &*first_word(sql),
+        "BEGIN" | "COMMIT" | "END" | "ROLLBACK" | "SAVEPOINT" | "RELEASE" | "PRAGMA"
+    ) || words(sql)
+        .take(6)
+        .any(|word| word == "TEMP" || word == "TEMPORARY")
 }

@@ -3,8 +3,8 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use cirrus_client::sql::{Database, Statement};
 use cirrus_client::{
-    Batch, BatchResult, CallOptions, Client, ClientError, Compare, LuaValue, Operation, OperationResult, Transaction,
-    TransactionOutcome,
+    Batch, BatchResult, CallOptions, Client, ClientError, Compare, LuaValue, Operation,
+    OperationResult, Transaction, TransactionOutcome,
 };
 use futures::{StreamExt as _, TryStreamExt as _};
 
@@ -36,7 +36,13 @@ impl Method {
     /// Returns the methods that work for two accounts. `Transact` has no SQL.
     pub(super) fn between(from: usize, to: usize) -> &'static [Method] {
         match is_key(from) && is_key(to) {
-            true => &[Method::Call, Method::Lookup, Method::Batch, Method::Transact, Method::Swap],
+            true => &[
+                Method::Call,
+                Method::Lookup,
+                Method::Batch,
+                Method::Transact,
+                Method::Swap,
+            ],
             false => &[Method::Call, Method::Lookup, Method::Batch],
         }
     }
@@ -61,12 +67,16 @@ fn receipt_of(account: usize, transfer: Transfer) -> String {
 }
 
 fn number(value: &[u8]) -> Result<i64> {
-    let parsed = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
+    let parsed = std::str::from_utf8(value)
+        .ok()
+        .and_then(|text| text.parse().ok());
     parsed.with_context(|| format!("{} is no number", value.escape_ascii()))
 }
 
 fn numbers(result: &LuaValue) -> Result<Vec<i64>> {
-    let numbers = result.as_list().and_then(|list| list.iter().map(LuaValue::as_i64).collect());
+    let numbers = result
+        .as_list()
+        .and_then(|list| list.iter().map(LuaValue::as_i64).collect());
     numbers.with_context(|| format!("{result:?} is no list of numbers"))
 }
 
@@ -91,48 +101,104 @@ impl Accounts {
     }
 
     pub(super) async fn upload(&self) -> Result<(), ClientError> {
-        self.client.admin().upload_library(LIBRARY_NAME, LIBRARY).await.map(drop)
+        self.client
+            .admin()
+            .upload_library(LIBRARY_NAME, LIBRARY)
+            .await
+            .map(drop)
     }
 
     /// Changes nothing if the account is open, since an attempt that has failed may still arrive.
     pub(super) async fn open(&self, account: usize) -> Result<(), ClientError> {
-        self.client.put(payee_of(account), account.to_string()).await?;
+        self.client
+            .put(payee_of(account), account.to_string())
+            .await?;
         if is_key(account) {
             let put = Operation::put(key_of(account), OPENING_BALANCE.to_string());
             return self
                 .client
-                .transact(Transaction::new().when(Compare::absent(key_of(account))).then(put))
+                .transact(
+                    Transaction::new()
+                        .when(Compare::absent(key_of(account)))
+                        .then(put),
+                )
                 .await
                 .map(drop);
         }
-        let create = format!("CREATE TABLE IF NOT EXISTS account AS SELECT {OPENING_BALANCE} AS state");
-        self.database_of(account).execute(&create, ()).await.map(drop)
+        let create =
+            format!("CREATE TABLE IF NOT EXISTS account AS SELECT {OPENING_BALANCE} AS state");
+        self.database_of(account)
+            .execute(&create, ())
+            .await
+            .map(drop)
     }
 
     /// Reads one account, without a transaction.
     pub(super) async fn read(&self, account: usize) -> Result<i64> {
         if is_key(account) {
-            return number(&self.client.get(key_of(account)).await?.context("the account's key is missing")?);
+            return number(
+                &self
+                    .client
+                    .get(key_of(account))
+                    .await?
+                    .context("the account's key is missing")?,
+            );
         }
-        let rows = self.database_of(account).query("SELECT state FROM account", ()).await?;
-        Ok(rows.first().context("the account's row is missing")?.get_at(0)?)
+        let rows = self
+            .database_of(account)
+            .query("SELECT state FROM account", ())
+            .await?;
+        Ok(rows
+            .first()
+            .context("the account's row is missing")?
+            .get_at(0)?)
     }
 
     /// Reads all accounts in a read-only call, which runs in the shard of `home`.
     pub(super) async fn read_all(&self, home: usize, scans: bool) -> Result<Vec<i64>> {
-        numbers(&self.client.call("bank.states", key_of(home), (self.count as i64, scans)).await?)
+        numbers(
+            &self
+                .client
+                .call("bank.states", key_of(home), (self.count as i64, scans))
+                .await?,
+        )
     }
 
     /// Returns the new states of the sender and the receiver, or `None` if the transfer's comparisons have failed.
-    pub(super) async fn transfer(&self, transfer: Transfer, method: Method) -> Result<Option<Vec<i64>>> {
-        let Transfer { id, from, to, amount } = transfer;
+    pub(super) async fn transfer(
+        &self,
+        transfer: Transfer,
+        method: Method,
+    ) -> Result<Option<Vec<i64>>> {
+        let Transfer {
+            id,
+            from,
+            to,
+            amount,
+        } = transfer;
         let result = match method {
             Method::Call => {
-                let (arguments, options) = ((from as i64, to as i64, amount, id as i64), CallOptions::new());
-                self.client.call_with("bank.transfer", key_of(from), arguments, options.also_key(key_of(to))).await?
+                let (arguments, options) = (
+                    (from as i64, to as i64, amount, id as i64),
+                    CallOptions::new(),
+                );
+                self.client
+                    .call_with(
+                        "bank.transfer",
+                        key_of(from),
+                        arguments,
+                        options.also_key(key_of(to)),
+                    )
+                    .await?
             }
             Method::Lookup => {
-                self.client.call("bank.pay", key_of(from), (from as i64, &payee_of(to), amount, id as i64)).await?
+                self.client
+                    .call(
+                        "bank.pay",
+                        key_of(from),
+                        (from as i64, &payee_of(to), amount, id as i64),
+                    )
+                    .await?
             }
             Method::Batch => return self.batch(transfer).await.map(Some),
             Method::Transact => return self.transact(transfer).await.map(Some),
@@ -147,7 +213,10 @@ impl Accounts {
             batch = if is_key(account) {
                 batch.increment(key_of(account), STEP + amount)
             } else {
-                let update = Statement::new("UPDATE account SET state = state + ? RETURNING state", [STEP + amount]);
+                let update = Statement::new(
+                    "UPDATE account SET state = state + ? RETURNING state",
+                    [STEP + amount],
+                );
                 batch.sql(&self.database_of(account), update)
             };
             batch = batch.increment(receipt_of(account, transfer), 1);
@@ -157,7 +226,13 @@ impl Accounts {
             BatchResult::Sql(updated) if updated.rows.len() == 1 => Ok(updated.rows[0].get_at(0)?),
             _ => bail!("a batch answers {result:?}"),
         };
-        self.client.batch(batch).await?.iter().step_by(2).map(state).collect()
+        self.client
+            .batch(batch)
+            .await?
+            .iter()
+            .step_by(2)
+            .map(state)
+            .collect()
     }
 
     async fn transact(&self, transfer: Transfer) -> Result<Vec<i64>> {
@@ -168,7 +243,8 @@ impl Accounts {
                 .then(Operation::increment(key_of(account), STEP + amount))
                 .then(Operation::increment(receipt_of(account, transfer), 1));
         }
-        let TransactionOutcome::Succeeded(results) = self.client.transact(transaction).await? else {
+        let TransactionOutcome::Succeeded(results) = self.client.transact(transaction).await?
+        else {
             bail!("a transaction misses an account");
         };
         let state = |result: &OperationResult| match result {
@@ -181,7 +257,11 @@ impl Accounts {
     async fn swap(&self, transfer: Transfer) -> Result<Option<Vec<i64>>> {
         let (mut transaction, mut states) = (Transaction::new(), Vec::new());
         for (account, amount) in transfer.sides() {
-            let entry = self.client.get_entry(key_of(account)).await?.context("the account's key is missing")?;
+            let entry = self
+                .client
+                .get_entry(key_of(account))
+                .await?
+                .context("the account's key is missing")?;
             let state = number(&entry.value)? + STEP + amount;
             states.push(state);
             transaction = transaction
@@ -189,22 +269,38 @@ impl Accounts {
                 .then(Operation::put(key_of(account), state.to_string()))
                 .then(Operation::increment(receipt_of(account, transfer), 1));
         }
-        Ok(matches!(self.client.transact(transaction).await?, TransactionOutcome::Succeeded(_)).then_some(states))
+        Ok(matches!(
+            self.client.transact(transaction).await?,
+            TransactionOutcome::Succeeded(_)
+        )
+        .then_some(states))
     }
 
     /// Reads all states and receipts without a transaction. Fails if a transfer happens meanwhile.
     pub(super) async fn read_books(&self) -> Result<Books> {
         let read_each = || {
-            let states = futures::stream::iter(0..self.count).map(|account| self.read(account)).buffered(AT_ONCE);
+            let states = futures::stream::iter(0..self.count)
+                .map(|account| self.read(account))
+                .buffered(AT_ONCE);
             states.map_ok(State::from).try_collect::<Vec<_>>()
         };
-        let mut books = Books { states: read_each().await?, receipts: Default::default() };
+        let mut books = Books {
+            states: read_each().await?,
+            receipts: Default::default(),
+        };
         for receipt in self.client.scan_prefix(RECEIPTS).collect().await? {
             let name = std::str::from_utf8(&receipt.key[RECEIPTS.len()..])?;
-            let (account, id) = name.split_once("}/").with_context(|| format!("there is a receipt {name}"))?;
-            books.receipts.insert((id.parse()?, account.parse()?), number(&receipt.value)?);
+            let (account, id) = name
+                .split_once("}/")
+                .with_context(|| format!("there is a receipt {name}"))?;
+            books
+                .receipts
+                .insert((id.parse()?, account.parse()?), number(&receipt.value)?);
         }
-        ensure!(read_each().await? == books.states, "the accounts still change");
+        ensure!(
+            read_each().await? == books.states,
+            "the accounts still change"
+        );
         Ok(books)
     }
 }

@@ -49,14 +49,30 @@ impl fmt::Display for Anomaly {
 
 impl std::error::Error for Anomaly {}
 
-fn require(holds: bool, kind: AnomalyKind, evidence: impl FnOnce() -> String) -> Result<(), Anomaly> {
-    if holds { Ok(()) } else { Err(Anomaly { kind, evidence: evidence() }) }
+fn require(
+    holds: bool,
+    kind: AnomalyKind,
+    evidence: impl FnOnce() -> String,
+) -> Result<(), Anomaly> {
+    if holds {
+        Ok(())
+    } else {
+        Err(Anomaly {
+            kind,
+            evidence: evidence(),
+        })
+    }
 }
 
 fn check_total(states: &[State], source: &dyn fmt::Display) -> Result<(), Anomaly> {
-    let excess: i64 = states.iter().map(|state| state.balance - OPENING_BALANCE).sum();
+    let excess: i64 = states
+        .iter()
+        .map(|state| state.balance - OPENING_BALANCE)
+        .sum();
     let shown = &states[..states.len().min(12)];
-    require(excess == 0, AnomalyKind::WrongTotal, || format!("the total is off by {excess} in {source}: {shown:?}"))
+    require(excess == 0, AnomalyKind::WrongTotal, || {
+        format!("the total is off by {excess} in {source}: {shown:?}")
+    })
 }
 
 /// Checks that the answers are those of a bank with this many accounts, whose transactions are strictly serializable.
@@ -78,7 +94,12 @@ pub fn check_history(accounts: usize, events: &[Event]) -> Result<(), Anomaly> {
         }
     }
     check_versions(events)?;
-    find_cycle(events).map_or(Ok(()), |evidence| Err(Anomaly { kind: AnomalyKind::Cycle, evidence }))
+    find_cycle(events).map_or(Ok(()), |evidence| {
+        Err(Anomaly {
+            kind: AnomalyKind::Cycle,
+            evidence,
+        })
+    })
 }
 
 /// Checks that each version of an account has one writer, and one balance. A transfer also tells the balance of the version before its own.
@@ -88,18 +109,35 @@ fn check_versions(events: &[Event]) -> Result<(), Anomaly> {
     for event in events {
         let mut known = event.states();
         if let Request::Transfer(transfer) = event.request {
-            for ((account, State { version, balance }), (_, amount)) in event.states().into_iter().zip(transfer.sides())
+            for ((account, State { version, balance }), (_, amount)) in
+                event.states().into_iter().zip(transfer.sides())
             {
                 if let Some(other) = writers.insert((account, version), event) {
-                    let evidence = format!("version {version} of account {account} is from {other}, and from {event}");
-                    return Err(Anomaly { kind: AnomalyKind::LostUpdate, evidence });
+                    let evidence = format!(
+                        "version {version} of account {account} is from {other}, and from {event}"
+                    );
+                    return Err(Anomaly {
+                        kind: AnomalyKind::LostUpdate,
+                        evidence,
+                    });
                 }
-                known.push((account, State { version: version - 1, balance: balance - amount }));
+                known.push((
+                    account,
+                    State {
+                        version: version - 1,
+                        balance: balance - amount,
+                    },
+                ));
             }
         }
         for (account, State { version, balance }) in known {
-            let what = || format!("version {version} of account {account} has {balance} by {event}");
-            require(version > 0 || version == 0 && balance == OPENING_BALANCE, AnomalyKind::WrongBalance, what)?;
+            let what =
+                || format!("version {version} of account {account} has {balance} by {event}");
+            require(
+                version > 0 || version == 0 && balance == OPENING_BALANCE,
+                AnomalyKind::WrongBalance,
+                what,
+            )?;
             match balances.entry((account, version)) {
                 Entry::Vacant(entry) => drop(entry.insert((balance, event))),
                 Entry::Occupied(entry) => {
@@ -119,19 +157,42 @@ fn check_versions(events: &[Event]) -> Result<(), Anomaly> {
 ///
 /// # Errors
 /// The first anomaly.
-pub fn check_books(books: &Books, events: &[Event], moment: RangeInclusive<Duration>) -> Result<(), Anomaly> {
-    let mut expected = vec![State { version: 0, balance: OPENING_BALANCE }; books.states.len()];
+pub fn check_books(
+    books: &Books,
+    events: &[Event],
+    moment: RangeInclusive<Duration>,
+) -> Result<(), Anomaly> {
+    let mut expected = vec![
+        State {
+            version: 0,
+            balance: OPENING_BALANCE
+        };
+        books.states.len()
+    ];
     let mut receipts = books.receipts.clone();
     for event in events {
-        let Request::Transfer(transfer) = event.request else { continue };
-        let booked = transfer.sides().map(|(account, _)| receipts.remove(&(transfer.id, account)).unwrap_or(0));
+        let Request::Transfer(transfer) = event.request else {
+            continue;
+        };
+        let booked = transfer
+            .sides()
+            .map(|(account, _)| receipts.remove(&(transfer.id, account)).unwrap_or(0));
         let evidence = || format!("the two sides were booked {booked:?} times for {event}");
-        require(booked.iter().all(|times| *times <= 1), AnomalyKind::RepeatedTransfer, evidence)?;
+        require(
+            booked.iter().all(|times| *times <= 1),
+            AnomalyKind::RepeatedTransfer,
+            evidence,
+        )?;
         require(booked[0] == booked[1], AnomalyKind::TornTransfer, evidence)?;
-        let (has_happened, is_acknowledged) = (booked[0] == 1, matches!(event.ending, Ending::Answered(_)));
-        let is_possible =
-            (is_acknowledged || matches!(event.ending, Ending::Unknown(_))) && event.times.0 <= *moment.end();
-        require(is_possible || !has_happened, AnomalyKind::PhantomTransfer, evidence)?;
+        let (has_happened, is_acknowledged) =
+            (booked[0] == 1, matches!(event.ending, Ending::Answered(_)));
+        let is_possible = (is_acknowledged || matches!(event.ending, Ending::Unknown(_)))
+            && event.times.0 <= *moment.end();
+        require(
+            is_possible || !has_happened,
+            AnomalyKind::PhantomTransfer,
+            evidence,
+        )?;
         require(
             has_happened || !is_acknowledged || event.times.1 >= *moment.start(),
             AnomalyKind::LostTransfer,
@@ -141,17 +202,24 @@ pub fn check_books(books: &Books, events: &[Event], moment: RangeInclusive<Durat
         for (account, state) in event.states() {
             let last = books.states[account].version;
             let evidence = || format!("account {account} has version {last}, and {}", evidence());
-            require(has_happened == (state.version <= last), AnomalyKind::WrongBalance, evidence)?;
+            require(
+                has_happened == (state.version <= last),
+                AnomalyKind::WrongBalance,
+                evidence,
+            )?;
         }
         for (account, amount) in transfer.sides().into_iter().filter(|_| has_happened) {
             expected[account].version += 1;
             expected[account].balance += amount;
         }
     }
-    require(receipts.is_empty(), AnomalyKind::PhantomTransfer, || format!("nobody has asked for {receipts:?}"))?;
+    require(receipts.is_empty(), AnomalyKind::PhantomTransfer, || {
+        format!("nobody has asked for {receipts:?}")
+    })?;
     check_total(&books.states, &"the books")?;
     for (account, (found, expected)) in books.states.iter().zip(expected).enumerate() {
-        let evidence = || format!("account {account} has {found:?}, and its receipts give {expected:?}");
+        let evidence =
+            || format!("account {account} has {found:?}, and its receipts give {expected:?}");
         require(*found == expected, AnomalyKind::WrongBalance, evidence)?;
     }
     Ok(())

@@ -18,7 +18,10 @@ struct Graph {
 
 impl Graph {
     fn of(events: &[&Event]) -> Graph {
-        let mut graph = Graph { successors: vec![Vec::new(); events.len()], accounts: vec![None; events.len()] };
+        let mut graph = Graph {
+            successors: vec![Vec::new(); events.len()],
+            accounts: vec![None; events.len()],
+        };
         graph.order_by_versions(events);
         graph.order_by_time(events);
         graph
@@ -26,7 +29,9 @@ impl Graph {
 
     fn add_barrier(&mut self, account: Option<usize>, before: &[usize]) -> usize {
         let barrier = self.successors.len();
-        before.iter().for_each(|node| self.successors[*node].push(barrier));
+        before
+            .iter()
+            .for_each(|node| self.successors[*node].push(barrier));
         self.successors.push(Vec::new());
         self.accounts.push(account);
         barrier
@@ -36,10 +41,15 @@ impl Graph {
         let mut groups: BTreeMap<(usize, i64, bool), Vec<usize>> = BTreeMap::new();
         for (node, event) in events.iter().enumerate() {
             for (account, state) in event.states() {
-                groups.entry((account, state.version, only_reads(event))).or_default().push(node);
+                groups
+                    .entry((account, state.version, only_reads(event)))
+                    .or_default()
+                    .push(node);
             }
         }
-        for (((account, ..), before), ((next_account, ..), after)) in groups.iter().zip(groups.iter().skip(1)) {
+        for (((account, ..), before), ((next_account, ..), after)) in
+            groups.iter().zip(groups.iter().skip(1))
+        {
             if account == next_account {
                 let barrier = self.add_barrier(Some(*account), before);
                 self.successors[barrier].extend(after);
@@ -48,8 +58,10 @@ impl Graph {
     }
 
     fn order_by_time(&mut self, events: &[&Event]) {
-        let moments =
-            events.iter().enumerate().flat_map(|(node, event)| [(event.ticks.0, node), (event.ticks.1, node)]);
+        let moments = events
+            .iter()
+            .enumerate()
+            .flat_map(|(node, event)| [(event.ticks.0, node), (event.ticks.1, node)]);
         let mut moments: Vec<(u64, usize)> = moments.collect();
         moments.sort_unstable();
         let mut latest = self.add_barrier(None, &[]);
@@ -112,19 +124,30 @@ fn only_reads(event: &Event) -> bool {
 
 /// Returns the description of a cycle, if there is one.
 pub(super) fn find_cycle(events: &[Event]) -> Option<String> {
-    let events: Vec<&Event> = events.iter().filter(|event| matches!(event.ending, Ending::Answered(_))).collect();
+    let events: Vec<&Event> = events
+        .iter()
+        .filter(|event| matches!(event.ending, Ending::Answered(_)))
+        .collect();
     let graph = Graph::of(&events);
     let cycle = graph.shortest_cycle(graph.node_in_cycle()?)?;
     // Each event is followed by a barrier.
-    let steps = cycle.iter().zip(cycle.iter().cycle().skip(1)).filter(|(node, _)| **node < events.len());
-    let steps: Vec<(&Event, Option<usize>)> =
-        steps.map(|(node, barrier)| (events[*node], graph.accounts[*barrier])).collect();
+    let steps = cycle
+        .iter()
+        .zip(cycle.iter().cycle().skip(1))
+        .filter(|(node, _)| **node < events.len());
+    let steps: Vec<(&Event, Option<usize>)> = steps
+        .map(|(node, barrier)| (events[*node], graph.accounts[*barrier]))
+        .collect();
     let describe = |(index, (event, account)): (usize, &(&Event, Option<usize>))| {
         let (next, _) = steps[(index + 1) % steps.len()];
         let access = |event: &Event| if only_reads(event) { 'r' } else { 'w' };
         match account {
             Some(account) => {
-                format!("{event}, which precedes ({}{} of account {account})", access(event), access(next))
+                format!(
+                    "{event}, which precedes ({}{} of account {account})",
+                    access(event),
+                    access(next)
+                )
             }
             None => format!("{event}, which precedes (in real time)"),
         }

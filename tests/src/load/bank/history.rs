@@ -24,7 +24,10 @@ pub struct State {
 
 impl From<i64> for State {
     fn from(number: i64) -> State {
-        State { version: number.div_euclid(STEP), balance: number.rem_euclid(STEP) }
+        State {
+            version: number.div_euclid(STEP),
+            balance: number.rem_euclid(STEP),
+        }
     }
 }
 
@@ -90,7 +93,9 @@ pub struct Event {
 impl Event {
     /// Returns the accounts in the answer, with their states. Empty if there is no answer.
     pub fn states(&self) -> Vec<(usize, State)> {
-        let Ending::Answered(states) = &self.ending else { return Vec::new() };
+        let Ending::Answered(states) = &self.ending else {
+            return Vec::new();
+        };
         let accounts = match self.request {
             Request::Transfer(transfer) => vec![transfer.from, transfer.to],
             Request::Read(account) => vec![account],
@@ -102,7 +107,13 @@ impl Event {
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} from {} to {} ms", self.request, self.times.0.as_millis(), self.times.1.as_millis())?;
+        write!(
+            f,
+            "{:?} from {} to {} ms",
+            self.request,
+            self.times.0.as_millis(),
+            self.times.1.as_millis()
+        )?;
         match &self.ending {
             Ending::Answered(states) if states.len() > 2 => Ok(()),
             ending => write!(f, ": {ending:?}"),
@@ -152,7 +163,11 @@ pub struct Recorder {
 
 impl Default for Recorder {
     fn default() -> Recorder {
-        Recorder { started: Instant::now(), ticks: AtomicU64::new(1), recorded: Mutex::default() }
+        Recorder {
+            started: Instant::now(),
+            ticks: AtomicU64::new(1),
+            recorded: Mutex::default(),
+        }
     }
 }
 
@@ -169,12 +184,29 @@ impl Recorder {
 
     /// Records that a client is about to send a request.
     pub fn invoke(&self, request: Request) -> Invocation {
-        Invocation { request, time: self.elapsed(), tick: self.new_id() }
+        Invocation {
+            request,
+            time: self.elapsed(),
+            tick: self.new_id(),
+        }
     }
 
     /// Records how a request has ended. Returns whether it had no error.
-    pub fn finish(&self, Invocation { request, tick, time }: Invocation, ending: Ending) -> bool {
-        let event = Event { request, ticks: (tick, self.new_id()), times: (time, self.elapsed()), ending };
+    pub fn finish(
+        &self,
+        Invocation {
+            request,
+            tick,
+            time,
+        }: Invocation,
+        ending: Ending,
+    ) -> bool {
+        let event = Event {
+            request,
+            ticks: (tick, self.new_id()),
+            times: (time, self.elapsed()),
+            ending,
+        };
         let (events, counts) = &mut *self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
         let is_answered = matches!(event.ending, Ending::Answered(_));
         let has_succeeded = is_answered || event.ending == Ending::Declined;
@@ -192,11 +224,19 @@ impl Recorder {
 
     /// Returns the counts so far.
     pub fn counts(&self) -> Counts {
-        self.recorded.lock().unwrap_or_else(PoisonError::into_inner).1.clone()
+        self.recorded
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .1
+            .clone()
     }
 
     /// Returns the events so far.
     pub fn events(&self) -> Vec<Event> {
-        self.recorded.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
+        self.recorded
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .0
+            .clone()
     }
 }

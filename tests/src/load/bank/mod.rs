@@ -62,15 +62,36 @@ impl Bank {
     /// If a step still fails after [`PATIENCE`].
     pub async fn start(self, client: &Client) -> Result<RunningBank> {
         let accounts = Accounts::new(client.clone(), self.accounts);
-        eventually("the bank's library is uploaded", async || Ok(accounts.upload().await?)).await?;
-        let open = async |account| eventually("an account is open", async || Ok(accounts.open(account).await?)).await;
-        futures::stream::iter(0..self.accounts).map(open).buffered(AT_ONCE).try_collect::<()>().await?;
-        let (recorder, is_stopped) = (Arc::new(Recorder::default()), Arc::new(AtomicBool::new(false)));
+        eventually("the bank's library is uploaded", async || {
+            Ok(accounts.upload().await?)
+        })
+        .await?;
+        let open = async |account| {
+            eventually("an account is open", async || {
+                Ok(accounts.open(account).await?)
+            })
+            .await
+        };
+        futures::stream::iter(0..self.accounts)
+            .map(open)
+            .buffered(AT_ONCE)
+            .try_collect::<()>()
+            .await?;
+        let (recorder, is_stopped) = (
+            Arc::new(Recorder::default()),
+            Arc::new(AtomicBool::new(false)),
+        );
         let mut tasks = JoinSet::new();
         for _ in 0..self.clients {
             tasks.spawn(self.serve(accounts.clone(), recorder.clone(), is_stopped.clone()));
         }
-        Ok(RunningBank { bank: self, accounts, recorder, is_stopped, tasks })
+        Ok(RunningBank {
+            bank: self,
+            accounts,
+            recorder,
+            is_stopped,
+            tasks,
+        })
     }
 
     async fn serve(self, accounts: Accounts, recorder: Arc<Recorder>, is_stopped: Arc<AtomicBool>) {
@@ -89,24 +110,43 @@ impl Bank {
         // A reading of all accounts holds all transfers up, so the larger the bank, the rarer it is.
         if rand::random_range(0..self.accounts.max(10)) == 0 {
             let (invocation, scans) = (recorder.invoke(Request::ReadAll), rand::random());
-            return recorder.finish(invocation, ending(accounts.read_all(from, scans).await.map(Some)));
+            return recorder.finish(
+                invocation,
+                ending(accounts.read_all(from, scans).await.map(Some)),
+            );
         }
         if rand::random_ratio(2, 5) {
             let invocation = recorder.invoke(Request::Read(from));
-            return recorder.finish(invocation, ending(accounts.read(from).await.map(|state| Some(vec![state]))));
+            return recorder.finish(
+                invocation,
+                ending(accounts.read(from).await.map(|state| Some(vec![state]))),
+            );
         }
         let to = (from + rand::random_range(1..self.accounts)) % self.accounts;
-        let method = Method::between(from, to).choose(&mut rand::rng()).copied().unwrap_or(Method::Call);
-        let transfer = Transfer { id: recorder.new_id(), from, to, amount: rand::random_range(1..=100) };
+        let method = Method::between(from, to)
+            .choose(&mut rand::rng())
+            .copied()
+            .unwrap_or(Method::Call);
+        let transfer = Transfer {
+            id: recorder.new_id(),
+            from,
+            to,
+            amount: rand::random_range(1..=100),
+        };
         let invocation = recorder.invoke(Request::Transfer(transfer));
-        recorder.finish(invocation, ending(accounts.transfer(transfer, method).await))
+        recorder.finish(
+            invocation,
+            ending(accounts.transfer(transfer, method).await),
+        )
     }
 }
 
 /// `None` stands for a transfer whose comparisons have failed.
 fn ending(answer: Result<Option<Vec<i64>>>) -> Ending {
     let error = match answer {
-        Ok(Some(numbers)) => return Ending::Answered(numbers.into_iter().map(Into::into).collect()),
+        Ok(Some(numbers)) => {
+            return Ending::Answered(numbers.into_iter().map(Into::into).collect());
+        }
         Ok(None) => return Ending::Declined,
         Err(error) => error,
     };
@@ -120,10 +160,16 @@ fn ending(answer: Result<Option<Vec<i64>>>) -> Ending {
 
 /// Whether a fault or a busy machine explains an error. All of the bank's requests are valid.
 fn is_transient(error: &ClientError) -> bool {
-    error.failure.as_ref().is_none_or(|failure| match failure.reason {
-        Reason::RequestIdExpired | Reason::CallTimeout | Reason::SqlTimeout | Reason::Internal => true,
-        _ => !matches!(failure.advice(), Advice::FixRequest | Advice::Report),
-    })
+    error
+        .failure
+        .as_ref()
+        .is_none_or(|failure| match failure.reason {
+            Reason::RequestIdExpired
+            | Reason::CallTimeout
+            | Reason::SqlTimeout
+            | Reason::Internal => true,
+            _ => !matches!(failure.advice(), Advice::FixRequest | Advice::Report),
+        })
 }
 
 impl RunningBank {
@@ -140,7 +186,11 @@ impl RunningBank {
         let before = self.recorder.counts().transfers;
         eventually("transfers are made", async || {
             let counts = self.recorder.counts();
-            ensure!(counts.transfers >= before + count, "{} of {count}: {counts:?}", counts.transfers - before);
+            ensure!(
+                counts.transfers >= before + count,
+                "{} of {count}: {counts:?}",
+                counts.transfers - before
+            );
             Ok(())
         })
         .await
@@ -165,18 +215,25 @@ impl RunningBank {
     pub async fn check(&mut self) -> Result<()> {
         self.stop().await?;
         checker::check_history(self.bank.accounts, &self.recorder.events())?;
-        let patient = Accounts::new(self.accounts.client().with_timeout(PATIENCE), self.bank.accounts);
+        let patient = Accounts::new(
+            self.accounts.client().with_timeout(PATIENCE),
+            self.bank.accounts,
+        );
         for scans in [false, true] {
             eventually("all accounts are read at once", async || {
                 let invocation = self.recorder.invoke(Request::ReadAll);
                 let ending = ending(patient.read_all(0, scans).await.map(Some));
-                ensure!(self.recorder.finish(invocation, ending.clone()), "{ending:?}");
+                ensure!(
+                    self.recorder.finish(invocation, ending.clone()),
+                    "{ending:?}"
+                );
                 Ok(())
             })
             .await?;
         }
         checker::check_history(self.bank.accounts, &self.recorder.events())?;
-        self.check_moment(self.accounts.client(), Duration::MAX..=Duration::MAX).await
+        self.check_moment(self.accounts.client(), Duration::MAX..=Duration::MAX)
+            .await
     }
 
     /// Checks that a cluster, such as a restored one, has the bank as it was at one moment. The range has the earliest and the latest time
@@ -184,9 +241,17 @@ impl RunningBank {
     ///
     /// # Errors
     /// The first anomaly; or if the accounts cannot be read within [`PATIENCE`].
-    pub async fn check_moment(&self, client: &Client, moment: RangeInclusive<Duration>) -> Result<()> {
+    pub async fn check_moment(
+        &self,
+        client: &Client,
+        moment: RangeInclusive<Duration>,
+    ) -> Result<()> {
         let accounts = Accounts::new(client.clone(), self.bank.accounts);
-        let books = eventually("the bank's books are read", async || accounts.read_books().await).await?;
-        checker::check_books(&books, &self.recorder.events(), moment).context("the bank's books are wrong")
+        let books = eventually("the bank's books are read", async || {
+            accounts.read_books().await
+        })
+        .await?;
+        checker::check_books(&books, &self.recorder.events(), moment)
+            .context("the bank's books are wrong")
     }
 }

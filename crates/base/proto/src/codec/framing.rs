@@ -27,7 +27,8 @@ pub fn length(message: &[u8]) -> Option<usize> {
 /// RESOURCE_EXHAUSTED if the message has 4 GiB or more.
 pub fn encode(message: &impl Message) -> Result<Bytes, Status> {
     let bytes = message.encoded_len();
-    let length = u32::try_from(bytes).map_err(|_| Status::resource_exhausted(too_long(bytes, u32::MAX as usize)))?;
+    let length = u32::try_from(bytes)
+        .map_err(|_| Status::resource_exhausted(too_long(bytes, u32::MAX as usize)))?;
     let mut framed = Vec::with_capacity(PREFIX_BYTES + bytes);
     framed.put_u8(0);
     framed.put_u32(length);
@@ -58,7 +59,10 @@ impl OneMessage {
     /// Expects a message of at most `bytes_max` bytes.
     #[inline]
     pub fn new(bytes_max: usize) -> OneMessage {
-        OneMessage { bytes_max, framed: Vec::new() }
+        OneMessage {
+            bytes_max,
+            framed: Vec::new(),
+        }
     }
 
     /// Adds the body's next part. Once the prefix is there, this allocates memory for the whole message.
@@ -67,15 +71,21 @@ impl OneMessage {
     /// OUT_OF_RANGE if the message is too long; INTERNAL if it is compressed, or if more follows it.
     pub fn push(&mut self, part: &[u8]) -> Result<(), Status> {
         self.framed.extend_from_slice(part);
-        let Some(length) = length(&self.framed) else { return Ok(()) };
+        let Some(length) = length(&self.framed) else {
+            return Ok(());
+        };
         if self.framed[0] != 0 {
-            return Err(Status::internal("the message is marked as compressed, but no compression was agreed on"));
+            return Err(Status::internal(
+                "the message is marked as compressed, but no compression was agreed on",
+            ));
         }
         if length > self.bytes_max {
             return Err(Status::out_of_range(too_long(length, self.bytes_max)));
         }
         let missing = (PREFIX_BYTES + length).checked_sub(self.framed.len());
-        self.framed.reserve_exact(missing.ok_or_else(|| Status::internal("the body has more than one message"))?);
+        self.framed.reserve_exact(
+            missing.ok_or_else(|| Status::internal("the body has more than one message"))?,
+        );
         Ok(())
     }
 
@@ -86,7 +96,9 @@ impl OneMessage {
     pub fn finish(self) -> Result<Bytes, Status> {
         let arrived = self.framed.len();
         if length(&self.framed).is_none_or(|length| arrived != PREFIX_BYTES + length) {
-            return Err(Status::internal(format!("the body ended after {arrived} bytes, without a whole message")));
+            return Err(Status::internal(format!(
+                "the body ended after {arrived} bytes, without a whole message"
+            )));
         }
         let mut message = Bytes::from(self.framed);
         message.advance(PREFIX_BYTES);
@@ -105,13 +117,20 @@ mod tests {
 
     fn read(body: &[u8], part_bytes: usize, bytes_max: usize) -> Result<GetRequest, Status> {
         let mut message = OneMessage::new(bytes_max);
-        body.chunks(part_bytes).try_for_each(|part| message.push(part))?;
+        body.chunks(part_bytes)
+            .try_for_each(|part| message.push(part))?;
         decode(message.finish()?)
     }
 
     #[test]
     fn a_message_arrives_in_parts_of_any_size() {
-        for sent in [GetRequest::default(), GetRequest { key: "some key".into(), ..Default::default() }] {
+        for sent in [
+            GetRequest::default(),
+            GetRequest {
+                key: "some key".into(),
+                ..Default::default()
+            },
+        ] {
             let body = encode(&sent).unwrap();
             for part_bytes in 1..=body.len() {
                 assert_eq!(read(&body, part_bytes, sent.encoded_len()).unwrap(), sent);
@@ -122,9 +141,14 @@ mod tests {
     #[test]
     fn a_body_that_is_not_exactly_one_message_is_refused() {
         // Its first field alone would be a valid message, too.
-        let body = encode(&GetRequest { key: "key".into(), consistency: 1 }).unwrap();
+        let body = encode(&GetRequest {
+            key: "key".into(),
+            consistency: 1,
+        })
+        .unwrap();
         let refusal = |body: &[u8]| read(body, 3, 100).unwrap_err().code();
-        (0..body.len()).for_each(|cut| assert_eq!(refusal(&body[..cut]), Code::Internal, "{cut} bytes"));
+        (0..body.len())
+            .for_each(|cut| assert_eq!(refusal(&body[..cut]), Code::Internal, "{cut} bytes"));
         assert_eq!(refusal(&body.repeat(2)), Code::Internal);
         assert_eq!(refusal(&[&[1], &body[1..]].concat()), Code::Internal);
     }
@@ -133,6 +157,9 @@ mod tests {
     fn a_message_above_the_limit_is_refused_by_its_prefix() {
         let status = OneMessage::new(100).push(&[0, 0, 0, 0, 101]).unwrap_err();
         assert_eq!(status.code(), Code::OutOfRange);
-        assert_eq!(status.message(), "the message has 101 bytes, above the limit of 100");
+        assert_eq!(
+            status.message(),
+            "the message has 101 bytes, above the limit of 100"
+        );
     }
 }

@@ -88,7 +88,8 @@ impl<T: Message> Encoder for SizedEncoder<T> {
 
     fn encode(&mut self, item: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         buffer.reserve(item.encoded_len());
-        item.encode(buffer).map_err(|error| Status::internal(format!("cannot encode the message: {error}")))
+        item.encode(buffer)
+            .map_err(|error| Status::internal(format!("cannot encode the message: {error}")))
     }
 
     fn buffer_settings(&self) -> BufferSettings {
@@ -127,7 +128,11 @@ mod tests {
 
     #[test]
     fn a_request_does_not_keep_its_padding_in_memory() {
-        let mut padded = WatchRequest { prefix: "orders/".into(), ..Default::default() }.encode_to_vec();
+        let mut padded = WatchRequest {
+            prefix: "orders/".into(),
+            ..Default::default()
+        }
+        .encode_to_vec();
         encode(999, &vec![0_u8; 1 << 20], &mut padded);
         let padded = Bytes::from(padded);
         let request: WatchRequest = decode_request(padded.clone()).unwrap();

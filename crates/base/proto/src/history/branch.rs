@@ -6,7 +6,9 @@ use crate::v1::Origin;
 impl StoredLayout {
     /// Returns the token of the running restore; 0 if there is none.
     pub fn restore_token(&self) -> u64 {
-        self.branch.as_ref().map_or(0, |branch| branch.restore_token)
+        self.branch
+            .as_ref()
+            .map_or(0, |branch| branch.restore_token)
     }
 
     /// Returns how often the cluster was recovered from a minority.
@@ -16,7 +18,9 @@ impl StoredLayout {
 
     /// Whether a recovery has begun, and is not complete.
     pub fn is_recovering(&self) -> bool {
-        self.branch.as_ref().is_some_and(|branch| branch.running_recovery.is_some())
+        self.branch
+            .as_ref()
+            .is_some_and(|branch| branch.running_recovery.is_some())
     }
 
     /// Returns the number above which versions of schemas and ids of schedules go on.

@@ -3,7 +3,9 @@
 mod branch;
 
 use crate::internal::v1::{ArchiveEnd, ArchiveGap, BackupTarget, ShardEnd};
-use crate::internal::v1::{CommandRecord, Effect, LogCursor, LogSegment, LoggedProposal, StoredBackups, StoredFence};
+use crate::internal::v1::{
+    CommandRecord, Effect, LogCursor, LogSegment, LoggedProposal, StoredBackups, StoredFence,
+};
 use crate::v1::{ChangeAddress, Moment, SlotRange};
 use crate::{Failure, Reason};
 
@@ -31,7 +33,11 @@ impl LoggedCommand<'_> {
 
     /// Returns the time at which the command's changes were decided. It is the same for all parts of a transaction.
     pub fn committed_at_ms(&self) -> u64 {
-        if self.is_release() { self.record.committed_at_ms } else { self.at_ms }
+        if self.is_release() {
+            self.record.committed_at_ms
+        } else {
+            self.at_ms
+        }
     }
 }
 
@@ -40,12 +46,25 @@ impl LoggedProposal {
     pub fn commands(&self, shard_id: u32) -> impl Iterator<Item = LoggedCommand<'_>> {
         self.proposal.iter().flat_map(move |proposal| {
             let mut rest = &proposal.effects[..];
-            proposal.commands.iter().zip(0..).map(move |(record, number)| {
-                let effects;
-                (effects, rest) = rest.split_at((record.effect_count as usize).min(rest.len()));
-                let address = ChangeAddress { shard_id, index: self.index, number };
-                LoggedCommand { address, at_ms: proposal.clock_ms, record, effects }
-            })
+            proposal
+                .commands
+                .iter()
+                .zip(0..)
+                .map(move |(record, number)| {
+                    let effects;
+                    (effects, rest) = rest.split_at((record.effect_count as usize).min(rest.len()));
+                    let address = ChangeAddress {
+                        shard_id,
+                        index: self.index,
+                        number,
+                    };
+                    LoggedCommand {
+                        address,
+                        at_ms: proposal.clock_ms,
+                        record,
+                        effects,
+                    }
+                })
         })
     }
 }
@@ -53,14 +72,31 @@ impl LoggedProposal {
 impl LogSegment {
     /// Returns a segment without entries, which begins and ends at a cursor.
     pub fn empty_at(cursor: &LogCursor) -> LogSegment {
-        let LogCursor { shard_id, index, fence, clock_ms, .. } = *cursor;
-        LogSegment { shard_id, after_index: index, last_index: index, fence, clock_ms, entries: Vec::new() }
+        let LogCursor {
+            shard_id,
+            index,
+            fence,
+            clock_ms,
+            ..
+        } = *cursor;
+        LogSegment {
+            shard_id,
+            after_index: index,
+            last_index: index,
+            fence,
+            clock_ms,
+            entries: Vec::new(),
+        }
     }
 
     /// Adds the entries of another segment that come after this one's. The other segment must not begin after this one's end.
     pub fn append(&mut self, next: LogSegment) {
         if next.last_index > self.last_index {
-            self.entries.extend(next.entries.into_iter().filter(|entry| entry.index > self.last_index));
+            self.entries.extend(
+                next.entries
+                    .into_iter()
+                    .filter(|entry| entry.index > self.last_index),
+            );
             (self.last_index, self.fence) = (next.last_index, next.fence);
             self.clock_ms = self.clock_ms.max(next.clock_ms);
         }
@@ -68,7 +104,10 @@ impl LogSegment {
 
     /// Whether one of the entries splits the shard.
     pub fn has_split(&self) -> bool {
-        self.entries.iter().flat_map(|entry| &entry.proposal).any(|proposal| proposal.new_shard_head.is_some())
+        self.entries
+            .iter()
+            .flat_map(|entry| &entry.proposal)
+            .any(|proposal| proposal.new_shard_head.is_some())
     }
 }
 
@@ -81,8 +120,8 @@ impl LogCursor {
     /// Returns the failure for a cursor that does not fit its shard's log.
     pub fn misfit(&self) -> Failure {
         let text = format!(
-            "entry {} of shard {} is not the one that the position or the archive names, which must come from another history. Were old \
-             data directories put back?",
+            "entry {} of shard {} is not the one that the position or the archive names, which \
+             must come from another history. Were old data directories put back?",
             self.index, self.shard_id
         );
         Failure::new(Reason::HistoryPurged, text).with(OTHER_HISTORY, true)
@@ -90,8 +129,13 @@ impl LogCursor {
 
     /// Moves the cursor into an entry, after some of its commands.
     pub fn enter(&mut self, entry: &LoggedProposal, commands_read: u32) {
-        let Some(proposal) = &entry.proposal else { return };
-        self.fence = Some(StoredFence { term: proposal.term, sequence: proposal.sequence.saturating_sub(1) });
+        let Some(proposal) = &entry.proposal else {
+            return;
+        };
+        self.fence = Some(StoredFence {
+            term: proposal.term,
+            sequence: proposal.sequence.saturating_sub(1),
+        });
         (self.index, self.commands_read) = (entry.index.saturating_sub(1), commands_read);
         self.clock_ms = self.clock_ms.max(proposal.clock_ms);
     }
@@ -99,13 +143,25 @@ impl LogCursor {
     /// Moves the cursor past an entry. If the entry gives some of the followed slots to a new shard, returns the cursor for these.
     pub fn pass(&mut self, entry: &LoggedProposal) -> Option<LogCursor> {
         let proposal = entry.proposal.as_ref()?;
-        self.fence = Some(StoredFence { term: proposal.term, sequence: proposal.sequence });
+        self.fence = Some(StoredFence {
+            term: proposal.term,
+            sequence: proposal.sequence,
+        });
         (self.index, self.commands_read) = (entry.index, 0);
         self.clock_ms = self.clock_ms.max(proposal.clock_ms);
-        let kept = proposal.own_slots.filter(|_| proposal.new_shard_head.is_some())?;
+        let kept = proposal
+            .own_slots
+            .filter(|_| proposal.new_shard_head.is_some())?;
         let slots = self.slots.as_mut().filter(|slots| slots.last > kept.last)?;
-        let given = SlotRange { first: kept.last + 1, last: std::mem::replace(&mut slots.last, kept.last) };
-        Some(LogCursor { shard_id: kept.shard_count, slots: Some(given), ..*self })
+        let given = SlotRange {
+            first: kept.last + 1,
+            last: std::mem::replace(&mut slots.last, kept.last),
+        };
+        Some(LogCursor {
+            shard_id: kept.shard_count,
+            slots: Some(given),
+            ..*self
+        })
     }
 
     /// Moves the cursor to the end of a segment whose entries it has passed.
@@ -128,14 +184,25 @@ impl ArchiveEnd {
     /// Returns the time that every shard has reached.
     pub fn reached_ms(&self) -> u64 {
         // Earlier programs did not record it.
-        let of_shards = || self.shards.values().map(|end| end.until_ms).min().unwrap_or(0);
-        if self.until_ms == 0 { of_shards() } else { self.until_ms }
+        let of_shards = || {
+            self.shards
+                .values()
+                .map(|end| end.until_ms)
+                .min()
+                .unwrap_or(0)
+        };
+        if self.until_ms == 0 {
+            of_shards()
+        } else {
+            self.until_ms
+        }
     }
 
     /// Returns how far the archive reached before the gap at which a reader has arrived, if it has arrived at one.
     pub fn before_gap(&self, shard_id: u32, index: u64) -> Option<ShardEnd> {
         let is_at = |gap: &&ArchiveGap| {
-            gap.shard_id == shard_id && (gap.before.unwrap_or_default().index..gap.last_index).contains(&index)
+            gap.shard_id == shard_id
+                && (gap.before.unwrap_or_default().index..gap.last_index).contains(&index)
         };
         self.gaps.iter().find(is_at)?.before
     }
@@ -144,12 +211,18 @@ impl ArchiveEnd {
 impl Moment {
     /// Returns the moment after all changes up to a time.
     pub fn at(at_ms: u64) -> Moment {
-        Moment { at_ms, before: None }
+        Moment {
+            at_ms,
+            before: None,
+        }
     }
 
     /// Returns the moment just before a change.
     pub fn just_before(address: ChangeAddress, at_ms: u64) -> Moment {
-        Moment { at_ms: at_ms.saturating_sub(1), before: Some(address) }
+        Moment {
+            at_ms: at_ms.saturating_sub(1),
+            before: Some(address),
+        }
     }
 
     /// Whether a command had happened at this moment.
@@ -159,15 +232,33 @@ impl Moment {
 
     /// Like [`Self::includes_change`], but a moment that is only a time has all parts of a transaction or none. Its users stay locked from
     /// the commit until their parts arrive, so nothing else happens to them in between.
-    pub fn includes_commit(&self, address: ChangeAddress, at_ms: u64, committed_at_ms: u64) -> bool {
-        self.includes_change(address, if self.before.is_some() { at_ms } else { committed_at_ms })
+    pub fn includes_commit(
+        &self,
+        address: ChangeAddress,
+        at_ms: u64,
+        committed_at_ms: u64,
+    ) -> bool {
+        self.includes_change(
+            address,
+            if self.before.is_some() {
+                at_ms
+            } else {
+                committed_at_ms
+            },
+        )
     }
 
     /// Whether the change with this address and time had happened at this moment.
     pub fn includes_change(&self, address: ChangeAddress, at_ms: u64) -> bool {
-        let ChangeAddress { shard_id, index, number } = address;
+        let ChangeAddress {
+            shard_id,
+            index,
+            number,
+        } = address;
         match self.before {
-            Some(before) if before.shard_id == shard_id => (index, number) < (before.index, before.number),
+            Some(before) if before.shard_id == shard_id => {
+                (index, number) < (before.index, before.number)
+            }
             _ => at_ms <= self.at_ms,
         }
     }
@@ -188,7 +279,10 @@ mod tests {
     use crate::internal::v1::{OwnSlots, Proposal};
 
     fn entry(index: u64, effect_counts: &[u32]) -> LoggedProposal {
-        let record = |count: &u32| CommandRecord { effect_count: *count, ..Default::default() };
+        let record = |count: &u32| CommandRecord {
+            effect_count: *count,
+            ..Default::default()
+        };
         let commands = effect_counts.iter().map(record).collect();
         let proposal = Proposal {
             term: 2,
@@ -198,24 +292,54 @@ mod tests {
             commands,
             ..Default::default()
         };
-        LoggedProposal { index, proposal: Some(proposal) }
+        LoggedProposal {
+            index,
+            proposal: Some(proposal),
+        }
     }
 
     #[test]
     fn a_moment_can_lie_between_two_commands_of_one_entry() {
         let entry = entry(9, &[2, 1, u32::MAX]);
         let commands: Vec<_> = entry.commands(3).collect();
-        assert_eq!(commands.iter().map(|command| command.effects.len()).collect::<Vec<_>>(), [2, 1, 1]);
+        assert_eq!(
+            commands
+                .iter()
+                .map(|command| command.effects.len())
+                .collect::<Vec<_>>(),
+            [2, 1, 1]
+        );
         let before = Moment::just_before(commands[1].address, 70);
-        assert_eq!(commands.iter().map(|command| before.includes(command)).collect::<Vec<_>>(), [true, false, false]);
-        assert!(!entry.commands(4).any(|command| before.includes(&command)), "other shards stop before that time");
-        assert!(commands.iter().all(|command| Moment::at(70).includes(command)));
+        assert_eq!(
+            commands
+                .iter()
+                .map(|command| before.includes(command))
+                .collect::<Vec<_>>(),
+            [true, false, false]
+        );
+        assert!(
+            !entry.commands(4).any(|command| before.includes(&command)),
+            "other shards stop before that time"
+        );
+        assert!(
+            commands
+                .iter()
+                .all(|command| Moment::at(70).includes(command))
+        );
     }
 
     #[test]
     fn a_time_includes_a_release_from_its_commit_on() {
-        let record = CommandRecord { committed_at_ms: 60, ..Default::default() };
-        let release = LoggedCommand { address: ChangeAddress::default(), at_ms: 70, record: &record, effects: &[] };
+        let record = CommandRecord {
+            committed_at_ms: 60,
+            ..Default::default()
+        };
+        let release = LoggedCommand {
+            address: ChangeAddress::default(),
+            at_ms: 70,
+            record: &record,
+            effects: &[],
+        };
         assert!(Moment::at(60).includes(&release) && !Moment::at(59).includes(&release));
         assert!(!Moment::just_before(release.address, 70).includes(&release));
     }
@@ -224,11 +348,30 @@ mod tests {
     fn a_split_leads_to_the_new_shard_only_for_readers_of_its_slots() {
         let mut split = entry(9, &[]);
         let proposal = split.proposal.as_mut().unwrap();
-        proposal.own_slots = Some(OwnSlots { first: 0, last: 49, shard_count: 7, has_leftovers: true });
+        proposal.own_slots = Some(OwnSlots {
+            first: 0,
+            last: 49,
+            shard_count: 7,
+            has_leftovers: true,
+        });
         proposal.new_shard_head = Some(Effect::default());
-        let mut cursor = LogCursor { shard_id: 1, slots: Some(SlotRange { first: 0, last: 99 }), ..Default::default() };
+        let mut cursor = LogCursor {
+            shard_id: 1,
+            slots: Some(SlotRange { first: 0, last: 99 }),
+            ..Default::default()
+        };
         let child = cursor.pass(&split).unwrap();
-        assert_eq!((child.shard_id, child.index, child.slots), (7, 9, Some(SlotRange { first: 50, last: 99 })));
+        assert_eq!(
+            (child.shard_id, child.index, child.slots),
+            (
+                7,
+                9,
+                Some(SlotRange {
+                    first: 50,
+                    last: 99
+                })
+            )
+        );
         assert_eq!(cursor.slots, Some(SlotRange { first: 0, last: 49 }));
         assert_eq!(cursor.pass(&split), None);
     }

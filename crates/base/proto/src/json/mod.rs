@@ -28,14 +28,23 @@ pub fn from_json(value: &Value) -> Result<LuaValue, String> {
         Value::Object(fields) => match base64_of(fields) {
             Some(text) => decode_base64(text)?.into(),
             None => {
-                let entries = fields.iter().map(|(name, value)| Ok((name.clone(), from_json(value)?)));
-                entries.collect::<Result<Vec<(String, LuaValue)>, String>>()?.into_iter().collect()
+                let entries = fields
+                    .iter()
+                    .map(|(name, value)| Ok((name.clone(), from_json(value)?)));
+                entries
+                    .collect::<Result<Vec<(String, LuaValue)>, String>>()?
+                    .into_iter()
+                    .collect()
             }
         },
     })
 }
 
-fn integer_or_double<T>(number: &Number, of_integer: fn(i64) -> T, of_double: fn(f64) -> T) -> Result<T, String> {
+fn integer_or_double<T>(
+    number: &Number,
+    of_integer: fn(i64) -> T,
+    of_double: fn(f64) -> T,
+) -> Result<T, String> {
     match (number.as_i64(), number.as_f64()) {
         (Some(integer), _) => Ok(of_integer(integer)),
         (None, Some(double)) if number.is_f64() => Ok(of_double(double)),
@@ -53,7 +62,9 @@ fn base64_of(fields: &Map<String, Value>) -> Option<&str> {
 /// # Errors
 /// A description of the problem, if the text is not base64.
 pub fn decode_base64(text: &str) -> Result<Vec<u8>, String> {
-    BASE64_STANDARD.decode(text).map_err(|error| format!("{BASE64}: {error}"))
+    BASE64_STANDARD
+        .decode(text)
+        .map_err(|error| format!("{BASE64}: {error}"))
 }
 
 /// Converts a procedure's result.
@@ -100,7 +111,10 @@ pub fn count_values(json: &[u8]) -> usize {
 pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), Value::from(text)),
-        Err(_) => object.insert(format!("{name}_{BASE64}"), Value::from(BASE64_STANDARD.encode(bytes))),
+        Err(_) => object.insert(
+            format!("{name}_{BASE64}"),
+            Value::from(BASE64_STANDARD.encode(bytes)),
+        ),
     };
 }
 
@@ -127,7 +141,10 @@ fn key_text(key: &[u8]) -> String {
 fn text(bytes: &Bytes) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => Value::from(text),
-        Err(_) => Value::Object(Map::from_iter([(BASE64.to_owned(), Value::from(BASE64_STANDARD.encode(bytes)))])),
+        Err(_) => Value::Object(Map::from_iter([(
+            BASE64.to_owned(),
+            Value::from(BASE64_STANDARD.encode(bytes)),
+        )])),
     }
 }
 
@@ -172,7 +189,12 @@ mod tests {
 
     #[test]
     fn values_are_counted_outside_of_texts() {
-        for (json, values) in [("7", 1), (r#""a,[\",{""#, 1), (r#"[1, "\\", [2]]"#, 5), ("[[],[]]", 5)] {
+        for (json, values) in [
+            ("7", 1),
+            (r#""a,[\",{""#, 1),
+            (r#"[1, "\\", [2]]"#, 5),
+            ("[[],[]]", 5),
+        ] {
             assert_eq!(count_values(json.as_bytes()), values, "{json}");
         }
     }
@@ -182,6 +204,9 @@ mod tests {
         let mut object = Map::new();
         insert_bytes(&mut object, "key", "grüß".as_bytes());
         insert_bytes(&mut object, "value", &[0xFF, 0]);
-        assert_eq!(Value::from(object).to_string(), r#"{"key":"grüß","value_base64":"/wA="}"#);
+        assert_eq!(
+            Value::from(object).to_string(),
+            r#"{"key":"grüß","value_base64":"/wA="}"#
+        );
     }
 }

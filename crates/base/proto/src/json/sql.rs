@@ -20,7 +20,12 @@ pub fn cell_from_json(value: Value) -> Result<SqlCell, String> {
         Value::String(text) => Kind::Text(text),
         Value::Array(_) | Value::Object(_) => match value.as_object().and_then(base64_of) {
             Some(text) => Kind::Blob(decode_base64(text)?.into()),
-            None => return Err(r#"a list or an object is no value of SQL; a blob is {"base64": "…"}"#.to_owned()),
+            None => {
+                return Err(
+                    r#"a list or an object is no value of SQL; a blob is {"base64": "…"}"#
+                        .to_owned(),
+                );
+            }
         },
     };
     Ok(SqlCell { kind: Some(kind) })

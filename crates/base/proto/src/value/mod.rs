@@ -28,7 +28,9 @@ impl LuaValue {
 }
 
 fn depth_above<'a>(mut values: impl Iterator<Item = Option<&'a LuaValue>>) -> Option<usize> {
-    let deepest = values.try_fold(0, |deepest: usize, value| Some(deepest.max(value?.depth()?)));
+    let deepest = values.try_fold(0, |deepest: usize, value| {
+        Some(deepest.max(value?.depth()?))
+    });
     deepest.map(|depth| depth + 1)
 }
 
@@ -68,14 +70,23 @@ impl<T: Into<LuaValue>> From<Option<T>> for LuaValue {
 
 impl FromIterator<LuaValue> for LuaValue {
     fn from_iter<I: IntoIterator<Item = LuaValue>>(values: I) -> Self {
-        Kind::List(LuaList { values: values.into_iter().collect() }).into()
+        Kind::List(LuaList {
+            values: values.into_iter().collect(),
+        })
+        .into()
     }
 }
 
 impl<K: Into<Bytes>> FromIterator<(K, LuaValue)> for LuaValue {
     fn from_iter<I: IntoIterator<Item = (K, LuaValue)>>(entries: I) -> Self {
-        let entries = entries.into_iter().map(|(key, value)| LuaMapEntry { key: key.into(), value: Some(value) });
-        Kind::Map(LuaMap { entries: entries.collect() }).into()
+        let entries = entries.into_iter().map(|(key, value)| LuaMapEntry {
+            key: key.into(),
+            value: Some(value),
+        });
+        Kind::Map(LuaMap {
+            entries: entries.collect(),
+        })
+        .into()
     }
 }
 
@@ -98,11 +109,18 @@ mod tests {
         assert_eq!(LuaValue::from(1).depth(), Some(0));
         assert_eq!(LuaValue::nil().depth(), Some(0));
         assert_eq!(list(LuaValue::from(true)).depth(), Some(1));
-        let mixed: LuaValue = [LuaValue::from(1.5), map(list("x".into()))].into_iter().collect();
+        let mixed: LuaValue = [LuaValue::from(1.5), map(list("x".into()))]
+            .into_iter()
+            .collect();
         assert_eq!(mixed.depth(), Some(3));
         assert_eq!(LuaValue::default().depth(), None);
         assert_eq!(map(list(LuaValue::default())).depth(), None);
-        let without = Kind::Map(LuaMap { entries: vec![LuaMapEntry { key: Bytes::new(), value: None }] });
+        let without = Kind::Map(LuaMap {
+            entries: vec![LuaMapEntry {
+                key: Bytes::new(),
+                value: None,
+            }],
+        });
         assert_eq!(LuaValue::from(without).depth(), None);
     }
 
@@ -113,10 +131,17 @@ mod tests {
             value = map(value);
         }
         assert_eq!(value.depth(), Some(VALUE_DEPTH_MAX));
-        let request = crate::v1::CallRequest { values: vec![value], ..Default::default() };
-        let command = crate::internal::v1::Command::own(crate::internal::v1::command::Kind::Call(request));
+        let request = crate::v1::CallRequest {
+            values: vec![value],
+            ..Default::default()
+        };
+        let command =
+            crate::internal::v1::Command::own(crate::internal::v1::command::Kind::Call(request));
         let kind = Some(crate::internal::v1::execute_request::Kind::Command(command));
         let request = crate::internal::v1::ExecuteRequest { shard_id: 1, kind };
-        assert_eq!(crate::internal::v1::ExecuteRequest::decode(&*request.encode_to_vec()), Ok(request));
+        assert_eq!(
+            crate::internal::v1::ExecuteRequest::decode(&*request.encode_to_vec()),
+            Ok(request)
+        );
     }
 }

@@ -21,7 +21,10 @@ impl ValueType {
         if self == ValueType::STRING {
             return Ok(());
         }
-        let message = format!("the key holds a {}, which only Redis's commands can use", self.name());
+        let message = format!(
+            "the key holds a {}, which only Redis's commands can use",
+            self.name()
+        );
         Err(Failure::new(Reason::WrongType, message).with("value_type", self.name()))
     }
 }

@@ -27,32 +27,81 @@ pub(super) async fn run(global: &Global) -> Outcome {
 
 fn text(status: &GetBackupStatusResponse) -> String {
     let mut table = output::table([]);
-    let mut row = |name: &str, text: String| _ = table.add_row([name.to_owned(), on_one_line(&text)]);
+    let mut row =
+        |name: &str, text: String| _ = table.add_row([name.to_owned(), on_one_line(&text)]);
     if !status.targets.iter().any(|target| target.is_archive) {
-        row("archive", "none: `cirrus backup create URL` begins one".to_owned());
+        row(
+            "archive",
+            "none: `cirrus backup create URL` begins one".to_owned(),
+        );
     }
     for target in &status.targets {
-        row(if target.is_archive { "archive" } else { "single backup" }, target.url.clone());
+        row(
+            if target.is_archive {
+                "archive"
+            } else {
+                "single backup"
+            },
+            target.url.clone(),
+        );
         if target.is_archive {
             let until_ms = target.archived_until_ms;
-            row("  archived until", if until_ms == 0 { "not known".to_owned() } else { time_with_ms(until_ms) });
-            row("  schedule", schedule_text(&target.schedule.unwrap_or_default()));
+            row(
+                "  archived until",
+                if until_ms == 0 {
+                    "not known".to_owned()
+                } else {
+                    time_with_ms(until_ms)
+                },
+            );
+            row(
+                "  schedule",
+                schedule_text(&target.schedule.unwrap_or_default()),
+            );
         }
         if target.running != 0 {
             let (copied, total) = (size(target.copied_bytes), size(target.total_bytes));
-            row("  running", format!("backup {}, {copied} of about {total} copied", target.running));
+            row(
+                "  running",
+                format!(
+                    "backup {}, {copied} of about {total} copied",
+                    target.running
+                ),
+            );
         }
-        target.problems.iter().for_each(|problem| row("  problem", problem.clone()));
+        target
+            .problems
+            .iter()
+            .for_each(|problem| row("  problem", problem.clone()));
     }
-    let lasts: BTreeMap<_, _> = status.recent.iter().map(|backup| (&backup.url, backup)).collect();
+    let lasts: BTreeMap<_, _> = status
+        .recent
+        .iter()
+        .map(|backup| (&backup.url, backup))
+        .collect();
     for last in lasts.values() {
         row(
             "last backup",
-            format!("{} at {}, {}, as of {}", last.number, last.url, size(last.bytes), time(last.at_ms)),
+            format!(
+                "{} at {}, {}, as of {}",
+                last.number,
+                last.url,
+                size(last.bytes),
+                time(last.at_ms)
+            ),
         );
     }
-    if let Some(Origin { cluster_id, url, at_ms, .. }) = &status.origin {
-        row("restored from", format!("{url}, cluster {cluster_id} as of {}", time_with_ms(*at_ms)));
+    if let Some(Origin {
+        cluster_id,
+        url,
+        at_ms,
+        ..
+    }) = &status.origin
+    {
+        row(
+            "restored from",
+            format!("{url}, cluster {cluster_id} as of {}", time_with_ms(*at_ms)),
+        );
     }
     output::table_text(&table)
 }
@@ -72,7 +121,8 @@ pub(super) fn schedule_text(schedule: &BackupSchedule) -> String {
 }
 
 pub(super) fn schedule_object(schedule: &BackupSchedule) -> Value {
-    let mut object = json!({ "every_ms": schedule.every_ms, "keep_backups": null, "keep_ms": null });
+    let mut object =
+        json!({ "every_ms": schedule.every_ms, "keep_backups": null, "keep_ms": null });
     match schedule.keep.and_then(|keep| keep.rule) {
         Some(Rule::Backups(backups)) => object["keep_backups"] = backups.into(),
         Some(Rule::DurationMs(ms)) => object["keep_ms"] = ms.into(),

@@ -16,7 +16,9 @@ use crate::retry::retry_while;
 
 pub(super) async fn run(global: &Global, founders: &[String], wait_ms: u64) -> Outcome {
     let (began, created) = (Instant::now(), Cell::new(false));
-    let may_pass = |error: &ClientError| error.is_unavailable() && began.elapsed() < Duration::from_millis(wait_ms);
+    let may_pass = |error: &ClientError| {
+        error.is_unavailable() && began.elapsed() < Duration::from_millis(wait_ms)
+    };
     let report = |error: &ClientError| {
         if global.output == Format::Table {
             output::explain(format!("Waiting: {}", error.message));
@@ -24,7 +26,12 @@ pub(super) async fn run(global: &Global, founders: &[String], wait_ms: u64) -> O
     };
     let attempt = async || {
         let client = global.client().await?;
-        let answer = client.admin().init_cluster(InitClusterRequest { founders: founders.to_vec() }).await?;
+        let answer = client
+            .admin()
+            .init_cluster(InitClusterRequest {
+                founders: founders.to_vec(),
+            })
+            .await?;
         created.set(created.get() || answer.created);
         check_ready(&client).await.map(|()| answer.cluster_id)
     };
@@ -41,6 +48,10 @@ pub(super) async fn run(global: &Global, founders: &[String], wait_ms: u64) -> O
 pub(in crate::commands) async fn check_ready(client: &Client) -> Result<(), ClientError> {
     match client.admin().status().await?.not_ready.is_empty() {
         true => Ok(()),
-        false => Err(Failure::new(Reason::NotReady, "the cluster exists, and its nodes are not ready yet").into()),
+        false => Err(Failure::new(
+            Reason::NotReady,
+            "the cluster exists, and its nodes are not ready yet",
+        )
+        .into()),
     }
 }

@@ -22,7 +22,10 @@ pub(super) async fn run(global: &Global, waits: bool) -> Outcome {
     let client = global.client().await?;
     if waits {
         wait(global, &client, |plan| {
-            Ok((!plan.moves.is_empty() || !plan.splits.is_empty() || plan.incomplete).then(|| remaining(plan)))
+            Ok(
+                (!plan.moves.is_empty() || !plan.splits.is_empty() || plan.incomplete)
+                    .then(|| remaining(plan)),
+            )
         })
         .await?;
     }
@@ -46,7 +49,12 @@ pub(super) struct Change {
 
 impl Change {
     /// Prints the plan and, unless the options say otherwise, waits until the change is complete.
-    pub(super) async fn follow(&self, global: &Global, client: &Client, options: ChangeOptions) -> Outcome {
+    pub(super) async fn follow(
+        &self,
+        global: &Global,
+        client: &Client,
+        options: ChangeOptions,
+    ) -> Outcome {
         let node_id = self.node_id;
         if global.output == Format::Json {
             output::json(
@@ -54,12 +62,15 @@ impl Change {
             )?;
         } else {
             if let Some(command) = &self.command {
-                output::line(format!("Start node {node_id} with an empty data directory:\n\n  {command}\n"))?;
+                output::line(format!(
+                    "Start node {node_id} with an empty data directory:\n\n  {command}\n"
+                ))?;
             }
             print(&self.plan)?;
             if self.goal.is_none() {
                 output::line(format!(
-                    "In the end, node {node_id} is shut out for good, and its id cannot be used again."
+                    "In the end, node {node_id} is shut out for good, and its id cannot be used \
+                     again."
                 ))?;
             }
         }
@@ -68,15 +79,25 @@ impl Change {
             if global.output == Format::Table && self.command.is_some() {
                 output::line(format!("Waiting for node {node_id} to start."))?;
             }
-            obstacles = wait(global, client, |plan| self.pending(plan)).await?.obstacles;
+            obstacles = wait(global, client, |plan| self.pending(plan))
+                .await?
+                .obstacles;
         }
         let result = match self.goal {
             Some(NodeState::Active) if !obstacles.is_empty() => {
-                format!("Node {node_id} is active, but may not have its share of the data: {}.", obstacles.join("; "))
+                format!(
+                    "Node {node_id} is active, but may not have its share of the data: {}.",
+                    obstacles.join("; ")
+                )
             }
-            Some(NodeState::Active) => format!("Node {node_id} is active, and has its share of the data."),
+            Some(NodeState::Active) => {
+                format!("Node {node_id} is active, and has its share of the data.")
+            }
             Some(_) => format!("Node {node_id} is drained. It is safe to stop it."),
-            None => format!("Node {node_id} is removed. Stop it if it still runs, and delete its data directory."),
+            None => format!(
+                "Node {node_id} is removed. Stop it if it still runs, and delete its data \
+                 directory."
+            ),
         };
         conclude(global, options, &result)?;
         Ok(ExitCode::SUCCESS)
@@ -111,8 +132,12 @@ impl Change {
 pub(super) fn conclude(global: &Global, options: ChangeOptions, result: &str) -> io::Result<()> {
     match global.output {
         Format::Json => Ok(()),
-        Format::Table if options.dry_run => output::line("This was a dry run: nothing has changed."),
-        Format::Table if options.no_wait => output::line("The cluster goes on by itself: see `cirrus cluster plan`."),
+        Format::Table if options.dry_run => {
+            output::line("This was a dry run: nothing has changed.")
+        }
+        Format::Table if options.no_wait => {
+            output::line("The cluster goes on by itself: see `cirrus cluster plan`.")
+        }
         Format::Table => output::line(result),
     }
 }
@@ -125,13 +150,19 @@ pub(in crate::commands) async fn wait(
 ) -> Result<Plan, CommandError> {
     let spinner = ProgressBar::new_spinner();
     let (mut printed, mut printed_obstacles) = (Instant::now(), Vec::new());
-    let unwatched =
-        |message| format!("{message}. The cluster goes on by itself: `cirrus cluster plan --wait` follows it");
+    let unwatched = |message| {
+        format!("{message}. The cluster goes on by itself: `cirrus cluster plan --wait` follows it")
+    };
     loop {
-        let answer =
-            client.admin().get_plan().await.map_err(|error| CommandError::from(error).map_message(unwatched))?;
+        let answer = client
+            .admin()
+            .get_plan()
+            .await
+            .map_err(|error| CommandError::from(error).map_message(unwatched))?;
         let plan = answer.plan.unwrap_or_default();
-        let Some(progress) = pending(&plan)? else { return Ok(plan) };
+        let Some(progress) = pending(&plan)? else {
+            return Ok(plan);
+        };
         let progress = [&[progress][..], &plan.obstacles].concat().join("; ");
         let is_due = printed.elapsed() >= LINE_INTERVAL || plan.obstacles != printed_obstacles;
         if spinner.is_hidden() && global.output == Format::Table && is_due {
@@ -145,10 +176,18 @@ pub(in crate::commands) async fn wait(
 }
 
 pub(in crate::commands) fn remaining(plan: &Plan) -> String {
-    let bytes = plan.moves.iter().map(|next| next.bytes).fold(0, u64::saturating_add);
+    let bytes = plan
+        .moves
+        .iter()
+        .map(|next| next.bytes)
+        .fold(0, u64::saturating_add);
     let time = humantime::format_duration(Duration::from_secs(plan.seconds_left));
     let (moves, splits) = (
-        format!("{} with {}", counted(plan.moves.len(), "move"), output::size(bytes)),
+        format!(
+            "{} with {}",
+            counted(plan.moves.len(), "move"),
+            output::size(bytes)
+        ),
         counted(plan.splits.len(), "split"),
     );
     match (plan.splits.is_empty(), plan.moves.is_empty()) {
@@ -162,16 +201,32 @@ pub(super) fn print(plan: &Plan) -> io::Result<()> {
     let state = |running| if running { "running" } else { "planned" }.to_owned();
     if !plan.splits.is_empty() {
         let row = |next: &Split| {
-            let (slots, reason) = (next.slots.unwrap_or_default().to_string(), output::on_one_line(&next.reason));
-            [next.shard_id.to_string(), next.new_shard_id.to_string(), slots, state(next.running), reason]
+            let (slots, reason) = (
+                next.slots.unwrap_or_default().to_string(),
+                output::on_one_line(&next.reason),
+            );
+            [
+                next.shard_id.to_string(),
+                next.new_shard_id.to_string(),
+                slots,
+                state(next.running),
+                reason,
+            ]
         };
         output::print_table(
-            output::table(["SHARD", "NEW SHARD", "ITS SLOTS", "STATE", "REASON"]).add_rows(plan.splits.iter().map(row)),
+            output::table(["SHARD", "NEW SHARD", "ITS SLOTS", "STATE", "REASON"])
+                .add_rows(plan.splits.iter().map(row)),
         )?;
         output::line("")?;
     }
     if !plan.moves.is_empty() {
-        let node = |id: u64| if id == 0 { "-".to_owned() } else { id.to_string() };
+        let node = |id: u64| {
+            if id == 0 {
+                "-".to_owned()
+            } else {
+                id.to_string()
+            }
+        };
         let row = |next: &Move| {
             [
                 next.shard_id.to_string(),
@@ -183,7 +238,8 @@ pub(super) fn print(plan: &Plan) -> io::Result<()> {
             ]
         };
         output::print_table(
-            output::table(["SHARD", "FROM", "TO", "DATA", "STATE", "REASON"]).add_rows(plan.moves.iter().map(row)),
+            output::table(["SHARD", "FROM", "TO", "DATA", "STATE", "REASON"])
+                .add_rows(plan.moves.iter().map(row)),
         )?;
         output::line("")?;
     }
@@ -197,7 +253,9 @@ pub(super) fn print(plan: &Plan) -> io::Result<()> {
             output::on_one_line(address)
         ))?;
     }
-    plan.obstacles.iter().try_for_each(|obstacle| output::line(format!("warning: {obstacle}")))
+    plan.obstacles
+        .iter()
+        .try_for_each(|obstacle| output::line(format!("warning: {obstacle}")))
 }
 
 pub(super) fn object(plan: &Plan) -> Value {

@@ -14,23 +14,46 @@ use crate::output;
 
 pub(super) async fn run(global: &Global, command: Option<SettingsCommand>) -> Outcome {
     let client = global.client().await?;
-    let change = async |change| client.admin().change_settings(ChangeSettingsRequest { change: Some(change) }).await;
+    let change = async |change| {
+        client
+            .admin()
+            .change_settings(ChangeSettingsRequest {
+                change: Some(change),
+            })
+            .await
+    };
     let current = match command {
         None => client.admin().get_settings().await?.versions.pop(),
         Some(SettingsCommand::Get { name }) => {
             let setting = find(&name).map_err(|failure| CommandError::local(failure.message))?;
-            let value = value(&client.admin().get_settings().await?.versions.pop().unwrap_or_default(), setting);
+            let value = value(
+                &client
+                    .admin()
+                    .get_settings()
+                    .await?
+                    .versions
+                    .pop()
+                    .unwrap_or_default(),
+                setting,
+            );
             match global.output {
                 Format::Json => output::json(&json!({ "name": name, "value": value }))?,
                 Format::Table => output::line(text(value))?,
             }
             return Ok(ExitCode::SUCCESS);
         }
-        Some(SettingsCommand::Set { name, value }) => change(Change::Set(Setting { name, value })).await?.settings,
+        Some(SettingsCommand::Set { name, value }) => {
+            change(Change::Set(Setting { name, value })).await?.settings
+        }
         Some(SettingsCommand::Reset { name }) => change(Change::Reset(name)).await?.settings,
-        Some(SettingsCommand::Rollback { version }) => change(Change::RollbackTo(version)).await?.settings,
+        Some(SettingsCommand::Rollback { version }) => {
+            change(Change::RollbackTo(version)).await?.settings
+        }
         Some(SettingsCommand::History) => {
-            print_history(&client.admin().get_settings().await?.versions, global.output)?;
+            print_history(
+                &client.admin().get_settings().await?.versions,
+                global.output,
+            )?;
             return Ok(ExitCode::SUCCESS);
         }
     };
@@ -39,7 +62,11 @@ pub(super) async fn run(global: &Global, command: Option<SettingsCommand>) -> Ou
 }
 
 pub(in crate::commands) fn value(settings: &ClusterSettings, setting: &Definition) -> Option<u64> {
-    settings.values.get(setting.name).copied().or(setting.default)
+    settings
+        .values
+        .get(setting.name)
+        .copied()
+        .or(setting.default)
 }
 
 fn text(value: Option<u64>) -> String {
@@ -47,8 +74,10 @@ fn text(value: Option<u64>) -> String {
 }
 
 fn object(settings: &ClusterSettings) -> Value {
-    let values: Map<String, Value> =
-        ALL.iter().map(|setting| (setting.name.to_owned(), json!(value(settings, setting)))).collect();
+    let values: Map<String, Value> = ALL
+        .iter()
+        .map(|setting| (setting.name.to_owned(), json!(value(settings, setting))))
+        .collect();
     json!({ "version": settings.version, "changed_at_ms": settings.changed_at_ms, "values": values })
 }
 
@@ -68,22 +97,39 @@ fn print(settings: &ClusterSettings, format: Format) -> io::Result<()> {
     };
     output::line(format!("version {}", settings.version))?;
     output::print_table(
-        output::table(["SETTING", "VALUE", "DEFAULT", "RANGE", "MEANING"]).add_rows(ALL.iter().map(row)),
+        output::table(["SETTING", "VALUE", "DEFAULT", "RANGE", "MEANING"])
+            .add_rows(ALL.iter().map(row)),
     )
 }
 
 fn print_history(versions: &[ClusterSettings], format: Format) -> io::Result<()> {
     if format == Format::Json {
-        return output::json(&json!({ "versions": versions.iter().map(object).collect::<Value>() }));
+        return output::json(
+            &json!({ "versions": versions.iter().map(object).collect::<Value>() }),
+        );
     }
     let row = |settings: &ClusterSettings| {
-        let values: Vec<String> = settings.values.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let time = if settings.version == 0 { "-".to_owned() } else { output::time(settings.changed_at_ms) };
+        let values: Vec<String> = settings
+            .values
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        let time = if settings.version == 0 {
+            "-".to_owned()
+        } else {
+            output::time(settings.changed_at_ms)
+        };
         [
             settings.version.to_string(),
             time,
-            if values.is_empty() { "the defaults".to_owned() } else { values.join(" ") },
+            if values.is_empty() {
+                "the defaults".to_owned()
+            } else {
+                values.join(" ")
+            },
         ]
     };
-    output::print_table(output::table(["VERSION", "CHANGED", "VALUES"]).add_rows(versions.iter().map(row)))
+    output::print_table(
+        output::table(["VERSION", "CHANGED", "VALUES"]).add_rows(versions.iter().map(row)),
+    )
 }

@@ -14,9 +14,17 @@ const HASH_DIGITS: usize = 16;
 
 pub(crate) async fn run(global: &Global, args: VerifyArgs) -> Outcome {
     // With 0, the node chooses the rate.
-    let request = VerifyRequest { shard_ids: args.shard, bytes_per_second: args.rate_mib.unwrap_or(0) << 20 };
+    let request = VerifyRequest {
+        shard_ids: args.shard,
+        bytes_per_second: args.rate_mib.unwrap_or(0) << 20,
+    };
     let mut shards = Vec::new();
-    global.client().await?.admin().verify(request, |shard| shards.push(shard)).await?;
+    global
+        .client()
+        .await?
+        .admin()
+        .verify(request, |shard| shards.push(shard))
+        .await?;
     match global.output {
         Format::Json => output::json(&object(&shards))?,
         Format::Table => print(&shards)?,
@@ -28,13 +36,21 @@ pub(crate) async fn run(global: &Global, args: VerifyArgs) -> Outcome {
 /// unknown.
 fn verdict(shards: &[VerifyResponse]) -> Outcome {
     let named = |outcome: VerifyOutcome| {
-        let shards = shards.iter().filter(|shard| shard.outcome() == outcome).map(|shard| shard.shard_id.to_string());
+        let shards = shards
+            .iter()
+            .filter(|shard| shard.outcome() == outcome)
+            .map(|shard| shard.shard_id.to_string());
         shards.collect::<Vec<_>>().join(", ")
     };
-    let (different, incomplete) = (named(VerifyOutcome::Different), named(VerifyOutcome::Incomplete));
+    let (different, incomplete) = (
+        named(VerifyOutcome::Different),
+        named(VerifyOutcome::Incomplete),
+    );
     if !different.is_empty() {
         let text = format!("the replicas of these shards differ: {different}");
-        return Err(CommandError::local(text).with("shards", different).into_answer());
+        return Err(CommandError::local(text)
+            .with("shards", different)
+            .into_answer());
     }
     if !incomplete.is_empty() {
         let text = format!("not all replicas of these shards could be compared: {incomplete}");
@@ -64,7 +80,13 @@ fn print(shards: &[VerifyResponse]) -> std::io::Result<()> {
 
 fn row(shard: &VerifyResponse, replica: &VerifiedReplica) -> [String; 7] {
     let compared = replica.problem.is_empty();
-    let number = |number: u64| if compared { number.to_string() } else { "-".to_owned() };
+    let number = |number: u64| {
+        if compared {
+            number.to_string()
+        } else {
+            "-".to_owned()
+        }
+    };
     [
         shard.shard_id.to_string(),
         name(shard.outcome()).to_owned(),
@@ -73,7 +95,10 @@ fn row(shard: &VerifyResponse, replica: &VerifiedReplica) -> [String; 7] {
         number(replica.keys),
         number(replica.bytes),
         if compared {
-            cirrus_proto::hex(&replica.hash).chars().take(HASH_DIGITS).collect()
+            cirrus_proto::hex(&replica.hash)
+                .chars()
+                .take(HASH_DIGITS)
+                .collect()
         } else {
             replica.problem.clone()
         },
@@ -98,7 +123,9 @@ fn object(shards: &[VerifyResponse]) -> Value {
             "replicas": shard.replicas.iter().map(replica).collect::<Vec<_>>(),
         })
     };
-    let identical = shards.iter().all(|shard| shard.outcome() == VerifyOutcome::Identical);
+    let identical = shards
+        .iter()
+        .all(|shard| shard.outcome() == VerifyOutcome::Identical);
     json!({ "identical": identical, "shards": shards.iter().map(shard).collect::<Vec<_>>() })
 }
 
@@ -108,10 +135,24 @@ mod tests {
     use super::*;
 
     fn shard(shard_id: u32, outcome: VerifyOutcome) -> VerifyResponse {
-        let replica =
-            VerifiedReplica { node_id: 1, hash: vec![0xab; 32].into(), keys: 2, bytes: 9, problem: String::new() };
-        let lost = VerifiedReplica { node_id: 2, problem: "NO_LEADER: down".to_owned(), ..Default::default() };
-        VerifyResponse { shard_id, outcome: outcome.into(), log_index: 7, replicas: vec![replica, lost] }
+        let replica = VerifiedReplica {
+            node_id: 1,
+            hash: vec![0xab; 32].into(),
+            keys: 2,
+            bytes: 9,
+            problem: String::new(),
+        };
+        let lost = VerifiedReplica {
+            node_id: 2,
+            problem: "NO_LEADER: down".to_owned(),
+            ..Default::default()
+        };
+        VerifyResponse {
+            shard_id,
+            outcome: outcome.into(),
+            log_index: 7,
+            replicas: vec![replica, lost],
+        }
     }
 
     #[test]
@@ -119,8 +160,15 @@ mod tests {
         let identical = shard(0, VerifyOutcome::Identical);
         assert!(verdict(std::slice::from_ref(&identical)).is_ok());
         let incomplete = [identical.clone(), shard(1, VerifyOutcome::Incomplete)];
-        assert_eq!(verdict(&incomplete).unwrap_err().report(Format::Json), ExitCode::from(2));
-        let different = [incomplete[1].clone(), shard(2, VerifyOutcome::Different), shard(3, VerifyOutcome::Different)];
+        assert_eq!(
+            verdict(&incomplete).unwrap_err().report(Format::Json),
+            ExitCode::from(2)
+        );
+        let different = [
+            incomplete[1].clone(),
+            shard(2, VerifyOutcome::Different),
+            shard(3, VerifyOutcome::Different),
+        ];
         let error = verdict(&different).unwrap_err();
         assert!(format!("{error:?}").contains("differ: 2, 3"), "{error:?}");
         assert_eq!(error.report(Format::Table), ExitCode::from(1));
@@ -131,8 +179,18 @@ mod tests {
     #[test]
     fn a_row_shows_a_hash_or_why_there_is_none() {
         let shard = shard(3, VerifyOutcome::Incomplete);
-        let rows: Vec<_> = shard.replicas.iter().map(|replica| row(&shard, replica)).collect();
-        assert_eq!(rows[0], ["3", "incomplete", "7", "1", "2", "9", "abababababababab"]);
-        assert_eq!(rows[1], ["3", "incomplete", "-", "2", "-", "-", "NO_LEADER: down"]);
+        let rows: Vec<_> = shard
+            .replicas
+            .iter()
+            .map(|replica| row(&shard, replica))
+            .collect();
+        assert_eq!(
+            rows[0],
+            ["3", "incomplete", "7", "1", "2", "9", "abababababababab"]
+        );
+        assert_eq!(
+            rows[1],
+            ["3", "incomplete", "-", "2", "-", "-", "NO_LEADER: down"]
+        );
     }
 }

@@ -36,7 +36,11 @@ pub(crate) fn certificates(args: &DevArgs) -> PathBuf {
 
 impl NodePlan {
     /// Plans the nodes, whose ids count up from 1. They share the machine's processors, and the limit on memory if there is one.
-    pub(crate) fn all(args: &DevArgs, processors: usize, memory_bytes: Option<u64>) -> Vec<NodePlan> {
+    pub(crate) fn all(
+        args: &DevArgs,
+        processors: usize,
+        memory_bytes: Option<u64>,
+    ) -> Vec<NodePlan> {
         let address = |port: u16| format!("127.0.0.1:{port}");
         (1..=args.nodes)
             .map(|number| {
@@ -51,8 +55,12 @@ impl NodePlan {
                         .then(|| address(args.base_port + 40 + number)),
                     log: directory.join("node.log"),
                     directory,
-                    join: (1..=args.nodes).map(|number| address(args.base_port + number)).collect(),
-                    tls_dir: args.secure.then(|| certificates(args).join(format!("node-{number}"))),
+                    join: (1..=args.nodes)
+                        .map(|number| address(args.base_port + number))
+                        .collect(),
+                    tls_dir: args
+                        .secure
+                        .then(|| certificates(args).join(format!("node-{number}"))),
                     encrypts: args.encrypt,
                     shards: args.shards,
                     worker_threads: worker_threads(processors / usize::from(args.nodes)),
@@ -109,16 +117,27 @@ mod tests {
         };
         let nodes = NodePlan::all(&args, 16, None);
         assert_eq!(nodes.len(), 3);
-        assert_eq!((nodes[0].address.as_str(), nodes[0].http_address.as_str()), ("127.0.0.1:7201", "127.0.0.1:7281"));
-        let line = |node: &NodePlan| node.command_line().join(" ".as_ref()).into_string().unwrap_or_default();
+        assert_eq!(
+            (nodes[0].address.as_str(), nodes[0].http_address.as_str()),
+            ("127.0.0.1:7201", "127.0.0.1:7281")
+        );
+        let line = |node: &NodePlan| {
+            node.command_line()
+                .join(" ".as_ref())
+                .into_string()
+                .unwrap_or_default()
+        };
         assert_eq!(
             line(&nodes[0]),
-            "serve --exit-with-parent --node-id 1 --listen 127.0.0.1:7201 --http-listen 127.0.0.1:7281 \
-             --data-dir /d/node-1/data --expect 3 --join 127.0.0.1:7201,127.0.0.1:7202,127.0.0.1:7203 \
-             --shards 4 --worker-threads 5 --scheduling batch"
+            "serve --exit-with-parent --node-id 1 --listen 127.0.0.1:7201 --http-listen \
+             127.0.0.1:7281 --data-dir /d/node-1/data --expect 3 --join \
+             127.0.0.1:7201,127.0.0.1:7202,127.0.0.1:7203 --shards 4 --worker-threads 5 \
+             --scheduling batch"
         );
         assert!(line(&nodes[2]).ends_with(
-            "--data-dir /d/node-3/data --expect 3 --join 127.0.0.1:7201,127.0.0.1:7202,127.0.0.1:7203 --shards 4 --worker-threads 5 --scheduling batch"
+            "--data-dir /d/node-3/data --expect 3 --join \
+             127.0.0.1:7201,127.0.0.1:7202,127.0.0.1:7203 --shards 4 --worker-threads 5 \
+             --scheduling batch"
         ));
         assert!(line(&NodePlan::all(&args, 16, Some(3 << 30))[0]).contains(" --memory-mib 1024 "));
         assert_eq!(nodes[2].log, PathBuf::from("/d/node-3/node.log"));

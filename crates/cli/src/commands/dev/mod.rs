@@ -44,15 +44,25 @@ pub(crate) async fn run(mut args: DevArgs, format: Format) -> Outcome {
         return start_node::run(*node, data_dir.as_deref(), limit, format).await;
     }
     let credentials = prepare_security(&mut args)?;
-    let plans = NodePlan::all(&args, processors(), ResourceLimits::of_this_process().memory_bytes);
+    let plans = NodePlan::all(
+        &args,
+        processors(),
+        ResourceLimits::of_this_process().memory_bytes,
+    );
     check_ports(&plans)?;
-    if let Some(warning) = args.shards.and_then(|shards| cirrus_proto::settings::too_many_shards(shards, plans.len())) {
+    if let Some(warning) = args
+        .shards
+        .and_then(|shards| cirrus_proto::settings::too_many_shards(shards, plans.len()))
+    {
         output::explain(format!("warning: {warning}"));
     }
     let mut signals = StopSignals::listen()?;
     let mut processes = Processes::default();
-    let pids =
-        plans.iter().map(|plan| processes.start(plan)).collect::<Result<Vec<_>, _>>().map_err(CommandError::local)?;
+    let pids = plans
+        .iter()
+        .map(|plan| processes.start(plan))
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(CommandError::local)?;
 
     let ((starts, mut start_requests), mut socket) = (mpsc::channel(1), None);
     let unready = tokio::select! {
@@ -119,7 +129,10 @@ fn list(
         cluster_id,
         endpoints: plans.iter().map(|plan| plan.address.clone()).collect(),
         credentials: credentials.directory.clone(),
-        data_dir: args.data_dir.canonicalize().map_err(|error| output::at(&args.data_dir, error))?,
+        data_dir: args
+            .data_dir
+            .canonicalize()
+            .map_err(|error| output::at(&args.data_dir, error))?,
     };
     serde_json::to_string(&cluster).map_err(|error| output::at(&cluster.data_dir, error))?;
     let (listener, socket) = dev_socket::listen()?;
@@ -130,8 +143,12 @@ fn list(
 /// Starts a node that has ended.
 async fn start(plans: &[NodePlan], processes: &mut Processes, node_id: u64) -> Started {
     let plan = plans.iter().find(|plan| plan.node_id == node_id);
-    let plan =
-        plan.ok_or_else(|| format!("there is no node {node_id}: `cirrus dev` runs nodes 1 to {}", plans.len()))?;
+    let plan = plan.ok_or_else(|| {
+        format!(
+            "there is no node {node_id}: `cirrus dev` runs nodes 1 to {}",
+            plans.len()
+        )
+    })?;
     while processes.is_running(node_id)
         && let Ok(Some(exit)) = timeout(EXIT_WAIT, processes.next_exit()).await
     {
@@ -139,7 +156,10 @@ async fn start(plans: &[NodePlan], processes: &mut Processes, node_id: u64) -> S
     }
     let pid = processes.start(plan)?;
     report(&format!("node {node_id} was started again (pid {pid})"));
-    Ok((pid, std::path::absolute(&plan.log).map_err(|error| output::at(&plan.log, error))?))
+    Ok((
+        pid,
+        std::path::absolute(&plan.log).map_err(|error| output::at(&plan.log, error))?,
+    ))
 }
 
 /// Creates the certificates of a new secure cluster. A cluster that is resumed stays as it was. Returns the administrator's credentials.
@@ -157,21 +177,30 @@ fn prepare_security(args: &mut DevArgs) -> Result<Credentials, CommandError> {
     }
     args.secure = certificates.exists();
     Ok(match args.secure {
-        true => {
-            Credentials { directory: Some(std::path::absolute(certificates.join("admin"))?), ..Credentials::default() }
-        }
-        false => Credentials { directory: None, ..Credentials::from_environment() },
+        true => Credentials {
+            directory: Some(std::path::absolute(certificates.join("admin"))?),
+            ..Credentials::default()
+        },
+        false => Credentials {
+            directory: None,
+            ..Credentials::from_environment()
+        },
     })
 }
 
 /// Checks that all ports are free, since an error is easier to understand here than in a node's log.
 fn check_ports(plans: &[NodePlan]) -> Result<(), CommandError> {
     for plan in plans {
-        for address in
-            [&plan.address, &plan.http_address].into_iter().chain(&plan.redis_address).chain(&plan.memcached_address)
+        for address in [&plan.address, &plan.http_address]
+            .into_iter()
+            .chain(&plan.redis_address)
+            .chain(&plan.memcached_address)
         {
             TcpListener::bind(address).map_err(|error| {
-                CommandError::local(format!("node {} cannot listen on {address}: {error}", plan.node_id))
+                CommandError::local(format!(
+                    "node {} cannot listen on {address}: {error}",
+                    plan.node_id
+                ))
             })?;
         }
     }
@@ -187,7 +216,11 @@ fn announce(
     format: Format,
 ) -> std::io::Result<()> {
     let endpoints: Vec<&str> = plans.iter().map(|plan| plan.address.as_str()).collect();
-    let console = format!("{}://{}/", if admin.is_some() { "https" } else { "http" }, plans[0].http_address);
+    let console = format!(
+        "{}://{}/",
+        if admin.is_some() { "https" } else { "http" },
+        plans[0].http_address
+    );
     match format {
         Format::Json => {
             let nodes = plans.iter().zip(pids).map(|(plan, pid)| {
@@ -210,17 +243,39 @@ fn announce(
             let mut table = output::table(["NODE", "ADDRESS", "HTTP", "PID", "LOG"]);
             for (plan, pid) in plans.iter().zip(pids) {
                 let (node_id, log) = (plan.node_id.to_string(), plan.log.display().to_string());
-                table.add_row([&node_id, &plan.address, &plan.http_address, &pid.to_string(), &log]);
+                table.add_row([
+                    &node_id,
+                    &plan.address,
+                    &plan.http_address,
+                    &pid.to_string(),
+                    &log,
+                ]);
             }
             output::print_table(&table)?;
-            let credentials = admin.map(|admin| format!(" CIRRUS_CREDENTIALS={}", admin.display())).unwrap_or_default();
-            let who =
-                if is_listed { "Your `cirrus` commands find this cluster. Other programs need" } else { "To use it" };
-            output::line(format!("\n{who}:\nexport CIRRUS_ENDPOINTS={}{credentials}\n", endpoints.join(",")))?;
-            if let Some((redis, memcached)) = plans[0].redis_address.as_ref().zip(plans[0].memcached_address.as_ref()) {
+            let credentials = admin
+                .map(|admin| format!(" CIRRUS_CREDENTIALS={}", admin.display()))
+                .unwrap_or_default();
+            let who = if is_listed {
+                "Your `cirrus` commands find this cluster. Other programs need"
+            } else {
+                "To use it"
+            };
+            output::line(format!(
+                "\n{who}:\nexport CIRRUS_ENDPOINTS={}{credentials}\n",
+                endpoints.join(",")
+            ))?;
+            if let Some((redis, memcached)) = plans[0]
+                .redis_address
+                .as_ref()
+                .zip(plans[0].memcached_address.as_ref())
+            {
                 output::line(format!("Redis: {redis}, memcached: {memcached}"))?;
             }
-            let login = if admin.is_some() { " (sign in with a token from `cirrus token create`)" } else { "" };
+            let login = if admin.is_some() {
+                " (sign in with a token from `cirrus token create`)"
+            } else {
+                ""
+            };
             output::line(format!("Console: {console}{login}\n"))?;
             output::line(format!(
                 "ready: {}, {}; Ctrl-C stops the cluster",
@@ -232,7 +287,12 @@ fn announce(
 }
 
 fn describe(exit: &Exit) -> String {
-    format!("node {} (pid {}) {}", exit.plan.node_id, exit.pid, exit.description())
+    format!(
+        "node {} (pid {}) {}",
+        exit.plan.node_id,
+        exit.pid,
+        exit.description()
+    )
 }
 
 fn report(text: &str) {

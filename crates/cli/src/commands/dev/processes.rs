@@ -33,15 +33,24 @@ impl Process {
         if let Some(directory) = plan.log.parent() {
             std::fs::create_dir_all(directory)?;
         }
-        let log = OpenOptions::new().create(true).append(true).open(&plan.log)?;
+        let log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&plan.log)?;
         let mut child = Command::new(std::env::current_exe()?)
             .args(plan.command_line())
             // These variables are meant for a single node. Here, all nodes would inherit them, and advertise the same address.
             .env_remove("CIRRUS_ADVERTISE")
             .env_remove("CIRRUS_JOIN")
             .env_remove("CIRRUS_HTTP_ADVERTISE")
-            .env("CIRRUS_REDIS_LISTEN", plan.redis_address.as_deref().unwrap_or_default())
-            .env("CIRRUS_MEMCACHED_LISTEN", plan.memcached_address.as_deref().unwrap_or_default())
+            .env(
+                "CIRRUS_REDIS_LISTEN",
+                plan.redis_address.as_deref().unwrap_or_default(),
+            )
+            .env(
+                "CIRRUS_MEMCACHED_LISTEN",
+                plan.memcached_address.as_deref().unwrap_or_default(),
+            )
             .env(
                 "CIRRUS_MEMCACHED_ALLOW_FLUSH",
                 std::env::var_os("CIRRUS_MEMCACHED_ALLOW_FLUSH").unwrap_or("true".into()),
@@ -53,8 +62,15 @@ impl Process {
             .process_group(0)
             .kill_on_drop(true)
             .spawn()?;
-        let pid = child.id().ok_or_else(|| io::Error::other("it ended at once"))?;
-        Ok(Process { plan: plan.clone(), pid, lifeline: child.stdin.take(), child })
+        let pid = child
+            .id()
+            .ok_or_else(|| io::Error::other("it ended at once"))?;
+        Ok(Process {
+            plan: plan.clone(),
+            pid,
+            lifeline: child.stdin.take(),
+            child,
+        })
     }
 }
 
@@ -93,8 +109,13 @@ impl Processes {
         if let Some(pid) = self.pids.get(&plan.node_id) {
             return Err(format!("node {} is running (pid {pid})", plan.node_id));
         }
-        let Process { plan, pid, mut child, lifeline } =
-            Process::start(plan).map_err(|error| format!("node {} did not start: {error}", plan.node_id))?;
+        let Process {
+            plan,
+            pid,
+            mut child,
+            lifeline,
+        } = Process::start(plan)
+            .map_err(|error| format!("node {} did not start: {error}", plan.node_id))?;
         self.pids.insert(plan.node_id, pid);
         self.exits.spawn(async move {
             let status = child.wait().await;
@@ -114,7 +135,11 @@ impl Processes {
 
     /// Waits until a node ends. Returns `None` if none is left.
     pub(crate) async fn next_exit(&mut self) -> Option<Exit> {
-        let exit = self.exits.join_next().await?.expect("invariant: waiting for a process does not panic");
+        let exit = self
+            .exits
+            .join_next()
+            .await?
+            .expect("invariant: waiting for a process does not panic");
         self.pids.remove(&exit.plan.node_id);
         Some(exit)
     }
@@ -123,7 +148,9 @@ impl Processes {
     /// is ready.
     pub(crate) async fn stop(mut self, hurry: impl Future<Output = ()>) {
         self.signal(Signal::SIGTERM);
-        let graceful = tokio::time::timeout(STOP_TIMEOUT, async { while self.next_exit().await.is_some() {} });
+        let graceful = tokio::time::timeout(STOP_TIMEOUT, async {
+            while self.next_exit().await.is_some() {}
+        });
         let ended = tokio::select! {
             ended = graceful => ended.is_ok(),
             () = hurry => false,

@@ -39,10 +39,14 @@ async fn look(nodes: &[NodePlan], credentials: &Credentials) -> Result<(u32, Str
         connect_timeout: Duration::from_millis(500),
         ..ClientConfig::new(nodes.iter().map(|node| node.address.clone()))
     };
-    let config = config.with_credentials(credentials).map_err(|error| error.message)?;
-    let client = Client::connect(config)
-        .await
-        .map_err(|error| error.failure.map_or("no node answers yet".to_owned(), |failure| failure.message))?;
+    let config = config
+        .with_credentials(credentials)
+        .map_err(|error| error.message)?;
+    let client = Client::connect(config).await.map_err(|error| {
+        error
+            .failure
+            .map_or("no node answers yet".to_owned(), |failure| failure.message)
+    })?;
     let mut members = Vec::new();
     for node in nodes {
         match client.admin().status_of(&node.address).await {
@@ -56,12 +60,21 @@ async fn look(nodes: &[NodePlan], credentials: &Credentials) -> Result<(u32, Str
         shards = missing(status, members.len())
             .map_err(|missing| format!("node {}: {missing}", status.answering_node_id))?;
     }
-    Ok((shards, members.pop().ok_or("all nodes were removed from the cluster")?.cluster_id))
+    Ok((
+        shards,
+        members
+            .pop()
+            .ok_or("all nodes were removed from the cluster")?
+            .cluster_id,
+    ))
 }
 
 fn missing(status: &StatusResponse, nodes: usize) -> Result<u32, String> {
     if status.nodes.len() < nodes {
-        return Err(format!("{} of {nodes} nodes are in the cluster", status.nodes.len()));
+        return Err(format!(
+            "{} of {nodes} nodes are in the cluster",
+            status.nodes.len()
+        ));
     }
     if status.shards.len() < 2 {
         return Err("no shards yet".to_owned());
@@ -70,8 +83,16 @@ fn missing(status: &StatusResponse, nodes: usize) -> Result<u32, String> {
         return Err(format!("shard {} has no leader", shard.shard_id));
     }
     let voters = nodes.min(VOTERS);
-    if let Some(shard) = status.shards.iter().find(|shard| shard.voters.len() < voters) {
-        return Err(format!("shard {} has {} of {voters} voters", shard.shard_id, shard.voters.len()));
+    if let Some(shard) = status
+        .shards
+        .iter()
+        .find(|shard| shard.voters.len() < voters)
+    {
+        return Err(format!(
+            "shard {} has {} of {voters} voters",
+            shard.shard_id,
+            shard.voters.len()
+        ));
     }
     if !status.not_ready.is_empty() {
         return Err(status.not_ready.clone());

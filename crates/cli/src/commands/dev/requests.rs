@@ -15,23 +15,44 @@ use crate::dev_socket::{DevCluster, LINE_TIMEOUT, Started};
 pub(super) type StartRequest = (u64, oneshot::Sender<Started>);
 
 /// Describes the cluster to all who connect, and passes their requests on.
-pub(super) async fn serve(listener: UnixListener, cluster: DevCluster, starts: mpsc::Sender<StartRequest>) {
+pub(super) async fn serve(
+    listener: UnixListener,
+    cluster: DevCluster,
+    starts: mpsc::Sender<StartRequest>,
+) {
     loop {
         match listener.accept().await {
             // If a connection fails, the command on its other side reports that.
-            Ok((stream, _)) => drop(tokio::spawn(answer(stream, cluster.clone(), starts.clone()))),
+            Ok((stream, _)) => drop(tokio::spawn(answer(
+                stream,
+                cluster.clone(),
+                starts.clone(),
+            ))),
             Err(_) => sleep(Duration::from_millis(100)).await,
         }
     }
 }
 
-async fn answer(mut stream: UnixStream, cluster: DevCluster, starts: mpsc::Sender<StartRequest>) -> io::Result<()> {
+async fn answer(
+    mut stream: UnixStream,
+    cluster: DevCluster,
+    starts: mpsc::Sender<StartRequest>,
+) -> io::Result<()> {
     send(&mut stream, &cluster).await?;
     let mut line = String::new();
-    timeout(LINE_TIMEOUT, BufReader::new((&mut stream).take(32)).read_line(&mut line)).await??;
-    let Ok(node_id) = line.trim().parse() else { return Ok(()) };
+    timeout(
+        LINE_TIMEOUT,
+        BufReader::new((&mut stream).take(32)).read_line(&mut line),
+    )
+    .await??;
+    let Ok(node_id) = line.trim().parse() else {
+        return Ok(());
+    };
     let (reply, started) = oneshot::channel();
-    starts.send((node_id, reply)).await.map_err(io::Error::other)?;
+    starts
+        .send((node_id, reply))
+        .await
+        .map_err(io::Error::other)?;
     send(&mut stream, &started.await.map_err(io::Error::other)?).await
 }
 

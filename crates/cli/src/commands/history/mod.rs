@@ -17,7 +17,8 @@ use crate::arguments::{Format, Global, HistoryArgs};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, cell, time_with_ms};
 
-const WHAT_A_USER_IS: &str = "(The user of the key {ada}.mail and of the database ada/notes is ada.)";
+const WHAT_A_USER_IS: &str =
+    "(The user of the key {ada}.mail and of the database ada/notes is ada.)";
 /// A table names this many of a change's keys and databases.
 const NAMES_MAX: usize = 3;
 /// `history` keeps no more than this in memory.
@@ -28,13 +29,20 @@ const NONE: &str = "-";
 
 pub(super) async fn run(global: &Global, args: HistoryArgs) -> Outcome {
     let user = args.user.map(argument_bytes).unwrap_or_default();
-    let request = FollowRequest { user, procedure: args.procedure.unwrap_or_default(), ..Default::default() };
+    let request = FollowRequest {
+        user,
+        procedure: args.procedure.unwrap_or_default(),
+        ..Default::default()
+    };
     // Shards are read one after the other, so the latest changes are only known at the end.
     let (mut latest, mut bytes, mut left_out) = (BTreeMap::new(), 0, 0u64);
     let size = |cells: &Vec<String>| cells.iter().map(String::len).sum::<usize>();
     let begins_at_ms = read_since(&global.client().await?, request, args.since, |change| {
-        let cells =
-            if global.output == Format::Json { vec![change_to_json(&change).to_string()] } else { row(&change) };
+        let cells = if global.output == Format::Json {
+            vec![change_to_json(&change).to_string()]
+        } else {
+            row(&change)
+        };
         bytes += size(&cells);
         latest.insert(order(&change), cells);
         while latest.len() > args.limit as usize || bytes > KEPT_BYTES_MAX {
@@ -45,19 +53,33 @@ pub(super) async fn run(global: &Global, args: HistoryArgs) -> Outcome {
     .await?;
     explain_beginning(begins_at_ms);
     if left_out > 0 {
-        output::explain(format!("Earlier changes that are left out: {left_out}. See --limit and --since."));
+        output::explain(format!(
+            "Earlier changes that are left out: {left_out}. See --limit and --since."
+        ));
     }
     match global.output {
         Format::Json => latest.values().flatten().try_for_each(output::line)?,
-        Format::Table if latest.is_empty() => {
-            output::explain(format!("No changes since {}. {WHAT_A_USER_IS}", output::time(args.since)))
+        Format::Table if latest.is_empty() => output::explain(format!(
+            "No changes since {}. {WHAT_A_USER_IS}",
+            output::time(args.since)
+        )),
+        Format::Table
+            if latest
+                .values()
+                .any(|cells| cells[TRANSACTION_COLUMN] != NONE) =>
+        {
+            output::print_table(
+                output::table(["TIME", "BY", "REQUEST", "TRANSACTION", "CHANGED"])
+                    .add_rows(latest.into_values()),
+            )?
         }
-        Format::Table if latest.values().any(|cells| cells[TRANSACTION_COLUMN] != NONE) => output::print_table(
-            output::table(["TIME", "BY", "REQUEST", "TRANSACTION", "CHANGED"]).add_rows(latest.into_values()),
-        )?,
         Format::Table => {
-            latest.values_mut().for_each(|cells| drop(cells.remove(TRANSACTION_COLUMN)));
-            output::print_table(output::table(["TIME", "BY", "REQUEST", "CHANGED"]).add_rows(latest.into_values()))?
+            latest
+                .values_mut()
+                .for_each(|cells| drop(cells.remove(TRANSACTION_COLUMN)));
+            output::print_table(
+                output::table(["TIME", "BY", "REQUEST", "CHANGED"]).add_rows(latest.into_values()),
+            )?
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -71,8 +93,11 @@ async fn read_since(
     mut found: impl FnMut(Change),
 ) -> Result<u64, CommandError> {
     let mut begins_at_ms = 0;
-    let mut changes =
-        client.raw().follow(FollowRequest { start: Some(Start::SinceMs(since_ms)), until_now: true, ..request });
+    let mut changes = client.raw().follow(FollowRequest {
+        start: Some(Start::SinceMs(since_ms)),
+        until_now: true,
+        ..request
+    });
     while let Some(message) = changes.next().await? {
         begins_at_ms = begins_at_ms.max(message.begins_at_ms);
         message.changes.into_iter().for_each(&mut found);
@@ -84,7 +109,9 @@ async fn read_since(
 fn shell_words<'n>(names: impl IntoIterator<Item = &'n bytes::Bytes>) -> String {
     let word = |name: &bytes::Bytes| match output::shell_cell(name) {
         text if text.as_bytes() != &name[..]
-            || text.chars().all(|letter| letter.is_alphanumeric() || "._@-".contains(letter)) =>
+            || text
+                .chars()
+                .all(|letter| letter.is_alphanumeric() || "._@-".contains(letter)) =>
         {
             text
         }
@@ -95,27 +122,62 @@ fn shell_words<'n>(names: impl IntoIterator<Item = &'n bytes::Bytes>) -> String 
 
 fn explain_beginning(begins_at_ms: u64) {
     if begins_at_ms != 0 {
-        output::explain(format!("The history is only complete from {} on.", time_with_ms(begins_at_ms)));
+        output::explain(format!(
+            "The history is only complete from {} on.",
+            time_with_ms(begins_at_ms)
+        ));
     }
 }
 
 /// Sorts changes by time, and those of one shard in the order of its log.
 fn order(change: &Change) -> (u64, u32, u64, u32) {
     let address = change.address.unwrap_or_default();
-    (change.at_ms, address.shard_id, address.index, address.number)
+    (
+        change.at_ms,
+        address.shard_id,
+        address.index,
+        address.number,
+    )
 }
 
 fn row(change: &Change) -> Vec<String> {
-    let marked = |name: String, removed| if removed { format!("{name} (removed)") } else { name };
-    let keys = change.keys.iter().map(|key| marked(cell(key.pair.as_ref().map_or(&[], |pair| &pair.key)), key.removed));
-    let databases = change.databases.iter().map(|one| marked(database_name(one.database.as_ref()), one.removed));
-    let mut changed = databases.chain(keys).take(NAMES_MAX).collect::<Vec<_>>().join(", ");
+    let marked = |name: String, removed| {
+        if removed {
+            format!("{name} (removed)")
+        } else {
+            name
+        }
+    };
+    let keys = change.keys.iter().map(|key| {
+        marked(
+            cell(key.pair.as_ref().map_or(&[], |pair| &pair.key)),
+            key.removed,
+        )
+    });
+    let databases = change
+        .databases
+        .iter()
+        .map(|one| marked(database_name(one.database.as_ref()), one.removed));
+    let mut changed = databases
+        .chain(keys)
+        .take(NAMES_MAX)
+        .collect::<Vec<_>>()
+        .join(", ");
     if let more @ 1.. = (change.keys.len() + change.databases.len()).saturating_sub(NAMES_MAX) {
         changed.push_str(&format!(" and {more} more"));
     }
-    let request = change.request_id.as_ref().map_or_else(|| NONE.to_owned(), RequestId::to_text);
+    let request = change
+        .request_id
+        .as_ref()
+        .map_or_else(|| NONE.to_owned(), RequestId::to_text);
     let transaction = change.transaction().unwrap_or_else(|| NONE.to_owned());
-    vec![time_with_ms(change.at_ms), author(change), request, transaction, changed]
+    vec![
+        time_with_ms(change.at_ms),
+        author(change),
+        request,
+        transaction,
+        changed,
+    ]
 }
 
 /// Returns the procedure with its version, or the kind of request.
@@ -128,12 +190,18 @@ fn author(change: &Change) -> String {
                 Cause::Message => " (message)",
                 _ => "",
             };
-            output::on_one_line(&format!("{library}@{}.{function}{how}", change.library_version))
+            output::on_one_line(&format!(
+                "{library}@{}.{function}{how}",
+                change.library_version
+            ))
         }
         (None, cause) => cause.name(),
     }
 }
 
 fn database_name(database: Option<&SqlDatabase>) -> String {
-    format!("database {}", output::database_name(&database.cloned().unwrap_or_default()))
+    format!(
+        "database {}",
+        output::database_name(&database.cloned().unwrap_or_default())
+    )
 }

@@ -32,14 +32,21 @@ fn text(partners: &Partners, are_restored: bool) -> String {
     if !partners.problem.is_empty() {
         let problem = output::on_one_line(&partners.problem);
         return format!(
-            "Other users may have shared transactions with the changes that are undone. They are not known: {problem}"
+            "Other users may have shared transactions with the changes that are undone. They are \
+             not known: {problem}"
         );
     }
-    let mut lines =
-        vec![format!("{} shared transactions with the changes that are undone:", counted(partners.count, "user"))];
+    let mut lines = vec![format!(
+        "{} shared transactions with the changes that are undone:",
+        counted(partners.count, "user")
+    )];
     lines.extend(partners.users.iter().map(|partner| {
         let transactions = counted(partner.transaction_count, "transaction");
-        format!("  {}: {transactions} since {}", cell(&partner.user), time_with_ms(first_ms(partner)))
+        format!(
+            "  {}: {transactions} since {}",
+            cell(&partner.user),
+            time_with_ms(first_ms(partner))
+        )
     }));
     if let more @ 1.. = partners.count.saturating_sub(partners.users.len() as u64) {
         lines.push(format!("  and {more} more"));
@@ -55,7 +62,10 @@ fn object(partners: &Partners, are_restored: bool) -> Value {
     let partner = |partner: &Partner| {
         let mut object = Map::new();
         insert_bytes(&mut object, "user", &partner.user);
-        object.insert("transaction_count".to_owned(), partner.transaction_count.into());
+        object.insert(
+            "transaction_count".to_owned(),
+            partner.transaction_count.into(),
+        );
         object.insert("first_at_ms".to_owned(), first_ms(partner).into());
         object
     };

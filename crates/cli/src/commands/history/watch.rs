@@ -16,13 +16,19 @@ use crate::output::{self, argument_bytes, shell_cell, time_with_ms};
 pub(crate) async fn run(global: &Global, args: WatchArgs) -> Outcome {
     let mut position = args.position.clone().unwrap_or_default();
     let request = FollowRequest {
-        start: args.position.map(Start::Position).or(args.since.map(Start::SinceMs)),
+        start: args
+            .position
+            .map(Start::Position)
+            .or(args.since.map(Start::SinceMs)),
         prefix: args.prefix.map(argument_bytes).unwrap_or_default(),
         until_now: args.until_now,
         batch_size: u32::from(global.output == Format::Json),
         ..Default::default()
     };
-    let (mut changes, mut signals) = (global.client().await?.raw().follow(request), StopSignals::listen()?);
+    let (mut changes, mut signals) = (
+        global.client().await?.raw().follow(request),
+        StopSignals::listen()?,
+    );
     let mut is_first = true;
     loop {
         let next = tokio::select! {
@@ -65,7 +71,10 @@ fn print(format: Format, change: &Change, position: &str) -> io::Result<()> {
         return output::json(&object);
     }
     let (time, author) = (time_with_ms(change.at_ms), author(change));
-    let transaction = change.transaction().map(|id| format!(" (transaction {id})")).unwrap_or_default();
+    let transaction = change
+        .transaction()
+        .map(|id| format!(" (transaction {id})"))
+        .unwrap_or_default();
     for changed in &change.keys {
         let pair = changed.pair.clone().unwrap_or_default();
         let value = match changed.removed {
@@ -73,9 +82,15 @@ fn print(format: Format, change: &Change, position: &str) -> io::Result<()> {
             false if pair.value_type() != cirrus_client::v1::ValueType::STRING => {
                 format!("({})", pair.value_type().name())
             }
-            false => format!("= {}", output::short(shell_cell(&pair.value), pair.value.len())),
+            false => format!(
+                "= {}",
+                output::short(shell_cell(&pair.value), pair.value.len())
+            ),
         };
-        output::line(format!("{time}  {author}{transaction}  {} {value}", shell_cell(&pair.key)))?;
+        output::line(format!(
+            "{time}  {author}{transaction}  {} {value}",
+            shell_cell(&pair.key)
+        ))?;
     }
     Ok(())
 }

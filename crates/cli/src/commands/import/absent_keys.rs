@@ -5,7 +5,8 @@
 //! all of the keys exist. A batch that contains both kinds of keys is halved until each part contains only one kind, or is small.
 
 use cirrus_client::v1::{
-    Compare, PutRequest, TransactOperation, TransactRequest, compare, transact_operation, write_condition,
+    Compare, PutRequest, TransactOperation, TransactRequest, compare, transact_operation,
+    write_condition,
 };
 use cirrus_client::{Client, ClientError};
 use futures::future::join_all;
@@ -25,7 +26,10 @@ pub(super) async fn store(client: &Client, pairs: Vec<Numbered>) -> Result<Store
             stored.add(one_by_one(client, batch).await?);
             continue;
         }
-        let requests: Vec<PutRequest> = batch.iter().filter_map(|(_, pair)| pair.request(None)).collect();
+        let requests: Vec<PutRequest> = batch
+            .iter()
+            .filter_map(|(_, pair)| pair.request(None))
+            .collect();
         let (alive, expired) = (requests.len() as u64, (batch.len() - requests.len()) as u64);
         if put_if_all_are_absent(client, &requests).await? {
             stored.stored += alive;
@@ -42,7 +46,10 @@ pub(super) async fn store(client: &Client, pairs: Vec<Numbered>) -> Result<Store
 }
 
 /// Writes all keys and returns true. If any key has a value or cannot be stored, writes none and returns false.
-async fn put_if_all_are_absent(client: &Client, requests: &[PutRequest]) -> Result<bool, ClientError> {
+async fn put_if_all_are_absent(
+    client: &Client,
+    requests: &[PutRequest],
+) -> Result<bool, ClientError> {
     let put = |request: &PutRequest| TransactOperation {
         operation: Some(transact_operation::Operation::Put(request.clone())),
     };
@@ -71,7 +78,15 @@ async fn transact(
         target: Some(compare::Target::Version(0)),
     };
     let compare = requests.iter().map(compare).collect();
-    match client.raw().send(TransactRequest { compare, success, ..TransactRequest::default() }).await {
+    match client
+        .raw()
+        .send(TransactRequest {
+            compare,
+            success,
+            ..TransactRequest::default()
+        })
+        .await
+    {
         Ok(answer) => Ok(answer.succeeded),
         Err(error) if is_refused(&error) => Ok(false),
         Err(error) => Err(error),

@@ -14,15 +14,25 @@ pub(super) struct Checks;
 impl Sink<Pair> for Checks {
     async fn store(&self, entries: Vec<(u64, Pair)>) -> Result<Stored, ClientError> {
         Ok(checked(entries, |pair| {
-            let Limits { key_bytes, value_bytes, .. } = Limits::DEFAULT;
+            let Limits {
+                key_bytes,
+                value_bytes,
+                ..
+            } = Limits::DEFAULT;
             match (pair.key.len(), pair.value.len()) {
                 (0, _) => Err(Failure::new(Reason::KeyEmpty, "key is empty")),
-                (actual, _) if actual > key_bytes => {
-                    Err(Failure::too_large(Reason::KeyTooLarge, "key", actual, key_bytes))
-                }
-                (_, actual) if actual > value_bytes => {
-                    Err(Failure::too_large(Reason::ValueTooLarge, "value", actual, value_bytes))
-                }
+                (actual, _) if actual > key_bytes => Err(Failure::too_large(
+                    Reason::KeyTooLarge,
+                    "key",
+                    actual,
+                    key_bytes,
+                )),
+                (_, actual) if actual > value_bytes => Err(Failure::too_large(
+                    Reason::ValueTooLarge,
+                    "value",
+                    actual,
+                    value_bytes,
+                )),
                 _ => Ok(()),
             }
         }))
@@ -38,7 +48,10 @@ impl Sink<DatabaseFile> for Checks {
     }
 }
 
-pub(super) fn checked<T: Content>(entries: Vec<(u64, T)>, check: impl Fn(&T) -> Result<(), Failure>) -> Stored {
+pub(super) fn checked<T: Content>(
+    entries: Vec<(u64, T)>,
+    check: impl Fn(&T) -> Result<(), Failure>,
+) -> Stored {
     let mut stored = Stored::default();
     for (number, content) in entries {
         match check(&content) {

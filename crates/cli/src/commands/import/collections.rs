@@ -27,7 +27,13 @@ pub(super) struct Collection {
 
 impl Content for Collection {
     fn bytes(&self) -> usize {
-        self.key.len() + self.commands.iter().flatten().map(|word| word.len() + size_of::<Bytes>()).sum::<usize>()
+        self.key.len()
+            + self
+                .commands
+                .iter()
+                .flatten()
+                .map(|word| word.len() + size_of::<Bytes>())
+                .sum::<usize>()
     }
 
     fn name(&self) -> String {
@@ -38,11 +44,18 @@ impl Content for Collection {
 impl Collection {
     /// A file must not be able to run commands on other keys.
     fn check_commands(&self) -> Result<(), Failure> {
-        match self.commands.iter().all(|words| words.len() > 1 && COMMANDS.iter().any(|name| words[0] == name)) {
+        match self
+            .commands
+            .iter()
+            .all(|words| words.len() > 1 && COMMANDS.iter().any(|name| words[0] == name))
+        {
             true => Ok(()),
             false => Err(Failure::invalid_field(
                 "commands",
-                format!("each must be one of {}, with arguments", COMMANDS.join(", ")),
+                format!(
+                    "each must be one of {}, with arguments",
+                    COMMANDS.join(", ")
+                ),
             )),
         }
     }
@@ -51,15 +64,30 @@ impl Collection {
 impl Sink<Collection> for Checks {
     async fn store(&self, entries: Vec<(u64, Collection)>) -> Result<Stored, ClientError> {
         Ok(checked(entries, |collection| {
-            let (longest, Limits { key_bytes, value_bytes, .. }) =
-                (collection.commands.iter().flatten().map(Bytes::len).max(), Limits::DEFAULT);
+            let (
+                longest,
+                Limits {
+                    key_bytes,
+                    value_bytes,
+                    ..
+                },
+            ) = (
+                collection.commands.iter().flatten().map(Bytes::len).max(),
+                Limits::DEFAULT,
+            );
             match (collection.key.len(), longest.unwrap_or(0)) {
-                (actual, _) if actual > key_bytes => {
-                    Err(Failure::too_large(cirrus_client::Reason::KeyTooLarge, "key", actual, key_bytes))
-                }
-                (_, actual) if actual > value_bytes => {
-                    Err(Failure::too_large(cirrus_client::Reason::ValueTooLarge, "element", actual, value_bytes))
-                }
+                (actual, _) if actual > key_bytes => Err(Failure::too_large(
+                    cirrus_client::Reason::KeyTooLarge,
+                    "key",
+                    actual,
+                    key_bytes,
+                )),
+                (_, actual) if actual > value_bytes => Err(Failure::too_large(
+                    cirrus_client::Reason::ValueTooLarge,
+                    "element",
+                    actual,
+                    value_bytes,
+                )),
                 _ => collection.check_commands(),
             }
         }))
@@ -80,21 +108,40 @@ impl Collections {
     }
 
     async fn store_one(&self, collection: &Collection) -> Result<Stored, ClientError> {
-        let Collection { key, expires_at_ms, commands } = collection;
+        let Collection {
+            key,
+            expires_at_ms,
+            commands,
+        } = collection;
         collection.check_commands()?;
         if (1..=now_ms()).contains(expires_at_ms) {
-            return Ok(Stored { expired: 1, ..Stored::default() });
-        } else if self.if_absent && self.run(key, with_key(key, &["EXISTS".into()])).await? == Reply::Integer(1) {
-            return Ok(Stored { existing: 1, ..Stored::default() });
+            return Ok(Stored {
+                expired: 1,
+                ..Stored::default()
+            });
+        } else if self.if_absent
+            && self.run(key, with_key(key, &["EXISTS".into()])).await? == Reply::Integer(1)
+        {
+            return Ok(Stored {
+                existing: 1,
+                ..Stored::default()
+            });
         }
         let (delete, expire) = (
             vec!["DEL".into()],
-            (*expires_at_ms > 0).then(|| vec!["PEXPIREAT".into(), expires_at_ms.to_string().into()]),
+            (*expires_at_ms > 0)
+                .then(|| vec!["PEXPIREAT".into(), expires_at_ms.to_string().into()]),
         );
-        let mut commands = [&delete].into_iter().chain(commands).chain(&expire).peekable();
+        let mut commands = [&delete]
+            .into_iter()
+            .chain(commands)
+            .chain(&expire)
+            .peekable();
         while commands.peek().is_some() {
             let (mut part, mut words) = (Vec::new(), 0);
-            while let Some(command) = commands.next_if(|_| part.len() < BYTES_TARGET && words < WORDS_TARGET) {
+            while let Some(command) =
+                commands.next_if(|_| part.len() < BYTES_TARGET && words < WORDS_TARGET)
+            {
                 part.extend(with_key(key, command));
                 words += command.len();
             }
@@ -103,7 +150,10 @@ impl Collections {
                 return self.run(key, with_key(key, &delete)).await.and(Err(error));
             }
         }
-        Ok(Stored { stored: 1, ..Stored::default() })
+        Ok(Stored {
+            stored: 1,
+            ..Stored::default()
+        })
     }
 }
 
@@ -111,7 +161,10 @@ impl Sink<Collection> for Collections {
     async fn store(&self, entries: Vec<(u64, Collection)>) -> Result<Stored, ClientError> {
         // SCAN may repeat a key, and the parts of two copies must not mix.
         let last = BTreeMap::from_iter(entries.iter().map(|entry| (&entry.1.key, entry)));
-        let mut stored = Stored { existing: (entries.len() - last.len()) as u64, ..Stored::default() };
+        let mut stored = Stored {
+            existing: (entries.len() - last.len()) as u64,
+            ..Stored::default()
+        };
         let mut outcomes = stream::iter(last.into_values())
             .map(async |entry| (entry, self.store_one(&entry.1).await))
             .buffer_unordered(AT_ONCE);

@@ -24,7 +24,8 @@ const IMPORTS_AT_ONCE: usize = 4;
 const ATTEMPTS: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(250);
 /// How long to wait for another import of the same database. After this time without progress, the cluster lets a new one replace it.
-const BUSY_WAIT_MAX: Duration = Duration::from_millis(cirrus_proto::limits::IMPORT_ABANDONED_AFTER_MS);
+const BUSY_WAIT_MAX: Duration =
+    Duration::from_millis(cirrus_proto::limits::IMPORT_ABANDONED_AFTER_MS);
 
 /// A database's name, and the contents of its SQLite file.
 #[derive(Clone, Debug, PartialEq)]
@@ -61,7 +62,11 @@ pub(super) struct DatabaseFiles {
 
 impl DatabaseFiles {
     /// Finds the files.
-    pub(super) fn open(directory: &Path, pattern: PathPattern, migration: u64) -> Result<Self, String> {
+    pub(super) fn open(
+        directory: &Path,
+        pattern: PathPattern,
+        migration: u64,
+    ) -> Result<Self, String> {
         let (mut paths, mut others) = (Vec::new(), 0);
         // Each folder comes with the real paths of those around it, since links may lead back to these.
         let mut folders = vec![(PathBuf::new(), Vec::new())];
@@ -75,7 +80,9 @@ impl DatabaseFiles {
             for entry in fs::read_dir(&place).map_err(|error| at(&place, error))? {
                 let entry = entry.map_err(|error| at(&place, error))?;
                 let path = folder.join(entry.file_name());
-                let kind = entry.file_type().map_err(|error| at(&entry.path(), error))?;
+                let kind = entry
+                    .file_type()
+                    .map_err(|error| at(&entry.path(), error))?;
                 if kind.is_dir() || kind.is_symlink() && entry.path().is_dir() {
                     folders.push((path, around.clone()));
                 } else if pattern.database(path.as_os_str().as_bytes()).is_some() {
@@ -86,17 +93,31 @@ impl DatabaseFiles {
             }
         }
         if paths.is_empty() {
-            let problem = format!("none of {others} files matches the pattern {}", pattern.text());
+            let problem = format!(
+                "none of {others} files matches the pattern {}",
+                pattern.text()
+            );
             return Err(at(directory, problem));
         }
         paths.sort_unstable_by(|a, b| b.cmp(a));
         let files = paths.len() as u64;
-        Ok(DatabaseFiles { directory: directory.to_owned(), pattern, migration, paths, files, number: 0, open: None })
+        Ok(DatabaseFiles {
+            directory: directory.to_owned(),
+            pattern,
+            migration,
+            paths,
+            files,
+            number: 0,
+            open: None,
+        })
     }
 
     fn entry(&mut self, content: Result<DatabaseFile, String>) -> Option<Entry<DatabaseFile>> {
         self.number += 1;
-        Some(Entry { number: self.number, content })
+        Some(Entry {
+            number: self.number,
+            content,
+        })
     }
 }
 
@@ -114,7 +135,10 @@ impl Source for DatabaseFiles {
                 match file.next() {
                     Ok(Some(Entry { content, .. })) => {
                         let content = content.map(|pair| DatabaseFile {
-                            database: SqlDatabase { user: pair.key, ..database },
+                            database: SqlDatabase {
+                                user: pair.key,
+                                ..database
+                            },
                             file: pair.value,
                             migration: self.migration,
                         });
@@ -128,7 +152,9 @@ impl Source for DatabaseFiles {
                     }
                 }
             }
-            let Some(path) = self.paths.pop() else { return Ok(None) };
+            let Some(path) = self.paths.pop() else {
+                return Ok(None);
+            };
             let place = self.directory.join(&path);
             let database = match self.pattern.database(path.as_os_str().as_bytes()) {
                 None => continue,
@@ -167,25 +193,45 @@ impl Databases {
 
     /// Stores a database unless it already exists. Returns whether it was stored.
     async fn import(&self, content: &DatabaseFile) -> Result<bool, ClientError> {
-        let DatabaseFile { database, file, migration } = content;
+        let DatabaseFile {
+            database,
+            file,
+            migration,
+        } = content;
         // SQLite treats an empty file as an empty database, and Cirrus treats a missing database as empty. So there is nothing to send.
         if file.is_empty() {
             return Ok(true);
         }
         // Ask first, since this is cheaper than sending a file that is then refused.
-        let asking = self.client.with_timeout(self.client.timeout().min(BUSY_WAIT_MAX));
+        let asking = self
+            .client
+            .with_timeout(self.client.timeout().min(BUSY_WAIT_MAX));
         let was_absent = match asking.admin().describe_database(database.clone()).await {
             Ok(_) => return Ok(false),
             // If an earlier import did not finish, this one replaces it.
-            Err(error) if matches!(error.reason(), Some(Reason::DatabaseNotFound | Reason::DatabaseBusy)) => true,
+            Err(error)
+                if matches!(
+                    error.reason(),
+                    Some(Reason::DatabaseNotFound | Reason::DatabaseBusy)
+                ) =>
+            {
+                true
+            }
             Err(error) if may_pass(&error) => false,
             Err(error) => return Err(error),
         };
         let (mut attempt, mut perhaps_stored) = (1, false);
         loop {
-            match self.client.admin().import_migrated_database(database.clone(), file.clone(), *migration).await {
+            match self
+                .client
+                .admin()
+                .import_migrated_database(database.clone(), file.clone(), *migration)
+                .await
+            {
                 Ok(_) => return Ok(true),
-                Err(error) if error.reason() == Some(Reason::DatabaseExists) => return Ok(was_absent && perhaps_stored),
+                Err(error) if error.reason() == Some(Reason::DatabaseExists) => {
+                    return Ok(was_absent && perhaps_stored);
+                }
                 Err(error) if attempt == ATTEMPTS || !may_pass(&error) => return Err(error),
                 Err(error) => perhaps_stored |= error.outcome_unknown,
             }
@@ -199,7 +245,10 @@ impl Databases {
 fn may_pass(error: &ClientError) -> bool {
     error.outcome_unknown
         || match error.reason() {
-            Some(reason) => matches!(reason.advice(), Advice::Retry | Advice::RetryElsewhere | Advice::OutcomeUnknown),
+            Some(reason) => matches!(
+                reason.advice(),
+                Advice::Retry | Advice::RetryElsewhere | Advice::OutcomeUnknown
+            ),
             // An error without a reason means that no node has answered.
             None => true,
         }
@@ -211,7 +260,11 @@ impl Sink<DatabaseFile> for Databases {
             let answer = self.import(&content).await;
             (number, content, answer)
         };
-        let mut answers = std::pin::pin!(stream::iter(files).map(import).buffer_unordered(IMPORTS_AT_ONCE));
+        let mut answers = std::pin::pin!(
+            stream::iter(files)
+                .map(import)
+                .buffer_unordered(IMPORTS_AT_ONCE)
+        );
         let mut stored = Stored::default();
         while let Some((number, content, answer)) = answers.next().await {
             match answer {
@@ -219,8 +272,13 @@ impl Sink<DatabaseFile> for Databases {
                 Ok(false) => stored.existing += 1,
                 Err(error) if is_refused(&error) => stored.refuse(number, &content, error),
                 Err(error) if error.reason() == Some(Reason::DatabaseBusy) => {
-                    let hint = ". If nobody does that any more, repeat the import after ten seconds";
-                    stored.refuse(number, &content, CommandError::from(error).map_message(|message| message + hint));
+                    let hint =
+                        ". If nobody does that any more, repeat the import after ten seconds";
+                    stored.refuse(
+                        number,
+                        &content,
+                        CommandError::from(error).map_message(|message| message + hint),
+                    );
                 }
                 Err(error) => return Err(error),
             }

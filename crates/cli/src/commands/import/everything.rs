@@ -5,8 +5,8 @@ use std::collections::HashMap;
 
 use cirrus_client::json::from_json;
 use cirrus_client::v1::{
-    ActivateLibraryRequest, LibraryPin, MissedTicks, ScheduleProcedureRequest, SetLibraryLimitsRequest, SqlMigration,
-    SqlPutSchemaRequest, UploadLibraryRequest,
+    ActivateLibraryRequest, LibraryPin, MissedTicks, ScheduleProcedureRequest,
+    SetLibraryLimitsRequest, SqlMigration, SqlPutSchemaRequest, UploadLibraryRequest,
 };
 use cirrus_client::{Client, ClientError, Failure, Reason};
 
@@ -62,7 +62,11 @@ pub(super) fn in_cluster(client: Client, if_absent: bool) -> impl Sink<Item> {
     Everything(
         Keys::new(client.clone(), if_absent),
         Databases::new(client.clone()),
-        Definitions { client: client.clone(), if_absent, libraries: RefCell::default() },
+        Definitions {
+            client: client.clone(),
+            if_absent,
+            libraries: RefCell::default(),
+        },
         Collections { client, if_absent },
     )
 }
@@ -71,11 +75,18 @@ pub(super) fn checked() -> impl Sink<Item> {
     Everything(Checks, Checks, Checks, Checks)
 }
 
-impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>, C: Sink<Collection>> Sink<Item> for Everything<K, D, L, C> {
+impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>, C: Sink<Collection>> Sink<Item>
+    for Everything<K, D, L, C>
+{
     async fn store(&self, entries: Vec<(u64, Item)>) -> Result<Stored, ClientError> {
         let (mut stored, mut entries) = (Stored::default(), entries.into_iter().peekable());
         // Strings and collections alternate all the time, so they share a run.
-        let run_of = |item: &Item| (matches!(item, Item::Database(_)), matches!(item, Item::Definition(_)));
+        let run_of = |item: &Item| {
+            (
+                matches!(item, Item::Database(_)),
+                matches!(item, Item::Definition(_)),
+            )
+        };
         while let Some(kind) = entries.peek().map(|(_, item)| run_of(item)) {
             let (mut keys, mut databases, mut definitions, mut collections) =
                 (Vec::new(), Vec::new(), Vec::new(), Vec::new());
@@ -99,7 +110,10 @@ impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>, C: Sink<Collection>> S
 /// Only a cluster can check definitions, since they depend on each other. A dry run has checked their fields.
 impl Sink<Line> for Checks {
     async fn store(&self, lines: Vec<(u64, Line)>) -> Result<Stored, ClientError> {
-        Ok(Stored { stored: lines.len() as u64, ..Stored::default() })
+        Ok(Stored {
+            stored: lines.len() as u64,
+            ..Stored::default()
+        })
     }
 }
 
@@ -133,11 +147,15 @@ impl Definitions {
             None => Library::Imported,
         };
         let outcome = match library {
-            Library::Imported => define(&self.client, line.clone()).await.inspect_err(|_| library = Library::Refused),
+            Library::Imported => define(&self.client, line.clone())
+                .await
+                .inspect_err(|_| library = Library::Refused),
             Library::Present => Ok(false),
-            Library::Refused => {
-                Err(Failure::invalid_field("name", "an earlier version of this library was refused").into())
-            }
+            Library::Refused => Err(Failure::invalid_field(
+                "name",
+                "an earlier version of this library was refused",
+            )
+            .into()),
         };
         self.libraries.borrow_mut().insert(name.clone(), library);
         outcome
@@ -146,12 +164,18 @@ impl Definitions {
 
 async fn is_present(client: &Client, line: &Line) -> Result<bool, ClientError> {
     Ok(match line {
-        Line::Schema { dbname, .. } => {
-            client.admin().list_schemas().await?.iter().any(|schema| schema.dbname == *dbname)
-        }
-        Line::LibraryVersion { name, .. } | Line::Library { name, .. } => {
-            client.admin().list_libraries().await?.iter().any(|library| library.name == *name)
-        }
+        Line::Schema { dbname, .. } => client
+            .admin()
+            .list_schemas()
+            .await?
+            .iter()
+            .any(|schema| schema.dbname == *dbname),
+        Line::LibraryVersion { name, .. } | Line::Library { name, .. } => client
+            .admin()
+            .list_libraries()
+            .await?
+            .iter()
+            .any(|library| library.name == *name),
         Line::Schedule { name, .. } => client
             .admin()
             .list_schedules()
@@ -160,7 +184,12 @@ async fn is_present(client: &Client, line: &Line) -> Result<bool, ClientError> {
             .iter()
             .flat_map(|status| &status.schedule)
             .any(|one| one.name == *name),
-        _ => client.admin().list_schemas_with_dbfiles().await?.sphivedb_dbfiles.is_some(),
+        _ => client
+            .admin()
+            .list_schemas_with_dbfiles()
+            .await?
+            .sphivedb_dbfiles
+            .is_some(),
     })
 }
 
@@ -171,7 +200,9 @@ impl Sink<Line> for Definitions {
             match self.store_line(&line).await {
                 Ok(true) => stored.stored += 1,
                 Ok(false) => stored.existing += 1,
-                Err(error) if is_refused(&error) => stored.refuse(number, &Item::Definition(line), error),
+                Err(error) if is_refused(&error) => {
+                    stored.refuse(number, &Item::Definition(line), error)
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -182,7 +213,12 @@ impl Sink<Line> for Definitions {
 /// Returns false if the cluster had the definition already.
 async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
     match line {
-        Line::Schema { dbname, ddl, migrations, foreign_keys } => {
+        Line::Schema {
+            dbname,
+            ddl,
+            migrations,
+            foreign_keys,
+        } => {
             let migrations = migrations.into_iter().map(|one| SqlMigration {
                 number: one.number,
                 sql: one.sql,
@@ -202,16 +238,37 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
                 .await?
                 .changed)
         }
-        Line::Sphivedb { first_dbfile, last_dbfile } => {
-            client.admin().put_sphivedb_settings(first_dbfile, last_dbfile).await.map(|()| true)
-        }
-        Line::LibraryVersion { name, version, source, uploaded_by, pins } => {
-            match client.admin().get_library(name.clone(), version.into()).await {
+        Line::Sphivedb {
+            first_dbfile,
+            last_dbfile,
+        } => client
+            .admin()
+            .put_sphivedb_settings(first_dbfile, last_dbfile)
+            .await
+            .map(|()| true),
+        Line::LibraryVersion {
+            name,
+            version,
+            source,
+            uploaded_by,
+            pins,
+        } => {
+            match client
+                .admin()
+                .get_library(name.clone(), version.into())
+                .await
+            {
                 Ok(found) if found.source == source.0 => return Ok(false),
                 Err(error) if !is_refused(&error) => return Err(error),
                 _ => {}
             }
-            let pins = pins.into_iter().map(|pin| LibraryPin { name: pin.name, version: pin.version }).collect();
+            let pins = pins
+                .into_iter()
+                .map(|pin| LibraryPin {
+                    name: pin.name,
+                    version: pin.version,
+                })
+                .collect();
             let request = UploadLibraryRequest {
                 name,
                 source: source.0,
@@ -223,13 +280,21 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
             };
             match client.admin().upload_library_with(request).await?.library {
                 Some(library) if library.version == u64::from(version) => Ok(true),
-                _ => {
-                    Err(Failure::new(Reason::ChangeRefused, "the cluster chose another number: upgrade all its nodes")
-                        .into())
-                }
+                _ => Err(Failure::new(
+                    Reason::ChangeRefused,
+                    "the cluster chose another number: upgrade all its nodes",
+                )
+                .into()),
             }
         }
-        Line::Library { name, active_version, canary_version, canary_percent, concurrency, cpu_percent } => {
+        Line::Library {
+            name,
+            active_version,
+            canary_version,
+            canary_percent,
+            concurrency,
+            cpu_percent,
+        } => {
             let canary = (canary_version != 0).then_some((canary_version, canary_percent));
             for (version, canary_percent) in [(active_version, 0)].into_iter().chain(canary) {
                 let (name, activated_by) = (name.clone(), AUTHOR.to_owned());
@@ -245,7 +310,8 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
                     .await?;
             }
             if (concurrency, cpu_percent) != (0, 0) {
-                let (concurrency, cpu_percent, set_by) = (Some(concurrency), Some(cpu_percent), AUTHOR.to_owned());
+                let (concurrency, cpu_percent, set_by) =
+                    (Some(concurrency), Some(cpu_percent), AUTHOR.to_owned());
                 client
                     .admin()
                     .set_library_limits(SetLibraryLimitsRequest {
@@ -259,8 +325,20 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
             }
             Ok(true)
         }
-        Line::Schedule { name, procedure, keys, args, values, every_ms, catch_up, created_by } => {
-            let (mut keys, values) = (keys.into_iter().map(|key| key.0), values.iter().map(from_json));
+        Line::Schedule {
+            name,
+            procedure,
+            keys,
+            args,
+            values,
+            every_ms,
+            catch_up,
+            created_by,
+        } => {
+            let (mut keys, values) = (
+                keys.into_iter().map(|key| key.0),
+                values.iter().map(from_json),
+            );
             let request = ScheduleProcedureRequest {
                 name,
                 procedure,
@@ -271,7 +349,12 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
                     .collect::<Result<_, _>>()
                     .map_err(|problem| Failure::invalid_field("values", problem))?,
                 every_ms,
-                missed_ticks: if catch_up { MissedTicks::CatchUp } else { MissedTicks::Skip }.into(),
+                missed_ticks: if catch_up {
+                    MissedTicks::CatchUp
+                } else {
+                    MissedTicks::Skip
+                }
+                .into(),
                 created_by,
                 request_id: None,
             };

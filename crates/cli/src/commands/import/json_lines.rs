@@ -29,7 +29,11 @@ impl JsonLines {
     }
 
     pub(super) fn new(lines: Lines) -> Self {
-        JsonLines { lines, in_array: false, in_export: false }
+        JsonLines {
+            lines,
+            in_array: false,
+            in_export: false,
+        }
     }
 
     /// Returns `None` for the first and the last line of an export.
@@ -40,25 +44,48 @@ impl JsonLines {
         }
         let line = serde_json::from_value(value).map_err(|error| error.to_string())?;
         match line {
-            Line::Begin { format, .. } if format > FORMAT => {
-                Err(format!("format: is {format}, and this version reads {FORMAT}"))
-            }
+            Line::Begin { format, .. } if format > FORMAT => Err(format!(
+                "format: is {format}, and this version reads {FORMAT}"
+            )),
             Line::Begin { .. } | Line::End { .. } => {
                 self.in_export = matches!(line, Line::Begin { .. });
                 Ok(None)
             }
-            Line::Database { user, dbname, dbfile, migration, file_base64 } => {
-                let file = BASE64_STANDARD.decode(file_base64).map_err(|error| format!("file_base64: {error}"))?.into();
+            Line::Database {
+                user,
+                dbname,
+                dbfile,
+                migration,
+                file_base64,
+            } => {
+                let file = BASE64_STANDARD
+                    .decode(file_base64)
+                    .map_err(|error| format!("file_base64: {error}"))?
+                    .into();
                 Ok(Some(Item::Database(DatabaseFile {
-                    database: SqlDatabase { dbfile, user: user.0, dbname },
+                    database: SqlDatabase {
+                        dbfile,
+                        user: user.0,
+                        dbname,
+                    },
                     file,
                     migration,
                 })))
             }
-            Line::Collection { key, expires_at_ms, commands } => {
-                let commands =
-                    commands.into_iter().map(|words| words.into_iter().map(|word| word.0).collect()).collect();
-                Ok(Some(Item::Collection(super::collections::Collection { key: key.0, expires_at_ms, commands })))
+            Line::Collection {
+                key,
+                expires_at_ms,
+                commands,
+            } => {
+                let commands = commands
+                    .into_iter()
+                    .map(|words| words.into_iter().map(|word| word.0).collect())
+                    .collect();
+                Ok(Some(Item::Collection(super::collections::Collection {
+                    key: key.0,
+                    expires_at_ms,
+                    commands,
+                })))
             }
             definition => Ok(Some(Item::Definition(definition))),
         }
@@ -76,7 +103,12 @@ impl Source for JsonLines {
         while let Some((number, line)) = self.lines.next()? {
             let line = match line {
                 Ok(line) => line,
-                Err(problem) => return Ok(Some(Entry { number, content: Err(problem) })),
+                Err(problem) => {
+                    return Ok(Some(Entry {
+                        number,
+                        content: Err(problem),
+                    }));
+                }
             };
             match line.trim_ascii() {
                 b"" | b"[]" => {}
@@ -87,10 +119,13 @@ impl Source for JsonLines {
                     if let Ok(Value::Object(fields)) = &object
                         && let Some(error) = fields.get("error")
                     {
-                        return Err(format!("line {number}: the export failed here, so it is incomplete: {error}"));
+                        return Err(format!(
+                            "line {number}: the export failed here, so it is incomplete: {error}"
+                        ));
                     }
-                    let content =
-                        object.map_err(|error| format!("is no JSON: {error}")).and_then(|value| self.item(value));
+                    let content = object
+                        .map_err(|error| format!("is no JSON: {error}"))
+                        .and_then(|value| self.item(value));
                     if let Some(content) = content.transpose() {
                         return Ok(Some(Entry { number, content }));
                     }
@@ -119,14 +154,18 @@ fn pair(value: Value) -> Result<Pair, String> {
     let pair = Pair {
         key: bytes(&mut fields, "key")?,
         value: bytes(&mut fields, "value")?,
-        flags: number(&mut fields, "flags")?.try_into().map_err(|_| format!("flags: must be at most {}", u32::MAX))?,
+        flags: number(&mut fields, "flags")?
+            .try_into()
+            .map_err(|_| format!("flags: must be at most {}", u32::MAX))?,
         expires_at_ms: number(&mut fields, "expires_at_ms")?,
     };
     // Ignore the version, since the new cluster assigns its own.
     fields.remove("version");
     match fields.keys().next() {
         None => Ok(pair),
-        Some(unknown) => Err(format!("{unknown}: is no field of a key; these are: key, value, flags, expires_at_ms")),
+        Some(unknown) => Err(format!(
+            "{unknown}: is no field of a key; these are: key, value, flags, expires_at_ms"
+        )),
     }
 }
 
@@ -135,9 +174,10 @@ fn bytes(fields: &mut Map<String, Value>, name: &str) -> Result<Bytes, String> {
     let encoded_name = format!("{name}_base64");
     match (fields.remove(name), fields.remove(&encoded_name)) {
         (Some(Value::String(text)), None) => Ok(text.into()),
-        (None, Some(Value::String(text))) => {
-            BASE64_STANDARD.decode(text).map(Bytes::from).map_err(|error| format!("{encoded_name}: {error}"))
-        }
+        (None, Some(Value::String(text))) => BASE64_STANDARD
+            .decode(text)
+            .map(Bytes::from)
+            .map_err(|error| format!("{encoded_name}: {error}")),
         (None, None) => Err(format!("{name}: is missing, and so is {encoded_name}")),
         (Some(_), Some(_)) => Err(format!("{name}: there is {encoded_name} as well")),
         _ => Err(format!("{name}: must be text")),
@@ -147,7 +187,9 @@ fn bytes(fields: &mut Map<String, Value>, name: &str) -> Result<Bytes, String> {
 fn number(fields: &mut Map<String, Value>, name: &str) -> Result<u64, String> {
     match fields.remove(name) {
         None => Ok(0),
-        Some(value) => value.as_u64().ok_or_else(|| format!("{name}: must be a whole number from 0, got {value}")),
+        Some(value) => value
+            .as_u64()
+            .ok_or_else(|| format!("{name}: must be a whole number from 0, got {value}")),
     }
 }
 
@@ -172,18 +214,31 @@ mod tests {
     }
 
     fn pair_of(key: &'static [u8], value: &'static [u8], flags: u32, expires_at_ms: u64) -> Item {
-        Item::Key(Pair { key: key.into(), value: value.into(), flags, expires_at_ms })
+        Item::Key(Pair {
+            key: key.into(),
+            value: value.into(),
+            flags,
+            expires_at_ms,
+        })
     }
 
     #[test]
     fn lines_and_arrays_are_read() {
         let first = r#"{"key":"a","value":"1","version":3,"expires_at_ms":7,"flags":4294967295}"#;
         let second = r#"{"key_base64":"/w==","value_base64":""}"#;
-        let expected = [pair_of(b"a", b"1", u32::MAX, 7), pair_of(b"\xff", b"", 0, 0)].map(Ok);
-        for (text, numbers) in
-            [(format!("{first}\n\n{second}"), [1, 3]), (format!("[\n{first},\n{second}\n]\n"), [2, 3])]
-        {
-            assert_eq!(read(text.leak()), (numbers.into_iter().zip(expected.clone()).collect(), None));
+        let expected = [
+            pair_of(b"a", b"1", u32::MAX, 7),
+            pair_of(b"\xff", b"", 0, 0),
+        ]
+        .map(Ok);
+        for (text, numbers) in [
+            (format!("{first}\n\n{second}"), [1, 3]),
+            (format!("[\n{first},\n{second}\n]\n"), [2, 3]),
+        ] {
+            assert_eq!(
+                read(text.leak()),
+                (numbers.into_iter().zip(expected.clone()).collect(), None)
+            );
         }
         assert_eq!(read("[]\n"), (vec![], None));
     }
@@ -191,12 +246,23 @@ mod tests {
     #[test]
     fn an_incomplete_export_is_no_complete_one() {
         let (entries, problem) = read("[\n{\"key\":\"a\",\"value\":\"1\"}\n");
-        assert_eq!((entries.len(), &*problem.unwrap()), (1, "the export is incomplete: its array has no end"));
-        let (entries, problem) = read("{\"key\":\"a\",\"value\":\"1\"}\n{\"error\":{\"reason\":\"NO_LEADER\"}}\n");
+        assert_eq!(
+            (entries.len(), &*problem.unwrap()),
+            (1, "the export is incomplete: its array has no end")
+        );
+        let (entries, problem) =
+            read("{\"key\":\"a\",\"value\":\"1\"}\n{\"error\":{\"reason\":\"NO_LEADER\"}}\n");
         assert_eq!(entries.len(), 1);
-        assert!(problem.unwrap().starts_with("line 2: the export failed here"));
+        assert!(
+            problem
+                .unwrap()
+                .starts_with("line 2: the export failed here")
+        );
         let (_, problem) = read(r#"{"type":"begin","format":1,"cluster_id":"","at_ms":0}"#);
-        assert_eq!(problem.unwrap(), "the export is incomplete: it has no line of type end");
+        assert_eq!(
+            problem.unwrap(),
+            "the export is incomplete: it has no line of type end"
+        );
     }
 
     #[test]
@@ -206,19 +272,40 @@ mod tests {
             ("7", "must be an object"),
             (r#"{"value":"1"}"#, "key: is missing"),
             (r#"{"key":"a","version":1}"#, "value: is missing"),
-            (r#"{"key":"a","key_base64":"","value":""}"#, "key: there is key_base64 as well"),
+            (
+                r#"{"key":"a","key_base64":"","value":""}"#,
+                "key: there is key_base64 as well",
+            ),
             (r#"{"key":1,"value":""}"#, "key: must be text"),
             (r#"{"key_base64":"?","value":""}"#, "key_base64: "),
-            (r#"{"key":"a","value":"","flags":4294967296}"#, "flags: must be at most 4294967295"),
-            (r#"{"key":"a","value":"","expires_at_ms":-1}"#, "expires_at_ms: must be a whole number"),
-            (r#"{"key":"a","value":"","ttl_ms":1}"#, "ttl_ms: is no field"),
+            (
+                r#"{"key":"a","value":"","flags":4294967296}"#,
+                "flags: must be at most 4294967295",
+            ),
+            (
+                r#"{"key":"a","value":"","expires_at_ms":-1}"#,
+                "expires_at_ms: must be a whole number",
+            ),
+            (
+                r#"{"key":"a","value":"","ttl_ms":1}"#,
+                "ttl_ms: is no field",
+            ),
             (r#"{"type":"table"}"#, "unknown variant `table`"),
-            (r#"{"type":"sphivedb","first_dbfile":0}"#, "missing field `last_dbfile`"),
-            (r#"{"type":"begin","format":2,"cluster_id":"","at_ms":0}"#, "format: is 2"),
+            (
+                r#"{"type":"sphivedb","first_dbfile":0}"#,
+                "missing field `last_dbfile`",
+            ),
+            (
+                r#"{"type":"begin","format":2,"cluster_id":"","at_ms":0}"#,
+                "format: is 2",
+            ),
         ] {
             let (entries, problem) = read(text);
             assert_eq!(problem, None);
-            assert!(entries[0].1.as_ref().unwrap_err().starts_with(expected), "{text}: {entries:?}");
+            assert!(
+                entries[0].1.as_ref().unwrap_err().starts_with(expected),
+                "{text}: {entries:?}"
+            );
         }
     }
 }

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
-use cirrus_client::v1::{BatchRequest, PutRequest, WriteCondition, WriteOperation, write_condition, write_operation};
+use cirrus_client::v1::{
+    BatchRequest, PutRequest, WriteCondition, WriteOperation, write_condition, write_operation,
+};
 use cirrus_client::{Advice, Client, ClientError};
 use cirrus_proto::{Reason, ShardMap};
 use futures::future::try_join_all;
@@ -33,7 +35,11 @@ impl Content for Pair {
     }
 
     fn name(&self) -> String {
-        if self.key.is_empty() { "the empty key".to_owned() } else { format!("key {}", cell(&self.key)) }
+        if self.key.is_empty() {
+            "the empty key".to_owned()
+        } else {
+            format!("key {}", cell(&self.key))
+        }
     }
 }
 
@@ -74,7 +80,10 @@ impl Keys {
         let mut stored = Stored::default();
         let mut batches = batches(pairs);
         while let Some(mut batch) = next_batch(&mut batches, self.client.raw().shard_map()) {
-            let requests: Vec<PutRequest> = batch.iter().filter_map(|(_, pair)| pair.request(None)).collect();
+            let requests: Vec<PutRequest> = batch
+                .iter()
+                .filter_map(|(_, pair)| pair.request(None))
+                .collect();
             let (alive, expired) = (requests.len() as u64, (batch.len() - requests.len()) as u64);
             match self.put(requests).await {
                 Ok(()) => {
@@ -104,10 +113,15 @@ impl Keys {
             (Some(only), true) => self.client.raw().send(only).await.map(drop),
             (Some(last), false) => {
                 requests.push(last);
-                let operation = |put| WriteOperation { operation: Some(write_operation::Operation::Put(put)) };
+                let operation = |put| WriteOperation {
+                    operation: Some(write_operation::Operation::Put(put)),
+                };
                 self.client
                     .raw()
-                    .send(BatchRequest { operations: requests.into_iter().map(operation).collect(), request_id: None })
+                    .send(BatchRequest {
+                        operations: requests.into_iter().map(operation).collect(),
+                        request_id: None,
+                    })
                     .await
                     .map(drop)
             }
@@ -116,10 +130,17 @@ impl Keys {
 
     /// Groups the pairs by shard, so that no batch needs locks, and writes to all shards in parallel.
     async fn store_by_shard(&self, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
-        let map = self.client.raw().shard_map().unwrap_or_else(|| ShardMap::even(1));
+        let map = self
+            .client
+            .raw()
+            .shard_map()
+            .unwrap_or_else(|| ShardMap::even(1));
         let mut shards: BTreeMap<u32, Vec<Numbered>> = BTreeMap::new();
         for (number, pair) in pairs {
-            shards.entry(map.shard_of(&pair.key)).or_default().push((number, pair));
+            shards
+                .entry(map.shard_of(&pair.key))
+                .or_default()
+                .push((number, pair));
         }
         let store = |pairs| async move {
             match self.if_absent {
@@ -144,7 +165,9 @@ impl Sink<Pair> for Keys {
         let (mut stored, mut left) = (Stored::default(), pairs);
         while !left.is_empty() {
             let mut keys = HashSet::new();
-            let (first, again) = left.into_iter().partition(|(_, pair)| keys.insert(pair.key.clone()));
+            let (first, again) = left
+                .into_iter()
+                .partition(|(_, pair)| keys.insert(pair.key.clone()));
             stored.add(self.store_by_shard(first).await?);
             left = again;
         }
@@ -156,14 +179,19 @@ impl Sink<Pair> for Keys {
 pub(super) fn is_refused(error: &ClientError) -> bool {
     // Below feature level 3, a split can separate a batch's keys. If it had been stored before that, it would have got its reply again.
     let had_no_effect = !error.outcome_unknown || error.reason() == Some(Reason::CrossShard);
-    had_no_effect && error.reason().is_some_and(|reason| reason.advice() == Advice::FixRequest)
+    had_no_effect
+        && error
+            .reason()
+            .is_some_and(|reason| reason.advice() == Advice::FixRequest)
 }
 
 /// Splits pairs into batches. The last batch comes first, so that `pop` returns them in order.
 pub(super) fn batches(pairs: Vec<Numbered>) -> Vec<Vec<Numbered>> {
     let (mut batches, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
     for (number, pair) in pairs {
-        if !batch.is_empty() && (batch.len() == BATCH_OPERATIONS || bytes + pair.bytes() > BATCH_BYTES) {
+        if !batch.is_empty()
+            && (batch.len() == BATCH_OPERATIONS || bytes + pair.bytes() > BATCH_BYTES)
+        {
             batches.push(std::mem::take(&mut batch));
             bytes = 0;
         }
@@ -176,11 +204,15 @@ pub(super) fn batches(pairs: Vec<Numbered>) -> Vec<Vec<Numbered>> {
 }
 
 /// Takes the next batch. If a split has separated its keys in the meantime, takes only those in the shard of the first.
-pub(super) fn next_batch(batches: &mut Vec<Vec<Numbered>>, map: Option<ShardMap>) -> Option<Vec<Numbered>> {
+pub(super) fn next_batch(
+    batches: &mut Vec<Vec<Numbered>>,
+    map: Option<ShardMap>,
+) -> Option<Vec<Numbered>> {
     let batch = batches.pop()?;
     let shard_of = |(_, pair): &Numbered| map.as_ref().map(|map| map.shard_of(&pair.key));
     let first = batch.first().and_then(shard_of);
-    let (batch, rest): (Vec<_>, Vec<_>) = batch.into_iter().partition(|pair| shard_of(pair) == first);
+    let (batch, rest): (Vec<_>, Vec<_>) =
+        batch.into_iter().partition(|pair| shard_of(pair) == first);
     batches.extend((!rest.is_empty()).then_some(rest));
     Some(batch)
 }
@@ -192,30 +224,65 @@ mod tests {
 
     #[test]
     fn a_batch_from_before_a_split_becomes_one_batch_for_each_shard() {
-        let pairs = (0..100).map(|number| (number, Pair { key: format!("key{number}").into(), ..Pair::default() }));
+        let pairs = (0..100).map(|number| {
+            (
+                number,
+                Pair {
+                    key: format!("key{number}").into(),
+                    ..Pair::default()
+                },
+            )
+        });
         let mut batches = batches(pairs.collect());
-        let taken: Vec<_> = std::iter::from_fn(|| next_batch(&mut batches, Some(ShardMap::even(3)))).collect();
+        let taken: Vec<_> =
+            std::iter::from_fn(|| next_batch(&mut batches, Some(ShardMap::even(3)))).collect();
         assert_eq!((taken.len(), taken.concat().len()), (3, 100));
-        assert!(taken.iter().all(|batch| batch.is_sorted_by_key(|(number, _)| number)));
+        assert!(
+            taken
+                .iter()
+                .all(|batch| batch.is_sorted_by_key(|(number, _)| number))
+        );
     }
 
     #[test]
     fn batches_are_bounded_and_keep_the_order() {
-        let pair = |bytes: usize| Pair { value: vec![0; bytes].into(), ..Pair::default() };
+        let pair = |bytes: usize| Pair {
+            value: vec![0; bytes].into(),
+            ..Pair::default()
+        };
         let sizes = |pairs: Vec<Pair>| {
-            let mut batches = batches(pairs.into_iter().enumerate().map(|(at, pair)| (at as u64, pair)).collect());
+            let mut batches = batches(
+                pairs
+                    .into_iter()
+                    .enumerate()
+                    .map(|(at, pair)| (at as u64, pair))
+                    .collect(),
+            );
             batches.reverse();
-            let numbers: Vec<u64> = batches.iter().flatten().map(|(number, _)| *number).collect();
+            let numbers: Vec<u64> = batches
+                .iter()
+                .flatten()
+                .map(|(number, _)| *number)
+                .collect();
             assert!(numbers.is_sorted());
             batches.iter().map(Vec::len).collect::<Vec<_>>()
         };
         assert_eq!(sizes(vec![pair(1); 1100]), [512, 512, 76]);
-        assert_eq!(sizes(vec![pair(300_000), pair(300_000), pair(9_000_000), pair(1)]), [1, 1, 1, 1]);
+        assert_eq!(
+            sizes(vec![pair(300_000), pair(300_000), pair(9_000_000), pair(1)]),
+            [1, 1, 1, 1]
+        );
     }
 
     #[test]
     fn what_has_expired_is_not_sent() {
-        let expiring = |expires_at_ms| Pair { expires_at_ms, ..Pair::default() }.request(None);
+        let expiring = |expires_at_ms| {
+            Pair {
+                expires_at_ms,
+                ..Pair::default()
+            }
+            .request(None)
+        };
         assert_eq!(expiring(0).unwrap().ttl_ms, 0);
         assert!(expiring(1).is_none() && expiring(now_ms()).is_none());
         let left = expiring(now_ms() + 60_000).unwrap().ttl_ms;

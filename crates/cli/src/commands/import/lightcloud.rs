@@ -35,7 +35,10 @@ impl<S: Source<Content = Pair>> Source for LightCloud<S> {
 
     fn next(&mut self) -> Result<Option<Entry<Pair>>, String> {
         let entry = self.source.next()?;
-        Ok(entry.map(|Entry { number, content }| Entry { number, content: content.and_then(converted) }))
+        Ok(entry.map(|Entry { number, content }| Entry {
+            number,
+            content: content.and_then(converted),
+        }))
     }
 
     fn progress(&self) -> (u64, Option<u64>) {
@@ -47,8 +50,12 @@ fn converted(pair: Pair) -> Result<Pair, String> {
     let (key, value) = if let Some(name) = named(&pair.key, b"ll_") {
         (place("list", name)?, list(&pair.value))
     } else if let Some(name) = named(&pair.key, b"_LCC.") {
-        let value = counter(&pair.value)
-            .ok_or_else(|| format!("{} is a counter and has no whole number", pair.key.escape_ascii()))?;
+        let value = counter(&pair.value).ok_or_else(|| {
+            format!(
+                "{} is a counter and has no whole number",
+                pair.key.escape_ascii()
+            )
+        })?;
         match name.split_last_chunk::<11>() {
             Some((name, day)) if !name.is_empty() && is_day(day) => {
                 ([&place("day", name)?[..], b".", &day[1..]].concat(), value)
@@ -58,7 +65,11 @@ fn converted(pair: Pair) -> Result<Pair, String> {
     } else {
         return Ok(pair);
     };
-    Ok(Pair { key: key.into(), value, ..pair })
+    Ok(Pair {
+        key: key.into(),
+        value,
+        ..pair
+    })
 }
 
 /// Returns the name after a prefix.
@@ -73,7 +84,10 @@ fn place(kind: &str, name: &[u8]) -> Result<Vec<u8>, String> {
         return Ok([b"lc.", kind.as_bytes(), b":", name].concat());
     }
     if name.contains(&b'}') {
-        return Err(format!("{}: a name with }} cannot have lists or counters", name.escape_ascii()));
+        return Err(format!(
+            "{}: a name with }} cannot have lists or counters",
+            name.escape_ascii()
+        ));
     }
     Ok([b"lc.", kind.as_bytes(), b".{", name, b"}"].concat())
 }
@@ -82,7 +96,10 @@ fn place(kind: &str, name: &[u8]) -> Result<Vec<u8>, String> {
 fn list(elements: &[u8]) -> Bytes {
     let mut known = HashSet::new();
     let mut out = vec![1];
-    for element in elements.split(|byte| *byte == b'~').filter(|element| !element.is_empty()) {
+    for element in elements
+        .split(|byte| *byte == b'~')
+        .filter(|element| !element.is_empty())
+    {
         if known.insert(element) {
             // The length fits in four bytes, since a source refuses records of more than 128 MiB.
             out.extend((element.len() as u32).to_be_bytes());
@@ -98,13 +115,22 @@ fn counter(text: &[u8]) -> Option<Bytes> {
     if let Ok(whole) = text.parse::<i64>() {
         return Some(whole.to_string().into());
     }
-    let number = text.parse::<f64>().ok().filter(|number| number.fract() == 0.0 && number.abs() < 9.2e18)?;
+    let number = text
+        .parse::<f64>()
+        .ok()
+        .filter(|number| number.fract() == 0.0 && number.abs() < 9.2e18)?;
     Some((number as i64).to_string().into())
 }
 
 /// Returns whether the text has the form `_2009-12-31`.
 fn is_day(text: &[u8; 11]) -> bool {
-    text.iter().zip(b"_dddd-dd-dd").all(|(byte, form)| if *form == b'd' { byte.is_ascii_digit() } else { byte == form })
+    text.iter().zip(b"_dddd-dd-dd").all(|(byte, form)| {
+        if *form == b'd' {
+            byte.is_ascii_digit()
+        } else {
+            byte == form
+        }
+    })
 }
 
 #[cfg(test)]
@@ -113,8 +139,15 @@ mod tests {
     use super::*;
 
     fn convert(key: &'static str, value: &'static str) -> Result<(String, Vec<u8>), String> {
-        let pair = converted(Pair { key: key.into(), value: value.into(), ..Pair::default() })?;
-        Ok((String::from_utf8(pair.key.to_vec()).unwrap(), pair.value.to_vec()))
+        let pair = converted(Pair {
+            key: key.into(),
+            value: value.into(),
+            ..Pair::default()
+        })?;
+        Ok((
+            String::from_utf8(pair.key.to_vec()).unwrap(),
+            pair.value.to_vec(),
+        ))
     }
 
     #[test]
@@ -122,19 +155,56 @@ mod tests {
         for (key, value, new_key, new_value) in [
             ("ada", "a~b~", "ada", &b"a~b~"[..]),
             ("ll_", "a~", "ll_", b"a~"),
-            ("ll_ada", "a~bc~a~", "lc.list.{ada}", b"\x01\0\0\0\x01a\0\0\0\x02bc"),
+            (
+                "ll_ada",
+                "a~bc~a~",
+                "lc.list.{ada}",
+                b"\x01\0\0\0\x01a\0\0\0\x02bc",
+            ),
             ("ll_ada", "", "lc.list.{ada}", b"\x01"),
-            ("ll_{ada}.todo", "~a", "lc.list:{ada}.todo", b"\x01\0\0\0\x01a"),
+            (
+                "ll_{ada}.todo",
+                "~a",
+                "lc.list:{ada}.todo",
+                b"\x01\0\0\0\x01a",
+            ),
             ("_LCC.hits", "42", "lc.counter.{hits}", b"42"),
-            ("_LCC.hits", "1.2345678901235e+16", "lc.counter.{hits}", b"12345678901235000"),
-            ("_LCC.hits_2009-12-31", "7", "lc.day.{hits}.2009-12-31", b"7"),
-            ("_LCC.hits_2009-12-3", "7", "lc.counter.{hits_2009-12-3}", b"7"),
+            (
+                "_LCC.hits",
+                "1.2345678901235e+16",
+                "lc.counter.{hits}",
+                b"12345678901235000",
+            ),
+            (
+                "_LCC.hits_2009-12-31",
+                "7",
+                "lc.day.{hits}.2009-12-31",
+                b"7",
+            ),
+            (
+                "_LCC.hits_2009-12-3",
+                "7",
+                "lc.counter.{hits_2009-12-3}",
+                b"7",
+            ),
             ("_LCC._2009-12-31", "7", "lc.counter.{_2009-12-31}", b"7"),
         ] {
-            assert_eq!(convert(key, value).unwrap(), (new_key.to_owned(), new_value.to_vec()), "{key}");
+            assert_eq!(
+                convert(key, value).unwrap(),
+                (new_key.to_owned(), new_value.to_vec()),
+                "{key}"
+            );
         }
-        assert!(convert("ll_a}b", "").unwrap_err().contains("a name with } cannot"));
-        assert!(convert("_LCC.a", "many").unwrap_err().contains("_LCC.a is a counter and has no whole number"));
+        assert!(
+            convert("ll_a}b", "")
+                .unwrap_err()
+                .contains("a name with } cannot")
+        );
+        assert!(
+            convert("_LCC.a", "many")
+                .unwrap_err()
+                .contains("_LCC.a is a counter and has no whole number")
+        );
         assert!(convert("_LCC.a", "1.5").is_err() && convert("_LCC.a", "nan").is_err());
     }
 }

@@ -28,16 +28,31 @@ impl Lines {
     pub(super) fn open(path: &Path) -> Result<Self, String> {
         if path == Path::new("-") {
             let stdin = BufReader::with_capacity(BUFFER_BYTES, io::stdin());
-            return Ok(Self::new(Box::new(stdin), "standard input".to_owned(), None));
+            return Ok(Self::new(
+                Box::new(stdin),
+                "standard input".to_owned(),
+                None,
+            ));
         }
         let file = File::open(path).map_err(|error| at(path, error))?;
         let metadata = file.metadata().map_err(|error| at(path, error))?;
         let size = metadata.is_file().then_some(metadata.len());
-        Ok(Self::new(Box::new(BufReader::with_capacity(BUFFER_BYTES, file)), path.display().to_string(), size))
+        Ok(Self::new(
+            Box::new(BufReader::with_capacity(BUFFER_BYTES, file)),
+            path.display().to_string(),
+            size,
+        ))
     }
 
     pub(super) fn new(reader: Box<dyn BufRead + Send>, name: String, size: Option<u64>) -> Self {
-        Lines { reader, name, number: 0, position: 0, size, longest: ENTRY_BYTES_MAX }
+        Lines {
+            reader,
+            name,
+            number: 0,
+            position: 0,
+            size,
+            longest: ENTRY_BYTES_MAX,
+        }
     }
 
     /// Returns the next line with its number, or `None` after the last one.
@@ -49,7 +64,12 @@ impl Lines {
             let found = match self.reader.fill_buf() {
                 Ok(found) => found,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) => return Err(format!("{}, behind line {}: {error}", self.name, self.number)),
+                Err(error) => {
+                    return Err(format!(
+                        "{}, behind line {}: {error}",
+                        self.name, self.number
+                    ));
+                }
             };
             if found.is_empty() {
                 if length == 0 {
@@ -71,7 +91,10 @@ impl Lines {
         self.position += length;
         let line = match length <= self.longest {
             true => Ok(line),
-            false => Err(format!("is {length} bytes long, above the limit of {}", self.longest)),
+            false => Err(format!(
+                "is {length} bytes long, above the limit of {}",
+                self.longest
+            )),
         };
         Ok(Some((self.number, line)))
     }
@@ -89,15 +112,26 @@ mod tests {
     #[test]
     fn the_last_line_needs_no_end() {
         let read = |text: &'static str| {
-            let mut lines = Lines::new(Box::new(BufReader::with_capacity(3, text.as_bytes())), String::new(), None);
+            let mut lines = Lines::new(
+                Box::new(BufReader::with_capacity(3, text.as_bytes())),
+                String::new(),
+                None,
+            );
             std::iter::from_fn(|| lines.next().unwrap())
                 .map(|(number, line)| (number, String::from_utf8(line.unwrap()).unwrap()))
                 .collect::<Vec<_>>()
         };
-        let lines = |expected: &[&str]| (1..).zip(expected.iter().map(|line| (*line).to_owned())).collect::<Vec<_>>();
+        let lines = |expected: &[&str]| {
+            (1..)
+                .zip(expected.iter().map(|line| (*line).to_owned()))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(read(""), []);
         assert_eq!(read("\n"), lines(&[""]));
-        assert_eq!(read("one\n\nthree is long\r\n"), lines(&["one", "", "three is long\r"]));
+        assert_eq!(
+            read("one\n\nthree is long\r\n"),
+            lines(&["one", "", "three is long\r"])
+        );
         assert_eq!(read("one\ntwo"), lines(&["one", "two"]));
     }
 

@@ -42,7 +42,12 @@ use crate::failure::{CommandError, Outcome};
 
 pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
     match command {
-        ImportCommand::Tsv { file, notation, lightcloud, keys } => {
+        ImportCommand::Tsv {
+            file,
+            notation,
+            lightcloud,
+            keys,
+        } => {
             let source = TabSeparated::open(&file, notation).map_err(CommandError::local)?;
             import_keys(global, source, lightcloud, keys).await
         }
@@ -50,24 +55,45 @@ pub(super) async fn run(global: &Global, command: ImportCommand) -> Outcome {
             let source = JsonLines::open(&file).map_err(CommandError::local)?;
             store_items(global, source, keys).await
         }
-        ImportCommand::Redis { keys, .. } if keys.options.skip > 0 => {
-            Err(CommandError::local("--skip: Redis lists its keys in no fixed order; repeat the import from the start"))
-        }
+        ImportCommand::Redis { keys, .. } if keys.options.skip > 0 => Err(CommandError::local(
+            "--skip: Redis lists its keys in no fixed order; repeat the import from the start",
+        )),
         ImportCommand::Redis { url, user, keys } => {
-            let source =
-                redis::Redis::open(&url, user.as_deref()).map_err(|error| CommandError::local(format!("{error:#}")))?;
+            let source = redis::Redis::open(&url, user.as_deref())
+                .map_err(|error| CommandError::local(format!("{error:#}")))?;
             store_items(global, source, keys).await
         }
-        ImportCommand::TokyoCabinet { file, lightcloud, keys } => {
+        ImportCommand::TokyoCabinet {
+            file,
+            lightcloud,
+            keys,
+        } => {
             let source = TokyoCabinet::open(&file).map_err(CommandError::local)?;
             import_keys(global, source, lightcloud, keys).await
         }
-        ImportCommand::Databases { directory, pattern, dbname, dbfile, last_migration, options } => {
-            let pattern = PathPattern::parse(&pattern, dbname, dbfile).map_err(CommandError::local)?;
-            let source = DatabaseFiles::open(&directory, pattern, last_migration).map_err(CommandError::local)?;
+        ImportCommand::Databases {
+            directory,
+            pattern,
+            dbname,
+            dbfile,
+            last_migration,
+            options,
+        } => {
+            let pattern =
+                PathPattern::parse(&pattern, dbname, dbfile).map_err(CommandError::local)?;
+            let source = DatabaseFiles::open(&directory, pattern, last_migration)
+                .map_err(CommandError::local)?;
             match options.dry_run {
                 true => run::run(global.output, options, source, Checks).await,
-                false => run::run(global.output, options, source, Databases::new(global.client().await?)).await,
+                false => {
+                    run::run(
+                        global.output,
+                        options,
+                        source,
+                        Databases::new(global.client().await?),
+                    )
+                    .await
+                }
             }
         }
     }
@@ -85,14 +111,30 @@ async fn import_keys(
     }
 }
 
-async fn store_keys(global: &Global, source: impl Source<Content = Pair>, keys: KeyOptions) -> Outcome {
+async fn store_keys(
+    global: &Global,
+    source: impl Source<Content = Pair>,
+    keys: KeyOptions,
+) -> Outcome {
     match keys.options.dry_run {
         true => run::run(global.output, keys.options, source, Checks).await,
-        false => run::run(global.output, keys.options, source, Keys::new(global.client().await?, keys.if_absent)).await,
+        false => {
+            run::run(
+                global.output,
+                keys.options,
+                source,
+                Keys::new(global.client().await?, keys.if_absent),
+            )
+            .await
+        }
     }
 }
 
-async fn store_items(global: &Global, source: impl Source<Content = everything::Item>, keys: KeyOptions) -> Outcome {
+async fn store_items(
+    global: &Global,
+    source: impl Source<Content = everything::Item>,
+    keys: KeyOptions,
+) -> Outcome {
     match keys.options.dry_run {
         true => run::run(global.output, keys.options, source, everything::checked()).await,
         false => {

@@ -26,7 +26,13 @@ pub(super) async fn run<S: Source>(
             window = windows.recv() => window.ok_or_else(|| CommandError::local("reading ended without a result"))?,
             () = signals.next() => return Err(summary.stopped(CommandError::local("interrupted"))),
         };
-        let Window { entries, refused, through, progress, end } = window;
+        let Window {
+            entries,
+            refused,
+            through,
+            progress,
+            end,
+        } = window;
         let (stored, interrupted) = store(&sink, entries, &mut signals, &summary).await?;
         let mut stored = stored.map_err(|error| summary.stopped(error.into()))?;
         stored.refused.extend(refused);
@@ -39,7 +45,11 @@ pub(super) async fn run<S: Source>(
         }
     }
     summary.print()?;
-    Ok(if summary.is_complete() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if summary.is_complete() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Stores a window. The first Ctrl-C or SIGTERM does not interrupt this, so that the import can report how far it got. The second one does.

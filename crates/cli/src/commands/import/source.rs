@@ -70,8 +70,17 @@ impl Stored {
     }
 
     /// Adds an entry that cannot be stored.
-    pub(super) fn refuse(&mut self, number: u64, content: &impl Content, problem: impl Into<CommandError>) {
-        self.refused.push(Refusal { number, name: Some(content.name()), problem: problem.into() });
+    pub(super) fn refuse(
+        &mut self,
+        number: u64,
+        content: &impl Content,
+        problem: impl Into<CommandError>,
+    ) {
+        self.refused.push(Refusal {
+            number,
+            name: Some(content.name()),
+            problem: problem.into(),
+        });
     }
 }
 
@@ -86,8 +95,17 @@ pub(super) struct Refusal {
 impl Refusal {
     /// Returns the problem as an error that names the entry.
     pub(super) fn into_error(self, unit: &str) -> CommandError {
-        let Refusal { number, name, problem } = self;
-        let place = name.map_or_else(|| format!("{unit} {number}"), |name| format!("{unit} {number}, {name}"));
-        problem.map_message(|message| format!("{place}: {message}")).with(unit, number.to_string())
+        let Refusal {
+            number,
+            name,
+            problem,
+        } = self;
+        let place = name.map_or_else(
+            || format!("{unit} {number}"),
+            |name| format!("{unit} {number}, {name}"),
+        );
+        problem
+            .map_message(|message| format!("{place}: {message}"))
+            .with(unit, number.to_string())
     }
 }

@@ -53,25 +53,35 @@ impl Summary {
         self.refused += refused.len() as u64;
         self.total.add(stored);
         self.show(progress);
-        let last = if self.options.keep_going { None } else { refused.pop() };
+        let last = if self.options.keep_going {
+            None
+        } else {
+            refused.pop()
+        };
         for refusal in refused {
-            self.bar.suspend(|| refusal.into_error(self.unit).report(self.format));
+            self.bar
+                .suspend(|| refusal.into_error(self.unit).report(self.format));
         }
         match last {
             None => Ok(()),
             Some(refusal) => {
                 let hint = format!(". --keep-going passes over every such {}", self.unit);
-                Err(self.stopped(refusal.into_error(self.unit)).map_message(|message| message + &hint))
+                Err(self
+                    .stopped(refusal.into_error(self.unit))
+                    .map_message(|message| message + &hint))
             }
         }
     }
 
     fn show(&self, (position, size): (u64, Option<u64>)) {
-        self.bar.set_message(format!("done up to {} {}", self.unit, self.through));
+        self.bar
+            .set_message(format!("done up to {} {}", self.unit, self.through));
         if let Some(size) = size {
             if self.bar.length().is_none() {
-                let style = ProgressStyle::with_template("{wide_bar} {percent} %, {eta} left, {msg}");
-                self.bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+                let style =
+                    ProgressStyle::with_template("{wide_bar} {percent} %, {eta} left, {msg}");
+                self.bar
+                    .set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
                 self.bar.set_length(size);
             }
             self.bar.set_position(position);
@@ -91,10 +101,14 @@ impl Summary {
             refused => format!(", but for {refused} refused"),
         };
         if !self.can_skip {
-            return error.map_message(|message| format!("{message}. The import is incomplete, and can be repeated"));
+            return error.map_message(|message| {
+                format!("{message}. The import is incomplete, and can be repeated")
+            });
         }
         let done = format!("Done up to {unit} {through}{but}; --skip {through} goes on behind it");
-        error.map_message(|message| format!("{message}. {done}")).with("skip", through.to_string())
+        error
+            .map_message(|message| format!("{message}. {done}"))
+            .with("skip", through.to_string())
     }
 
     /// Returns true if no entry was refused.
@@ -105,7 +119,12 @@ impl Summary {
     /// Prints the totals.
     pub(super) fn print(&self) -> std::io::Result<()> {
         self.bar.finish_and_clear();
-        let Stored { stored, existing, expired, .. } = self.total;
+        let Stored {
+            stored,
+            existing,
+            expired,
+            ..
+        } = self.total;
         let elapsed = self.started.elapsed();
         if self.format == Format::Json {
             return output::json(&json!({
@@ -123,7 +142,11 @@ impl Summary {
             true => format!("{stored} could be stored"),
             false => format!("{stored} stored"),
         };
-        for (count, what) in [(existing, "there already"), (expired, "expired"), (self.refused, "refused")] {
+        for (count, what) in [
+            (existing, "there already"),
+            (expired, "expired"),
+            (self.refused, "refused"),
+        ] {
             if count > 0 {
                 text.push_str(&format!(", {count} {what}"));
             }

@@ -45,7 +45,8 @@ fn pair(mut line: Vec<u8>, notation: Notation) -> Result<Pair, String> {
     let Some(tab) = line.iter().position(|byte| *byte == b'\t') else {
         let hint = match notation {
             Notation::Plain => {
-                ". If values have line breaks, export them as `tchmgr list -pv -px` does, with --notation hex"
+                ". If values have line breaks, export them as `tchmgr list -pv -px` does, with \
+                 --notation hex"
             }
             Notation::Escaped | Notation::Hex => "",
         };
@@ -58,7 +59,11 @@ fn pair(mut line: Vec<u8>, notation: Notation) -> Result<Pair, String> {
         Notation::Escaped => unescaped(&bytes).map_err(|problem| format!("{name}: {problem}")),
         Notation::Hex => from_hex(&bytes).map_err(|problem| format!("{name}: {problem}")),
     };
-    Ok(Pair { key: decoded("key", line)?.into(), value: decoded("value", value)?.into(), ..Pair::default() })
+    Ok(Pair {
+        key: decoded("key", line)?.into(),
+        value: decoded("value", value)?.into(),
+        ..Pair::default()
+    })
 }
 
 fn unescaped(bytes: &[u8]) -> Result<Vec<u8>, String> {
@@ -82,7 +87,12 @@ fn unescaped(bytes: &[u8]) -> Result<Vec<u8>, String> {
                 let digits = rest.split_off(..2).ok_or("\\x needs two digits")?;
                 from_hex(digits)?[0]
             }
-            other => return Err(format!("\\{} is none of \\t \\n \\r \\0 \\\\ \\xFF", other.escape_ascii())),
+            other => {
+                return Err(format!(
+                    "\\{} is none of \\t \\n \\r \\0 \\\\ \\xFF",
+                    other.escape_ascii()
+                ));
+            }
         });
     }
     Ok(out)
@@ -123,27 +133,49 @@ mod tests {
             (b"k\ta\tb \\t\r", Notation::Plain, b"k", b"a\tb \\t\r"),
             (b"k\t", Notation::Plain, b"k", b""),
             (b"\xff\t\0", Notation::Plain, b"\xff", b"\0"),
-            (b"a\\tb\t\\n\\r\\0\\\\\\xfF.", Notation::Escaped, b"a\tb", b"\n\r\0\\\xff."),
+            (
+                b"a\\tb\t\\n\\r\\0\\\\\\xfF.",
+                Notation::Escaped,
+                b"a\tb",
+                b"\n\r\0\\\xff.",
+            ),
             (b"6F 6E 65\t31", Notation::Hex, b"one", b"1"),
             (b"6f6e65\t", Notation::Hex, b"one", b""),
         ] {
-            assert_eq!(read(line, notation).unwrap(), (key.to_vec(), value.to_vec()), "{}", line.escape_ascii());
+            assert_eq!(
+                read(line, notation).unwrap(),
+                (key.to_vec(), value.to_vec()),
+                "{}",
+                line.escape_ascii()
+            );
         }
     }
 
     #[test]
     fn a_broken_line_says_where() {
         for (line, notation, expected) in [
-            (&b"alone"[..], Notation::Plain, "has no tab between a key and a value. If values have line breaks"),
+            (
+                &b"alone"[..],
+                Notation::Plain,
+                "has no tab between a key and a value. If values have line breaks",
+            ),
             (b"k\ta\\", Notation::Escaped, "value: ends with a single \\"),
             (b"\\q\ta", Notation::Escaped, "key: \\q is none of"),
             (b"k\t\\xf", Notation::Escaped, "value: \\x needs two digits"),
-            (b"k\t\\x+1", Notation::Escaped, "value: + is no hexadecimal digit"),
+            (
+                b"k\t\\x+1",
+                Notation::Escaped,
+                "value: + is no hexadecimal digit",
+            ),
             (b"6F6\t31", Notation::Hex, "key: has an odd number"),
             (b"6F\tzz", Notation::Hex, "value: z is no hexadecimal digit"),
         ] {
             let problem = read(line, notation).unwrap_err();
-            assert!(problem.starts_with(expected), "{}: {problem}", line.escape_ascii());
+            assert!(
+                problem.starts_with(expected),
+                "{}: {problem}",
+                line.escape_ascii()
+            );
         }
     }
 }

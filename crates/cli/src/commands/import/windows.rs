@@ -27,7 +27,11 @@ pub(super) struct Window<T> {
 }
 
 /// Starts a thread that reads the entries after number `skip`. Without `keep_going`, an entry that cannot be read ends its window.
-pub(super) fn read<S: Source>(mut source: S, skip: u64, keep_going: bool) -> mpsc::Receiver<Window<S::Content>> {
+pub(super) fn read<S: Source>(
+    mut source: S,
+    skip: u64,
+    keep_going: bool,
+) -> mpsc::Receiver<Window<S::Content>> {
     let (windows, receiver) = mpsc::channel(WINDOWS_AHEAD);
     // Nothing waits for this thread to end, since it may wait for standard input forever.
     thread::spawn(move || {
@@ -61,7 +65,11 @@ fn window<S: Source>(source: &mut S, through: &mut u64, keep_going: bool) -> Win
                 entries.push((entry.number, content));
             }
             Err(problem) => {
-                refused.push(Refusal { number: entry.number, name: None, problem: CommandError::local(problem) });
+                refused.push(Refusal {
+                    number: entry.number,
+                    name: None,
+                    problem: CommandError::local(problem),
+                });
                 if !keep_going {
                     break None;
                 }
@@ -71,5 +79,11 @@ fn window<S: Source>(source: &mut S, through: &mut u64, keep_going: bool) -> Win
             break None;
         }
     };
-    Window { entries, refused, through: *through, progress: source.progress(), end }
+    Window {
+        entries,
+        refused,
+        through: *through,
+        progress: source.progress(),
+        end,
+    }
 }

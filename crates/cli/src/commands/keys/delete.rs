@@ -12,17 +12,30 @@ use crate::output::{self, argument_bytes};
 
 /// Runs the command. Without a condition, deleting a missing key succeeds.
 pub(crate) async fn run(global: &Global, args: DeleteArgs) -> Outcome {
-    let condition =
-        args.if_version.map(|version| WriteCondition { kind: Some(write_condition::Kind::IfVersion(version)) });
+    let condition = args.if_version.map(|version| WriteCondition {
+        kind: Some(write_condition::Kind::IfVersion(version)),
+    });
     let conditional = condition.is_some();
-    let request = DeleteRequest { key: argument_bytes(args.key), condition, request_id: None };
+    let request = DeleteRequest {
+        key: argument_bytes(args.key),
+        condition,
+        request_id: None,
+    };
     let answer = global.client().await?.raw().send(request).await?;
     let refused = conditional && !answer.deleted;
     match global.output {
-        Format::Json => output::json(&json!({ "deleted": answer.deleted, "version": answer.version }))?,
+        Format::Json => {
+            output::json(&json!({ "deleted": answer.deleted, "version": answer.version }))?
+        }
         Format::Table if refused => return Err(condition_failed(answer.version)),
-        Format::Table if answer.deleted => output::line(format!("deleted version {}", answer.version))?,
+        Format::Table if answer.deleted => {
+            output::line(format!("deleted version {}", answer.version))?
+        }
         Format::Table => output::line("no value to delete")?,
     }
-    Ok(if refused { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if refused {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    })
 }

@@ -10,8 +10,12 @@ use crate::failure::Outcome;
 use crate::output::{self, argument_bytes};
 
 pub(crate) async fn run(global: &Global, args: IncrementArgs) -> Outcome {
-    let request =
-        IncrementRequest { key: argument_bytes(args.key), delta: args.delta, ttl_ms: args.ttl_ms, request_id: None };
+    let request = IncrementRequest {
+        key: argument_bytes(args.key),
+        delta: args.delta,
+        ttl_ms: args.ttl_ms,
+        request_id: None,
+    };
     let answer = global.client().await?.raw().send(request).await?;
     match global.output {
         Format::Table => output::line(answer.value.to_string())?,

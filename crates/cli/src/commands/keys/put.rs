@@ -31,11 +31,17 @@ pub(crate) async fn run(global: &Global, args: PutArgs) -> Outcome {
     };
     let answer = global.client().await?.raw().send(request).await?;
     match global.output {
-        Format::Json => output::json(&json!({ "applied": answer.applied, "version": answer.version }))?,
+        Format::Json => {
+            output::json(&json!({ "applied": answer.applied, "version": answer.version }))?
+        }
         Format::Table if answer.applied => output::line(format!("version {}", answer.version))?,
         Format::Table => return Err(condition_failed(answer.version)),
     }
-    Ok(if answer.applied { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if answer.applied {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Creates the error for a write whose condition did not hold.
@@ -57,7 +63,8 @@ fn value(argument: Bytes) -> Result<Bytes, CommandError> {
             let path = Path::new(OsStr::from_bytes(path));
             let read = std::fs::read(path);
             read.map(Bytes::from).map_err(|error| {
-                let hint = "a value after @ is read from that file; write @@ for a text that begins with @";
+                let hint = "a value after @ is read from that file; write @@ for a text that \
+                            begins with @";
                 CommandError::local(format!("{}: {error} ({hint})", path.display()))
             })
         }

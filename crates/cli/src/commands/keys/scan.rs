@@ -16,7 +16,8 @@ use crate::output::{self, argument_bytes, shell_cell};
 const TABLE_ROWS: usize = 1000;
 
 pub(crate) async fn run(global: &Global, args: ScanArgs) -> Outcome {
-    let bytes = |argument: Option<std::ffi::OsString>| argument.map(argument_bytes).unwrap_or_default();
+    let bytes =
+        |argument: Option<std::ffi::OsString>| argument.map(argument_bytes).unwrap_or_default();
     let request = ScanRequest {
         start: bytes(args.start),
         end: bytes(args.end),
@@ -42,7 +43,11 @@ async fn print_tables(mut pairs: Pairs, keys_only: bool) -> Outcome {
             rows.push(row(pair, keys_only));
         }
         if rows.len() == TABLE_ROWS || (!more && !rows.is_empty()) {
-            let header = if keys_only { vec!["KEY", "VERSION"] } else { vec!["KEY", "VERSION", "VALUE"] };
+            let header = if keys_only {
+                vec!["KEY", "VERSION"]
+            } else {
+                vec!["KEY", "VERSION", "VALUE"]
+            };
             let mut table = output::table(if printed { vec![] } else { header });
             table.add_rows(std::mem::take(&mut rows));
             output::print_table(&table)?;

@@ -48,7 +48,10 @@ pub(super) fn encode(directory: &Path) -> io::Result<Value> {
     for entry in directory.read_dir()? {
         let entry = entry?;
         let contents = BASE64_STANDARD.encode(std::fs::read(entry.path())?);
-        files.insert(entry.file_name().to_string_lossy().into_owned(), contents.into());
+        files.insert(
+            entry.file_name().to_string_lossy().into_owned(),
+            contents.into(),
+        );
     }
     Ok(files.into())
 }
@@ -57,7 +60,9 @@ pub(super) fn encode(directory: &Path) -> io::Result<Value> {
 pub(super) fn decode(secret: &Value) -> io::Result<TempDir> {
     let directory = TempDir::new()?;
     for (name, contents) in secret["data"].as_object().into_iter().flatten() {
-        let contents = BASE64_STANDARD.decode(contents.as_str().unwrap_or_default()).map_err(io::Error::other)?;
+        let contents = BASE64_STANDARD
+            .decode(contents.as_str().unwrap_or_default())
+            .map_err(io::Error::other)?;
         std::fs::write(directory.path().join(name), contents)?;
     }
     Ok(directory)
@@ -70,16 +75,23 @@ pub(super) async fn any_node_runs(global: &Global) -> Result<bool, CommandError>
     let files = Files::at(directory.path());
     files.trust(&first_certificates::new_authority(None)?.trusted())?;
     let connector = Tls::load(files)?.client_connector();
-    let tried = global.target()?.endpoints.iter().map(|address| timeout(HANDSHAKE_TIMEOUT, connector.connect(address)));
+    let tried = global
+        .target()?
+        .endpoints
+        .iter()
+        .map(|address| timeout(HANDSHAKE_TIMEOUT, connector.connect(address)));
     let outcomes = futures::future::join_all(tried).await;
-    Ok(outcomes.iter().any(|outcome| matches!(outcome, Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData)))
+    Ok(outcomes.iter().any(
+        |outcome| matches!(outcome, Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData),
+    ))
 }
 
 /// Returns the error for a cluster that runs, but cannot be used with the Secret.
 pub(super) fn refused(stateful_set: &str, problem: &str) -> CommandError {
     CommandError::local(format!(
-        "nodes run, but the Secret {} does not reach them: {problem}. If it is lost or outdated, renew it with `kubectl exec \
-         {stateful_set}-0 -c cirrus -- cirrus kubernetes credentials {stateful_set} | kubectl replace --force -f -`",
+        "nodes run, but the Secret {} does not reach them: {problem}. If it is lost or outdated, \
+         renew it with `kubectl exec {stateful_set}-0 -c cirrus -- cirrus kubernetes credentials \
+         {stateful_set} | kubectl replace --force -f -`",
         secret_name(stateful_set)
     ))
 }
@@ -88,8 +100,25 @@ pub(super) fn refused(stateful_set: &str, problem: &str) -> CommandError {
 pub(super) async fn print(global: &Global, stateful_set: &str) -> Result<(), CommandError> {
     let (key, directory) = (NewKey::generate()?, TempDir::new()?);
     let (account, public_key) = (ADMINISTRATOR.to_owned(), key.public.clone());
-    let request = IssueCertificateRequest { account, public_key, ttl_ms: UNATTENDED_LIFETIME_MS };
-    Files::at(directory.path()).install(&key, &global.client().await?.admin().issue_certificate(request).await?)?;
-    let items = [secret(stateful_set, encode(directory.path())?), config_map(stateful_set, directory.path())?];
-    Ok(output::json(&json!({ "apiVersion": "v1", "kind": "List", "items": items }))?)
+    let request = IssueCertificateRequest {
+        account,
+        public_key,
+        ttl_ms: UNATTENDED_LIFETIME_MS,
+    };
+    Files::at(directory.path()).install(
+        &key,
+        &global
+            .client()
+            .await?
+            .admin()
+            .issue_certificate(request)
+            .await?,
+    )?;
+    let items = [
+        secret(stateful_set, encode(directory.path())?),
+        config_map(stateful_set, directory.path())?,
+    ];
+    Ok(output::json(
+        &json!({ "apiVersion": "v1", "kind": "List", "items": items }),
+    )?)
 }

@@ -16,12 +16,14 @@ pub(super) struct Pod {
 impl Pod {
     /// Reads a name such as `cirrus-3`.
     pub(super) fn named(name: &str) -> Result<Pod, CommandError> {
-        let parts =
-            name.rsplit_once('-').and_then(|(stateful_set, ordinal)| Some((stateful_set, ordinal.parse().ok()?)));
+        let parts = name
+            .rsplit_once('-')
+            .and_then(|(stateful_set, ordinal)| Some((stateful_set, ordinal.parse().ok()?)));
         match parts {
-            Some((stateful_set, ordinal)) if ordinal < PODS_MAX => {
-                Ok(Pod { stateful_set: stateful_set.to_owned(), ordinal })
-            }
+            Some((stateful_set, ordinal)) if ordinal < PODS_MAX => Ok(Pod {
+                stateful_set: stateful_set.to_owned(),
+                ordinal,
+            }),
             _ => Err(CommandError::local(format!(
                 "pod: {name:?} does not end with an ordinal from -0 to -{}",
                 PODS_MAX - 1
@@ -55,9 +57,16 @@ mod tests {
     #[test]
     fn a_pod_that_returns_gets_an_id_that_no_other_pod_ever_has() -> Result<(), CommandError> {
         let pod = Pod::named("my-db-3")?;
-        assert_eq!([&[][..], &[5, 4], &[104, 4]].map(|removed| pod.node_id(removed)), [4, 104, 204]);
+        assert_eq!(
+            [&[][..], &[5, 4], &[104, 4]].map(|removed| pod.node_id(removed)),
+            [4, 104, 204]
+        );
         assert_eq!(Pod::at("my-db-3.my-db-nodes.shop.svc:7100"), Some(pod));
-        assert!(Pod::at("10.0.0.3:7100").is_none() && Pod::named("db-100").is_err() && Pod::named("db").is_err());
+        assert!(
+            Pod::at("10.0.0.3:7100").is_none()
+                && Pod::named("db-100").is_err()
+                && Pod::named("db").is_err()
+        );
         Ok(())
     }
 }

@@ -39,7 +39,13 @@ struct Stop<'p> {
 }
 
 pub(super) async fn run(global: &Global, pod: &Pod, log: &Path) -> Result<(), CommandError> {
-    let mut stop = Stop { pod, api: Api::of_this_pod()?, is_surplus: false, is_removing: false, unready_since: None };
+    let mut stop = Stop {
+        pod,
+        api: Api::of_this_pod()?,
+        is_surplus: false,
+        is_removing: false,
+        unready_since: None,
+    };
     let mut logged = String::new();
     while let Some(obstacle) = stop.obstacle(global).await {
         if obstacle != logged {
@@ -53,8 +59,10 @@ pub(super) async fn run(global: &Global, pod: &Pod, log: &Path) -> Result<(), Co
 
 /// Never fails, since Kubernetes would then stop the pod at once.
 fn report(log: &Path, text: &str) {
-    if let Err(error) =
-        File::options().append(true).open(log).and_then(|mut file| file.write_all(format!("{text}\n").as_bytes()))
+    if let Err(error) = File::options()
+        .append(true)
+        .open(log)
+        .and_then(|mut file| file.write_all(format!("{text}\n").as_bytes()))
     {
         output::explain(format!("{text} ({})", output::at(log, error)));
     }
@@ -67,11 +75,20 @@ impl Stop<'_> {
             Ok(0) => return None,
             Ok(replicas) => self.is_surplus = self.pod.ordinal >= replicas,
             // Without an answer, a shrinking StatefulSet looks like a restart, after which several pods would be gone for good.
-            Err(error) => return Some(format!("Kubernetes does not say whether it returns: {}", error.message)),
+            Err(error) => {
+                return Some(format!(
+                    "Kubernetes does not say whether it returns: {}",
+                    error.message
+                ));
+            }
         }
         let own = async {
             let client = global.client().await?;
-            client.admin().status_in(DEFAULT_ENDPOINT, StatusScope::Node).await.map(|status| (client, status))
+            client
+                .admin()
+                .status_in(DEFAULT_ENDPOINT, StatusScope::Node)
+                .await
+                .map(|status| (client, status))
         };
         match own.await {
             Ok((client, status)) if status.not_ready.is_empty() => {
@@ -82,7 +99,11 @@ impl Stop<'_> {
             }
             // The node refuses its own certificate once it is removed.
             Err(error) if error.reason() == Some(Reason::WrongCluster) => None,
-            _ => (self.unready_since.get_or_insert_with(Instant::now).elapsed() < UNREADY_MAX)
+            _ => (self
+                .unready_since
+                .get_or_insert_with(Instant::now)
+                .elapsed()
+                < UNREADY_MAX)
                 .then(|| "it is not ready, which may pass".to_owned()),
         }
     }
@@ -93,16 +114,37 @@ impl Stop<'_> {
             Ok(Some(set)) if set["metadata"]["deletionTimestamp"].is_null() => {
                 Ok(set["spec"]["replicas"].as_u64().unwrap_or(1))
             }
-            Ok(_) | Err(ApiError { status: Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), .. }) => Ok(0),
+            Ok(_)
+            | Err(ApiError {
+                status: Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN),
+                ..
+            }) => Ok(0),
             Err(error) => Err(error),
         }
     }
 
-    async fn prepare(&mut self, client: &Client, node_id: u64) -> Result<Vec<String>, CommandError> {
+    async fn prepare(
+        &mut self,
+        client: &Client,
+        node_id: u64,
+    ) -> Result<Vec<String>, CommandError> {
         if self.is_surplus && !self.is_removing {
-            client.admin().remove_node(RemoveNodeRequest { node_id, ..Default::default() }).await?;
+            client
+                .admin()
+                .remove_node(RemoveNodeRequest {
+                    node_id,
+                    ..Default::default()
+                })
+                .await?;
         } else if !self.is_surplus && self.is_removing {
-            client.admin().drain_node(DrainNodeRequest { node_id, cancel: true, ..Default::default() }).await?;
+            client
+                .admin()
+                .drain_node(DrainNodeRequest {
+                    node_id,
+                    cancel: true,
+                    ..Default::default()
+                })
+                .await?;
         }
         self.is_removing = self.is_surplus;
         if !self.is_removing {
@@ -116,7 +158,11 @@ impl Stop<'_> {
         let plan = client.admin().get_plan().await?.plan.unwrap_or_default();
         Ok(match plan.removed_node_ids.contains(&node_id) {
             true => Vec::new(),
-            false => [vec![format!("it is being removed, with {}", remaining(&plan))], plan.obstacles].concat(),
+            false => [
+                vec![format!("it is being removed, with {}", remaining(&plan))],
+                plan.obstacles,
+            ]
+            .concat(),
         })
     }
 }

@@ -21,16 +21,22 @@ impl StopLock {
     pub(super) async fn find_free(api: &Api, pod: &Pod) -> Result<StopLock, CommandError> {
         let name = format!("{}-stop", pod.stateful_set);
         let lease = api.get("Lease", &name).await?;
-        let lease = lease.ok_or_else(|| CommandError::local(format!("the Lease {name} is missing")))?;
+        let lease =
+            lease.ok_or_else(|| CommandError::local(format!("the Lease {name} is missing")))?;
         let holder = lease["spec"]["holderIdentity"].as_str().unwrap_or_default();
-        if let Some((other, _)) = holder.split_once('/').filter(|(other, _)| *other != pod.name())
+        if let Some((other, _)) = holder
+            .split_once('/')
+            .filter(|(other, _)| *other != pod.name())
             && identity_if_terminating(api, other).await?.as_deref() == Some(holder)
         {
             return Err(CommandError::local(format!("{other} stops first")));
         }
-        let metadata = json!({ "name": name, "resourceVersion": lease["metadata"]["resourceVersion"] });
+        let metadata =
+            json!({ "name": name, "resourceVersion": lease["metadata"]["resourceVersion"] });
         let spec = json!({ "holderIdentity": identity_if_terminating(api, &pod.name()).await? });
-        Ok(StopLock { claim: json!({ "kind": "Lease", "metadata": metadata, "spec": spec }) })
+        Ok(StopLock {
+            claim: json!({ "kind": "Lease", "metadata": metadata, "spec": spec }),
+        })
     }
 
     pub(super) async fn take(self, api: &Api) -> Result<(), CommandError> {
@@ -40,6 +46,14 @@ impl StopLock {
 
 /// Returns a text that tells a pod from its successors, which have the same name.
 async fn identity_if_terminating(api: &Api, name: &str) -> Result<Option<String>, CommandError> {
-    let pod = api.get("Pod", name).await?.filter(|pod| !pod["metadata"]["deletionTimestamp"].is_null());
-    Ok(pod.map(|pod| format!("{name}/{}", pod["metadata"]["uid"].as_str().unwrap_or_default())))
+    let pod = api
+        .get("Pod", name)
+        .await?
+        .filter(|pod| !pod["metadata"]["deletionTimestamp"].is_null());
+    Ok(pod.map(|pod| {
+        format!(
+            "{name}/{}",
+            pod["metadata"]["uid"].as_str().unwrap_or_default()
+        )
+    }))
 }

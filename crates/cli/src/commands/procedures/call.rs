@@ -7,8 +7,8 @@ use bytes::Bytes;
 use cirrus_client::json::{from_json, to_json};
 use cirrus_client::v1::lua_value::Kind;
 use cirrus_client::v1::{
-    self, CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, LuaValue, ReadConsistency,
-    SqlDatabase, Timer, TimerId,
+    self, CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, LuaValue,
+    ReadConsistency, SqlDatabase, Timer, TimerId,
 };
 use cirrus_client::{ClientError, Failure, Reason};
 use cirrus_proto::counted;
@@ -23,7 +23,13 @@ use crate::output::{self, argument_bytes, cell, insert_bytes};
 /// Calls a procedure. With text output, only the result goes to standard output; the details of a dry run or trace go to standard error.
 pub(super) async fn run(global: &Global, arguments: CallArguments) -> Outcome {
     let (dry_run, traced) = (arguments.dry_run, arguments.trace);
-    let answer = global.client().await?.raw().send(request(arguments)?).await.map_err(explained)?;
+    let answer = global
+        .client()
+        .await?
+        .raw()
+        .send(request(arguments)?)
+        .await
+        .map_err(explained)?;
     if let Some(failure) = &answer.failure {
         let error = CommandError::from(explained(Failure::from(failure.clone()).into()));
         return Err(match global.output {
@@ -34,7 +40,10 @@ pub(super) async fn run(global: &Global, arguments: CallArguments) -> Outcome {
             }
         });
     }
-    let failure = answer.dry_run.as_ref().and_then(|dry_run| dry_run.failure.clone());
+    let failure = answer
+        .dry_run
+        .as_ref()
+        .and_then(|dry_run| dry_run.failure.clone());
     match global.output {
         Format::Json => output::json(&object(&answer, dry_run || traced))?,
         Format::Table => {
@@ -58,7 +67,9 @@ pub(super) async fn run(global: &Global, arguments: CallArguments) -> Outcome {
 fn print(answer: &CallResponse) -> io::Result<()> {
     match &answer.value {
         None => output::bytes(&answer.result, true),
-        Some(LuaValue { kind: Some(Kind::Bytes(text)) }) => output::bytes(text, true),
+        Some(LuaValue {
+            kind: Some(Kind::Bytes(text)),
+        }) => output::bytes(text, true),
         Some(value) => output::json(&to_json(value)),
     }
 }
@@ -66,19 +77,31 @@ fn print(answer: &CallResponse) -> io::Result<()> {
 /// If the call failed only because of `--text-result`, explains this in the error's message.
 fn explained(mut error: ClientError) -> ClientError {
     let returned = match &error.failure {
-        Some(failure) if failure.reason == Reason::ProcedureReturnedNothing => failure.metadata.get("returned"),
+        Some(failure) if failure.reason == Reason::ProcedureReturnedNothing => {
+            failure.metadata.get("returned")
+        }
         _ => None,
     };
     if let Some(returned) = returned {
         error.message = format!(
-            "the procedure returned {returned}; with --text-result that counts as a failure, and nothing was written"
+            "the procedure returned {returned}; with --text-result that counts as a failure, and \
+             nothing was written"
         );
     }
     error
 }
 
 fn request(arguments: CallArguments) -> Result<CallRequest, CommandError> {
-    let CallArguments { procedure, keys, json, text_result, consistency, dry_run, trace, args } = arguments;
+    let CallArguments {
+        procedure,
+        keys,
+        json,
+        text_result,
+        consistency,
+        dry_run,
+        trace,
+        args,
+    } = arguments;
     let mut keys = keys.into_iter().map(argument_bytes);
     let key = keys.next().unwrap_or_default();
     let args = args.into_iter().map(argument_bytes);
@@ -87,7 +110,9 @@ fn request(arguments: CallArguments) -> Result<CallRequest, CommandError> {
         key,
         more_keys: keys.collect(),
         typed_result: !text_result,
-        consistency: consistency.map_or(ReadConsistency::Unspecified, ReadConsistency::from).into(),
+        consistency: consistency
+            .map_or(ReadConsistency::Unspecified, ReadConsistency::from)
+            .into(),
         dry_run,
         trace,
         failure_in_response: trace,
@@ -121,48 +146,109 @@ fn explain(answer: &CallResponse) {
         Some(dry_run) if *dry_run == DryRun::default() => {
             output::explain("it would write nothing");
         }
-        Some(dry_run) if dry_run.failure.is_none() => output::explain(output::table_text(&effects(dry_run))),
+        Some(dry_run) if dry_run.failure.is_none() => {
+            output::explain(output::table_text(&effects(dry_run)))
+        }
         _ => {}
     }
-    let (version, cpu_us, memory_bytes) = (answer.library_version, answer.cpu_us, answer.memory_bytes);
+    let (version, cpu_us, memory_bytes) =
+        (answer.library_version, answer.cpu_us, answer.memory_bytes);
     let memory = counted(memory_bytes, "byte");
-    output::explain(format!("version {version}, {cpu_us} us of CPU time, {memory} of memory"));
+    output::explain(format!(
+        "version {version}, {cpu_us} us of CPU time, {memory} of memory"
+    ));
 }
 
 fn steps(steps: &[CallStep]) -> Table {
     let mut table = output::table(["AT US", "TOOK US", "OPERATION", "KEY", "TEXT"]);
-    for CallStep { operation, key, at_us, took_us, text } in steps {
+    for CallStep {
+        operation,
+        key,
+        at_us,
+        took_us,
+        text,
+    } in steps
+    {
         let (at, took) = (at_us.to_string(), took_us.to_string());
-        table.add_row([at, took, operation.clone(), cell(key), cell(text.as_bytes())]);
+        table.add_row([
+            at,
+            took,
+            operation.clone(),
+            cell(key),
+            cell(text.as_bytes()),
+        ]);
     }
     table
 }
 
 fn effects(dry_run: &DryRun) -> Table {
     let mut table = output::table(["WOULD", "KEY", "VALUE", "EXPIRES"]);
-    for CallEffect { key, deleted, value, expires_at_ms } in &dry_run.effects {
+    for CallEffect {
+        key,
+        deleted,
+        value,
+        expires_at_ms,
+    } in &dry_run.effects
+    {
         let verb = if *deleted { "delete" } else { "put" };
-        let expires = if *expires_at_ms == 0 { String::new() } else { output::time(*expires_at_ms) };
+        let expires = if *expires_at_ms == 0 {
+            String::new()
+        } else {
+            output::time(*expires_at_ms)
+        };
         table.add_row([verb.to_owned(), cell(key), cell(value), expires]);
     }
-    for DatabaseEffect { database, pages, bytes } in &dry_run.databases {
-        let SqlDatabase { dbfile, user, dbname } = database.clone().unwrap_or_default();
-        let dbfile = if dbfile == 0 { String::new() } else { format!(" in dbfile {dbfile}") };
+    for DatabaseEffect {
+        database,
+        pages,
+        bytes,
+    } in &dry_run.databases
+    {
+        let SqlDatabase {
+            dbfile,
+            user,
+            dbname,
+        } = database.clone().unwrap_or_default();
+        let dbfile = if dbfile == 0 {
+            String::new()
+        } else {
+            format!(" in dbfile {dbfile}")
+        };
         let named = format!("{}/{dbname}{dbfile}", cell(&user));
         let changes = format!("{}, {}", counted(*pages, "page"), counted(*bytes, "byte"));
         table.add_row(["change database".to_owned(), named, changes, String::new()]);
     }
     let name = |id: &TimerId| format!("{}/{}", cell(&id.user), cell(&id.name));
-    for Timer { id, procedure, key, at_ms, .. } in &dry_run.timers {
+    for Timer {
+        id,
+        procedure,
+        key,
+        at_ms,
+        ..
+    } in &dry_run.timers
+    {
         table.add_row(match id.as_ref().filter(|id| id.receiver.is_empty()) {
-            Some(id) => {
-                ["set timer".to_owned(), name(id), format!("{procedure} at {}", output::time(*at_ms)), String::new()]
-            }
-            None => ["send message".to_owned(), cell(key), procedure.clone(), String::new()],
+            Some(id) => [
+                "set timer".to_owned(),
+                name(id),
+                format!("{procedure} at {}", output::time(*at_ms)),
+                String::new(),
+            ],
+            None => [
+                "send message".to_owned(),
+                cell(key),
+                procedure.clone(),
+                String::new(),
+            ],
         });
     }
     for id in &dry_run.cancelled_timers {
-        table.add_row(["cancel timer".to_owned(), name(id), String::new(), String::new()]);
+        table.add_row([
+            "cancel timer".to_owned(),
+            name(id),
+            String::new(),
+            String::new(),
+        ]);
     }
     table
 }
@@ -170,7 +256,10 @@ fn effects(dry_run: &DryRun) -> Table {
 /// Returns the library version that ran, the CPU time and memory that the call used, and the call's steps if they were requested.
 fn details(answer: &CallResponse, with_steps: bool) -> Map<String, Value> {
     let mut object = Map::new();
-    object.insert("library_version".to_owned(), Value::from(answer.library_version));
+    object.insert(
+        "library_version".to_owned(),
+        Value::from(answer.library_version),
+    );
     object.insert("cpu_us".to_owned(), Value::from(answer.cpu_us));
     object.insert("memory_bytes".to_owned(), Value::from(answer.memory_bytes));
     if with_steps {
@@ -203,28 +292,47 @@ fn object(answer: &CallResponse, with_steps: bool) -> Value {
             insert_bytes(&mut object, "key", &effect.key);
             object.insert("deleted".to_owned(), Value::from(effect.deleted));
             insert_bytes(&mut object, "value", &effect.value);
-            object.insert("expires_at_ms".to_owned(), Value::from(effect.expires_at_ms));
+            object.insert(
+                "expires_at_ms".to_owned(),
+                Value::from(effect.expires_at_ms),
+            );
             Value::from(object)
         });
         object.insert("effects".to_owned(), effects.collect());
-        let databases = dry_run.databases.iter().map(|DatabaseEffect { database, pages, bytes }| {
-            let SqlDatabase { dbfile, user, dbname } = database.clone().unwrap_or_default();
-            let mut object = Map::new();
-            object.insert("dbfile".to_owned(), Value::from(dbfile));
-            insert_bytes(&mut object, "user", &user);
-            object.insert("dbname".to_owned(), Value::from(dbname));
-            object.insert("pages".to_owned(), Value::from(*pages));
-            object.insert("bytes".to_owned(), Value::from(*bytes));
-            Value::from(object)
-        });
+        let databases = dry_run.databases.iter().map(
+            |DatabaseEffect {
+                 database,
+                 pages,
+                 bytes,
+             }| {
+                let SqlDatabase {
+                    dbfile,
+                    user,
+                    dbname,
+                } = database.clone().unwrap_or_default();
+                let mut object = Map::new();
+                object.insert("dbfile".to_owned(), Value::from(dbfile));
+                insert_bytes(&mut object, "user", &user);
+                object.insert("dbname".to_owned(), Value::from(dbname));
+                object.insert("pages".to_owned(), Value::from(*pages));
+                object.insert("bytes".to_owned(), Value::from(*bytes));
+                Value::from(object)
+            },
+        );
         object.insert("databases".to_owned(), databases.collect());
-        object.insert("timers".to_owned(), dry_run.timers.iter().map(super::timers::object).collect());
-        let cancelled = dry_run.cancelled_timers.iter().map(|TimerId { user, name, .. }| {
-            let mut object = Map::new();
-            insert_bytes(&mut object, "user", user);
-            insert_bytes(&mut object, "name", name);
-            Value::from(object)
-        });
+        object.insert(
+            "timers".to_owned(),
+            dry_run.timers.iter().map(super::timers::object).collect(),
+        );
+        let cancelled = dry_run
+            .cancelled_timers
+            .iter()
+            .map(|TimerId { user, name, .. }| {
+                let mut object = Map::new();
+                insert_bytes(&mut object, "user", user);
+                insert_bytes(&mut object, "name", name);
+                Value::from(object)
+            });
         object.insert("cancelled_timers".to_owned(), cancelled.collect());
         if let Some(failure) = &dry_run.failure {
             object.insert("error".to_owned(), failure_object(failure));

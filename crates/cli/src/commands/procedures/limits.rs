@@ -20,7 +20,12 @@ pub(super) async fn run(
 ) -> Outcome {
     let client = global.client().await?;
     let limits = if concurrency.is_none() && cpu_percent.is_none() {
-        client.admin().list_library_versions(&name).await?.limits.unwrap_or_default()
+        client
+            .admin()
+            .list_library_versions(&name)
+            .await?
+            .limits
+            .unwrap_or_default()
     } else {
         let request = SetLibraryLimitsRequest {
             name: name.clone(),
@@ -45,7 +50,10 @@ pub(super) fn sentence(limits: &LibraryLimits) -> String {
         (0, 0) => "no limits".to_owned(),
         (count, 0) => format!("{}, on each node", calls(count)),
         (0, percent) => format!("{percent} % of one core, on each node"),
-        (count, percent) => format!("{}, and {percent} % of one core, on each node", calls(count)),
+        (count, percent) => format!(
+            "{}, and {percent} % of one core, on each node",
+            calls(count)
+        ),
     }
 }
 
@@ -69,9 +77,17 @@ mod tests {
             (0, 0, "no limits"),
             (1, 0, "at most 1 call at once, on each node"),
             (0, 250, "250 % of one core, on each node"),
-            (2, 25, "at most 2 calls at once, and 25 % of one core, on each node"),
+            (
+                2,
+                25,
+                "at most 2 calls at once, and 25 % of one core, on each node",
+            ),
         ] {
-            let limits = LibraryLimits { concurrency, cpu_percent, ..Default::default() };
+            let limits = LibraryLimits {
+                concurrency,
+                cpu_percent,
+                ..Default::default()
+            };
             assert_eq!(sentence(&limits), expected);
         }
     }

@@ -19,8 +19,14 @@ pub(super) fn read(file: &Path) -> Result<(String, Vec<u8>), CommandError> {
     let name = file
         .file_stem()
         .and_then(|stem| stem.to_str())
-        .ok_or_else(|| CommandError::local(format!("{}: a library is named by its file", file.display())))?;
-    let source = std::fs::read(file).map_err(|error| CommandError::local(format!("{}: {error}", file.display())))?;
+        .ok_or_else(|| {
+            CommandError::local(format!(
+                "{}: a library is named by its file",
+                file.display()
+            ))
+        })?;
+    let source = std::fs::read(file)
+        .map_err(|error| CommandError::local(format!("{}: {error}", file.display())))?;
     Ok((name.to_owned(), source))
 }
 
@@ -41,7 +47,13 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
     match format {
         Format::Table => {
             for (file, warnings) in &linted {
-                for Warning { line, column, code, message } in warnings {
+                for Warning {
+                    line,
+                    column,
+                    code,
+                    message,
+                } in warnings
+                {
                     let location = location(file, *line, column.unwrap_or(0));
                     output::line(format!("{location}: {code}: {message}"))?;
                 }
@@ -51,7 +63,14 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
             let files = linted.iter().map(|(file, warnings)| {
                 let warnings = warnings.iter();
                 let warnings = warnings
-                    .map(|found| object(found.line, found.column.unwrap_or(0), found.code, &found.message))
+                    .map(|found| {
+                        object(
+                            found.line,
+                            found.column.unwrap_or(0),
+                            found.code,
+                            &found.message,
+                        )
+                    })
                     .collect::<Vec<_>>();
                 json!({ "file": file, "warnings": warnings })
             });
@@ -59,7 +78,11 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
         }
     }
     let clean = linted.iter().all(|(_, warnings)| warnings.is_empty());
-    Ok(if clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if clean {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Lints a source, and returns the warnings. If the syntax is valid but an upload would refuse the source, adds a warning that gives the
@@ -69,23 +92,45 @@ fn warnings(name: &str, source: &[u8]) -> Vec<Warning> {
         return cirrus_lua_tools::lint_test(source);
     }
     let mut warnings = cirrus_lua_tools::lint(source);
-    if warnings.iter().any(|warning| warning.code == "syntax-error") {
+    if warnings
+        .iter()
+        .any(|warning| warning.code == "syntax-error")
+    {
         return warnings;
     }
     // An upload also needs the sources of required libraries, which only a server has. Ignore failures that occur because these are
     // missing.
     let resolve = |name: &str, _: Option<u64>| -> Result<Vec<LibrarySource>, Failure> {
-        Err(Failure::new(Reason::LibraryNotFound, format!("{name} is looked for at the upload")))
+        Err(Failure::new(
+            Reason::LibraryNotFound,
+            format!("{name} is looked for at the upload"),
+        ))
     };
-    if let Err(failure) = inspect(name, source, &Limits::DEFAULT, &cirrus_lua_tyrant::EXTENSION, &resolve)
-        && !failure.metadata.contains_key("required")
+    if let Err(failure) = inspect(
+        name,
+        source,
+        &Limits::DEFAULT,
+        &cirrus_lua_tyrant::EXTENSION,
+        &resolve,
+    ) && !failure.metadata.contains_key("required")
     {
-        let line = failure.metadata.get("line").and_then(|line| line.parse().ok());
+        let line = failure
+            .metadata
+            .get("line")
+            .and_then(|line| line.parse().ok());
         let message = match line {
-            Some(line) => failure.message.trim_start_matches(&format!("{name}:{line}: ")).to_owned(),
+            Some(line) => failure
+                .message
+                .trim_start_matches(&format!("{name}:{line}: "))
+                .to_owned(),
             None => failure.message,
         };
-        let refused = Warning { line: line.unwrap_or(1), column: None, code: "refused", message };
+        let refused = Warning {
+            line: line.unwrap_or(1),
+            column: None,
+            code: "refused",
+            message,
+        };
         warnings.insert(0, refused);
     }
     warnings
@@ -100,6 +145,10 @@ pub(super) fn location(name: &str, line: u32, column: u32) -> String {
 }
 
 pub(super) fn object(line: u32, column: u32, code: &str, message: &str) -> Value {
-    let column = if column == 0 { Value::Null } else { Value::from(column) };
+    let column = if column == 0 {
+        Value::Null
+    } else {
+        Value::from(column)
+    };
     json!({ "line": line, "column": column, "code": code, "message": message })
 }

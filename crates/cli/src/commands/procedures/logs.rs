@@ -16,7 +16,10 @@ use crate::output;
 pub(super) async fn run(global: &Global, args: LogsArgs) -> Outcome {
     let request = FollowLogsRequest {
         library: args.library.unwrap_or_default(),
-        level: args.level.map_or(LogLevel::Unspecified, LogLevel::from).into(),
+        level: args
+            .level
+            .map_or(LogLevel::Unspecified, LogLevel::from)
+            .into(),
         follow: args.follow,
         last: args.last,
     };
@@ -37,24 +40,48 @@ fn print(event: LogEvent, lost: &mut BTreeSet<u64>) -> std::io::Result<()> {
     match event {
         LogEvent::Line(line) => output::line(text(&line))?,
         LogEvent::Dropped(dropped) => {
-            output::line(format!("... {} of node {} dropped", counted(dropped.lines, "line"), dropped.node_id))?;
+            output::line(format!(
+                "... {} of node {} dropped",
+                counted(dropped.lines, "line"),
+                dropped.node_id
+            ))?;
         }
-        LogEvent::Node(FollowedNode { node_id, followed: true, .. }) if lost.remove(&node_id) => {
+        LogEvent::Node(FollowedNode {
+            node_id,
+            followed: true,
+            ..
+        }) if lost.remove(&node_id) => {
             output::explain(format!("node {node_id} answers again"));
         }
         LogEvent::Node(FollowedNode { followed: true, .. }) => {}
-        LogEvent::Node(FollowedNode { node_id, problem, .. }) => {
+        LogEvent::Node(FollowedNode {
+            node_id, problem, ..
+        }) => {
             lost.insert(node_id);
-            output::explain(format!("node {node_id} does not answer, and its lines are missing: {problem}"));
+            output::explain(format!(
+                "node {node_id} does not answer, and its lines are missing: {problem}"
+            ));
         }
-        LogEvent::Interrupted(problem) => output::explain(format!("interrupted, lines are missing: {problem}")),
+        LogEvent::Interrupted(problem) => {
+            output::explain(format!("interrupted, lines are missing: {problem}"))
+        }
     }
     Ok(())
 }
 
 fn text(line: &LogLine) -> String {
-    let LogLine { node_id, shard_id, library, library_version, function, .. } = line;
-    let (time, level) = (output::time_with_ms(line.time_ms), level_name(line).to_uppercase());
+    let LogLine {
+        node_id,
+        shard_id,
+        library,
+        library_version,
+        function,
+        ..
+    } = line;
+    let (time, level) = (
+        output::time_with_ms(line.time_ms),
+        level_name(line).to_uppercase(),
+    );
     let text = output::on_one_line(&line.text);
     format!("{time} {level:5} {node_id}/{shard_id} {library}@{library_version}.{function}: {text}")
 }
@@ -80,9 +107,17 @@ fn object(event: &LogEvent) -> Value {
             "function": line.function,
             "text": line.text,
         }),
-        LogEvent::Dropped(dropped) => json!({ "node_id": dropped.node_id, "dropped": dropped.lines }),
-        LogEvent::Node(FollowedNode { node_id, followed: true, .. }) => json!({ "node_id": node_id, "followed": true }),
-        LogEvent::Node(FollowedNode { node_id, problem, .. }) => {
+        LogEvent::Dropped(dropped) => {
+            json!({ "node_id": dropped.node_id, "dropped": dropped.lines })
+        }
+        LogEvent::Node(FollowedNode {
+            node_id,
+            followed: true,
+            ..
+        }) => json!({ "node_id": node_id, "followed": true }),
+        LogEvent::Node(FollowedNode {
+            node_id, problem, ..
+        }) => {
             json!({ "node_id": node_id, "followed": false, "problem": problem })
         }
         LogEvent::Interrupted(problem) => json!({ "interrupted": problem }),
@@ -105,7 +140,8 @@ mod tests {
             time_ms: 1_700_000_000_123,
             text: "two\nlines and \u{1b}[2J".to_owned(),
         };
-        let expected = "2023-11-14T22:13:20.123Z WARN  2/5 stock@3.reserve: two\\nlines and \\x1b[2J";
+        let expected =
+            "2023-11-14T22:13:20.123Z WARN  2/5 stock@3.reserve: two\\nlines and \\x1b[2J";
         assert_eq!(text(&line), expected);
     }
 }

@@ -26,7 +26,12 @@ use crate::output::{self, insert_bytes};
 
 pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
     match command {
-        ProcedureCommand::Upload { file, shipped, stage, author } => {
+        ProcedureCommand::Upload {
+            file,
+            shipped,
+            stage,
+            author,
+        } => {
             let (name, source) = match (file, shipped) {
                 (Some(file), _) => lint::read(&file)?,
                 (None, shipped) => shipped_library(shipped.unwrap_or_default())?,
@@ -41,15 +46,31 @@ pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
         ProcedureCommand::Deploy(arguments) => deploy::run(global, arguments).await,
         ProcedureCommand::List => list(global).await,
         ProcedureCommand::Versions { library } => versions::list(global, library).await,
-        ProcedureCommand::Activate { library, canary, author } => {
-            versions::activate(global, library.0, canary, author).await
+        ProcedureCommand::Activate {
+            library,
+            canary,
+            author,
+        } => versions::activate(global, library.0, canary, author).await,
+        ProcedureCommand::Rollback { library, author } => {
+            versions::rollback(global, library, author).await
         }
-        ProcedureCommand::Rollback { library, author } => versions::rollback(global, library, author).await,
-        ProcedureCommand::Limit { library, concurrency, cpu_percent, none, author } => {
-            let (concurrency, cpu_percent) = if none { (Some(0), Some(0)) } else { (concurrency, cpu_percent) };
+        ProcedureCommand::Limit {
+            library,
+            concurrency,
+            cpu_percent,
+            none,
+            author,
+        } => {
+            let (concurrency, cpu_percent) = if none {
+                (Some(0), Some(0))
+            } else {
+                (concurrency, cpu_percent)
+            };
             limits::run(global, library, concurrency, cpu_percent, author).await
         }
-        ProcedureCommand::Diff { library, from, to } => versions::diff(global, library, from, to).await,
+        ProcedureCommand::Diff { library, from, to } => {
+            versions::diff(global, library, from, to).await
+        }
         ProcedureCommand::Show { library } => show(global, library).await,
         ProcedureCommand::Delete { library } => delete(global, library).await,
         ProcedureCommand::Logs(args) => logs::run(global, args).await,
@@ -67,11 +88,19 @@ pub(crate) async fn run(global: &Global, command: ProcedureCommand) -> Outcome {
 fn shipped_library(name: String) -> Result<(String, Vec<u8>), CommandError> {
     match shipped::source(&name) {
         Some(source) => Ok((name, source.into())),
-        None => Err(CommandError::local(format!("no library {name:?} comes with Cirrus"))),
+        None => Err(CommandError::local(format!(
+            "no library {name:?} comes with Cirrus"
+        ))),
     }
 }
 
-async fn upload(global: &Global, name: String, source: Vec<u8>, stage: bool, author: Author) -> Outcome {
+async fn upload(
+    global: &Global,
+    name: String,
+    source: Vec<u8>,
+    stage: bool,
+    author: Author,
+) -> Outcome {
     let request = UploadLibraryRequest {
         name,
         source: source.into(),
@@ -79,29 +108,47 @@ async fn upload(global: &Global, name: String, source: Vec<u8>, stage: bool, aut
         uploaded_by: author.name(),
         ..Default::default()
     };
-    let answer = global.client().await?.admin().upload_library_with(request).await?;
+    let answer = global
+        .client()
+        .await?
+        .admin()
+        .upload_library_with(request)
+        .await?;
     let library = answer.library.unwrap_or_default();
     let activation = answer.activation.unwrap_or_default();
     match global.output {
         Format::Table => {
             for warning in &answer.warnings {
                 let location = lint::location(&library.name, warning.line, warning.column);
-                output::explain(format!("warning: {location}: {}: {}", warning.code, warning.message));
+                output::explain(format!(
+                    "warning: {location}: {}: {}",
+                    warning.code, warning.message
+                ));
             }
             let functions = library.functions.join(", ");
-            output::line(format!("{} version {}: {functions}", library.name, library.version))?;
+            output::line(format!(
+                "{} version {}: {functions}",
+                library.name, library.version
+            ))?;
             if activation.active_version != library.version {
                 let (name, version) = (&library.name, library.version);
-                output::line(format!("staged; calls run version {}", activation.active_version))?;
+                output::line(format!(
+                    "staged; calls run version {}",
+                    activation.active_version
+                ))?;
                 output::line(format!("to switch: cirrus proc activate {name}@{version}"))?;
             }
         }
         Format::Json => {
             let mut object = object(&library);
-            object.insert("active_version".to_owned(), Value::from(activation.active_version));
+            object.insert(
+                "active_version".to_owned(),
+                Value::from(activation.active_version),
+            );
             let warnings = answer.warnings.iter();
-            let warnings =
-                warnings.map(|found| lint::object(found.line, found.column, &found.code, &found.message)).collect();
+            let warnings = warnings
+                .map(|found| lint::object(found.line, found.column, &found.code, &found.message))
+                .collect();
             object.insert("warnings".to_owned(), warnings);
             output::json(&Value::from(object))?;
         }
@@ -110,25 +157,52 @@ async fn upload(global: &Global, name: String, source: Vec<u8>, stage: bool, aut
 }
 
 async fn list(global: &Global) -> Outcome {
-    let ListLibrariesResponse { libraries, limits } =
-        global.client().await?.admin().list_libraries_with_limits().await?;
+    let ListLibrariesResponse { libraries, limits } = global
+        .client()
+        .await?
+        .admin()
+        .list_libraries_with_limits()
+        .await?;
     match global.output {
         Format::Json => {
             let objects = libraries.iter().map(|library| {
                 let mut object = object(library);
-                object.insert("limits".to_owned(), limits.get(&library.name).map(limits::object).into());
+                object.insert(
+                    "limits".to_owned(),
+                    limits.get(&library.name).map(limits::object).into(),
+                );
                 Value::from(object)
             });
             output::json(&json!({ "libraries": objects.collect::<Vec<_>>() }))?;
         }
         Format::Table => {
-            let mut table = output::table(["LIBRARY", "VERSION", "BYTES", "CALLS", "CPU %", "FUNCTIONS"]);
-            let number = |limit: u32| if limit == 0 { "-".to_owned() } else { limit.to_string() };
+            let mut table =
+                output::table(["LIBRARY", "VERSION", "BYTES", "CALLS", "CPU %", "FUNCTIONS"]);
+            let number = |limit: u32| {
+                if limit == 0 {
+                    "-".to_owned()
+                } else {
+                    limit.to_string()
+                }
+            };
             for library in libraries {
-                let Library { name, version, functions, source_bytes, .. } = library;
+                let Library {
+                    name,
+                    version,
+                    functions,
+                    source_bytes,
+                    ..
+                } = library;
                 let limits = limits.get(&name).cloned().unwrap_or_default();
                 let (calls, cpu) = (number(limits.concurrency), number(limits.cpu_percent));
-                table.add_row([name, version.to_string(), source_bytes.to_string(), calls, cpu, functions.join(" ")]);
+                table.add_row([
+                    name,
+                    version.to_string(),
+                    source_bytes.to_string(),
+                    calls,
+                    cpu,
+                    functions.join(" "),
+                ]);
             }
             output::print_table(&table)?;
         }
@@ -137,7 +211,12 @@ async fn list(global: &Global) -> Outcome {
 }
 
 async fn show(global: &Global, library: LibraryName) -> Outcome {
-    let answer = global.client().await?.admin().get_library(library.name, library.version).await?;
+    let answer = global
+        .client()
+        .await?
+        .admin()
+        .get_library(library.name, library.version)
+        .await?;
     match global.output {
         Format::Table => output::bytes(&answer.source, !answer.source.ends_with(b"\n"))?,
         Format::Json => {
@@ -151,17 +230,33 @@ async fn show(global: &Global, library: LibraryName) -> Outcome {
 
 async fn delete(global: &Global, library: LibraryName) -> Outcome {
     let LibraryName { name, version } = library;
-    let deleted = global.client().await?.admin().delete_library(&name, version).await?;
-    let what = if version == 0 { name } else { format!("{name} version {version}") };
+    let deleted = global
+        .client()
+        .await?
+        .admin()
+        .delete_library(&name, version)
+        .await?;
+    let what = if version == 0 {
+        name
+    } else {
+        format!("{name} version {version}")
+    };
     match global.output {
         Format::Json => output::json(&json!({ "deleted": deleted }))?,
         Format::Table if deleted => output::line(format!("deleted {what}"))?,
         Format::Table => {
-            let failure = Failure::new(Reason::LibraryNotFound, format!("there is no library {what}"));
+            let failure = Failure::new(
+                Reason::LibraryNotFound,
+                format!("there is no library {what}"),
+            );
             return Err(CommandError::from(ClientError::from(failure)).into_answer());
         }
     }
-    Ok(if deleted { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if deleted {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 pub(super) fn object(library: &Library) -> Map<String, Value> {
@@ -173,7 +268,17 @@ pub(super) fn object(library: &Library) -> Map<String, Value> {
         ("uploaded_at_ms", Value::from(library.uploaded_at_ms)),
         ("source_bytes", Value::from(library.source_bytes)),
         ("uploaded_by", Value::from(library.uploaded_by.as_str())),
-        ("requires", library.requires.iter().map(|pin| format!("{}@{}", pin.name, pin.version)).collect()),
+        (
+            "requires",
+            library
+                .requires
+                .iter()
+                .map(|pin| format!("{}@{}", pin.name, pin.version))
+                .collect(),
+        ),
     ];
-    fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+    fields
+        .into_iter()
+        .map(|(name, value)| (name.to_owned(), value))
+        .collect()
 }

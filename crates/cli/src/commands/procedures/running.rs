@@ -23,7 +23,8 @@ pub(super) async fn list(global: &Global) -> Outcome {
             }))?;
         }
         Format::Table => {
-            let mut table = output::table(["CALL", "NODE", "SHARD", "PROCEDURE", "VERSION", "MS", "KEY"]);
+            let mut table =
+                output::table(["CALL", "NODE", "SHARD", "PROCEDURE", "VERSION", "MS", "KEY"]);
             for call in answer.calls {
                 table.add_row([
                     call.call_id,
@@ -54,7 +55,10 @@ fn object(call: &RunningCall) -> Value {
     object.insert("node_id".to_owned(), Value::from(call.node_id));
     object.insert("shard_id".to_owned(), Value::from(call.shard_id));
     object.insert("procedure".to_owned(), Value::from(call.procedure.as_str()));
-    object.insert("library_version".to_owned(), Value::from(call.library_version));
+    object.insert(
+        "library_version".to_owned(),
+        Value::from(call.library_version),
+    );
     object.insert("running_us".to_owned(), Value::from(call.running_us));
     insert_bytes(&mut object, "key", &call.key);
     Value::from(object)
@@ -92,5 +96,9 @@ pub(super) async fn kill(global: &Global, call_id: String) -> Outcome {
         Format::Table if killed => output::line(format!("killed {call_id}"))?,
         Format::Table => output::line(format!("{call_id} had ended"))?,
     }
-    Ok(if killed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if killed {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use cirrus_client::json::to_json;
 use cirrus_client::v1::lua_value::Kind;
 use cirrus_client::v1::{
-    LuaValue, MissedTicks, Schedule, ScheduleProcedureRequest, ScheduleProgress, ScheduleRun, ScheduleStatus,
+    LuaValue, MissedTicks, Schedule, ScheduleProcedureRequest, ScheduleProgress, ScheduleRun,
+    ScheduleStatus,
 };
 use cirrus_proto::counted;
 use humantime::format_duration;
@@ -19,7 +20,16 @@ use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, cell, insert_bytes};
 
 pub(super) async fn create(global: &Global, arguments: ScheduleArguments) -> Outcome {
-    let ScheduleArguments { procedure, every, keys, json, name, missed, author, args } = arguments;
+    let ScheduleArguments {
+        procedure,
+        every,
+        keys,
+        json,
+        name,
+        missed,
+        author,
+        args,
+    } = arguments;
     let mut keys = keys.into_iter().map(argument_bytes);
     let mut request = ScheduleProcedureRequest {
         name: name.unwrap_or_default(),
@@ -36,7 +46,12 @@ pub(super) async fn create(global: &Global, arguments: ScheduleArguments) -> Out
         true => request.values = typed(args)?,
         false => request.args = args.collect(),
     }
-    let answer = global.client().await?.admin().schedule_procedure(request).await?;
+    let answer = global
+        .client()
+        .await?
+        .admin()
+        .schedule_procedure(request)
+        .await?;
     let schedule = answer.schedule.unwrap_or_default();
     match global.output {
         Format::Json => {
@@ -45,8 +60,14 @@ pub(super) async fn create(global: &Global, arguments: ScheduleArguments) -> Out
             output::json(&Value::from(object))?;
         }
         Format::Table => {
-            let Schedule { name, procedure, .. } = &schedule;
-            let what = format!("{name} runs {procedure} on {} every {}", cell(&schedule.key), interval(&schedule));
+            let Schedule {
+                name, procedure, ..
+            } = &schedule;
+            let what = format!(
+                "{name} runs {procedure} on {} every {}",
+                cell(&schedule.key),
+                interval(&schedule)
+            );
             let first = output::time(schedule.created_at_ms.saturating_add(schedule.every_ms));
             output::line(match answer.created {
                 true => format!("{what}, first at {first}"),
@@ -69,7 +90,18 @@ pub(super) async fn list(global: &Global) -> Outcome {
             }))?;
         }
         Format::Table => {
-            let header = ["NAME", "PROCEDURE", "KEY", "EVERY", "MISSED", "NEXT", "RUNS", "FAILED", "SKIPPED", "LAST"];
+            let header = [
+                "NAME",
+                "PROCEDURE",
+                "KEY",
+                "EVERY",
+                "MISSED",
+                "NEXT",
+                "RUNS",
+                "FAILED",
+                "SKIPPED",
+                "LAST",
+            ];
             let mut table = output::table(header);
             for status in answer.schedules {
                 table.add_row(row(&status));
@@ -85,7 +117,12 @@ pub(super) async fn list(global: &Global) -> Outcome {
 
 /// Deletes a schedule. The exit status is 1 if it did not exist.
 pub(super) async fn delete(global: &Global, name: String) -> Outcome {
-    let answer = global.client().await?.admin().delete_schedule(&name).await?;
+    let answer = global
+        .client()
+        .await?
+        .admin()
+        .delete_schedule(&name)
+        .await?;
     match global.output {
         Format::Json => {
             let progress = answer.progress.as_ref().map(progress_object);
@@ -95,14 +132,23 @@ pub(super) async fn delete(global: &Global, name: String) -> Outcome {
             return Err(CommandError::local(format!("there is no schedule {name}")).into_answer());
         }
         Format::Table => output::line(match answer.progress {
-            Some(ScheduleProgress { runs, failures, skipped, .. }) => {
+            Some(ScheduleProgress {
+                runs,
+                failures,
+                skipped,
+                ..
+            }) => {
                 let (runs, skipped) = (counted(runs, "run"), counted(skipped, "tick"));
                 format!("{name} ended after {runs}, {failures} of them failed, {skipped} skipped")
             }
             None => format!("{name} ended"),
         })?,
     }
-    Ok(if answer.deleted { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if answer.deleted {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn row(status: &ScheduleStatus) -> [String; 10] {
@@ -113,20 +159,47 @@ fn row(status: &ScheduleStatus) -> [String; 10] {
     let Some(progress) = &status.progress else {
         let unknown = || "?".to_owned();
         let (name, procedure) = (schedule.name, schedule.procedure);
-        return [name, procedure, key, every, missed, unknown(), unknown(), unknown(), unknown(), unknown()];
+        return [
+            name,
+            procedure,
+            key,
+            every,
+            missed,
+            unknown(),
+            unknown(),
+            unknown(),
+            unknown(),
+            unknown(),
+        ];
     };
     let last = match &progress.last_run {
         None => String::new(),
-        Some(ScheduleRun { failure: None, result, .. }) => {
-            match result.as_ref().and_then(|result| result.kind.as_ref()) {
-                None | Some(Kind::Nil(_)) => "ok".to_owned(),
-                Some(Kind::Bytes(text)) => format!("ok: {}", cell(text)),
-                Some(kind) => format!("ok: {}", cell(to_json(&kind.clone().into()).to_string().as_bytes())),
-            }
-        }
-        Some(ScheduleRun { failure: Some(failure), .. }) => {
-            let own = failure.metadata.get("procedure_reason").map(|reason| format!("{reason}: ")).unwrap_or_default();
-            format!("{}: {own}{}", failure.reason, cell(failure.message.as_bytes()))
+        Some(ScheduleRun {
+            failure: None,
+            result,
+            ..
+        }) => match result.as_ref().and_then(|result| result.kind.as_ref()) {
+            None | Some(Kind::Nil(_)) => "ok".to_owned(),
+            Some(Kind::Bytes(text)) => format!("ok: {}", cell(text)),
+            Some(kind) => format!(
+                "ok: {}",
+                cell(to_json(&kind.clone().into()).to_string().as_bytes())
+            ),
+        },
+        Some(ScheduleRun {
+            failure: Some(failure),
+            ..
+        }) => {
+            let own = failure
+                .metadata
+                .get("procedure_reason")
+                .map(|reason| format!("{reason}: "))
+                .unwrap_or_default();
+            format!(
+                "{}: {own}{}",
+                failure.reason,
+                cell(failure.message.as_bytes())
+            )
         }
     };
     [
@@ -158,26 +231,51 @@ fn schedule_object(schedule: &Schedule) -> Map<String, Value> {
     let mut object = Map::new();
     object.insert("name".to_owned(), Value::from(schedule.name.as_str()));
     object.insert("id".to_owned(), Value::from(schedule.id));
-    object.insert("procedure".to_owned(), Value::from(schedule.procedure.as_str()));
+    object.insert(
+        "procedure".to_owned(),
+        Value::from(schedule.procedure.as_str()),
+    );
     insert_bytes(&mut object, "key", &schedule.key);
     let bytes = |bytes: &Bytes| to_json(&LuaValue::from(bytes.clone()));
-    object.insert("more_keys".to_owned(), schedule.more_keys.iter().map(bytes).collect());
-    let args = schedule.args.iter().map(bytes).chain(schedule.values.iter().map(to_json));
+    object.insert(
+        "more_keys".to_owned(),
+        schedule.more_keys.iter().map(bytes).collect(),
+    );
+    let args = schedule
+        .args
+        .iter()
+        .map(bytes)
+        .chain(schedule.values.iter().map(to_json));
     object.insert("args".to_owned(), args.collect());
     object.insert("every_ms".to_owned(), Value::from(schedule.every_ms));
     object.insert("missed".to_owned(), Value::from(missed(schedule)));
-    object.insert("created_at_ms".to_owned(), Value::from(schedule.created_at_ms));
-    object.insert("created_by".to_owned(), Value::from(schedule.created_by.as_str()));
+    object.insert(
+        "created_at_ms".to_owned(),
+        Value::from(schedule.created_at_ms),
+    );
+    object.insert(
+        "created_by".to_owned(),
+        Value::from(schedule.created_by.as_str()),
+    );
     object
 }
 
 fn status_object(status: &ScheduleStatus) -> Value {
     let mut object = schedule_object(&status.schedule.clone().unwrap_or_default());
     object.insert("shard_id".to_owned(), Value::from(status.shard_id));
-    object.insert("progress".to_owned(), status.progress.as_ref().map(progress_object).into());
+    object.insert(
+        "progress".to_owned(),
+        status.progress.as_ref().map(progress_object).into(),
+    );
     let known = status.progress.is_some();
-    object.insert("next_tick".to_owned(), known.then_some(status.next_tick).into());
-    object.insert("next_due_at_ms".to_owned(), known.then_some(status.next_due_at_ms).into());
+    object.insert(
+        "next_tick".to_owned(),
+        known.then_some(status.next_tick).into(),
+    );
+    object.insert(
+        "next_due_at_ms".to_owned(),
+        known.then_some(status.next_due_at_ms).into(),
+    );
     Value::from(object)
 }
 
@@ -195,7 +293,10 @@ fn run_object(run: &ScheduleRun) -> Value {
     object.insert("tick".to_owned(), Value::from(run.tick));
     object.insert("due_at_ms".to_owned(), Value::from(run.due_at_ms));
     object.insert("ran_at_ms".to_owned(), Value::from(run.ran_at_ms));
-    object.insert("library_version".to_owned(), Value::from(run.library_version));
+    object.insert(
+        "library_version".to_owned(),
+        Value::from(run.library_version),
+    );
     match &run.failure {
         None => {
             object.insert("result".to_owned(), run.result.as_ref().map(to_json).into());
@@ -222,21 +323,50 @@ mod tests {
             missed_ticks: MissedTicks::CatchUp.into(),
             ..Default::default()
         };
-        ScheduleStatus { schedule: Some(schedule), shard_id: 3, progress, next_tick: 8, next_due_at_ms: 1_000 }
+        ScheduleStatus {
+            schedule: Some(schedule),
+            shard_id: 3,
+            progress,
+            next_tick: 8,
+            next_due_at_ms: 1_000,
+        }
     }
 
     #[test]
     fn a_row_says_how_it_went() {
-        let run = |failure| Some(ScheduleRun { tick: 7, failure, ..Default::default() });
-        let progress = |last_run| Some(ScheduleProgress { runs: 7, failures: 1, skipped: 2, last_run });
+        let run = |failure| {
+            Some(ScheduleRun {
+                tick: 7,
+                failure,
+                ..Default::default()
+            })
+        };
+        let progress = |last_run| {
+            Some(ScheduleProgress {
+                runs: 7,
+                failures: 1,
+                skipped: 2,
+                last_run,
+            })
+        };
         let row_of = |progress| row(&status(progress)).join("|");
         let beginning = "flush|counters.flush|hits|1h 30m|catch-up|";
-        assert_eq!(row_of(progress(run(None))), format!("{beginning}1970-01-01T00:00:01Z|7|1|2|ok"));
-        let failure =
-            Failure { reason: "CALL_TIMEOUT".to_owned(), message: "too\nlong".to_owned(), ..Default::default() };
+        assert_eq!(
+            row_of(progress(run(None))),
+            format!("{beginning}1970-01-01T00:00:01Z|7|1|2|ok")
+        );
+        let failure = Failure {
+            reason: "CALL_TIMEOUT".to_owned(),
+            message: "too\nlong".to_owned(),
+            ..Default::default()
+        };
         assert!(row_of(progress(run(Some(failure)))).ends_with(r"|7|1|2|CALL_TIMEOUT: too\nlong"));
         let own = [("procedure_reason".to_owned(), "SOLD_OUT".to_owned())].into();
-        let failure = Failure { reason: "PROCEDURE_FAILED".to_owned(), metadata: own, ..Default::default() };
+        let failure = Failure {
+            reason: "PROCEDURE_FAILED".to_owned(),
+            metadata: own,
+            ..Default::default()
+        };
         assert_eq!(failure_object(&failure)["procedure_reason"], "SOLD_OUT");
         assert!(row_of(progress(run(Some(failure)))).ends_with("|PROCEDURE_FAILED: SOLD_OUT: "));
         assert!(row_of(Some(ScheduleProgress::default())).ends_with("|0|0|0|"));
@@ -247,18 +377,31 @@ mod tests {
             (LuaValue::from(false), "ok: false"),
             ([LuaValue::from("a")].into_iter().collect(), "ok: [\"a\"]"),
         ] {
-            let run = Some(ScheduleRun { result: Some(result), ..Default::default() });
+            let run = Some(ScheduleRun {
+                result: Some(result),
+                ..Default::default()
+            });
             assert!(row_of(progress(run)).ends_with(&format!("|{expected}")));
         }
-        assert_eq!(row_of(None), format!("{beginning}?|?|?|?|?"), "its shard does not answer");
+        assert_eq!(
+            row_of(None),
+            format!("{beginning}?|?|?|?|?"),
+            "its shard does not answer"
+        );
     }
 
     #[test]
     fn what_is_not_known_is_null_for_programs() {
         let object = status_object(&status(None));
-        assert_eq!((&object["progress"], &object["next_tick"]), (&Value::Null, &Value::Null));
+        assert_eq!(
+            (&object["progress"], &object["next_tick"]),
+            (&Value::Null, &Value::Null)
+        );
         assert_eq!(object["args"], json!(["x"]));
         let object = status_object(&status(Some(ScheduleProgress::default())));
-        assert_eq!((&object["progress"]["runs"], &object["next_tick"]), (&json!(0), &json!(8)));
+        assert_eq!(
+            (&object["progress"]["runs"], &object["next_tick"]),
+            (&json!(0), &json!(8))
+        );
     }
 }

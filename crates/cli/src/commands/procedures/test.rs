@@ -16,14 +16,20 @@ use crate::output::{self, at};
 /// Runs tests. The exit status is 1 if one fails.
 pub(super) fn run(global: &Global, arguments: &TestArguments) -> Outcome {
     let files = files(&arguments.paths)?;
-    let directories: BTreeMap<&Path, LibraryDirectory> =
-        files.iter().map(|file| (file.as_path(), LibraryDirectory::of_file(file))).collect();
+    let directories: BTreeMap<&Path, LibraryDirectory> = files
+        .iter()
+        .map(|file| (file.as_path(), LibraryDirectory::of_file(file)))
+        .collect();
     let sources = |file: &Path| -> &dyn LibrarySources { &directories[file] };
     let for_people = global.output == Format::Table;
     let options = TestOptions {
         filter: arguments.filter.as_deref().unwrap_or(""),
         seed: arguments.seed,
-        progress: if for_people { Progress::Every } else { Progress::None },
+        progress: if for_people {
+            Progress::Every
+        } else {
+            Progress::None
+        },
         show_output: arguments.show_output,
         coloured: output::is_coloured(&io::stdout()),
     };
@@ -38,7 +44,11 @@ pub(super) fn run(global: &Global, arguments: &TestArguments) -> Outcome {
         Format::Table => output::line(run.summary(options.coloured))?,
         Format::Json => output::json(&run.object())?,
     }
-    Ok(if run.failed() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if run.failed() == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Returns the test files that the paths name, without duplicates.
@@ -48,7 +58,8 @@ fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
         let found = if path.is_dir() {
             let found = LibraryDirectory::new(path).test_files()?;
             if found.is_empty() {
-                let problem = "no test files, which are named *_test.lua, *_tests.lua, test.lua or tests.lua, or .luau";
+                let problem = "no test files, which are named *_test.lua, *_tests.lua, test.lua \
+                               or tests.lua, or .luau";
                 return Err(CommandError::local(at(path, problem)));
             }
             found

@@ -13,18 +13,30 @@ use crate::output::{self, argument_bytes, cell, insert_bytes};
 const PAGE_SIZE: usize = 1000;
 
 pub(super) async fn run(global: &Global, arguments: TimerArguments) -> Outcome {
-    let TimerArguments { verb, user, name, procedure, state, all, limit } = arguments;
+    let TimerArguments {
+        verb,
+        user,
+        name,
+        procedure,
+        state,
+        all,
+        limit,
+    } = arguments;
     let request = ListTimersRequest {
         user: user.map(argument_bytes).unwrap_or_default(),
         name: name.map(argument_bytes).unwrap_or_default(),
         procedure: procedure.unwrap_or_default(),
-        state: state.map_or(TimerState::Unspecified, TimerState::from).into(),
+        state: state
+            .map_or(TimerState::Unspecified, TimerState::from)
+            .into(),
         ..ListTimersRequest::default()
     };
     match verb {
         TimerVerb::List => list(global, request, limit.unwrap_or(100)).await,
         TimerVerb::Drop if !all && request == ListTimersRequest::default() => {
-            Err(CommandError::local("say what to drop with --user, --name, --procedure or --state, or give --all"))
+            Err(CommandError::local(
+                "say what to drop with --user, --name, --procedure or --state, or give --all",
+            ))
         }
         TimerVerb::Drop => change(global, request, limit, (TimerAction::Drop, "dropped")).await,
         TimerVerb::Retry => change(global, request, limit, (TimerAction::Retry, "retried")).await,
@@ -46,16 +58,26 @@ async fn list(global: &Global, mut request: ListTimersRequest, limit: usize) -> 
     let has_more = timers.len() > limit;
     timers.truncate(limit);
     match global.output {
-        Format::Json => {
-            output::json(&json!({ "timers": timers.iter().map(object).collect::<Vec<_>>(), "more": has_more }))?
-        }
+        Format::Json => output::json(
+            &json!({ "timers": timers.iter().map(object).collect::<Vec<_>>(), "more": has_more }),
+        )?,
         Format::Table => {
-            let mut table =
-                output::table(["USER", "TIMER", "MESSAGE TO", "PROCEDURE", "STATE", "DUE", "ATTEMPTS", "ERROR"]);
+            let mut table = output::table([
+                "USER",
+                "TIMER",
+                "MESSAGE TO",
+                "PROCEDURE",
+                "STATE",
+                "DUE",
+                "ATTEMPTS",
+                "ERROR",
+            ]);
             table.add_rows(timers.iter().map(row));
             output::print_table(&table)?;
             if has_more {
-                output::explain(format!("there are more than these {limit}: raise --limit, or choose a --user"));
+                output::explain(format!(
+                    "there are more than these {limit}: raise --limit, or choose a --user"
+                ));
             }
         }
     }
@@ -68,17 +90,25 @@ async fn change(
     limit: Option<usize>,
     (action, done): (TimerAction, &str),
 ) -> Outcome {
-    let (client, mut left, mut changed) = (global.client().await?, limit.unwrap_or(usize::MAX), 0u64);
+    let (client, mut left, mut changed) =
+        (global.client().await?, limit.unwrap_or(usize::MAX), 0u64);
     while left > 0 {
         request.page_size = left.min(PAGE_SIZE) as u32;
         let mut page = client.admin().list_timers(request.clone()).await?;
         // A timer that keeps setting itself is a new one by the time of the change. It is still meant, unless its state was.
         if action == TimerAction::Drop && request.state() == TimerState::Unspecified {
-            let is_timer = |timer: &&mut Timer| timer.id.as_ref().is_some_and(|id| id.receiver.is_empty());
-            page.timers.iter_mut().filter(is_timer).for_each(|timer| timer.created_at_ms = 0);
+            let is_timer =
+                |timer: &&mut Timer| timer.id.as_ref().is_some_and(|id| id.receiver.is_empty());
+            page.timers
+                .iter_mut()
+                .filter(is_timer)
+                .for_each(|timer| timer.created_at_ms = 0);
         }
         left = left.saturating_sub(page.timers.len());
-        let change = ChangeTimersRequest { timers: page.timers, action: action.into() };
+        let change = ChangeTimersRequest {
+            timers: page.timers,
+            action: action.into(),
+        };
         changed += u64::from(client.admin().change_timers(change).await?);
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
@@ -104,12 +134,35 @@ fn state(timer: &Timer) -> &'static str {
 
 fn row(timer: &Timer) -> [String; 8] {
     let (id, none) = (timer.id.clone().unwrap_or_default(), || "-".to_owned());
-    let (name, receiver) = if id.receiver.is_empty() { (cell(&id.name), none()) } else { (none(), cell(&timer.key)) };
-    let due = if timer.due_at_ms == 0 { none() } else { output::time(timer.due_at_ms) };
-    let error =
-        timer.failure.as_ref().map(|failure| format!("{}: {}", failure.reason, cell(failure.message.as_bytes())));
-    let (procedure, state, attempts) = (timer.procedure.clone(), state(timer).to_owned(), timer.attempts.to_string());
-    [cell(&id.user), name, receiver, procedure, state, due, attempts, error.unwrap_or_default()]
+    let (name, receiver) = if id.receiver.is_empty() {
+        (cell(&id.name), none())
+    } else {
+        (none(), cell(&timer.key))
+    };
+    let due = if timer.due_at_ms == 0 {
+        none()
+    } else {
+        output::time(timer.due_at_ms)
+    };
+    let error = timer
+        .failure
+        .as_ref()
+        .map(|failure| format!("{}: {}", failure.reason, cell(failure.message.as_bytes())));
+    let (procedure, state, attempts) = (
+        timer.procedure.clone(),
+        state(timer).to_owned(),
+        timer.attempts.to_string(),
+    );
+    [
+        cell(&id.user),
+        name,
+        receiver,
+        procedure,
+        state,
+        due,
+        attempts,
+        error.unwrap_or_default(),
+    ]
 }
 
 pub(super) fn object(timer: &Timer) -> Value {
@@ -129,7 +182,12 @@ pub(super) fn object(timer: &Timer) -> Value {
         ("state", state(timer).into()),
         ("created_at_ms", timer.created_at_ms.into()),
         ("at_ms", timer.at_ms.into()),
-        ("due_at_ms", Some(timer.due_at_ms).filter(|due_at_ms| *due_at_ms != 0).into()),
+        (
+            "due_at_ms",
+            Some(timer.due_at_ms)
+                .filter(|due_at_ms| *due_at_ms != 0)
+                .into(),
+        ),
         ("attempts", timer.attempts.into()),
         ("error", timer.failure.as_ref().map(failure_object).into()),
     ];

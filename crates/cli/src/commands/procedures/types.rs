@@ -21,8 +21,16 @@ pub(super) fn luau() -> Outcome {
 pub(super) fn typescript(paths: &[PathBuf]) -> Outcome {
     let mut libraries = Vec::new();
     for path in paths {
-        let directory = if path.is_dir() { LibraryDirectory::new(path) } else { LibraryDirectory::of_file(path) };
-        let names = if path.is_dir() { directory.libraries()? } else { vec![lint::read(path)?.0] };
+        let directory = if path.is_dir() {
+            LibraryDirectory::new(path)
+        } else {
+            LibraryDirectory::of_file(path)
+        };
+        let names = if path.is_dir() {
+            directory.libraries()?
+        } else {
+            vec![lint::read(path)?.0]
+        };
         let linker = Linker::new(&directory, &Limits::DEFAULT);
         for name in names {
             let refused = |failure| CommandError::local(format!("{}: {failure}", path.display()));

@@ -12,11 +12,20 @@ use crate::failure::Outcome;
 use crate::output;
 
 pub(super) async fn list(global: &Global, name: String) -> Outcome {
-    let answer = global.client().await?.admin().list_library_versions(name).await?;
+    let answer = global
+        .client()
+        .await?
+        .admin()
+        .list_library_versions(name)
+        .await?;
     let activation = answer.activation.unwrap_or_default();
     match global.output {
         Format::Json => {
-            let versions: Vec<_> = answer.versions.iter().map(|library| Value::from(object(library))).collect();
+            let versions: Vec<_> = answer
+                .versions
+                .iter()
+                .map(|library| Value::from(object(library)))
+                .collect();
             let previous: Vec<_> = answer.previous.iter().map(activation_object).collect();
             output::json(&json!({
                 "versions": versions,
@@ -26,9 +35,14 @@ pub(super) async fn list(global: &Global, name: String) -> Outcome {
             }))?;
         }
         Format::Table => {
-            let mut table = output::table(["VERSION", "CALLS", "UPLOADED", "BY", "BYTES", "SHA-256", "REQUIRES"]);
+            let mut table = output::table([
+                "VERSION", "CALLS", "UPLOADED", "BY", "BYTES", "SHA-256", "REQUIRES",
+            ]);
             for library in answer.versions {
-                let requires = library.requires.iter().map(|pin| format!("{}@{}", pin.name, pin.version));
+                let requires = library
+                    .requires
+                    .iter()
+                    .map(|pin| format!("{}@{}", pin.name, pin.version));
                 table.add_row([
                     library.version.to_string(),
                     role(library.version, &activation),
@@ -40,7 +54,10 @@ pub(super) async fn list(global: &Global, name: String) -> Outcome {
                 ]);
             }
             output::print_table(&table)?;
-            if let Some(limits) = answer.limits.filter(|limits| limits.concurrency > 0 || limits.cpu_percent > 0) {
+            if let Some(limits) = answer
+                .limits
+                .filter(|limits| limits.concurrency > 0 || limits.cpu_percent > 0)
+            {
                 output::line(format!("\nlimits: {}", limits::sentence(&limits)))?;
             }
         }
@@ -59,7 +76,12 @@ fn role(version: u64, activation: &LibraryActivation) -> String {
     }
 }
 
-pub(super) async fn activate(global: &Global, library: LibraryName, canary: Option<u32>, author: Author) -> Outcome {
+pub(super) async fn activate(
+    global: &Global,
+    library: LibraryName,
+    canary: Option<u32>,
+    author: Author,
+) -> Outcome {
     let request = ActivateLibraryRequest {
         name: library.name.clone(),
         version: library.version,
@@ -67,7 +89,12 @@ pub(super) async fn activate(global: &Global, library: LibraryName, canary: Opti
         activated_by: author.name(),
         request_id: None,
     };
-    let answer = global.client().await?.admin().activate_library(request).await?;
+    let answer = global
+        .client()
+        .await?
+        .admin()
+        .activate_library(request)
+        .await?;
     let activation = answer.activation.unwrap_or_default();
     match global.output {
         Format::Json => output::json(&activation_object(&activation))?,
@@ -80,9 +107,21 @@ pub(super) async fn activate(global: &Global, library: LibraryName, canary: Opti
 }
 
 pub(super) async fn rollback(global: &Global, name: String, author: Author) -> Outcome {
-    let request = RollbackLibraryRequest { name: name.clone(), activated_by: author.name(), request_id: None };
-    let answer = global.client().await?.admin().rollback_library(request).await?;
-    let (activation, undone) = (answer.activation.unwrap_or_default(), answer.undone.unwrap_or_default());
+    let request = RollbackLibraryRequest {
+        name: name.clone(),
+        activated_by: author.name(),
+        request_id: None,
+    };
+    let answer = global
+        .client()
+        .await?
+        .admin()
+        .rollback_library(request)
+        .await?;
+    let (activation, undone) = (
+        answer.activation.unwrap_or_default(),
+        answer.undone.unwrap_or_default(),
+    );
     match global.output {
         Format::Json => {
             output::json(
@@ -98,31 +137,52 @@ fn now_runs(name: &str, activation: &LibraryActivation) -> String {
     let active = format!("{name} runs version {}", activation.active_version);
     match activation.canary_version {
         0 => active,
-        canary => format!("{active}, and version {canary} for {} % of the keys", activation.canary_percent),
+        canary => format!(
+            "{active}, and version {canary} for {} % of the keys",
+            activation.canary_percent
+        ),
     }
 }
 
 /// Prints the differences between two versions. The exit status is 1 if they differ, as for `diff`.
-pub(super) async fn diff(global: &Global, name: String, from: Option<u64>, to: Option<u64>) -> Outcome {
+pub(super) async fn diff(
+    global: &Global,
+    name: String,
+    from: Option<u64>,
+    to: Option<u64>,
+) -> Outcome {
     let client = global.client().await?;
     let (from, to) = match (from, to) {
         (Some(from), Some(to)) => (from, to),
         (from, _) => {
             let answer = client.admin().list_library_versions(&name).await?;
             let active = answer.activation.unwrap_or_default().active_version;
-            (from.unwrap_or(active), answer.versions.last().map_or(active, |library| library.version))
+            (
+                from.unwrap_or(active),
+                answer
+                    .versions
+                    .last()
+                    .map_or(active, |library| library.version),
+            )
         }
     };
     let old = client.admin().get_library(&name, from).await?.source;
     let new = client.admin().get_library(&name, to).await?.source;
     let (old, new) = (String::from_utf8_lossy(&old), String::from_utf8_lossy(&new));
     let diff = TextDiff::from_lines(&*old, &*new);
-    let text = diff.unified_diff().header(&format!("{name}@{from}"), &format!("{name}@{to}")).to_string();
+    let text = diff
+        .unified_diff()
+        .header(&format!("{name}@{from}"), &format!("{name}@{to}"))
+        .to_string();
     match global.output {
         Format::Json => output::json(&json!({ "from": from, "to": to, "diff": text }))?,
         Format::Table => output::bytes(text.as_bytes(), false)?,
     }
-    Ok(if old == new { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if old == new {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn activation_object(activation: &LibraryActivation) -> Value {

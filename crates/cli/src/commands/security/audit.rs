@@ -23,13 +23,27 @@ const SORTED_MAX: usize = 500_000;
 /// A node's id and its events. Without events, the node has sent all kept ones.
 type Batch = (u64, Vec<AuditEvent>);
 
-pub(super) async fn follow(global: &Global, denied_only: bool, since: Option<u64>, until_now: bool) -> Outcome {
+pub(super) async fn follow(
+    global: &Global,
+    denied_only: bool,
+    since: Option<u64>,
+    until_now: bool,
+) -> Outcome {
     let client = global.client().await?;
-    let (nodes, (batches, mut received)) = (client.admin().status().await?.nodes, mpsc::channel::<Batch>(16));
-    let request = FollowAuditRequest { since_ms: since.map_or(0, |since| since.max(1)), denied_only, until_now };
+    let (nodes, (batches, mut received)) = (
+        client.admin().status().await?.nodes,
+        mpsc::channel::<Batch>(16),
+    );
+    let request = FollowAuditRequest {
+        since_ms: since.map_or(0, |since| since.max(1)),
+        denied_only,
+        until_now,
+    };
     let is_complete = RefCell::new(true);
-    let following: Vec<_> =
-        nodes.iter().map(|node| follow_node(&client, node, request, batches.clone(), &is_complete)).collect();
+    let following: Vec<_> = nodes
+        .iter()
+        .map(|node| follow_node(&client, node, request, batches.clone(), &is_complete))
+        .collect();
     drop(batches);
     let printing = async {
         let (mut behind, mut events): (BTreeSet<u64>, Vec<AuditEvent>) =
@@ -41,13 +55,19 @@ pub(super) async fn follow(global: &Global, denied_only: bool, since: Option<u64
             events.extend(more);
             if behind.is_empty() || events.len() > SORTED_MAX {
                 events.sort_by_key(|event| event.at_ms);
-                events.drain(..).try_for_each(|event| print(&event, global.output))?;
+                events
+                    .drain(..)
+                    .try_for_each(|event| print(&event, global.output))?;
             }
         }
         Ok::<_, CommandError>(())
     };
     futures::try_join!(futures::future::try_join_all(following), printing)?;
-    Ok(if is_complete.into_inner() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_complete.into_inner() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Follows one node, and goes on with its kept events after an interruption.
@@ -58,22 +78,42 @@ async fn follow_node(
     batches: mpsc::Sender<Batch>,
     is_complete: &RefCell<bool>,
 ) -> Result<(), CommandError> {
-    let (mut next_ms, mut is_reported) = (if request.since_ms == 0 { now_ms() } else { request.since_ms }, false);
+    let (mut next_ms, mut is_reported) = (
+        if request.since_ms == 0 {
+            now_ms()
+        } else {
+            request.since_ms
+        },
+        false,
+    );
     loop {
         let pass_on = async |events: Vec<AuditEvent>| {
-            next_ms = events.iter().fold(next_ms, |next_ms, event| next_ms.max(event.at_ms + 1));
+            next_ms = events
+                .iter()
+                .fold(next_ms, |next_ms, event| next_ms.max(event.at_ms + 1));
             is_reported = false;
             // This fails only if printing has failed, which ends the command.
             drop(batches.send((node.node_id, events)).await);
         };
-        let ended = client.admin().follow_audit(&node.address, request, pass_on).await;
+        let ended = client
+            .admin()
+            .follow_audit(&node.address, request, pass_on)
+            .await;
         drop(batches.send((node.node_id, Vec::new())).await);
         match ended {
-            Err(error) if error.failure.as_ref().is_some_and(|failure| failure.advice() == Advice::FixRequest) => {
+            Err(error)
+                if error
+                    .failure
+                    .as_ref()
+                    .is_some_and(|failure| failure.advice() == Advice::FixRequest) =>
+            {
                 return Err(error.into());
             }
             Err(error) if !std::mem::replace(&mut is_reported, true) => {
-                output::explain(format!("The decisions of node {} are missing: {}", node.node_id, error.message));
+                output::explain(format!(
+                    "The decisions of node {} are missing: {}",
+                    node.node_id, error.message
+                ));
                 is_complete.replace(false);
             }
             _ => {}
@@ -87,12 +127,30 @@ async fn follow_node(
 }
 
 fn print(event: &AuditEvent, format: Format) -> io::Result<()> {
-    let AuditEvent { at_ms, node_id, caller, user, token_id, parent_token_ids, .. } = event;
-    let AuditEvent { action, resource, allowed, rule, dropped, .. } = event;
+    let AuditEvent {
+        at_ms,
+        node_id,
+        caller,
+        user,
+        token_id,
+        parent_token_ids,
+        ..
+    } = event;
+    let AuditEvent {
+        action,
+        resource,
+        allowed,
+        rule,
+        dropped,
+        ..
+    } = event;
     let verdict = if *allowed { "allowed" } else { "denied " };
     let user = (!user.is_empty()).then(|| user.escape_ascii().to_string());
     let token = (*token_id != 0).then(|| format!("{token_id:016x}"));
-    let parents: Vec<String> = parent_token_ids.iter().map(|id| format!("{id:016x}")).collect();
+    let parents: Vec<String> = parent_token_ids
+        .iter()
+        .map(|id| format!("{id:016x}"))
+        .collect();
     if format == Format::Json {
         return output::json(&json!({
             "at_ms": at_ms, "node_id": node_id, "caller": caller, "user": user, "token_id": token, "parent_token_ids": parents,
@@ -100,11 +158,21 @@ fn print(event: &AuditEvent, format: Format) -> io::Result<()> {
         }));
     }
     let user = user.map(|user| format!(" for {user}")).unwrap_or_default();
-    let chain: String = parents.iter().rev().map(|id| format!(" from {id}")).collect();
-    let token = token.map(|id| format!(" [token {id}{chain}]")).unwrap_or_default();
+    let chain: String = parents
+        .iter()
+        .rev()
+        .map(|id| format!(" from {id}"))
+        .collect();
+    let token = token
+        .map(|id| format!(" [token {id}{chain}]"))
+        .unwrap_or_default();
     let what = match dropped {
         0 => format!("{caller}{user}{token}  {action} {resource}  ({rule})"),
         _ => format!("{caller}{user}{token}  {dropped} more, which came too fast to be recorded"),
     };
-    output::line(format!("{}  node {node_id}  {verdict}  {}", time_with_ms(*at_ms), on_one_line(&what)))
+    output::line(format!(
+        "{}  node {node_id}  {verdict}  {}",
+        time_with_ms(*at_ms),
+        on_one_line(&what)
+    ))
 }

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
 
 use cirrus_client::v1::{
-    AbandonedKey, Backup, EraseUsersRequest, ForgetClusterKeyRequest, GetSecurityStatusRequest, NodeSecurity,
-    RotateClusterKeysRequest,
+    AbandonedKey, Backup, EraseUsersRequest, ForgetClusterKeyRequest, GetSecurityStatusRequest,
+    NodeSecurity, RotateClusterKeysRequest,
 };
 use cirrus_proto::counted;
 use serde_json::{Value, json};
@@ -15,26 +15,36 @@ use crate::arguments::{Global, KeyCommand};
 use crate::failure::{CommandError, Outcome};
 use crate::output::{self, argument_bytes, cell, on_one_line, time};
 
-const COPY_AGAIN: &str =
-    "\n\nBackups need the new key ring: copy a node's KEYRING and its cluster key again, and destroy earlier copies.";
+const COPY_AGAIN: &str = "\n\n\
+                          Backups need the new key ring: copy a node's KEYRING and its cluster \
+                          key again, and destroy earlier copies.";
 
 /// Returns the text and the JSON that ask an operator to destroy keys.
 fn describe_abandoned(keys: &[AbandonedKey]) -> (String, Value) {
-    let line = |AbandonedKey { cluster_key_id: id, node_id }: &AbandonedKey| {
+    let line = |AbandonedKey {
+                    cluster_key_id: id,
+                    node_id,
+                }: &AbandonedKey| {
         let origin = match node_id {
-            0 => {
-                "The cluster from whose backup this one was restored has it, and needs it as long as it runs".to_owned()
-            }
+            0 => "The cluster from whose backup this one was restored has it, and needs it as \
+                  long as it runs"
+                .to_owned(),
             _ => format!(
-                "Node {node_id} had it, and no node can reach it. That node may be gone, or its disk for keys not mounted"
+                "Node {node_id} had it, and no node can reach it. That node may be gone, or its \
+                 disk for keys not mounted"
             ),
         };
         format!(
-            "\n\nTHE CLUSTER KEY {id} STILL OPENS AN OLDER KEY RING. {origin}. Destroy it, and run `cirrus key forget {id}`."
+            "\n\n\
+             THE CLUSTER KEY {id} STILL OPENS AN OLDER KEY RING. {origin}. Destroy it, and run \
+             `cirrus key forget {id}`."
         )
     };
     let object = |key: &AbandonedKey| json!({ "cluster_key_id": key.cluster_key_id, "node_id": key.node_id });
-    (keys.iter().map(line).collect(), keys.iter().map(object).collect())
+    (
+        keys.iter().map(line).collect(),
+        keys.iter().map(object).collect(),
+    )
 }
 
 fn node_object(node: &NodeSecurity) -> Value {
@@ -45,27 +55,58 @@ fn node_object(node: &NodeSecurity) -> Value {
 }
 
 pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
-    let advice = if matches!(command, KeyCommand::Rotate) { COPY_AGAIN } else { "" };
+    let advice = if matches!(command, KeyCommand::Rotate) {
+        COPY_AGAIN
+    } else {
+        ""
+    };
     let status = match command {
-        KeyCommand::Status => global.client().await?.admin().get_security_status(GetSecurityStatusRequest {}).await?,
+        KeyCommand::Status => {
+            global
+                .client()
+                .await?
+                .admin()
+                .get_security_status(GetSecurityStatusRequest {})
+                .await?
+        }
         KeyCommand::Rotate => {
-            global.patient_client().await?.admin().rotate_cluster_keys(RotateClusterKeysRequest {}).await?
+            global
+                .patient_client()
+                .await?
+                .admin()
+                .rotate_cluster_keys(RotateClusterKeysRequest {})
+                .await?
         }
         KeyCommand::Forget { id } => {
             // The cluster accepts an unknown id, so that a request can be repeated. Here it is probably a typing mistake.
             let client = global.client().await?;
-            let listed = client.admin().get_security_status(GetSecurityStatusRequest {}).await?.abandoned_keys;
+            let listed = client
+                .admin()
+                .get_security_status(GetSecurityStatusRequest {})
+                .await?
+                .abandoned_keys;
             if listed.iter().all(|key| key.cluster_key_id != id) {
                 return Err(CommandError::local(format!(
                     "{id} is not abandoned: `cirrus key status` names the keys that are"
                 )));
             }
-            client.admin().forget_cluster_key(ForgetClusterKeyRequest { cluster_key_id: id }).await?
+            client
+                .admin()
+                .forget_cluster_key(ForgetClusterKeyRequest { cluster_key_id: id })
+                .await?
         }
     };
     let (abandoned, abandoned_keys) = describe_abandoned(&status.abandoned_keys);
     let row = |node: &NodeSecurity| {
-        let NodeSecurity { node_id, key_ring_id, key_ring_version, cluster_key_id, problem, warning, .. } = node;
+        let NodeSecurity {
+            node_id,
+            key_ring_id,
+            key_ring_version,
+            cluster_key_id,
+            problem,
+            warning,
+            ..
+        } = node;
         [
             node_id.to_string(),
             key_ring_id.clone(),
@@ -75,10 +116,13 @@ pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
         ]
     };
     let table = output::table_text(
-        output::table(["NODE", "KEY RING", "VERSION", "CLUSTER KEY", "PROBLEM"]).add_rows(status.nodes.iter().map(row)),
+        output::table(["NODE", "KEY RING", "VERSION", "CLUSTER KEY", "PROBLEM"])
+            .add_rows(status.nodes.iter().map(row)),
     );
     let text = match status.key_ring_version {
-        0 => format!("{table}\n\nThe cluster does not encrypt, or not every node has its key ring yet."),
+        0 => format!(
+            "{table}\n\nThe cluster does not encrypt, or not every node has its key ring yet."
+        ),
         version => format!(
             "{table}\n\nThe current version is {version}, with {}.{advice}{abandoned}",
             counted(status.erased_users, "erased user")
@@ -89,7 +133,9 @@ pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
         "version": status.key_ring_version, "erased_users": status.erased_users, "nodes": nodes, "abandoned_keys": abandoned_keys,
     });
     let is_current = |node: &NodeSecurity| {
-        node.key_ring_version == status.key_ring_version && node.problem.is_empty() && node.warning.is_empty()
+        node.key_ring_version == status.key_ring_version
+            && node.problem.is_empty()
+            && node.warning.is_empty()
     };
     conclude(
         global,
@@ -100,8 +146,15 @@ pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
 }
 
 pub(super) async fn erase(global: &Global, users: Vec<OsString>, yes: bool) -> Outcome {
-    let (client, users) = (global.patient_client().await?, Vec::from_iter(users.into_iter().map(argument_bytes)));
-    let names = users.iter().map(|user| cell(user)).collect::<Vec<_>>().join(", ");
+    let (client, users) = (
+        global.patient_client().await?,
+        Vec::from_iter(users.into_iter().map(argument_bytes)),
+    );
+    let names = users
+        .iter()
+        .map(|user| cell(user))
+        .collect::<Vec<_>>()
+        .join(", ");
     if !yes && !io::stdin().is_terminal() {
         return Err(CommandError::local(format!(
             "this destroys all data of {names}, and cannot be undone: confirm with --yes"
@@ -109,30 +162,56 @@ pub(super) async fn erase(global: &Global, users: Vec<OsString>, yes: bool) -> O
     }
     if !yes {
         output::explain(format!(
-            "This destroys all data of {names}, also in every backup, and cannot be undone. Type yes to go on."
+            "This destroys all data of {names}, also in every backup, and cannot be undone. Type \
+             yes to go on."
         ));
-        if io::stdin().lines().next().transpose()?.is_none_or(|line| line.trim() != "yes") {
+        if io::stdin()
+            .lines()
+            .next()
+            .transpose()?
+            .is_none_or(|line| line.trim() != "yes")
+        {
             return Err(CommandError::local("nothing was erased"));
         }
     }
-    let erased = client.admin().erase_users(EraseUsersRequest { users }).await?;
-    let mut text =
-        format!("Erased {names}: {} and {}.", counted(erased.keys, "key"), counted(erased.databases, "database"));
-    let backups = client.admin().backup_status().await.map(|status| status.recent).unwrap_or_else(|error| {
-        output::explain(format!("The backups cannot be listed: {}", error.message));
-        Vec::new()
-    });
+    let erased = client
+        .admin()
+        .erase_users(EraseUsersRequest { users })
+        .await?;
+    let mut text = format!(
+        "Erased {names}: {} and {}.",
+        counted(erased.keys, "key"),
+        counted(erased.databases, "database")
+    );
+    let backups = client
+        .admin()
+        .backup_status()
+        .await
+        .map(|status| status.recent)
+        .unwrap_or_else(|error| {
+            output::explain(format!("The backups cannot be listed: {}", error.message));
+            Vec::new()
+        });
     if !backups.is_empty() {
-        let rows =
-            backups.iter().map(|backup| [backup.number.to_string(), time(backup.at_ms), on_one_line(&backup.url)]);
+        let rows = backups.iter().map(|backup| {
+            [
+                backup.number.to_string(),
+                time(backup.at_ms),
+                on_one_line(&backup.url),
+            ]
+        });
         let table = output::table_text(output::table(["BACKUP", "AS OF", "URL"]).add_rows(rows));
         text += &format!(
-            "\n\nWhat these backups, all earlier ones and their logs hold of that data can no longer be read:\n{table}"
+            "\n\n\
+             What these backups, all earlier ones and their logs hold of that data can no longer \
+             be read:\n\
+             {table}"
         );
     }
     if erased.keys + erased.databases == 0 {
-        text += "\n\nTHERE WAS NO PRESENT DATA: check the spelling. A user owns the keys with the hash tag {NAME}, and the \
-                 databases NAME/….";
+        text += "\n\n\
+                 THERE WAS NO PRESENT DATA: check the spelling. A user owns the keys with the \
+                 hash tag {NAME}, and the databases NAME/….";
     }
     text += COPY_AGAIN;
     for node in &erased.pending_nodes {
@@ -149,5 +228,10 @@ pub(super) async fn erase(global: &Global, users: Vec<OsString>, yes: bool) -> O
         "keys": erased.keys, "databases": erased.databases, "backups": backups.iter().map(backup).collect::<Value>(),
         "pending_nodes": erased.pending_nodes.iter().map(node_object).collect::<Value>(), "abandoned_keys": abandoned_keys,
     });
-    conclude(global, &text, &object, erased.pending_nodes.is_empty() && abandoned.is_empty())
+    conclude(
+        global,
+        &text,
+        &object,
+        erased.pending_nodes.is_empty() && abandoned.is_empty(),
+    )
 }

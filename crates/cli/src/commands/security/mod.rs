@@ -20,14 +20,18 @@ use crate::output;
 pub(crate) async fn run(global: &Global, command: SecurityCommand) -> Outcome {
     match command {
         SecurityCommand::Cert(command) => certificates::run(global, command).await,
-        SecurityCommand::Node(NodeCommand::Invite { id, ttl }) => certificates::invite(global, id, ttl).await,
+        SecurityCommand::Node(NodeCommand::Invite { id, ttl }) => {
+            certificates::invite(global, id, ttl).await
+        }
         SecurityCommand::Role(command) => roles::role(global, command).await,
         SecurityCommand::Account(command) => roles::account(global, command).await,
         SecurityCommand::Token(command) => tokens::token(global, command).await,
         SecurityCommand::Auth(command) => tokens::auth(global, command).await,
-        SecurityCommand::Audit(AuditCommand::Follow { denied, since, until_now }) => {
-            audit::follow(global, denied, since, until_now).await
-        }
+        SecurityCommand::Audit(AuditCommand::Follow {
+            denied,
+            since,
+            until_now,
+        }) => audit::follow(global, denied, since, until_now).await,
         SecurityCommand::Quota(command) => quotas::quota(global, command).await,
         SecurityCommand::Usage { user } => quotas::usage(global, user).await,
         SecurityCommand::Key(command) => keys::key(global, command).await,
@@ -41,15 +45,34 @@ fn conclude(global: &Global, text: &str, object: &Value, is_good: bool) -> Outco
         Format::Table => output::line(text)?,
         Format::Json => output::json(object)?,
     }
-    Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_good {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Makes a change, and says `done` once it is in force.
 async fn change(global: &Global, change: Change, done: &str) -> Outcome {
     let needs_rights = !matches!(change, Change::SetQuota(_));
-    let enforced =
-        global.client().await?.admin().change_access(ChangeAccessRequest { change: Some(change) }).await?.enforced;
-    let note =
-        if needs_rights && !enforced { " No rights are checked until an account has the role admin." } else { "" };
-    conclude(global, &format!("{done}{note}"), &json!({ "enforced": enforced }), true)
+    let enforced = global
+        .client()
+        .await?
+        .admin()
+        .change_access(ChangeAccessRequest {
+            change: Some(change),
+        })
+        .await?
+        .enforced;
+    let note = if needs_rights && !enforced {
+        " No rights are checked until an account has the role admin."
+    } else {
+        ""
+    };
+    conclude(
+        global,
+        &format!("{done}{note}"),
+        &json!({ "enforced": enforced }),
+        true,
+    )
 }

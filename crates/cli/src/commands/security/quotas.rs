@@ -12,7 +12,11 @@ use crate::failure::Outcome;
 use crate::output::{self, argument_bytes, cell, insert_bytes};
 
 fn size(bytes: u64) -> String {
-    if bytes < 1_000_000 { format!("{:.1} kB", bytes as f64 / 1e3) } else { output::size(bytes) }
+    if bytes < 1_000_000 {
+        format!("{:.1} kB", bytes as f64 / 1e3)
+    } else {
+        output::size(bytes)
+    }
 }
 
 /// Returns the three limits for people; `None` for those that are not set.
@@ -33,7 +37,12 @@ fn with_user(user: &[u8], fields: Value) -> Value {
 }
 
 fn object(quota: &Quota) -> Value {
-    let Quota { user, stored_bytes, requests_per_second, cpu_percent } = quota;
+    let Quota {
+        user,
+        stored_bytes,
+        requests_per_second,
+        cpu_percent,
+    } = quota;
     with_user(
         user,
         json!({ "stored_bytes": stored_bytes, "requests_per_second": requests_per_second, "cpu_percent": cpu_percent }),
@@ -54,28 +63,57 @@ pub(super) async fn quota(global: &Global, command: QuotaCommand) -> Outcome {
         QuotaCommand::Delete(whose) => {
             change(
                 global,
-                Change::SetQuota(Quota { user: whose.user.unwrap_or_default().into(), ..Quota::default() }),
+                Change::SetQuota(Quota {
+                    user: whose.user.unwrap_or_default().into(),
+                    ..Quota::default()
+                }),
                 "Removed the quota.",
             )
             .await
         }
         QuotaCommand::List => {
-            let quotas = global.client().await?.admin().get_access(GetAccessRequest {}).await?.quotas;
+            let quotas = global
+                .client()
+                .await?
+                .admin()
+                .get_access(GetAccessRequest {})
+                .await?
+                .quotas;
             let row = |quota: &Quota| {
-                let user = if quota.user.is_empty() { "(every user)".to_owned() } else { cell(&quota.user) };
-                [user].into_iter().chain(limits(quota).map(|limit| limit.unwrap_or("-".to_owned()))).collect::<Vec<_>>()
+                let user = if quota.user.is_empty() {
+                    "(every user)".to_owned()
+                } else {
+                    cell(&quota.user)
+                };
+                [user]
+                    .into_iter()
+                    .chain(limits(quota).map(|limit| limit.unwrap_or("-".to_owned())))
+                    .collect::<Vec<_>>()
             };
             let text = output::table_text(
-                output::table(["USER", "STORED", "REQUESTS/S", "CPU %"]).add_rows(quotas.iter().map(row)),
+                output::table(["USER", "STORED", "REQUESTS/S", "CPU %"])
+                    .add_rows(quotas.iter().map(row)),
             );
-            conclude(global, &text, &json!({ "quotas": quotas.iter().map(object).collect::<Value>() }), true)
+            conclude(
+                global,
+                &text,
+                &json!({ "quotas": quotas.iter().map(object).collect::<Value>() }),
+                true,
+            )
         }
     }
 }
 
 pub(super) async fn usage(global: &Global, user: Option<OsString>) -> Outcome {
-    let request = GetUsageRequest { user: user.map(argument_bytes).unwrap_or_default() };
-    let usage = global.patient_client().await?.admin().get_usage(request).await?;
+    let request = GetUsageRequest {
+        user: user.map(argument_bytes).unwrap_or_default(),
+    };
+    let usage = global
+        .patient_client()
+        .await?
+        .admin()
+        .get_usage(request)
+        .await?;
     let row = |usage: &Usage| {
         let taken = [
             size(usage.stored_bytes),
@@ -85,7 +123,10 @@ pub(super) async fn usage(global: &Global, user: Option<OsString>) -> Outcome {
         let of_limit = |(taken, limit): (String, Option<String>)| {
             limit.map_or(taken.clone(), |limit| format!("{taken} of {limit}"))
         };
-        let cells = taken.into_iter().zip(limits(&usage.quota.clone().unwrap_or_default())).map(of_limit);
+        let cells = taken
+            .into_iter()
+            .zip(limits(&usage.quota.clone().unwrap_or_default()))
+            .map(of_limit);
         [cell(&usage.user)]
             .into_iter()
             .chain(cells)
@@ -93,10 +134,14 @@ pub(super) async fn usage(global: &Global, user: Option<OsString>) -> Outcome {
             .collect::<Vec<_>>()
     };
     let mut text = output::table_text(
-        output::table(["USER", "STORED", "REQUESTS/S", "CPU %", "REFUSED/S"]).add_rows(usage.users.iter().map(row)),
+        output::table(["USER", "STORED", "REQUESTS/S", "CPU %", "REFUSED/S"])
+            .add_rows(usage.users.iter().map(row)),
     );
     if !usage.unreachable_node_ids.is_empty() {
-        text += &format!("\n\nThe shards that these nodes lead are missing: {:?}", usage.unreachable_node_ids);
+        text += &format!(
+            "\n\nThe shards that these nodes lead are missing: {:?}",
+            usage.unreachable_node_ids
+        );
     }
     let one = |usage: &Usage| {
         let fields = json!({

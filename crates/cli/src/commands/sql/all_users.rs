@@ -29,7 +29,12 @@ pub(super) async fn run(global: &Global, mut arguments: QueryArguments) -> Outco
         consistency: ReadConsistency::from(arguments.consistency).into(),
         skip_failures: arguments.skip_failures,
     };
-    let mut messages = global.patient_client().await?.admin().query_all(request).await?;
+    let mut messages = global
+        .patient_client()
+        .await?
+        .admin()
+        .query_all(request)
+        .await?;
     let progress = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
     let (mut printer, mut has_printed, mut skipped) = (Printer::new(global.output), false, 0);
     while let Some(message) = messages.try_next().await? {
@@ -39,7 +44,9 @@ pub(super) async fn run(global: &Global, mut arguments: QueryArguments) -> Outco
             message.done_percent
         ));
         for failure in message.failures {
-            progress.suspend(|| output::explain(format!("skipped {}", output::on_one_line(&failure.message))));
+            progress.suspend(|| {
+                output::explain(format!("skipped {}", output::on_one_line(&failure.message)))
+            });
             skipped += 1_u64;
         }
         if !message.columns.is_empty() || !message.rows.is_empty() {
@@ -55,11 +62,18 @@ pub(super) async fn run(global: &Global, mut arguments: QueryArguments) -> Outco
     }
     drop(progress);
     if has_printed {
-        printer.part(SqlQueryStreamResponse { last: true, ..Default::default() })?;
+        printer.part(SqlQueryStreamResponse {
+            last: true,
+            ..Default::default()
+        })?;
     }
     printer.end()?;
     if skipped > 0 {
         output::explain(format!("the result lacks {}", counted(skipped, "database")));
     }
-    Ok(if skipped == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if skipped == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }

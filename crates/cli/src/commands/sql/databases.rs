@@ -4,7 +4,9 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use cirrus_client::v1::{ReadConsistency, SqlDatabase, SqlDatabaseInfo, SqlExportRequest, SqlListRequest};
+use cirrus_client::v1::{
+    ReadConsistency, SqlDatabase, SqlDatabaseInfo, SqlExportRequest, SqlListRequest,
+};
 use serde_json::{Map, Value, json};
 
 use crate::arguments::{Consistency, Format, Global};
@@ -24,9 +26,16 @@ pub(super) async fn list(
     limit: Option<u64>,
 ) -> Outcome {
     let client = global.client().await?;
-    let mut request = SqlListRequest { dbfile, user_prefix: user_prefix.into(), dbname, ..Default::default() };
+    let mut request = SqlListRequest {
+        dbfile,
+        user_prefix: user_prefix.into(),
+        dbname,
+        ..Default::default()
+    };
     let mut found: Vec<SqlDatabaseInfo> = Vec::new();
-    let most = limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
+    let most = limit.map_or(usize::MAX, |limit| {
+        usize::try_from(limit).unwrap_or(usize::MAX)
+    });
     loop {
         let page = client.admin().list_databases(request.clone()).await?;
         found.extend(page.databases);
@@ -38,11 +47,14 @@ pub(super) async fn list(
     found.truncate(most);
     match global.output {
         Format::Json => {
-            output::json(&json!({ "databases": found.iter().map(object).map(Value::from).collect::<Vec<_>>() }))?;
+            output::json(
+                &json!({ "databases": found.iter().map(object).map(Value::from).collect::<Vec<_>>() }),
+            )?;
         }
         Format::Table => {
-            let mut table =
-                output::table(["USER", "DBNAME", "DBFILE", "BYTES", "STORED", "SCHEMA", "CHANGED", "STATE"]);
+            let mut table = output::table([
+                "USER", "DBNAME", "DBFILE", "BYTES", "STORED", "SCHEMA", "CHANGED", "STATE",
+            ]);
             for info in &found {
                 table.add_row(row(info));
             }
@@ -96,7 +108,12 @@ pub(super) fn object(info: &SqlDatabaseInfo) -> Map<String, Value> {
 }
 
 pub(super) async fn describe(global: &Global, database: SqlDatabase) -> Outcome {
-    let answer = global.client().await?.admin().describe_database(database).await?;
+    let answer = global
+        .client()
+        .await?
+        .admin()
+        .describe_database(database)
+        .await?;
     let info = answer.info.unwrap_or_default();
     match global.output {
         Format::Json => {
@@ -114,9 +131,15 @@ pub(super) async fn describe(global: &Global, database: SqlDatabase) -> Outcome 
             table.add_row(["stored".to_owned(), format!("{} bytes", info.stored_bytes)]);
             table.add_row(["created".to_owned(), time(info.created_at_ms)]);
             table.add_row(["changed".to_owned(), time(info.changed_at_ms)]);
-            table.add_row(["schema".to_owned(), format!("version {}", info.schema_version)]);
+            table.add_row([
+                "schema".to_owned(),
+                format!("version {}", info.schema_version),
+            ]);
             if let Some(failure) = &info.upgrade_failure {
-                let text = format!("to version {}: {}: {}", failure.schema_version, failure.step, failure.message);
+                let text = format!(
+                    "to version {}: {}: {}",
+                    failure.schema_version, failure.step, failure.message
+                );
                 table.add_row(["failed".to_owned(), cell(text.as_bytes())]);
             }
             output::print_table(&table)?;
@@ -133,7 +156,13 @@ pub(super) async fn describe(global: &Global, database: SqlDatabase) -> Outcome 
 
 pub(super) async fn remove(global: &Global, database: SqlDatabase) -> Outcome {
     let what = format!("{}/{}", cell(&database.user), database.dbname);
-    global.client().await?.database(database.user, database.dbname).in_dbfile(database.dbfile).remove().await?;
+    global
+        .client()
+        .await?
+        .database(database.user, database.dbname)
+        .in_dbfile(database.dbfile)
+        .remove()
+        .await?;
     match global.output {
         Format::Json => output::json(&json!({ "removed": true }))?,
         Format::Table => output::line(format!("removed {what}"))?,
@@ -141,7 +170,12 @@ pub(super) async fn remove(global: &Global, database: SqlDatabase) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) async fn export(global: &Global, database: SqlDatabase, path: &Path, consistency: Consistency) -> Outcome {
+pub(super) async fn export(
+    global: &Global,
+    database: SqlDatabase,
+    path: &Path,
+    consistency: Consistency,
+) -> Outcome {
     let (client, consistency) = (global.client().await?, ReadConsistency::from(consistency));
     let (file, last_migration) = match consistency {
         ReadConsistency::Linearizable => {
@@ -150,7 +184,10 @@ pub(super) async fn export(global: &Global, database: SqlDatabase, path: &Path, 
         }
         // Only the leader tells the number, and a weaker read must work without it.
         _ => {
-            let request = SqlExportRequest { database: Some(database), consistency: consistency.into() };
+            let request = SqlExportRequest {
+                database: Some(database),
+                consistency: consistency.into(),
+            };
             (client.admin().export_database(request).await?, None)
         }
     };
@@ -168,16 +205,28 @@ pub(super) async fn export(global: &Global, database: SqlDatabase, path: &Path, 
         Format::Table => {
             output::line(format!("{} bytes in {}", file.len(), path.display()))?;
             if let Some(number @ 1..) = last_migration {
-                output::line(format!("Import it with --last-migration {number}, or its migrations run again."))?;
+                output::line(format!(
+                    "Import it with --last-migration {number}, or its migrations run again."
+                ))?;
             }
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) async fn import(global: &Global, database: SqlDatabase, path: &Path, last_migration: u64) -> Outcome {
+pub(super) async fn import(
+    global: &Global,
+    database: SqlDatabase,
+    path: &Path,
+    last_migration: u64,
+) -> Outcome {
     let file = sqlite_file::read(path, FILE_BYTES_MAX).map_err(CommandError::local)?;
-    let answer = global.client().await?.admin().import_migrated_database(database, file, last_migration).await?;
+    let answer = global
+        .client()
+        .await?
+        .admin()
+        .import_migrated_database(database, file, last_migration)
+        .await?;
     match global.output {
         Format::Json => output::json(&json!({ "size_bytes": answer.size_bytes }))?,
         Format::Table => output::line(format!("{} bytes stored", answer.size_bytes))?,

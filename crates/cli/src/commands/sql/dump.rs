@@ -31,10 +31,17 @@ fn write_statements(file: &[u8], migration: u64, out: &mut dyn Write) -> Result<
             "UTF-8" => Encoding::Utf8,
             _ => {
                 writeln!(out, "PRAGMA encoding='{name}';")?;
-                Encoding::Utf16 { big_endian: name.ends_with("be") }
+                Encoding::Utf16 {
+                    big_endian: name.ends_with("be"),
+                }
             }
         };
-        Dump { connection: &connection, encoding, out }.database()?;
+        Dump {
+            connection: &connection,
+            encoding,
+            out,
+        }
+        .database()?;
     }
     match migration {
         0 => writeln!(out, "COMMIT;")?,
@@ -63,18 +70,22 @@ struct Object {
 impl Dump<'_> {
     fn database(&mut self) -> Result<()> {
         for pragma in ["application_id", "user_version"] {
-            let value: i64 = self.connection.pragma_query_value(None, pragma, |row| row.get(0))?;
+            let value: i64 = self
+                .connection
+                .pragma_query_value(None, pragma, |row| row.get(0))?;
             if value != 0 {
                 writeln!(self.out, "PRAGMA {pragma}={value};")?;
             }
         }
         // Triggers come after the rows, so that they do not fire.
-        let objects = "SELECT type, name, type = 'table' AND rootpage = 0, sql, CAST(sql AS BLOB) FROM sqlite_schema \
-                       WHERE sql IS NOT NULL ORDER BY type <> 'table', type = 'trigger', rowid";
+        let objects = "SELECT type, name, type = 'table' AND rootpage = 0, sql, CAST(sql AS BLOB) \
+                       FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY type <> 'table', type = \
+                       'trigger', rowid";
         let objects = self.ask(objects, [], |row| {
             let lossy = |column| {
-                row.get_ref(column)
-                    .map(|text| String::from_utf8_lossy(text.as_bytes().unwrap_or_default()).into_owned())
+                row.get_ref(column).map(|text| {
+                    String::from_utf8_lossy(text.as_bytes().unwrap_or_default()).into_owned()
+                })
             };
             Ok(Object {
                 kind: row.get(0)?,
@@ -84,18 +95,28 @@ impl Dump<'_> {
                 stored_sql: row.get(4)?,
             })
         })?;
-        let (internal, objects): (Vec<_>, Vec<_>) =
-            objects.into_iter().partition(|one| one.name.starts_with("sqlite_"));
-        let (tables, others): (Vec<_>, Vec<_>) = objects.into_iter().partition(|one| one.kind == "table");
-        let (virtual_tables, tables): (Vec<_>, Vec<_>) = tables.into_iter().partition(|one| one.is_virtual);
+        let (internal, objects): (Vec<_>, Vec<_>) = objects
+            .into_iter()
+            .partition(|one| one.name.starts_with("sqlite_"));
+        let (tables, others): (Vec<_>, Vec<_>) =
+            objects.into_iter().partition(|one| one.kind == "table");
+        let (virtual_tables, tables): (Vec<_>, Vec<_>) =
+            tables.into_iter().partition(|one| one.is_virtual);
         let mut counts_rowids = false;
         for table in &tables {
-            counts_rowids |= self.table(table).with_context(|| format!("table {}", table.name))?;
+            counts_rowids |= self
+                .table(table)
+                .with_context(|| format!("table {}", table.name))?;
         }
         for table in &virtual_tables {
-            let (name, sql) = (string(&table.name), literals::text(&table.stored_sql, self.encoding));
+            let (name, sql) = (
+                string(&table.name),
+                literals::text(&table.stored_sql, self.encoding),
+            );
             let columns = "type,name,tbl_name,rootpage,sql";
-            self.change_schema(&format!("INSERT INTO sqlite_master({columns}) VALUES('table',{name},{name},0,{sql})"))?;
+            self.change_schema(&format!(
+                "INSERT INTO sqlite_master({columns}) VALUES('table',{name},{name},0,{sql})"
+            ))?;
         }
         if counts_rowids {
             writeln!(self.out, "DELETE FROM sqlite_sequence;")?;
@@ -117,13 +138,24 @@ impl Dump<'_> {
         self.create(table)?;
         let keys = self.names("table_xinfo", name, |row| row.get("pk"))?;
         // Every primary key has an index, except one that is another name for the rowid.
-        let key_index = self.names("index_list", name, |row| Ok(row.get::<_, String>("origin")? == "pk"))?;
+        let key_index = self.names("index_list", name, |row| {
+            Ok(row.get::<_, String>("origin")? == "pk")
+        })?;
         let alias = keys.first().filter(|_| key_index.is_empty());
         let columns = self.names("table_xinfo", name, |_| Ok(true))?;
-        let without_rowid = !self.names("table_list", name, |row| row.get("wr"))?.is_empty();
+        let without_rowid = !self
+            .names("table_list", name, |row| row.get("wr"))?
+            .is_empty();
         // If columns have taken all three names, no statement can see the rowids.
-        let is_free = |rowid: &&str| !columns.iter().any(|column| column.eq_ignore_ascii_case(rowid));
-        let rowid = ["rowid", "_rowid_", "oid"].into_iter().find(is_free).filter(|_| alias.is_none() && !without_rowid);
+        let is_free = |rowid: &&str| {
+            !columns
+                .iter()
+                .any(|column| column.eq_ignore_ascii_case(rowid))
+        };
+        let rowid = ["rowid", "_rowid_", "oid"]
+            .into_iter()
+            .find(is_free)
+            .filter(|_| alias.is_none() && !without_rowid);
         let breaks_checks = self.breaks_checks(table)?;
         if breaks_checks {
             writeln!(self.out, "PRAGMA ignore_check_constraints=ON;")?;
@@ -133,7 +165,9 @@ impl Dump<'_> {
             writeln!(self.out, "PRAGMA ignore_check_constraints=OFF;")?;
         }
         let Some(alias) = alias else { return Ok(false) };
-        let (.., autoincrement) = self.connection.column_metadata(None, name, alias.as_str())?;
+        let (.., autoincrement) = self
+            .connection
+            .column_metadata(None, name, alias.as_str())?;
         Ok(autoincrement)
     }
 
@@ -142,21 +176,38 @@ impl Dump<'_> {
         if !table.sql.to_ascii_uppercase().contains("CHECK") {
             return Ok(false);
         }
-        let findings =
-            self.ask(&format!("PRAGMA quick_check({})", string(&table.name)), [], |row| row.get::<_, String>(0))?;
-        Ok(findings.iter().any(|finding| finding.starts_with("CHECK constraint failed")))
+        let findings = self.ask(
+            &format!("PRAGMA quick_check({})", string(&table.name)),
+            [],
+            |row| row.get::<_, String>(0),
+        )?;
+        Ok(findings
+            .iter()
+            .any(|finding| finding.starts_with("CHECK constraint failed")))
     }
 
     fn create(&mut self, object: &Object) -> Result<()> {
-        let Object { kind, name, sql, .. } = object;
+        let Object {
+            kind, name, sql, ..
+        } = object;
         // The text may end in a comment.
-        let end =
-            [";", "\n;", "*/;"].into_iter().find(|end| cirrus_sql::text::split(&format!("{sql}{end}")).1.is_empty());
-        writeln!(self.out, "{sql}{}", end.with_context(|| format!("the statement of {name} has no end"))?)?;
+        let end = [";", "\n;", "*/;"]
+            .into_iter()
+            .find(|end| cirrus_sql::text::split(&format!("{sql}{end}")).1.is_empty());
+        writeln!(
+            self.out,
+            "{sql}{}",
+            end.with_context(|| format!("the statement of {name} has no end"))?
+        )?;
         // Its strings may have lost invalid bytes, and SQLite's shell drops carriage returns at the ends of lines.
         if sql.contains('\'') && (sql.contains('\u{fffd}') || sql.contains("\r\n")) {
-            let (exact, name) = (literals::text(&object.stored_sql, self.encoding), string(name));
-            self.change_schema(&format!("UPDATE sqlite_master SET sql={exact} WHERE type='{kind}' AND name={name}"))?;
+            let (exact, name) = (
+                literals::text(&object.stored_sql, self.encoding),
+                string(name),
+            );
+            self.change_schema(&format!(
+                "UPDATE sqlite_master SET sql={exact} WHERE type='{kind}' AND name={name}"
+            ))?;
             if kind == "index" {
                 writeln!(self.out, "REINDEX {name};")?;
             }
@@ -165,23 +216,34 @@ impl Dump<'_> {
     }
 
     fn change_schema(&mut self, sql: &str) -> Result<()> {
-        Ok(writeln!(self.out, "PRAGMA writable_schema=ON;\n{sql};\nPRAGMA writable_schema=RESET;")?)
+        Ok(writeln!(
+            self.out,
+            "PRAGMA writable_schema=ON;\n{sql};\nPRAGMA writable_schema=RESET;"
+        )?)
     }
 
     fn rows(&mut self, table: &str, rowid: Option<&str>) -> Result<()> {
         // Values cannot be inserted into generated columns, so leave these out.
-        let columns = self.names("table_xinfo", table, |row| Ok(!row.get::<_, bool>("hidden")?))?;
-        let names: Vec<String> =
-            rowid.map(str::to_owned).into_iter().chain(columns.iter().map(|name| quoted(name))).collect();
+        let columns = self.names("table_xinfo", table, |row| {
+            Ok(!row.get::<_, bool>("hidden")?)
+        })?;
+        let names: Vec<String> = rowid
+            .map(str::to_owned)
+            .into_iter()
+            .chain(columns.iter().map(|name| quoted(name)))
+            .collect();
         // Reading UTF-16 as text would convert it, and lose what is not valid. So text is read as a blob, and a blob as its literal.
         let value = |name| {
             format!(
-                "CASE typeof({name}) WHEN 'text' THEN CAST({name} AS BLOB) WHEN 'blob' THEN quote({name}) ELSE {name} END"
+                "CASE typeof({name}) WHEN 'text' THEN CAST({name} AS BLOB) WHEN 'blob' THEN \
+                 quote({name}) ELSE {name} END"
             )
         };
         let values = names.iter().map(value).collect::<Vec<_>>().join(",");
         let (table, columns) = (quoted(table), names.join(","));
-        let mut found = self.connection.prepare(&format!("SELECT {values} FROM {table} NOT INDEXED"))?;
+        let mut found = self
+            .connection
+            .prepare(&format!("SELECT {values} FROM {table} NOT INDEXED"))?;
         let mut found = found.query([])?;
         while let Some(row) = found.next()? {
             let literal = |column| {
@@ -194,7 +256,11 @@ impl Dump<'_> {
                 })
             };
             let values = (0..names.len()).map(literal).collect::<Result<Vec<_>>>()?;
-            writeln!(self.out, "INSERT INTO {table}({columns}) VALUES({});", values.join(","))?;
+            writeln!(
+                self.out,
+                "INSERT INTO {table}({columns}) VALUES({});",
+                values.join(",")
+            )?;
         }
         Ok(())
     }
@@ -218,7 +284,11 @@ impl Dump<'_> {
         parameters: impl Params,
         row: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
     ) -> Result<Vec<T>> {
-        Ok(self.connection.prepare(sql)?.query_map(parameters, row)?.collect::<rusqlite::Result<_>>()?)
+        Ok(self
+            .connection
+            .prepare(sql)?
+            .query_map(parameters, row)?
+            .collect::<rusqlite::Result<_>>()?)
     }
 }
 

@@ -24,5 +24,7 @@ pub(super) async fn run(global: &Global, request: SqlQueryRequest) -> Outcome {
             Err(error) => output::explain(format!("{error}; waiting for a change")),
         }
     }
-    Err(CommandError::local("the node has answered with a procedure's result"))
+    Err(CommandError::local(
+        "the node has answered with a procedure's result",
+    ))
 }

@@ -16,8 +16,8 @@ mod shell;
 use std::process::ExitCode;
 
 use cirrus_client::v1::{
-    HistoryQueryRequest, Moment, ReadConsistency, SqlExecuteRequest, SqlQueryRequest, SqlQueryStreamRequest,
-    SqlStatement,
+    HistoryQueryRequest, Moment, ReadConsistency, SqlExecuteRequest, SqlQueryRequest,
+    SqlQueryStreamRequest, SqlStatement,
 };
 
 use crate::arguments::{Global, QueryArguments, SqlCommand};
@@ -25,30 +25,47 @@ use crate::failure::{CommandError, Outcome};
 
 pub(super) async fn run(global: &Global, command: SqlCommand) -> Outcome {
     match command {
-        SqlCommand::Exec { database, statements, parameters } => {
+        SqlCommand::Exec {
+            database,
+            statements,
+            parameters,
+        } => {
             let statements = parameters::bind(statements, parameters)?;
             let answer = global
                 .client()
                 .await?
                 .raw()
-                .send(SqlExecuteRequest { database: Some(database.into()), statements, request_id: None })
+                .send(SqlExecuteRequest {
+                    database: Some(database.into()),
+                    statements,
+                    request_id: None,
+                })
                 .await?;
             results::print(global.output, &answer.results)?;
             Ok(ExitCode::SUCCESS)
         }
-        SqlCommand::Query(arguments) if arguments.all_users => all_users::run(global, arguments).await,
-        SqlCommand::Query(arguments) => query(global, arguments).await,
-        SqlCommand::List { dbfile, user_prefix, dbname, limit } => {
-            databases::list(global, dbfile, user_prefix, dbname, limit).await
+        SqlCommand::Query(arguments) if arguments.all_users => {
+            all_users::run(global, arguments).await
         }
+        SqlCommand::Query(arguments) => query(global, arguments).await,
+        SqlCommand::List {
+            dbfile,
+            user_prefix,
+            dbname,
+            limit,
+        } => databases::list(global, dbfile, user_prefix, dbname, limit).await,
         SqlCommand::Describe { database } => databases::describe(global, database.into()).await,
         SqlCommand::Remove { database } => databases::remove(global, database.into()).await,
-        SqlCommand::Export { database, file, consistency } => {
-            databases::export(global, database.into(), &file, consistency).await
-        }
-        SqlCommand::Import { database, file, last_migration } => {
-            databases::import(global, database.into(), &file, last_migration).await
-        }
+        SqlCommand::Export {
+            database,
+            file,
+            consistency,
+        } => databases::export(global, database.into(), &file, consistency).await,
+        SqlCommand::Import {
+            database,
+            file,
+            last_migration,
+        } => databases::import(global, database.into(), &file, last_migration).await,
         SqlCommand::Shell { database, repair } => shell::run(global, database.into(), repair).await,
         SqlCommand::Schema(command) => schemas::run(global, command).await,
     }
@@ -58,20 +75,51 @@ async fn query(global: &Global, arguments: QueryArguments) -> Outcome {
     let database = Some(arguments.database().map_err(CommandError::local)?);
     let statements = parameters::bind(arguments.statements, arguments.parameters)?;
     if arguments.live {
-        return live::run(global, SqlQueryRequest { database, statements, consistency: 0 }).await;
+        return live::run(
+            global,
+            SqlQueryRequest {
+                database,
+                statements,
+                consistency: 0,
+            },
+        )
+        .await;
     }
     if let Some(at_ms) = arguments.at {
-        let request = HistoryQueryRequest { database, statements, moment: Some(Moment::at(at_ms)) };
-        results::print(global.output, &global.patient_client().await?.raw().send(request).await?.results)?;
+        let request = HistoryQueryRequest {
+            database,
+            statements,
+            moment: Some(Moment::at(at_ms)),
+        };
+        results::print(
+            global.output,
+            &global
+                .patient_client()
+                .await?
+                .raw()
+                .send(request)
+                .await?
+                .results,
+        )?;
     } else {
         let consistency = ReadConsistency::from(arguments.consistency).into();
-        let parts =
-            global.client().await?.raw().stream_sql(SqlQueryStreamRequest { database, statements, consistency });
+        let parts = global
+            .client()
+            .await?
+            .raw()
+            .stream_sql(SqlQueryStreamRequest {
+                database,
+                statements,
+                consistency,
+            });
         results::print_parts(global.output, parts).await??;
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn statement(sql: String) -> SqlStatement {
-    SqlStatement { sql, ..Default::default() }
+    SqlStatement {
+        sql,
+        ..Default::default()
+    }
 }

@@ -10,21 +10,37 @@ use crate::failure::CommandError;
 use crate::json_arguments;
 
 /// Returns the statements of a request. If there are parameters, only one statement is allowed.
-pub(super) fn bind(statements: Vec<String>, arguments: ParameterArguments) -> Result<Vec<SqlStatement>, CommandError> {
+pub(super) fn bind(
+    statements: Vec<String>,
+    arguments: ParameterArguments,
+) -> Result<Vec<SqlStatement>, CommandError> {
     let ParameterArguments { parameters, json } = arguments;
     let mut statements: Vec<SqlStatement> = statements.into_iter().map(statement).collect();
     if parameters.is_empty() {
         return Ok(statements);
     }
     let [statement] = &mut statements[..] else {
-        let problem = format!("--param is for a single statement, and there are {}", statements.len());
+        let problem = format!(
+            "--param is for a single statement, and there are {}",
+            statements.len()
+        );
         return Err(CommandError::local(problem));
     };
-    let cells = parameters.into_iter().enumerate().map(|(index, parameter)| {
-        let value = if json { json_arguments::parse(parameter.as_bytes()) } else { Ok(None) };
-        let cell = value.and_then(|value| cell_from_json(value.unwrap_or(Value::String(parameter))));
-        cell.map_err(|problem| CommandError::local(format!("parameter {}: {problem}", index + 1)))
-    });
+    let cells = parameters
+        .into_iter()
+        .enumerate()
+        .map(|(index, parameter)| {
+            let value = if json {
+                json_arguments::parse(parameter.as_bytes())
+            } else {
+                Ok(None)
+            };
+            let cell =
+                value.and_then(|value| cell_from_json(value.unwrap_or(Value::String(parameter))));
+            cell.map_err(|problem| {
+                CommandError::local(format!("parameter {}: {problem}", index + 1))
+            })
+        });
     statement.parameters = cells.collect::<Result<_, CommandError>>()?;
     Ok(statements)
 }
@@ -38,16 +54,37 @@ mod tests {
     use super::*;
 
     fn bound(parameters: &[&str], json: bool) -> Result<Vec<Kind>, CommandError> {
-        let parameters = parameters.iter().map(|&parameter| parameter.to_owned()).collect();
-        let statements = bind(vec!["SELECT ?".to_owned()], ParameterArguments { parameters, json })?;
-        Ok(statements[0].parameters.iter().map(|cell| cell.kind.clone().unwrap()).collect())
+        let parameters = parameters
+            .iter()
+            .map(|&parameter| parameter.to_owned())
+            .collect();
+        let statements = bind(
+            vec!["SELECT ?".to_owned()],
+            ParameterArguments { parameters, json },
+        )?;
+        Ok(statements[0]
+            .parameters
+            .iter()
+            .map(|cell| cell.kind.clone().unwrap())
+            .collect())
     }
 
     #[test]
     fn parameters_are_text_or_json() {
         let text = |text: &str| Kind::Text(text.to_owned());
-        assert_eq!(bound(&["7", "null", ""], false).unwrap(), [text("7"), text("null"), text("")]);
-        let given = ["7", "0.5", "true", "null", "ada", "\"7\"", r#"{"base64":"/w=="}"#];
+        assert_eq!(
+            bound(&["7", "null", ""], false).unwrap(),
+            [text("7"), text("null"), text("")]
+        );
+        let given = [
+            "7",
+            "0.5",
+            "true",
+            "null",
+            "ada",
+            "\"7\"",
+            r#"{"base64":"/w=="}"#,
+        ];
         let expected = [
             Kind::Int64(7),
             Kind::Double(0.5),
@@ -58,17 +95,35 @@ mod tests {
             Kind::Blob(vec![0xFF].into()),
         ];
         assert_eq!(bound(&given, true).unwrap(), expected);
-        for wrong in ["[1]", "{}", "[1", "9223372036854775808", r#"{"base64":"?"}"#] {
-            assert!(bound(&["1", wrong], true).unwrap_err().for_people(false).contains("parameter 2: "), "{wrong}");
+        for wrong in [
+            "[1]",
+            "{}",
+            "[1",
+            "9223372036854775808",
+            r#"{"base64":"?"}"#,
+        ] {
+            assert!(
+                bound(&["1", wrong], true)
+                    .unwrap_err()
+                    .for_people(false)
+                    .contains("parameter 2: "),
+                "{wrong}"
+            );
         }
     }
 
     #[test]
     fn several_statements_have_none() {
         let two = vec!["SELECT 1".to_owned(), "SELECT ?".to_owned()];
-        let parameters = ParameterArguments { parameters: vec!["x".to_owned()], json: false };
+        let parameters = ParameterArguments {
+            parameters: vec!["x".to_owned()],
+            json: false,
+        };
         assert!(bind(two.clone(), parameters).is_err());
-        let none = ParameterArguments { parameters: Vec::new(), json: false };
+        let none = ParameterArguments {
+            parameters: Vec::new(),
+            json: false,
+        };
         assert_eq!(bind(two, none).unwrap().len(), 2);
     }
 }

@@ -56,7 +56,11 @@ pub(super) struct Printer {
 
 impl Printer {
     pub(super) fn new(format: Format) -> Self {
-        Printer { format, widths: Vec::new(), begun: None }
+        Printer {
+            format,
+            widths: Vec::new(),
+            begun: None,
+        }
     }
 
     pub(super) fn part(&mut self, part: SqlQueryStreamResponse) -> io::Result<()> {
@@ -77,10 +81,20 @@ impl Printer {
     /// Returns the text that this part adds to the JSON object.
     fn json(&mut self, part: &SqlQueryStreamResponse) -> String {
         let mut text = String::new();
-        if self.begun.is_none_or(|(statement, _)| statement != part.statement) {
-            text.push_str(if self.begun.is_none() { "{\"results\":[" } else { "," });
+        if self
+            .begun
+            .is_none_or(|(statement, _)| statement != part.statement)
+        {
+            text.push_str(if self.begun.is_none() {
+                "{\"results\":["
+            } else {
+                ","
+            });
             let columns: Vec<Value> = part.columns.iter().map(column_to_json).collect();
-            text.push_str(&format!("{{\"columns\":{},\"rows\":[", Value::from(columns)));
+            text.push_str(&format!(
+                "{{\"columns\":{},\"rows\":[",
+                Value::from(columns)
+            ));
             self.begun = Some((part.statement, 0));
         }
         for row in &part.rows {
@@ -98,9 +112,15 @@ impl Printer {
     }
 
     fn table(&mut self, part: SqlQueryStreamResponse) -> io::Result<()> {
-        let begins = self.begun.is_none_or(|(statement, _)| statement != part.statement);
+        let begins = self
+            .begun
+            .is_none_or(|(statement, _)| statement != part.statement);
         self.begun = Some((part.statement, 0));
-        let mut result = SqlResult { columns: part.columns, rows: part.rows, ..Default::default() };
+        let mut result = SqlResult {
+            columns: part.columns,
+            rows: part.rows,
+            ..Default::default()
+        };
         if begins {
             if result.columns.is_empty() {
                 return print(self.format, &[result]);
@@ -113,7 +133,10 @@ impl Printer {
             return Ok(());
         }
         // Add a header that makes the columns as wide as in the rows above. It is not printed.
-        let name = |width: &u16| SqlColumn { name: "x".repeat(usize::from(*width)), ..Default::default() };
+        let name = |width: &u16| SqlColumn {
+            name: "x".repeat(usize::from(*width)),
+            ..Default::default()
+        };
         result.columns = self.widths.iter().map(name).collect();
         let table = table(&result);
         self.widths = table.column_max_content_widths();
@@ -123,15 +146,27 @@ impl Printer {
 }
 
 fn changes(result: &SqlResult) -> String {
-    let rows = if result.affected_rows == 1 { "row" } else { "rows" };
-    format!("{} {rows} changed, last row id {}", result.affected_rows, result.last_insert_rowid)
+    let rows = if result.affected_rows == 1 {
+        "row"
+    } else {
+        "rows"
+    };
+    format!(
+        "{} {rows} changed, last row id {}",
+        result.affected_rows, result.last_insert_rowid
+    )
 }
 
 fn table(result: &SqlResult) -> Table {
     let mut table = output::table([]);
     // Without this, the spaces between the columns would be styled, too.
     table.style_text_only();
-    table.set_header(result.columns.iter().map(|column| cell(column.name.as_bytes())));
+    table.set_header(
+        result
+            .columns
+            .iter()
+            .map(|column| cell(column.name.as_bytes())),
+    );
     for row in &result.rows {
         table.add_row(row.cells.iter().map(table_cell));
     }
@@ -144,7 +179,11 @@ fn table_cell(value: &SqlCell) -> Cell {
     Cell::new(match &value.kind {
         None | Some(sql_cell::Kind::Null(_)) => {
             let null = Cell::new("NULL");
-            return if output::is_coloured(&io::stdout()) { null.add_attribute(Attribute::Dim) } else { null };
+            return if output::is_coloured(&io::stdout()) {
+                null.add_attribute(Attribute::Dim)
+            } else {
+                null
+            };
         }
         Some(sql_cell::Kind::Int64(integer)) => integer.to_string(),
         Some(sql_cell::Kind::Double(real)) => real_text(*real),
@@ -165,8 +204,15 @@ mod tests {
 
     #[test]
     fn json_in_parts_is_json_as_a_whole() {
-        let row = |n| SqlRow { cells: vec![SqlCell { kind: Some(sql_cell::Kind::Int64(n)) }] };
-        let columns = vec![SqlColumn { name: "a\"b".to_owned(), declared_type: "INT".to_owned() }];
+        let row = |n| SqlRow {
+            cells: vec![SqlCell {
+                kind: Some(sql_cell::Kind::Int64(n)),
+            }],
+        };
+        let columns = vec![SqlColumn {
+            name: "a\"b".to_owned(),
+            declared_type: "INT".to_owned(),
+        }];
         let part = |statement, columns: &[SqlColumn], rows: &[i64], last| SqlQueryStreamResponse {
             statement,
             columns: columns.to_vec(),
@@ -179,11 +225,22 @@ mod tests {
             part(1, &columns, &[], true),
             part(2, &[], &[], true),
         ];
-        let mut printer = Printer { format: Format::Json, widths: Vec::new(), begun: None };
+        let mut printer = Printer {
+            format: Format::Json,
+            widths: Vec::new(),
+            begun: None,
+        };
         let text: String = parts.iter().map(|part| printer.json(part)).collect();
         let whole = [
-            SqlResult { columns: columns.clone(), rows: vec![row(1), row(2), row(3)], ..Default::default() },
-            SqlResult { columns, ..Default::default() },
+            SqlResult {
+                columns: columns.clone(),
+                rows: vec![row(1), row(2), row(3)],
+                ..Default::default()
+            },
+            SqlResult {
+                columns,
+                ..Default::default()
+            },
             SqlResult::default(),
         ];
         let whole = results_to_json(&whole);
@@ -199,9 +256,19 @@ mod tests {
             sql_cell::Kind::Text("a\nb".to_owned()),
             sql_cell::Kind::Blob(vec![0xff].into()),
         ];
-        let cells = kinds.into_iter().map(|kind| SqlCell { kind: Some(kind) }).collect();
-        let columns = ["n", "i", "d", "t", "b"].map(|name| SqlColumn { name: name.to_owned(), ..Default::default() });
-        let result = SqlResult { columns: columns.into(), rows: vec![SqlRow { cells }], ..Default::default() };
+        let cells = kinds
+            .into_iter()
+            .map(|kind| SqlCell { kind: Some(kind) })
+            .collect();
+        let columns = ["n", "i", "d", "t", "b"].map(|name| SqlColumn {
+            name: name.to_owned(),
+            ..Default::default()
+        });
+        let result = SqlResult {
+            columns: columns.into(),
+            rows: vec![SqlRow { cells }],
+            ..Default::default()
+        };
         assert_eq!(
             results_to_json(std::slice::from_ref(&result))["results"][0]["rows"].to_string(),
             r#"[[null,-7,2.0,"a\nb",{"base64":"/w=="}]]"#

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use cirrus_client::Client;
 use cirrus_client::v1::{
-    SqlChangeRolloutRequest, SqlRollout, SqlRolloutOptions, SqlRolloutState as State, SqlTrySchemaRequest,
-    SqlUpgradeTrial,
+    SqlChangeRolloutRequest, SqlRollout, SqlRolloutOptions, SqlRolloutState as State,
+    SqlTrySchemaRequest, SqlUpgradeTrial,
 };
 use cirrus_proto::counted;
 use indicatif::{ProgressBar, ProgressFinish};
@@ -42,7 +42,9 @@ pub(super) async fn run(
         RolloutAction::Resume | RolloutAction::Promote => Some(State::Running),
         RolloutAction::Finish => Some(State::Done),
     };
-    options.percent = options.percent.or((action == RolloutAction::Promote).then_some(100));
+    options.percent = options
+        .percent
+        .or((action == RolloutAction::Promote).then_some(100));
     if let Some(state) = state {
         client
             .raw()
@@ -65,12 +67,23 @@ pub(super) async fn run(
 }
 
 /// Shows the progress until the rollout no longer runs. It goes on without this command.
-pub(super) async fn watch(client: &Client, dbname: &str, no_wait: bool) -> Result<Option<SqlRollout>, CommandError> {
+pub(super) async fn watch(
+    client: &Client,
+    dbname: &str,
+    no_wait: bool,
+) -> Result<Option<SqlRollout>, CommandError> {
     let progress = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
     loop {
-        let schema = client.admin().list_schemas().await?.into_iter().find(|schema| schema.dbname == dbname);
+        let schema = client
+            .admin()
+            .list_schemas()
+            .await?
+            .into_iter()
+            .find(|schema| schema.dbname == dbname);
         match schema.and_then(|schema| schema.rollout) {
-            Some(rollout) if rollout.state() == State::Running && !no_wait => progress.set_message(line(&rollout)),
+            Some(rollout) if rollout.state() == State::Running && !no_wait => {
+                progress.set_message(line(&rollout))
+            }
             other => return Ok(other),
         }
         tokio::time::sleep(POLL).await;
@@ -78,7 +91,11 @@ pub(super) async fn watch(client: &Client, dbname: &str, no_wait: bool) -> Resul
 }
 
 pub(super) fn exit_code(rollout: &SqlRollout) -> ExitCode {
-    if rollout.state() == State::Stopped { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    if rollout.state() == State::Stopped {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    }
 }
 
 fn state_name(rollout: &SqlRollout) -> String {
@@ -86,9 +103,16 @@ fn state_name(rollout: &SqlRollout) -> String {
 }
 
 pub(super) fn line(rollout: &SqlRollout) -> String {
-    let SqlRollout { version, examined, upgraded, failed, .. } = rollout;
+    let SqlRollout {
+        version,
+        examined,
+        upgraded,
+        failed,
+        ..
+    } = rollout;
     format!(
-        "the rollout of version {version} is {}: {examined} looked at, {upgraded} upgraded, {failed} failed",
+        "the rollout of version {version} is {}: {examined} looked at, {upgraded} upgraded, \
+         {failed} failed",
         state_name(rollout)
     )
 }
@@ -96,10 +120,14 @@ pub(super) fn line(rollout: &SqlRollout) -> String {
 pub(super) fn print(dbname: &str, rollout: &SqlRollout) -> std::io::Result<()> {
     output::line(line(rollout))?;
     match rollout.state() {
-        State::Stopped => output::explain(format!("{}; `cirrus sql schema status {dbname}` lists them", rollout.note)),
-        State::Paused if !rollout.note.is_empty() => {
-            output::explain(format!("{}; `cirrus sql schema rollout promote {dbname}` goes on", rollout.note))
-        }
+        State::Stopped => output::explain(format!(
+            "{}; `cirrus sql schema status {dbname}` lists them",
+            rollout.note
+        )),
+        State::Paused if !rollout.note.is_empty() => output::explain(format!(
+            "{}; `cirrus sql schema rollout promote {dbname}` goes on",
+            rollout.note
+        )),
         _ => {}
     }
     Ok(())
@@ -121,15 +149,28 @@ pub(super) fn object(rollout: &SqlRollout) -> Value {
 }
 
 pub(super) async fn dry_run(global: &Global, request: SqlTrySchemaRequest) -> Outcome {
-    let progress = ProgressBar::new_spinner().with_message("upgrading copies").with_finish(ProgressFinish::AndClear);
+    let progress = ProgressBar::new_spinner()
+        .with_message("upgrading copies")
+        .with_finish(ProgressFinish::AndClear);
     progress.enable_steady_tick(POLL);
     let answer = global.patient_client().await?.raw().send(request).await?;
     drop(progress);
-    let name = |trial: &SqlUpgradeTrial| trial.database.as_ref().map(output::database_name).unwrap_or_default();
+    let name = |trial: &SqlUpgradeTrial| {
+        trial
+            .database
+            .as_ref()
+            .map(output::database_name)
+            .unwrap_or_default()
+    };
     let failures: Vec<_> = answer
         .trials
         .iter()
-        .filter_map(|trial| Some([name(trial), output::on_one_line(&trial.failure.as_ref()?.message)]))
+        .filter_map(|trial| {
+            Some([
+                name(trial),
+                output::on_one_line(&trial.failure.as_ref()?.message),
+            ])
+        })
         .collect();
     let failed = failures.len();
     if global.output == Format::Json {
@@ -154,10 +195,16 @@ pub(super) async fn dry_run(global: &Global, request: SqlTrySchemaRequest) -> Ou
             answer.trials.len(),
             counted(answer.databases, "database")
         ))?;
-        if let Some(slowest) =
-            answer.trials.iter().max_by_key(|trial| trial.took_ms).filter(|trial| trial.took_ms >= 100)
+        if let Some(slowest) = answer
+            .trials
+            .iter()
+            .max_by_key(|trial| trial.took_ms)
+            .filter(|trial| trial.took_ms >= 100)
         {
-            let (before, after) = (output::size(slowest.size_before_bytes), output::size(slowest.size_after_bytes));
+            let (before, after) = (
+                output::size(slowest.size_before_bytes),
+                output::size(slowest.size_after_bytes),
+            );
             output::explain(format!(
                 "the slowest is {}: {} ms, from {before} to {after}",
                 name(slowest),
@@ -165,5 +212,9 @@ pub(super) async fn dry_run(global: &Global, request: SqlTrySchemaRequest) -> Ou
             ));
         }
     }
-    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if failed == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }

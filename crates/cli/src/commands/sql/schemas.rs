@@ -4,7 +4,9 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::ExitCode;
 
-use cirrus_client::v1::{SqlMigrateDatabasesRequest, SqlMigration, SqlPutSchemaRequest, SqlTrySchemaRequest};
+use cirrus_client::v1::{
+    SqlMigrateDatabasesRequest, SqlMigration, SqlPutSchemaRequest, SqlTrySchemaRequest,
+};
 use cirrus_client::{ClientError, Failure};
 use cirrus_proto::counted;
 use cirrus_sql::SphivedbConfig;
@@ -19,7 +21,11 @@ use crate::schema_directory::{migrations_folder, number, text};
 pub(super) async fn run(global: &Global, command: SchemaCommand) -> Outcome {
     match command {
         SchemaCommand::Set(arguments) => set(global, arguments).await,
-        SchemaCommand::Rollout { action, dbname, options } => rollouts::run(global, action, dbname, options).await,
+        SchemaCommand::Rollout {
+            action,
+            dbname,
+            options,
+        } => rollouts::run(global, action, dbname, options).await,
         SchemaCommand::Show { dbname } => show(global, dbname).await,
         SchemaCommand::List => list(global).await,
         SchemaCommand::Import { file } => import(global, &file).await,
@@ -29,12 +35,23 @@ pub(super) async fn run(global: &Global, command: SchemaCommand) -> Outcome {
 }
 
 async fn set(global: &Global, arguments: SetSchemaArguments) -> Outcome {
-    let SetSchemaArguments { dbname, ddl, options, .. } = &arguments;
+    let SetSchemaArguments {
+        dbname,
+        ddl,
+        options,
+        ..
+    } = &arguments;
     let mut request = match Path::new(ddl) {
         folder if folder.is_dir() => migrations_folder(folder)?,
-        _ => SqlPutSchemaRequest { ddl: ddl_text(ddl)?, ..Default::default() },
+        _ => SqlPutSchemaRequest {
+            ddl: ddl_text(ddl)?,
+            ..Default::default()
+        },
     };
-    for (paths, on_new) in [(&arguments.migrations, false), (&arguments.migrations_on_new, true)] {
+    for (paths, on_new) in [
+        (&arguments.migrations, false),
+        (&arguments.migrations_on_new, true),
+    ] {
         for path in paths {
             request.migrations.push(SqlMigration {
                 number: number(path)?,
@@ -45,39 +62,60 @@ async fn set(global: &Global, arguments: SetSchemaArguments) -> Outcome {
         }
     }
     if request.migrations.is_empty() && Path::new(ddl).is_dir() {
-        return Err(CommandError::local(output::at(Path::new(ddl), "the folder has no migrations")));
+        return Err(CommandError::local(output::at(
+            Path::new(ddl),
+            "the folder has no migrations",
+        )));
     }
     request.migrations.sort_by_key(|migration| migration.number);
     let request = SqlPutSchemaRequest {
         dbname: dbname.clone(),
         foreign_keys: arguments.foreign_keys.or(request.foreign_keys),
         amend: arguments.amend,
-        rollout: (arguments.rollout || *options != Default::default()).then(|| rollouts::options(*options)),
+        rollout: (arguments.rollout || *options != Default::default())
+            .then(|| rollouts::options(*options)),
         ..request
     };
     if arguments.dry_run {
-        return rollouts::dry_run(global, SqlTrySchemaRequest { schema: Some(request), sample: arguments.sample })
-            .await;
+        return rollouts::dry_run(
+            global,
+            SqlTrySchemaRequest {
+                schema: Some(request),
+                sample: arguments.sample,
+            },
+        )
+        .await;
     }
     let client = global.client().await?;
     let answer = client.admin().put_schema(request).await?;
     if global.output == Format::Table {
         output::line(set_line(dbname, answer.version, answer.changed))?;
     }
-    let (rollout, version, changed) =
-        (rollouts::watch(&client, dbname, options.no_wait).await?, answer.version, answer.changed);
+    let (rollout, version, changed) = (
+        rollouts::watch(&client, dbname, options.no_wait).await?,
+        answer.version,
+        answer.changed,
+    );
     match (global.output, &rollout) {
         (Format::Json, None) => output::json(&json!({ "version": version, "changed": changed }))?,
-        (Format::Json, Some(one)) => {
-            output::json(&json!({ "version": version, "changed": changed, "rollout": rollouts::object(one) }))?
-        }
-        (Format::Table, _) => rollout.iter().try_for_each(|one| rollouts::print(dbname, one))?,
+        (Format::Json, Some(one)) => output::json(
+            &json!({ "version": version, "changed": changed, "rollout": rollouts::object(one) }),
+        )?,
+        (Format::Table, _) => rollout
+            .iter()
+            .try_for_each(|one| rollouts::print(dbname, one))?,
     }
-    Ok(rollout.as_ref().map_or(ExitCode::SUCCESS, rollouts::exit_code))
+    Ok(rollout
+        .as_ref()
+        .map_or(ExitCode::SUCCESS, rollouts::exit_code))
 }
 
 fn set_line(dbname: &str, version: u64, changed: bool) -> String {
-    let how = if changed { "is stored" } else { "says the same already" };
+    let how = if changed {
+        "is stored"
+    } else {
+        "says the same already"
+    };
     format!("{dbname} version {version} {how}")
 }
 
@@ -88,7 +126,9 @@ fn ddl_text(argument: &OsStr) -> Result<String, CommandError> {
     }
     std::fs::read_to_string(argument).map_err(|error| {
         let shown = cell(argument.as_encoded_bytes());
-        CommandError::local(format!("{shown}: {error}. Give a file, or DDL, which begins with CREATE"))
+        CommandError::local(format!(
+            "{shown}: {error}. Give a file, or DDL, which begins with CREATE"
+        ))
     })
 }
 
@@ -110,14 +150,27 @@ async fn show(global: &Global, dbname: String) -> Outcome {
             }))?;
         }
         Format::Table => {
-            output::line(format!("-- {} version {}, {}", schema.dbname, schema.version, time(schema.created_at_ms)))?;
+            output::line(format!(
+                "-- {} version {}, {}",
+                schema.dbname,
+                schema.version,
+                time(schema.created_at_ms)
+            ))?;
             if schema.foreign_keys {
                 output::line("-- foreign keys are enforced")?;
             }
             output::line(schema.ddl.trim_end())?;
             for one in &schema.migrations {
-                let also = if one.on_new { ", on new databases as well" } else { "" };
-                output::line(format!("-- migration {}{also}\n{}", one.number, one.sql.trim_end()))?;
+                let also = if one.on_new {
+                    ", on new databases as well"
+                } else {
+                    ""
+                };
+                output::line(format!(
+                    "-- migration {}{also}\n{}",
+                    one.number,
+                    one.sql.trim_end()
+                ))?;
             }
         }
     }
@@ -150,11 +203,18 @@ async fn import(global: &Global, path: &Path) -> Outcome {
     let client = global.client().await?;
     let mut imported = Vec::new();
     for (dbname, ddl) in config.ddl {
-        let request = SqlPutSchemaRequest { dbname: dbname.clone(), ddl, ..Default::default() };
+        let request = SqlPutSchemaRequest {
+            dbname: dbname.clone(),
+            ddl,
+            ..Default::default()
+        };
         imported.push((dbname, client.admin().put_schema(request).await?));
     }
     // Store these settings last, since they make POST /sphivedb serve databases. By then, every dbname should have its schema.
-    client.admin().put_sphivedb_settings(*config.dbfiles.start(), *config.dbfiles.end()).await?;
+    client
+        .admin()
+        .put_sphivedb_settings(*config.dbfiles.start(), *config.dbfiles.end())
+        .await?;
     match global.output {
         Format::Json => {
             let schemas = imported.iter().map(
@@ -170,19 +230,33 @@ async fn import(global: &Global, path: &Path) -> Outcome {
             for (dbname, answer) in &imported {
                 output::line(set_line(dbname, answer.version, answer.changed))?;
             }
-            output::line(format!("dbfiles {} to {}", config.dbfiles.start(), config.dbfiles.end()))?;
+            output::line(format!(
+                "dbfiles {} to {}",
+                config.dbfiles.start(),
+                config.dbfiles.end()
+            ))?;
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
 async fn status(global: &Global, dbname: String) -> Outcome {
-    let status = global.client().await?.admin().schema_status(dbname.clone()).await?;
+    let status = global
+        .client()
+        .await?
+        .admin()
+        .schema_status(dbname.clone())
+        .await?;
     match global.output {
         Format::Json => {
-            let versions =
-                status.versions.iter().map(|one| json!({ "version": one.version, "databases": one.databases }));
-            let failures = status.failures.iter().map(|info| Value::from(databases::object(info)));
+            let versions = status
+                .versions
+                .iter()
+                .map(|one| json!({ "version": one.version, "databases": one.databases }));
+            let failures = status
+                .failures
+                .iter()
+                .map(|info| Value::from(databases::object(info)));
             output::json(&json!({
                 "current_version": status.current_version,
                 "versions": versions.collect::<Vec<Value>>(),
@@ -194,16 +268,29 @@ async fn status(global: &Global, dbname: String) -> Outcome {
         Format::Table => {
             let mut table = output::table(["VERSION", "DATABASES", ""]);
             for one in &status.versions {
-                let note = if one.version == status.current_version { "current" } else { "behind" };
-                table.add_row([one.version.to_string(), one.databases.to_string(), note.to_owned()]);
+                let note = if one.version == status.current_version {
+                    "current"
+                } else {
+                    "behind"
+                };
+                table.add_row([
+                    one.version.to_string(),
+                    one.databases.to_string(),
+                    note.to_owned(),
+                ]);
             }
             output::print_table(&table)?;
-            status.rollout.iter().try_for_each(|rollout| output::line(rollouts::line(rollout)))?;
+            status
+                .rollout
+                .iter()
+                .try_for_each(|rollout| output::line(rollouts::line(rollout)))?;
             if status.failed > 0 {
                 let mut table = output::table(["FAILED", "DBFILE", "STEP", "MESSAGE"]);
                 for info in status.failures {
-                    let (database, failure) =
-                        (info.database.unwrap_or_default(), info.upgrade_failure.unwrap_or_default());
+                    let (database, failure) = (
+                        info.database.unwrap_or_default(),
+                        info.upgrade_failure.unwrap_or_default(),
+                    );
                     table.add_row([
                         cell(&database.user),
                         database.dbfile.to_string(),
@@ -212,7 +299,10 @@ async fn status(global: &Global, dbname: String) -> Outcome {
                     ]);
                 }
                 output::print_table(&table)?;
-                output::explain(format!("{} could not be upgraded", counted(status.failed, "database")));
+                output::explain(format!(
+                    "{} could not be upgraded",
+                    counted(status.failed, "database")
+                ));
             }
         }
     }
@@ -221,23 +311,37 @@ async fn status(global: &Global, dbname: String) -> Outcome {
 
 /// Upgrades databases. The exit status is 1 if an upgrade failed.
 async fn migrate(global: &Global, dbname: String, rate: u32) -> Outcome {
-    let request = SqlMigrateDatabasesRequest { dbname, databases_per_second: rate };
+    let request = SqlMigrateDatabasesRequest {
+        dbname,
+        databases_per_second: rate,
+    };
     let made = global
         .client()
         .await?
         .admin()
         .migrate_databases(request, |so_far| {
             if global.output == Format::Table && !so_far.done {
-                output::explain(format!("{} looked at, {} upgraded", so_far.examined, so_far.upgraded));
+                output::explain(format!(
+                    "{} looked at, {} upgraded",
+                    so_far.examined, so_far.upgraded
+                ));
             }
         })
         .await?;
     let (examined, upgraded, failed) = (made.examined, made.upgraded, made.failed);
     match global.output {
-        Format::Json => output::json(&json!({ "examined": examined, "upgraded": upgraded, "failed": failed }))?,
-        Format::Table => output::line(format!("{examined} looked at, {upgraded} upgraded, {failed} failed"))?,
+        Format::Json => {
+            output::json(&json!({ "examined": examined, "upgraded": upgraded, "failed": failed }))?
+        }
+        Format::Table => output::line(format!(
+            "{examined} looked at, {upgraded} upgraded, {failed} failed"
+        ))?,
     }
-    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if failed == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 #[cfg(test)]

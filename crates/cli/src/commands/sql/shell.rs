@@ -34,16 +34,33 @@ const KEEP_ALIVE: Duration = Duration::from_secs(1);
 const DUMP_BYTES_MAX: usize = 3 << 30;
 
 /// Commands of SQLite's shell that change what the statements after them do.
-const SETTING_COMMANDS: [&str; 10] =
-    [".bail", ".connection", ".dbconfig", ".import", ".limit", ".load", ".open", ".parameter", ".read", ".restore"];
+const SETTING_COMMANDS: [&str; 10] = [
+    ".bail",
+    ".connection",
+    ".dbconfig",
+    ".import",
+    ".limit",
+    ".load",
+    ".open",
+    ".parameter",
+    ".read",
+    ".restore",
+];
 
 pub(super) async fn run(global: &Global, database: SqlDatabase, repair: bool) -> Outcome {
     let name = format!("{}/{}", output::cell(&database.user), database.dbname);
     let client = global.client().await?;
-    let connection = client.database(&database.user, &database.dbname).in_dbfile(database.dbfile).connect();
+    let connection = client
+        .database(&database.user, &database.dbname)
+        .in_dbfile(database.dbfile)
+        .connect();
     let mut shell = Shell {
         client,
-        connection: if repair { connection.for_repair() } else { connection },
+        connection: if repair {
+            connection.for_repair()
+        } else {
+            connection
+        },
         database,
         format: global.output,
         is_script: !io::stdin().is_terminal(),
@@ -58,18 +75,24 @@ pub(super) async fn run(global: &Global, database: SqlDatabase, repair: bool) ->
         // A carriage return may belong to a string, so it stays.
         let (sender, mut lines) = tokio::sync::mpsc::channel(64);
         std::thread::spawn(move || {
-            (1..).zip(io::stdin().lock().split(b'\n')).try_for_each(|line| sender.blocking_send(line))
+            (1..)
+                .zip(io::stdin().lock().split(b'\n'))
+                .try_for_each(|line| sender.blocking_send(line))
         });
         while let Some((number, line)) = shell.wait_for(lines.recv()).await {
-            let line =
-                String::from_utf8(line?).map_err(|_| CommandError::local(format!("line {number} is not UTF-8")))?;
+            let line = String::from_utf8(line?)
+                .map_err(|_| CommandError::local(format!("line {number} is not UTF-8")))?;
             shell.take(&line).await?;
             if shell.ended {
                 break;
             }
         }
         shell.finish().await?;
-        return Ok(if shell.failed { ExitCode::from(2) } else { ExitCode::SUCCESS });
+        return Ok(if shell.failed {
+            ExitCode::from(2)
+        } else {
+            ExitCode::SUCCESS
+        });
     }
     let broken = |error: ReadlineError| CommandError::local(format!("the terminal: {error}"));
     let mut editor = DefaultEditor::new().map_err(broken)?;
@@ -87,8 +110,10 @@ pub(super) async fn run(global: &Global, database: SqlDatabase, repair: bool) ->
         };
         let typed;
         let reading = tokio::task::spawn_blocking(move || (editor.readline(&prompt), editor));
-        (typed, editor) =
-            shell.wait_for(reading).await.map_err(|error| CommandError::local(format!("the terminal: {error}")))?;
+        (typed, editor) = shell
+            .wait_for(reading)
+            .await
+            .map_err(|error| CommandError::local(format!("the terminal: {error}")))?;
         match typed {
             Ok(line) => {
                 if !line.trim().is_empty() {
@@ -107,7 +132,10 @@ pub(super) async fn run(global: &Global, database: SqlDatabase, repair: bool) ->
     if let Some(history) = &history
         && let Err(error) = editor.save_history(history)
     {
-        output::explain(format!("the history is not kept: {}: {error}", history.display()));
+        output::explain(format!(
+            "the history is not kept: {}: {error}",
+            history.display()
+        ));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -181,7 +209,9 @@ impl Shell {
         }
         if self.dump.is_some() || self.connection.in_transaction() {
             self.tell(
-                CommandError::local("the transaction has no COMMIT, so none of its statements takes effect"),
+                CommandError::local(
+                    "the transaction has no COMMIT, so none of its statements takes effect",
+                ),
                 false,
             );
         }
@@ -189,18 +219,26 @@ impl Shell {
     }
 
     async fn execute(&mut self, sql: &str) -> Result<(), CommandError> {
-        let (kind, follows_pragma) =
-            (StatementKind::of(sql), std::mem::replace(&mut self.may_precede_dump, load::precedes_dump(sql)));
-        let begins = kind == StatementKind::Begin && tokens(sql).all(|word| word.is_any(&["begin", "transaction"]));
+        let (kind, follows_pragma) = (
+            StatementKind::of(sql),
+            std::mem::replace(&mut self.may_precede_dump, load::precedes_dump(sql)),
+        );
+        let begins = kind == StatementKind::Begin
+            && tokens(sql).all(|word| word.is_any(&["begin", "transaction"]));
         if follows_pragma
             && begins
             && self.is_script
             && self.dump.is_none()
             && self.connection.state().handle.is_empty()
         {
-            let described = self.client.admin().describe_database(self.database.clone()).await;
-            self.dump =
-                described.is_err_and(|error| error.reason() == Some(Reason::DatabaseNotFound)).then(Default::default);
+            let described = self
+                .client
+                .admin()
+                .describe_database(self.database.clone())
+                .await;
+            self.dump = described
+                .is_err_and(|error| error.reason() == Some(Reason::DatabaseNotFound))
+                .then(Default::default);
         }
         let Some((mut statements, bytes)) = self.dump.take().filter(|_| !self.ended) else {
             return self.send(sql).await;
@@ -209,7 +247,9 @@ impl Shell {
             return self.load(&statements[1..], sql).await;
         }
         statements.push(sql.to_owned());
-        if !matches!(kind, StatementKind::Commit | StatementKind::Rollback) && bytes <= DUMP_BYTES_MAX {
+        if !matches!(kind, StatementKind::Commit | StatementKind::Rollback)
+            && bytes <= DUMP_BYTES_MAX
+        {
             self.dump = Some((statements, bytes + sql.len()));
             return Ok(());
         }
@@ -247,12 +287,15 @@ impl Shell {
     async fn stream(&mut self, sql: &str) -> Result<bool, CommandError> {
         let state = self.connection.state();
         let asks_connection = |name: &str| {
-            ["last_insert_rowid", "changes", "total_changes"].contains(&name) || name.starts_with("pragma_")
+            ["last_insert_rowid", "changes", "total_changes"].contains(&name)
+                || name.starts_with("pragma_")
         };
         if !input::may_only_read(sql)
             || !state.handle.is_empty()
             || state.pragmas.contains_key("reverse_unordered_selects")
-            || tokens(sql).filter_map(|token| token.name()).any(|name| asks_connection(&name.to_ascii_lowercase()))
+            || tokens(sql)
+                .filter_map(|token| token.name())
+                .any(|name| asks_connection(&name.to_ascii_lowercase()))
         {
             return Ok(false);
         }
@@ -268,7 +311,11 @@ impl Shell {
             Err(error)
                 if matches!(
                     error.reason(),
-                    Some(Reason::SqlReadOnly | Reason::DatabaseNotFound | Reason::SchemaUpgradeFailed)
+                    Some(
+                        Reason::SqlReadOnly
+                            | Reason::DatabaseNotFound
+                            | Reason::SchemaUpgradeFailed
+                    )
                 ) =>
             {
                 return Ok(false);
@@ -282,21 +329,39 @@ impl Shell {
         if self.ended || self.stream(sql).await? {
             return Ok(());
         }
-        let controls = ["begin", "commit", "end", "rollback", "savepoint", "release", "pragma", "attach"];
+        let controls = [
+            "begin",
+            "commit",
+            "end",
+            "rollback",
+            "savepoint",
+            "release",
+            "pragma",
+            "attach",
+        ];
         let was_open = self.connection.in_transaction();
         let (sets, had_handle) = (
-            tokens(sql).next().is_some_and(|first| first.is_any(&controls)),
+            tokens(sql)
+                .next()
+                .is_some_and(|first| first.is_any(&controls)),
             !self.connection.state().handle.is_empty(),
         );
         match self.connection.send(statement(sql.to_owned())).await {
             Ok(result) if sets && result.columns.is_empty() => {}
             Ok(result) => results::print(self.format, &[result])?,
             Err(error) => {
-                let (is_open, has_lost) =
-                    (self.connection.in_transaction(), had_handle && self.connection.state().handle.is_empty());
+                let (is_open, has_lost) = (
+                    self.connection.in_transaction(),
+                    had_handle && self.connection.state().handle.is_empty(),
+                );
                 let is_undone = self.is_script && is_open && !error.outcome_unknown;
-                let error = CommandError::from(error)
-                    .map_message(|text| text + if is_undone { "; the whole transaction is rolled back" } else { "" });
+                let error = CommandError::from(error).map_message(|text| {
+                    text + if is_undone {
+                        "; the whole transaction is rolled back"
+                    } else {
+                        ""
+                    }
+                });
                 self.tell(error, sets || was_open || has_lost);
                 if self.ended {
                     self.connection.close().await?;
@@ -311,26 +376,37 @@ impl Shell {
         self.failed = true;
         let ends = self.is_script && (is_relied_on || self.bails);
         self.ended |= ends;
-        error.map_message(|message| message + if ends { "; the script ends here" } else { "" }).report(self.format);
+        error
+            .map_message(|message| message + if ends { "; the script ends here" } else { "" })
+            .report(self.format);
     }
 
     async fn command(&mut self, command: &str) -> Result<(), CommandError> {
         match command.split_whitespace().collect::<Vec<_>>()[..] {
             [".quit" | ".exit"] => self.ended = true,
             [".help"] => output::line(HELP)?,
-            [".bail", value @ ("on" | "off" | "ON" | "OFF")] => self.bails = value.eq_ignore_ascii_case("on"),
+            [".bail", value @ ("on" | "off" | "ON" | "OFF")] => {
+                self.bails = value.eq_ignore_ascii_case("on")
+            }
             [".schema" | ".dump"] if self.dump.is_some() || self.connection.in_transaction() => {
                 self.tell(
-                    CommandError::local(format!("{command} would not see the transaction: COMMIT it first")),
+                    CommandError::local(format!(
+                        "{command} would not see the transaction: COMMIT it first"
+                    )),
                     false,
                 );
             }
             [".tables"] => {
-                let tables = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') \
-                              AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY name";
+                let tables = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND \
+                              name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY name";
                 self.execute(tables).await?;
             }
-            [".schema"] => match self.client.admin().describe_database(self.database.clone()).await {
+            [".schema"] => match self
+                .client
+                .admin()
+                .describe_database(self.database.clone())
+                .await
+            {
                 Ok(answer) => {
                     for one in answer.objects.iter().filter(|one| !one.sql.is_empty()) {
                         output::line(format!("{};", one.sql))?;
@@ -340,15 +416,25 @@ impl Shell {
                 Err(error) => self.tell(error.into(), false),
             },
             [".dump"] => match file_and_migration(&self.client, &self.database, None).await {
-                Ok((file, migration)) => dump::dump(&file, migration, &mut BufWriter::new(io::stdout().lock()))
-                    .map_err(|error| {
-                        error.downcast::<io::Error>().map_or_else(CommandError::from, CommandError::from)
-                    })?,
+                Ok((file, migration)) => {
+                    dump::dump(&file, migration, &mut BufWriter::new(io::stdout().lock())).map_err(
+                        |error| {
+                            error
+                                .downcast::<io::Error>()
+                                .map_or_else(CommandError::from, CommandError::from)
+                        },
+                    )?
+                }
                 Err(error) => self.tell(error.into(), false),
             },
             ref words => {
-                let sets = words.first().is_some_and(|name| SETTING_COMMANDS.contains(name));
-                self.tell(CommandError::local(format!("there is no command {command}; .help lists them")), sets);
+                let sets = words
+                    .first()
+                    .is_some_and(|name| SETTING_COMMANDS.contains(name));
+                self.tell(
+                    CommandError::local(format!("there is no command {command}; .help lists them")),
+                    sets,
+                );
             }
         }
         Ok(())

@@ -1,6 +1,8 @@
 //! Backups and restores.
 
-use cirrus_proto::v1::{self, RestoreRequest, RestoreResponse, RestoreUsersRequest, RestoreUsersResponse};
+use cirrus_proto::v1::{
+    self, RestoreRequest, RestoreResponse, RestoreUsersRequest, RestoreUsersResponse,
+};
 use tonic::Code;
 
 use super::Admin;
@@ -25,7 +27,12 @@ impl Admin<'_> {
 
     /// Sets when the cluster backs itself up, and which backups it keeps.
     pub async fn schedule_backups(self, schedule: v1::BackupSchedule) -> Result<(), ClientError> {
-        self.raw.send(v1::ScheduleBackupsRequest { schedule: Some(schedule) }).await.map(drop)
+        self.raw
+            .send(v1::ScheduleBackupsRequest {
+                schedule: Some(schedule),
+            })
+            .await
+            .map(drop)
     }
 
     /// Stops writing to a URL; to the archive if the URL is empty.
@@ -47,7 +54,9 @@ impl Admin<'_> {
                 restored = message.restored;
             })
             .await?;
-        restored.ok_or_else(|| ClientError::new(Code::Unavailable, "the restore ended before it was done"))
+        restored.ok_or_else(|| {
+            ClientError::new(Code::Unavailable, "the restore ended before it was done")
+        })
     }
 
     /// Returns users to a past moment, or copies them. Calls `received` with their partners, and then for each finished user. The client's

@@ -22,9 +22,19 @@ impl Admin<'_> {
     }
 
     /// Like [`Admin::status_of`], with as much detail as the scope asks for.
-    pub async fn status_in(self, address: &str, scope: StatusScope) -> Result<StatusResponse, ClientError> {
+    pub async fn status_in(
+        self,
+        address: &str,
+        scope: StatusScope,
+    ) -> Result<StatusResponse, ClientError> {
         let node = self.raw.router().node(address);
-        match attempt(&node, &StatusRequest::from(scope), self.raw.timeout(), deadline_header(self.raw.timeout())).await
+        match attempt(
+            &node,
+            &StatusRequest::from(scope),
+            self.raw.timeout(),
+            deadline_header(self.raw.timeout()),
+        )
+        .await
         {
             Ok(answer) => Ok(answer.message),
             Err(cause) => Err(cause.into_error(address, false)),
@@ -32,27 +42,42 @@ impl Admin<'_> {
     }
 
     /// Creates a cluster from nodes that wait for one. Changes nothing if it exists.
-    pub async fn init_cluster(self, request: v1::InitClusterRequest) -> Result<v1::InitClusterResponse, ClientError> {
+    pub async fn init_cluster(
+        self,
+        request: v1::InitClusterRequest,
+    ) -> Result<v1::InitClusterResponse, ClientError> {
         self.raw.send(request).await
     }
 
     /// Reserves an id for a new node.
-    pub async fn add_node(self, request: v1::AddNodeRequest) -> Result<v1::AddNodeResponse, ClientError> {
+    pub async fn add_node(
+        self,
+        request: v1::AddNodeRequest,
+    ) -> Result<v1::AddNodeResponse, ClientError> {
         self.raw.send(request).await
     }
 
     /// Begins to move all leaders and replicas off a node, or cancels that.
-    pub async fn drain_node(self, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeResponse, ClientError> {
+    pub async fn drain_node(
+        self,
+        request: v1::DrainNodeRequest,
+    ) -> Result<v1::DrainNodeResponse, ClientError> {
         self.raw.send(request).await
     }
 
     /// Begins to remove a node for good.
-    pub async fn remove_node(self, request: v1::RemoveNodeRequest) -> Result<v1::RemoveNodeResponse, ClientError> {
+    pub async fn remove_node(
+        self,
+        request: v1::RemoveNodeRequest,
+    ) -> Result<v1::RemoveNodeResponse, ClientError> {
         self.raw.send(request).await
     }
 
     /// Plans splits, or cancels those that have not begun.
-    pub async fn split_shards(self, request: v1::SplitShardsRequest) -> Result<v1::SplitShardsResponse, ClientError> {
+    pub async fn split_shards(
+        self,
+        request: v1::SplitShardsRequest,
+    ) -> Result<v1::SplitShardsResponse, ClientError> {
         self.raw.send(request).await
     }
 
@@ -62,7 +87,10 @@ impl Admin<'_> {
     }
 
     /// Pauses or resumes the moves.
-    pub async fn pause_moves(self, request: v1::PauseMovesRequest) -> Result<v1::PauseMovesResponse, ClientError> {
+    pub async fn pause_moves(
+        self,
+        request: v1::PauseMovesRequest,
+    ) -> Result<v1::PauseMovesResponse, ClientError> {
         self.raw.send(request).await
     }
 
@@ -85,7 +113,10 @@ impl Admin<'_> {
     }
 
     /// Makes shards that have lost their majority for good go on with the surviving replicas, or only reports what that would lose.
-    pub async fn recover_cluster(self, request: v1::RecoverRequest) -> Result<v1::RecoverResponse, ClientError> {
+    pub async fn recover_cluster(
+        self,
+        request: v1::RecoverRequest,
+    ) -> Result<v1::RecoverResponse, ClientError> {
         self.raw.send(request).await
     }
 
@@ -94,7 +125,11 @@ impl Admin<'_> {
         self,
         incident_id: impl Into<String>,
     ) -> Result<v1::LiftQuarantineResponse, ClientError> {
-        self.raw.send(v1::LiftQuarantineRequest { incident_id: incident_id.into() }).await
+        self.raw
+            .send(v1::LiftQuarantineRequest {
+                incident_id: incident_id.into(),
+            })
+            .await
     }
 
     /// Raises the feature level, after which older versions cannot return.

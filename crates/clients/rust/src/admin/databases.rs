@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use cirrus_proto::v1::{
-    SqlDatabase, SqlDescribeRequest, SqlDescribeResponse, SqlExportRequest, SqlExportResponse, SqlGetSchemaRequest,
-    SqlImportRequest, SqlImportResponse, SqlListRequest, SqlListResponse, SqlListSchemasRequest,
-    SqlListSchemasResponse, SqlMigrateDatabasesRequest, SqlMigrateDatabasesResponse, SqlPutSchemaRequest,
-    SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest, SqlQueryAllRequest, SqlQueryAllResponse, SqlSchema,
+    SqlDatabase, SqlDescribeRequest, SqlDescribeResponse, SqlExportRequest, SqlExportResponse,
+    SqlGetSchemaRequest, SqlImportRequest, SqlImportResponse, SqlListRequest, SqlListResponse,
+    SqlListSchemasRequest, SqlListSchemasResponse, SqlMigrateDatabasesRequest,
+    SqlMigrateDatabasesResponse, SqlPutSchemaRequest, SqlPutSchemaResponse,
+    SqlPutSphivedbSettingsRequest, SqlQueryAllRequest, SqlQueryAllResponse, SqlSchema,
     SqlSchemaStatusRequest, SqlSchemaStatusResponse,
 };
 use futures::stream::{BoxStream, StreamExt as _};
@@ -33,24 +34,45 @@ const CHUNK_BYTES: usize = 256 * 1024;
 
 impl Admin<'_> {
     /// Returns a database's tables, indexes, views and triggers.
-    pub async fn describe_database(self, database: SqlDatabase) -> Result<SqlDescribeResponse, ClientError> {
-        self.raw.send(SqlDescribeRequest { database: Some(database), ..Default::default() }).await
+    pub async fn describe_database(
+        self,
+        database: SqlDatabase,
+    ) -> Result<SqlDescribeResponse, ClientError> {
+        self.raw
+            .send(SqlDescribeRequest {
+                database: Some(database),
+                ..Default::default()
+            })
+            .await
     }
 
     /// Returns a page of the databases that match the request.
-    pub async fn list_databases(self, request: SqlListRequest) -> Result<SqlListResponse, ClientError> {
+    pub async fn list_databases(
+        self,
+        request: SqlListRequest,
+    ) -> Result<SqlListResponse, ClientError> {
         self.raw.send(request).await
     }
 
     /// Stores the next version of a dbname's schema.
-    pub async fn put_schema(self, request: SqlPutSchemaRequest) -> Result<SqlPutSchemaResponse, ClientError> {
+    pub async fn put_schema(
+        self,
+        request: SqlPutSchemaRequest,
+    ) -> Result<SqlPutSchemaResponse, ClientError> {
         self.raw.send(request).await
     }
 
     /// Returns the schema of a dbname.
     pub async fn get_schema(self, dbname: impl Into<String>) -> Result<SqlSchema, ClientError> {
-        let answer = self.raw.send(SqlGetSchemaRequest { dbname: dbname.into() }).await?;
-        answer.schema.ok_or_else(|| ClientError::new(Code::Internal, "the answer has no schema"))
+        let answer = self
+            .raw
+            .send(SqlGetSchemaRequest {
+                dbname: dbname.into(),
+            })
+            .await?;
+        answer
+            .schema
+            .ok_or_else(|| ClientError::new(Code::Internal, "the answer has no schema"))
     }
 
     /// Returns the schemas of all dbnames, without their DDL.
@@ -64,13 +86,28 @@ impl Admin<'_> {
     }
 
     /// Counts the databases of a dbname by schema version.
-    pub async fn schema_status(self, dbname: impl Into<String>) -> Result<SqlSchemaStatusResponse, ClientError> {
-        self.raw.send(SqlSchemaStatusRequest { dbname: dbname.into() }).await
+    pub async fn schema_status(
+        self,
+        dbname: impl Into<String>,
+    ) -> Result<SqlSchemaStatusResponse, ClientError> {
+        self.raw
+            .send(SqlSchemaStatusRequest {
+                dbname: dbname.into(),
+            })
+            .await
     }
 
     /// Sets the range of dbfiles that clients may use through POST /sphivedb.
-    pub async fn put_sphivedb_settings(self, first_dbfile: u32, last_dbfile: u32) -> Result<(), ClientError> {
-        let request = SqlPutSphivedbSettingsRequest { first_dbfile, last_dbfile, request_id: None };
+    pub async fn put_sphivedb_settings(
+        self,
+        first_dbfile: u32,
+        last_dbfile: u32,
+    ) -> Result<(), ClientError> {
+        let request = SqlPutSphivedbSettingsRequest {
+            first_dbfile,
+            last_dbfile,
+            request_id: None,
+        };
         self.raw.send(request).await.map(drop)
     }
 
@@ -91,7 +128,10 @@ impl Admin<'_> {
                 return Ok(message);
             }
         }
-        Err(ClientError::new(Code::Unavailable, "the walk ended before it was done"))
+        Err(ClientError::new(
+            Code::Unavailable,
+            "the walk ended before it was done",
+        ))
     }
 
     /// Runs a statement on the databases of all users. The results are complete if the stream ends without an error. The client's timeout
@@ -100,14 +140,19 @@ impl Admin<'_> {
         self,
         request: SqlQueryAllRequest,
     ) -> Result<BoxStream<'static, Result<SqlQueryAllResponse, ClientError>>, ClientError> {
-        let (opened, limit) =
-            (self.raw.open_anywhere(&mut self.raw.retry(false, true), QUERY_ALL, &request).await?, self.raw.timeout());
-        let messages = futures::stream::try_unfold(opened, move |(node, mut messages)| async move {
-            let next = crate::raw::streams::next_in_time(&mut messages, limit)
-                .await
-                .map_err(|cause| cause.into_error(node.address(), false))?;
-            Ok(next.map(|message| (message, (node, messages))))
-        });
+        let (opened, limit) = (
+            self.raw
+                .open_anywhere(&mut self.raw.retry(false, true), QUERY_ALL, &request)
+                .await?,
+            self.raw.timeout(),
+        );
+        let messages =
+            futures::stream::try_unfold(opened, move |(node, mut messages)| async move {
+                let next = crate::raw::streams::next_in_time(&mut messages, limit)
+                    .await
+                    .map_err(|cause| cause.into_error(node.address(), false))?;
+                Ok(next.map(|message| (message, (node, messages))))
+            });
         Ok(messages.boxed())
     }
 
@@ -130,7 +175,11 @@ impl Admin<'_> {
     }
 
     /// Stores a SQLite file as a new database. Makes only one attempt; if its outcome is unknown, check with [`Admin::describe_database`].
-    pub async fn import_database(self, database: SqlDatabase, file: Bytes) -> Result<SqlImportResponse, ClientError> {
+    pub async fn import_database(
+        self,
+        database: SqlDatabase,
+        file: Bytes,
+    ) -> Result<SqlImportResponse, ClientError> {
         self.import_migrated_database(database, file, 0).await
     }
 
@@ -144,10 +193,11 @@ impl Admin<'_> {
         let limit = self.raw.timeout();
         let deadline = Instant::now() + limit;
         let node = self.raw.router().choose(user(Some(&database)), None);
-        let imported = match timeout_at(deadline, import(&node, database, file, migration, limit)).await {
-            Ok(imported) => imported,
-            Err(_) => Err(AttemptError::TimedOut(limit)),
-        };
+        let imported =
+            match timeout_at(deadline, import(&node, database, file, migration, limit)).await {
+                Ok(imported) => imported,
+                Err(_) => Err(AttemptError::TimedOut(limit)),
+            };
         imported.map_err(|cause| {
             let unknown = cause.outcome_unknown();
             cause.into_error(node.address(), unknown)
@@ -162,7 +212,8 @@ async fn export(
 ) -> Result<Bytes, AttemptError> {
     let mut message = Request::new(request.clone());
     message.set_timeout(limit);
-    let mut chunks: Streaming<SqlExportResponse> = open_stream(node, limit, EXPORT, message).await?;
+    let mut chunks: Streaming<SqlExportResponse> =
+        open_stream(node, limit, EXPORT, message).await?;
     let mut file = BytesMut::new();
     while let Some(next) = next_message(&mut chunks).await? {
         file.extend_from_slice(&next.chunk);
@@ -177,8 +228,15 @@ async fn import(
     migration: u64,
     limit: std::time::Duration,
 ) -> Result<SqlImportResponse, AttemptError> {
-    let connection = node.connection(limit).await.map_err(AttemptError::NotSent)?;
-    let mut messages = vec![SqlImportRequest { database: Some(database), chunk: Bytes::new(), migration }];
+    let connection = node
+        .connection(limit)
+        .await
+        .map_err(AttemptError::NotSent)?;
+    let mut messages = vec![SqlImportRequest {
+        database: Some(database),
+        chunk: Bytes::new(),
+        migration,
+    }];
     let chunk = |start: usize| SqlImportRequest {
         database: None,
         migration: 0,
@@ -188,6 +246,10 @@ async fn import(
     let mut message = Request::new(futures::stream::iter(messages));
     message.set_timeout(limit);
     let method = PathAndQuery::from_static(IMPORT);
-    let answer = grpc(connection).client_streaming(message, method, ProstCodec::default()).await;
-    Ok(answer.map_err(|status| AttemptError::from_status(&status))?.into_inner())
+    let answer = grpc(connection)
+        .client_streaming(message, method, ProstCodec::default())
+        .await;
+    Ok(answer
+        .map_err(|status| AttemptError::from_status(&status))?
+        .into_inner())
 }

@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use cirrus_proto::v1::{
-    ActivateLibraryRequest, ActivateLibraryResponse, ChangeTimersRequest, DeleteLibraryRequest, DeleteScheduleRequest,
-    DeleteScheduleResponse, FollowLogsRequest, GetLibraryRequest, GetLibraryResponse, KillCallRequest, Library,
-    LibraryLimits, ListLibrariesRequest, ListLibrariesResponse, ListLibraryVersionsRequest,
-    ListLibraryVersionsResponse, ListRunningCallsRequest, ListRunningCallsResponse, ListSchedulesRequest,
-    ListSchedulesResponse, ListTimersRequest, ListTimersResponse, RollbackLibraryRequest, RollbackLibraryResponse,
-    ScheduleProcedureRequest, ScheduleProcedureResponse, SetLibraryLimitsRequest, UploadLibraryRequest,
-    UploadLibraryResponse,
+    ActivateLibraryRequest, ActivateLibraryResponse, ChangeTimersRequest, DeleteLibraryRequest,
+    DeleteScheduleRequest, DeleteScheduleResponse, FollowLogsRequest, GetLibraryRequest,
+    GetLibraryResponse, KillCallRequest, Library, LibraryLimits, ListLibrariesRequest,
+    ListLibrariesResponse, ListLibraryVersionsRequest, ListLibraryVersionsResponse,
+    ListRunningCallsRequest, ListRunningCallsResponse, ListSchedulesRequest, ListSchedulesResponse,
+    ListTimersRequest, ListTimersResponse, RollbackLibraryRequest, RollbackLibraryResponse,
+    ScheduleProcedureRequest, ScheduleProcedureResponse, SetLibraryLimitsRequest,
+    UploadLibraryRequest, UploadLibraryResponse,
 };
 use tonic::Code;
 
@@ -22,9 +23,15 @@ impl Admin<'_> {
         name: impl Into<String>,
         source: impl Into<Bytes>,
     ) -> Result<Library, ClientError> {
-        let request = UploadLibraryRequest { name: name.into(), source: source.into(), ..Default::default() };
+        let request = UploadLibraryRequest {
+            name: name.into(),
+            source: source.into(),
+            ..Default::default()
+        };
         let answer = self.upload_library_with(request).await?;
-        answer.library.ok_or_else(|| ClientError::new(Code::Internal, "the answer names no library"))
+        answer
+            .library
+            .ok_or_else(|| ClientError::new(Code::Internal, "the answer names no library"))
     }
 
     /// Stores source code as the next version of a library, with the options of the request.
@@ -52,9 +59,14 @@ impl Admin<'_> {
     }
 
     /// Changes the limits on a library's calls on each node. Limits that the request omits stay the same. Returns the new limits.
-    pub async fn set_library_limits(self, request: SetLibraryLimitsRequest) -> Result<LibraryLimits, ClientError> {
+    pub async fn set_library_limits(
+        self,
+        request: SetLibraryLimitsRequest,
+    ) -> Result<LibraryLimits, ClientError> {
         let answer = self.raw.send(request).await?;
-        answer.limits.ok_or_else(|| ClientError::new(Code::Internal, "the answer names no limits"))
+        answer
+            .limits
+            .ok_or_else(|| ClientError::new(Code::Internal, "the answer names no limits"))
     }
 
     /// Returns every version of a library, and the history of its activations.
@@ -62,7 +74,9 @@ impl Admin<'_> {
         self,
         name: impl Into<String>,
     ) -> Result<ListLibraryVersionsResponse, ClientError> {
-        self.raw.send(ListLibraryVersionsRequest { name: name.into() }).await
+        self.raw
+            .send(ListLibraryVersionsRequest { name: name.into() })
+            .await
     }
 
     /// Returns all libraries, sorted by name.
@@ -76,13 +90,30 @@ impl Admin<'_> {
     }
 
     /// Returns a version of a library with its source. Version 0 means the active one.
-    pub async fn get_library(self, name: impl Into<String>, version: u64) -> Result<GetLibraryResponse, ClientError> {
-        self.raw.send(GetLibraryRequest { name: name.into(), version }).await
+    pub async fn get_library(
+        self,
+        name: impl Into<String>,
+        version: u64,
+    ) -> Result<GetLibraryResponse, ClientError> {
+        self.raw
+            .send(GetLibraryRequest {
+                name: name.into(),
+                version,
+            })
+            .await
     }
 
     /// Removes a version of a library, or the whole library if `version` is 0. Returns false if it did not exist.
-    pub async fn delete_library(self, name: impl Into<String>, version: u64) -> Result<bool, ClientError> {
-        let request = DeleteLibraryRequest { name: name.into(), version, request_id: None };
+    pub async fn delete_library(
+        self,
+        name: impl Into<String>,
+        version: u64,
+    ) -> Result<bool, ClientError> {
+        let request = DeleteLibraryRequest {
+            name: name.into(),
+            version,
+            request_id: None,
+        };
         Ok(self.raw.send(request).await?.deleted)
     }
 
@@ -93,7 +124,13 @@ impl Admin<'_> {
 
     /// Kills a call from [`Admin::list_running_calls`]. Returns false if it had already ended.
     pub async fn kill_call(self, call_id: impl Into<String>) -> Result<bool, ClientError> {
-        Ok(self.raw.send(KillCallRequest { call_id: call_id.into() }).await?.killed)
+        Ok(self
+            .raw
+            .send(KillCallRequest {
+                call_id: call_id.into(),
+            })
+            .await?
+            .killed)
     }
 
     /// Creates a schedule that calls a procedure periodically. Creating the same schedule again changes nothing.
@@ -116,7 +153,10 @@ impl Admin<'_> {
     }
 
     /// Returns one page of the timers that have not run yet, and of the messages that have not been delivered.
-    pub async fn list_timers(self, request: ListTimersRequest) -> Result<ListTimersResponse, ClientError> {
+    pub async fn list_timers(
+        self,
+        request: ListTimersRequest,
+    ) -> Result<ListTimersResponse, ClientError> {
         self.raw.send(request).await
     }
 
@@ -126,7 +166,15 @@ impl Admin<'_> {
     }
 
     /// Ends a schedule. Once this has returned, the schedule does not run again.
-    pub async fn delete_schedule(self, name: impl Into<String>) -> Result<DeleteScheduleResponse, ClientError> {
-        self.raw.send(DeleteScheduleRequest { name: name.into(), request_id: None }).await
+    pub async fn delete_schedule(
+        self,
+        name: impl Into<String>,
+    ) -> Result<DeleteScheduleResponse, ClientError> {
+        self.raw
+            .send(DeleteScheduleRequest {
+                name: name.into(),
+                request_id: None,
+            })
+            .await
     }
 }

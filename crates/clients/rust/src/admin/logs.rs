@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use cirrus_proto::v1::follow_logs_response::Event;
-use cirrus_proto::v1::{DroppedLogLines, FollowLogsRequest, FollowLogsResponse, FollowedNode, LogLine};
+use cirrus_proto::v1::{
+    DroppedLogLines, FollowLogsRequest, FollowLogsResponse, FollowedNode, LogLine,
+};
 use futures::Stream;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use http::uri::PathAndQuery;
@@ -44,8 +46,15 @@ pub struct Logs {
 
 impl Logs {
     pub(super) fn new(client: RawClient, request: FollowLogsRequest) -> Logs {
-        let progress = Progress { client, request, open: None, ended: false };
-        Logs { events: stream::unfold(progress, Progress::next).boxed() }
+        let progress = Progress {
+            client,
+            request,
+            open: None,
+            ended: false,
+        };
+        Logs {
+            events: stream::unfold(progress, Progress::next).boxed(),
+        }
     }
 }
 
@@ -78,7 +87,9 @@ impl Progress {
                 continue;
             };
             let cause = match events.message().await {
-                Ok(Some(FollowLogsResponse { event: Some(event) })) => return Some((Ok(event.into()), self)),
+                Ok(Some(FollowLogsResponse { event: Some(event) })) => {
+                    return Some((Ok(event.into()), self));
+                }
                 // An event of a kind that this version does not know.
                 Ok(Some(FollowLogsResponse { event: None })) => continue,
                 Ok(None) if !self.request.follow => return None,
@@ -108,7 +119,12 @@ impl Progress {
                     self.open = Some((node, events));
                     return Ok(());
                 }
-                Err(cause) => node = self.client.recover(&mut retry, Route::Any, &node, cause).await?,
+                Err(cause) => {
+                    node = self
+                        .client
+                        .recover(&mut retry, Route::Any, &node, cause)
+                        .await?
+                }
             }
         }
     }
@@ -120,10 +136,14 @@ async fn open(
     deadline: Instant,
 ) -> Result<Streaming<FollowLogsResponse>, AttemptError> {
     let limit = deadline.saturating_duration_since(Instant::now());
-    let connection = node.connection(limit).await.map_err(AttemptError::NotSent)?;
+    let connection = node
+        .connection(limit)
+        .await
+        .map_err(AttemptError::NotSent)?;
     let mut grpc = grpc(connection);
     let method = PathAndQuery::from_static(FOLLOW_LOGS);
-    let opening = grpc.server_streaming(Request::new(request.clone()), method, ProstCodec::default());
+    let opening =
+        grpc.server_streaming(Request::new(request.clone()), method, ProstCodec::default());
     match timeout(limit, opening).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
         Ok(Err(status)) => Err(AttemptError::from_status(&status)),

@@ -18,7 +18,10 @@ const FOLLOW_AUDIT: &str = "/cirrus.v1.Access/FollowAudit";
 
 impl Admin<'_> {
     /// Returns the roles, accounts and quotas.
-    pub async fn get_access(self, request: v1::GetAccessRequest) -> Result<v1::GetAccessResponse, ClientError> {
+    pub async fn get_access(
+        self,
+        request: v1::GetAccessRequest,
+    ) -> Result<v1::GetAccessResponse, ClientError> {
         self.raw.send(request).await
     }
 
@@ -31,17 +34,26 @@ impl Admin<'_> {
     }
 
     /// Returns a token with at most this client's rights.
-    pub async fn create_token(self, request: v1::CreateTokenRequest) -> Result<v1::CreateTokenResponse, ClientError> {
+    pub async fn create_token(
+        self,
+        request: v1::CreateTokenRequest,
+    ) -> Result<v1::CreateTokenResponse, ClientError> {
         self.raw.send(request).await
     }
 
     /// Returns what would be decided, and by which rule.
-    pub async fn test_access(self, request: v1::TestAccessRequest) -> Result<v1::TestAccessResponse, ClientError> {
+    pub async fn test_access(
+        self,
+        request: v1::TestAccessRequest,
+    ) -> Result<v1::TestAccessResponse, ClientError> {
         self.raw.send(request).await
     }
 
     /// Returns what users take.
-    pub async fn get_usage(self, request: v1::GetUsageRequest) -> Result<v1::GetUsageResponse, ClientError> {
+    pub async fn get_usage(
+        self,
+        request: v1::GetUsageRequest,
+    ) -> Result<v1::GetUsageResponse, ClientError> {
         self.raw.send(request).await
     }
 
@@ -54,7 +66,10 @@ impl Admin<'_> {
     }
 
     /// Returns an invitation for a node.
-    pub async fn invite_node(self, request: v1::InviteNodeRequest) -> Result<v1::InviteNodeResponse, ClientError> {
+    pub async fn invite_node(
+        self,
+        request: v1::InviteNodeRequest,
+    ) -> Result<v1::InviteNodeResponse, ClientError> {
         self.raw.send(request).await
     }
 
@@ -63,7 +78,12 @@ impl Admin<'_> {
         self,
         request: v1::IssueCertificateRequest,
     ) -> Result<v1::IssuedCertificate, ClientError> {
-        Ok(self.raw.send(request).await?.certificate.unwrap_or_default())
+        Ok(self
+            .raw
+            .send(request)
+            .await?
+            .certificate
+            .unwrap_or_default())
     }
 
     /// Begins or finishes the change to a new authority.
@@ -91,7 +111,10 @@ impl Admin<'_> {
     }
 
     /// Destroys users' keys, and with them their data.
-    pub async fn erase_users(self, request: v1::EraseUsersRequest) -> Result<v1::EraseUsersResponse, ClientError> {
+    pub async fn erase_users(
+        self,
+        request: v1::EraseUsersRequest,
+    ) -> Result<v1::EraseUsersResponse, ClientError> {
         self.raw.send(request).await
     }
 
@@ -102,14 +125,26 @@ impl Admin<'_> {
         request: v1::FollowAuditRequest,
         mut received: impl AsyncFnMut(Vec<v1::AuditEvent>),
     ) -> Result<(), ClientError> {
-        let (node, broken) = (self.raw.router().node(address), |cause: AttemptError| cause.into_error(address, false));
+        let (node, broken) = (self.raw.router().node(address), |cause: AttemptError| {
+            cause.into_error(address, false)
+        });
         let opening = tokio::time::timeout(
             self.raw.timeout(),
-            open_stream(&node, self.raw.timeout(), FOLLOW_AUDIT, Request::new(request)),
+            open_stream(
+                &node,
+                self.raw.timeout(),
+                FOLLOW_AUDIT,
+                Request::new(request),
+            ),
         );
-        let mut messages = opening.await.unwrap_or(Err(AttemptError::TimedOut(self.raw.timeout()))).map_err(broken)?;
+        let mut messages = opening
+            .await
+            .unwrap_or(Err(AttemptError::TimedOut(self.raw.timeout())))
+            .map_err(broken)?;
         while let Some(v1::FollowAuditResponse { events }) =
-            next_in_time(&mut messages, AUDIT_SILENCE_MAX).await.map_err(broken)?
+            next_in_time(&mut messages, AUDIT_SILENCE_MAX)
+                .await
+                .map_err(broken)?
         {
             received(events).await;
         }

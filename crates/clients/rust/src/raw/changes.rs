@@ -37,15 +37,31 @@ enum Messages {
 impl RawClient {
     /// Follows the changes of keys and databases. The stream is established once [`Changes::next`] has returned its first message.
     pub fn follow(&self, request: FollowRequest) -> Changes {
-        Changes { client: self.clone(), request, is_watch: false, open: None }
+        Changes {
+            client: self.clone(),
+            request,
+            is_watch: false,
+            open: None,
+        }
     }
 
     /// Like [`RawClient::follow`], for the keys with a prefix.
     pub fn watch(&self, request: WatchRequest) -> Changes {
-        let WatchRequest { prefix, position, batch_size } = request;
-        let request =
-            FollowRequest { start: Some(Start::Position(position)), prefix, batch_size, ..Default::default() };
-        Changes { is_watch: true, ..self.follow(request) }
+        let WatchRequest {
+            prefix,
+            position,
+            batch_size,
+        } = request;
+        let request = FollowRequest {
+            start: Some(Start::Position(position)),
+            prefix,
+            batch_size,
+            ..Default::default()
+        };
+        Changes {
+            is_watch: true,
+            ..self.follow(request)
+        }
     }
 }
 
@@ -58,19 +74,23 @@ impl Changes {
             let (node, messages) = match self.open.take() {
                 Some(open) => self.open.insert(open),
                 None => {
-                    let open = self.open(retry.get_or_insert_with(|| self.client.retry(false, true))).await?;
+                    let open = self
+                        .open(retry.get_or_insert_with(|| self.client.retry(false, true)))
+                        .await?;
                     self.open.insert(open)
                 }
             };
             let message = match messages {
                 Messages::Follow(messages) => next_in_time(messages, SILENCE_MAX).await,
-                Messages::Watch(messages) => next_in_time(messages, SILENCE_MAX).await.map(|message| {
-                    message.map(|WatchResponse { changes, position }| FollowResponse {
-                        changes,
-                        position,
-                        begins_at_ms: 0,
+                Messages::Watch(messages) => {
+                    next_in_time(messages, SILENCE_MAX).await.map(|message| {
+                        message.map(|WatchResponse { changes, position }| FollowResponse {
+                            changes,
+                            position,
+                            begins_at_ms: 0,
+                        })
                     })
-                }),
+                }
             };
             let cause = match message {
                 Ok(Some(message)) => {
@@ -81,22 +101,43 @@ impl Changes {
                 Ok(None) => AttemptError::Lost("the node ended the stream".to_owned()),
                 Err(cause) => cause,
             };
-            let (node, retry) = (Arc::clone(node), retry.get_or_insert_with(|| self.client.retry(false, true)));
+            let (node, retry) = (
+                Arc::clone(node),
+                retry.get_or_insert_with(|| self.client.retry(false, true)),
+            );
             self.open = None;
             self.client.recover(retry, Route::Any, &node, cause).await?;
         }
     }
 
     async fn open(&self, retry: &mut Retry) -> Result<(Arc<Node>, Messages), ClientError> {
-        let FollowRequest { start, prefix, batch_size, .. } = self.request.clone();
+        let FollowRequest {
+            start,
+            prefix,
+            batch_size,
+            ..
+        } = self.request.clone();
         match start {
             Some(Start::Position(position)) if self.is_watch => {
-                let opened =
-                    self.client.open_anywhere(retry, WATCH, &WatchRequest { prefix, position, batch_size }).await?;
+                let opened = self
+                    .client
+                    .open_anywhere(
+                        retry,
+                        WATCH,
+                        &WatchRequest {
+                            prefix,
+                            position,
+                            batch_size,
+                        },
+                    )
+                    .await?;
                 Ok((opened.0, Messages::Watch(opened.1)))
             }
             _ => {
-                let (node, messages) = self.client.open_anywhere(retry, FOLLOW, &self.request).await?;
+                let (node, messages) = self
+                    .client
+                    .open_anywhere(retry, FOLLOW, &self.request)
+                    .await?;
                 Ok((node, Messages::Follow(messages)))
             }
         }

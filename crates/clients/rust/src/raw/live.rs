@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use cirrus_proto::Failure;
 use cirrus_proto::v1::subscribe_response::Outcome;
-use cirrus_proto::v1::{CallResponse, LiveQuery, SqlQueryResponse, SubscribeRequest, SubscribeResponse, live_query};
+use cirrus_proto::v1::{
+    CallResponse, LiveQuery, SqlQueryResponse, SubscribeRequest, SubscribeResponse, live_query,
+};
 use tonic::{Code, Streaming};
 
 use crate::ClientError;
@@ -41,8 +43,17 @@ pub struct LiveResults {
 impl RawClient {
     /// Subscribes to a query, once [`LiveResults::next`] is called.
     pub fn live(&self, query: live_query::Query) -> LiveResults {
-        let query = LiveQuery { query: Some(query), ..LiveQuery::default() };
-        LiveResults { client: self.clone(), query, open: None, due_after: Duration::ZERO, ended: None }
+        let query = LiveQuery {
+            query: Some(query),
+            ..LiveQuery::default()
+        };
+        LiveResults {
+            client: self.clone(),
+            query,
+            open: None,
+            due_after: Duration::ZERO,
+            ended: None,
+        }
     }
 }
 
@@ -56,18 +67,32 @@ impl LiveResults {
         let mut retry: Option<Retry> = None;
         loop {
             self.ended.clone().map_or(Ok(()), Err)?;
-            let (node, messages) = match self.open.take() {
-                Some(open) => self.open.insert(open),
-                None => {
-                    let request = SubscribeRequest { queries: vec![self.query.clone()] };
-                    let retry = retry.get_or_insert_with(|| self.client.retry(false, true));
-                    let opened = self.client.open_anywhere(retry, SUBSCRIBE, &request).await;
-                    self.open.insert(opened.inspect_err(|error| self.ended = is_final(error).then(|| error.clone()))?)
-                }
-            };
-            let (node, message) = (Arc::clone(node), next_in_time(messages, self.due_after + LATE_MAX).await);
+            let (node, messages) =
+                match self.open.take() {
+                    Some(open) => self.open.insert(open),
+                    None => {
+                        let request = SubscribeRequest {
+                            queries: vec![self.query.clone()],
+                        };
+                        let retry = retry.get_or_insert_with(|| self.client.retry(false, true));
+                        let opened = self.client.open_anywhere(retry, SUBSCRIBE, &request).await;
+                        self.open.insert(opened.inspect_err(|error| {
+                            self.ended = is_final(error).then(|| error.clone())
+                        })?)
+                    }
+                };
+            let (node, message) = (
+                Arc::clone(node),
+                next_in_time(messages, self.due_after + LATE_MAX).await,
+            );
             let cause = match message {
-                Ok(Some(SubscribeResponse { outcome, digest, has_ended, next_within_ms, .. })) => {
+                Ok(Some(SubscribeResponse {
+                    outcome,
+                    digest,
+                    has_ended,
+                    next_within_ms,
+                    ..
+                })) => {
                     self.due_after = Duration::from_millis(next_within_ms.into());
                     let result = match outcome {
                         None => continue,
@@ -81,15 +106,22 @@ impl LiveResults {
                     };
                     match result {
                         Err(failure)
-                            if !has_ended && matches!(failure.code(), Code::Unavailable | Code::DeadlineExceeded) =>
+                            if !has_ended
+                                && matches!(
+                                    failure.code(),
+                                    Code::Unavailable | Code::DeadlineExceeded
+                                ) =>
                         {
                             AttemptError::Lost(failure.to_string())
                         }
                         result => {
                             self.query.known_digest = digest;
-                            let result = result
-                                .map_err(|failure| AttemptError::Failed(failure).into_error(node.address(), false));
-                            return result.inspect_err(|error| self.ended = has_ended.then(|| error.clone()));
+                            let result = result.map_err(|failure| {
+                                AttemptError::Failed(failure).into_error(node.address(), false)
+                            });
+                            return result.inspect_err(|error| {
+                                self.ended = has_ended.then(|| error.clone())
+                            });
                         }
                     }
                 }
@@ -98,7 +130,12 @@ impl LiveResults {
             };
             self.open = None;
             self.client
-                .recover(retry.get_or_insert_with(|| self.client.retry(false, true)), Route::Any, &node, cause)
+                .recover(
+                    retry.get_or_insert_with(|| self.client.retry(false, true)),
+                    Route::Any,
+                    &node,
+                    cause,
+                )
                 .await?;
         }
     }
@@ -111,5 +148,8 @@ impl LiveResults {
 
 fn is_final(error: &ClientError) -> bool {
     error.code_name() == "UNIMPLEMENTED"
-        || error.failure.as_ref().is_some_and(|failure| failure.advice() == crate::Advice::FixRequest)
+        || error
+            .failure
+            .as_ref()
+            .is_some_and(|failure| failure.advice() == crate::Advice::FixRequest)
 }

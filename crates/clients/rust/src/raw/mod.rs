@@ -58,16 +58,24 @@ impl RawClient {
         router.connect().await?;
         let timeout = config.timeout;
         let shared = Shared {
-            request_ids: config.request_ids.then(|| RequestIds::new(config.clock.clone())),
+            request_ids: config
+                .request_ids
+                .then(|| RequestIds::new(config.clock.clone())),
             attempt_deadline: deadline_header(config.attempt_timeout),
             router,
             config,
         };
-        Ok(RawClient { shared: Arc::new(shared), timeout })
+        Ok(RawClient {
+            shared: Arc::new(shared),
+            timeout,
+        })
     }
 
     pub(crate) fn with_timeout(&self, timeout: Duration) -> RawClient {
-        RawClient { shared: Arc::clone(&self.shared), timeout }
+        RawClient {
+            shared: Arc::clone(&self.shared),
+            timeout,
+        }
     }
 
     pub(crate) fn authorization(&self) -> &Authorization {
@@ -149,16 +157,23 @@ impl RawClient {
             let (limit, deadline) = self.attempt_limit(&retry, R::IS_SLOW);
             match attempt(&node, &request, limit, deadline).await {
                 Ok(answer) => {
-                    if let Some(leader) = answer.leader.as_ref().and_then(|leader| leader.to_str().ok()) {
+                    if let Some(leader) = answer
+                        .leader
+                        .as_ref()
+                        .and_then(|leader| leader.to_str().ok())
+                    {
                         router.learn_leader(request.route(), leader);
                     }
                     return Ok(answer.message);
                 }
                 Err(cause) => {
                     let clock_ms = self.correct_clock(&cause);
-                    if !clock_ms.is_some_and(|now_ms| self.renew_id(&mut retry, &mut request, &mut ticket, now_ms)) {
+                    if !clock_ms.is_some_and(|now_ms| {
+                        self.renew_id(&mut retry, &mut request, &mut ticket, now_ms)
+                    }) {
                         // Boxed, since the future of every request would otherwise be as large as this one.
-                        node = Box::pin(self.recover(&mut retry, request.route(), &node, cause)).await?;
+                        node = Box::pin(self.recover(&mut retry, request.route(), &node, cause))
+                            .await?;
                     }
                 }
             }
@@ -167,8 +182,14 @@ impl RawClient {
 
     /// If a shard refused the time in a request id, corrects the time for all later ids. Returns the shard's time.
     fn correct_clock(&self, cause: &AttemptError) -> Option<u64> {
-        let (ids, clock_ms) = (self.shared.request_ids.as_ref()?, cause.refused_by_clock_ms()?);
-        tracing::debug!(clock_ms, "a shard refused the time in a request id; correcting the time");
+        let (ids, clock_ms) = (
+            self.shared.request_ids.as_ref()?,
+            cause.refused_by_clock_ms()?,
+        );
+        tracing::debug!(
+            clock_ms,
+            "a shard refused the time in a request id; correcting the time"
+        );
         ids.set_clock(clock_ms);
         Some(clock_ms)
     }
@@ -182,11 +203,15 @@ impl RawClient {
         ticket: &mut Option<Ticket>,
         clock_ms: u64,
     ) -> bool {
-        let (Some(ids), Some(ticket)) = (&self.shared.request_ids, ticket) else { return false };
+        let (Some(ids), Some(ticket)) = (&self.shared.request_ids, ticket) else {
+            return false;
+        };
         if retry.outcome_unknown || retry.id_renewed || Instant::now() >= retry.deadline {
             return false;
         }
-        let Some(field) = request.request_id() else { return false };
+        let Some(field) = request.request_id() else {
+            return false;
+        };
         // Use the shard's own time. The clocks of two shards may differ, and another request may just have set the time to the other clock.
         let (request_id, next_ticket) = ids.begin_at(clock_ms);
         (*field, *ticket) = (Some(request_id), next_ticket);
@@ -222,19 +247,34 @@ impl RawClient {
         // A large change may still be running, and be what has used up the share. Giving up would leave its outcome unknown.
         let awaits_itself = retry.outcome_unknown
             && matches!(&cause, AttemptError::Failed(failure) if failure.reason == cirrus_proto::Reason::ShareExceeded);
-        let decision = if awaits_itself { Decision::Again } else { decide(&cause, retry.resendable) };
+        let decision = if awaits_itself {
+            Decision::Again
+        } else {
+            decide(&cause, retry.resendable)
+        };
         let pause = retry.backoff.pause(&cause);
         if decision == Decision::GiveUp || Instant::now() + pause + ATTEMPT_MIN >= retry.deadline {
             // The last attempt gets what is left of the time, which may be a few milliseconds. That it ran out says less than the refusal.
-            let refusal = retry.refusal.take().filter(|_| cause.is_timeout() && !retry.outcome_unknown);
-            return Err(refusal.unwrap_or(cause).into_error(node.address(), retry.outcome_unknown));
+            let refusal = retry
+                .refusal
+                .take()
+                .filter(|_| cause.is_timeout() && !retry.outcome_unknown);
+            return Err(refusal
+                .unwrap_or(cause)
+                .into_error(node.address(), retry.outcome_unknown));
         }
         let is_refusal = matches!(cause, AttemptError::Failed(_)) && cause.leader().is_none();
-        let is_nearly_over = retry.deadline < Instant::now() + pause + self.shared.config.attempt_timeout;
+        let is_nearly_over =
+            retry.deadline < Instant::now() + pause + self.shared.config.attempt_timeout;
         if !cause.is_timeout() {
             retry.refusal = (is_refusal && is_nearly_over).then(|| cause.clone());
         }
-        tracing::debug!(node = node.address(), ?cause, ?pause, "sending the request again");
+        tracing::debug!(
+            node = node.address(),
+            ?cause,
+            ?pause,
+            "sending the request again"
+        );
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }

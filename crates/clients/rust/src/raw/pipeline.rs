@@ -45,14 +45,25 @@ impl RawClient {
     }
 
     /// Opens a stream to the node at this gRPC address.
-    pub async fn pipeline_to(&self, address: &str) -> Result<(PipelineSender, PipelineReceiver), ClientError> {
+    pub async fn pipeline_to(
+        &self,
+        address: &str,
+    ) -> Result<(PipelineSender, PipelineReceiver), ClientError> {
         let node = self.router().node(address);
-        open(&node, self.timeout()).await.map_err(|cause| cause.into_error(address, false))
+        open(&node, self.timeout())
+            .await
+            .map_err(|cause| cause.into_error(address, false))
     }
 }
 
-async fn open(node: &Node, limit: Duration) -> Result<(PipelineSender, PipelineReceiver), AttemptError> {
-    let connection = node.connection(limit).await.map_err(AttemptError::NotSent)?;
+async fn open(
+    node: &Node,
+    limit: Duration,
+) -> Result<(PipelineSender, PipelineReceiver), AttemptError> {
+    let connection = node
+        .connection(limit)
+        .await
+        .map_err(AttemptError::NotSent)?;
     let (requests, queued) = mpsc::channel(QUEUED_REQUESTS);
     let mut grpc = grpc(connection);
     let opening = grpc.streaming(
@@ -62,7 +73,10 @@ async fn open(node: &Node, limit: Duration) -> Result<(PipelineSender, PipelineR
     );
     match timeout(limit, opening).await {
         Ok(Ok(answer)) => {
-            let receiver = PipelineReceiver { responses: answer.into_inner(), address: node.address().to_owned() };
+            let receiver = PipelineReceiver {
+                responses: answer.into_inner(),
+                address: node.address().to_owned(),
+            };
             Ok((PipelineSender { requests }, receiver))
         }
         Ok(Err(status)) => Err(AttemptError::from_status(&status)),
@@ -96,7 +110,10 @@ pub struct PipelineReceiver {
 impl PipelineReceiver {
     /// Waits for the next answer. Answers may arrive in any order. Returns `None` after the last one. An error ends the stream.
     pub async fn receive(&mut self) -> Result<Option<PipelineResponse>, ClientError> {
-        self.responses.message().await.map_err(|status| self.error(&status))
+        self.responses
+            .message()
+            .await
+            .map_err(|status| self.error(&status))
     }
 
     fn error(&self, status: &tonic::Status) -> ClientError {

@@ -29,8 +29,17 @@ pub struct Pairs {
 
 impl Pairs {
     pub(super) fn new(client: RawClient, request: ScanRequest) -> Self {
-        let progress = Progress { limited: request.limit > 0, client, request, open: None, ended: false };
-        Pairs { pages: stream::unfold(progress, next_page).boxed(), page: Vec::new().into_iter() }
+        let progress = Progress {
+            limited: request.limit > 0,
+            client,
+            request,
+            open: None,
+            ended: false,
+        };
+        Pairs {
+            pages: stream::unfold(progress, next_page).boxed(),
+            page: Vec::new().into_iter(),
+        }
     }
 
     /// Reads all remaining pairs.
@@ -69,7 +78,9 @@ struct Progress {
     ended: bool,
 }
 
-async fn next_page(mut progress: Progress) -> Option<(Result<Vec<KeyValuePair>, ClientError>, Progress)> {
+async fn next_page(
+    mut progress: Progress,
+) -> Option<(Result<Vec<KeyValuePair>, ClientError>, Progress)> {
     if progress.ended {
         return None;
     }
@@ -98,19 +109,27 @@ impl Progress {
                 Ok(page) => return Ok(page.map(|page| page.pairs)),
                 Err(cause) => {
                     self.open = None;
-                    node = self.client.recover(&mut retry, Route::Any, &node, cause).await?;
+                    node = self
+                        .client
+                        .recover(&mut retry, Route::Any, &node, cause)
+                        .await?;
                 }
             }
         }
     }
 
     /// Reads the next page from `node`, over the open stream or a new one.
-    async fn try_page(&mut self, node: &Arc<Node>, retry: &Retry) -> Result<Option<ScanResponse>, AttemptError> {
+    async fn try_page(
+        &mut self,
+        node: &Arc<Node>,
+        retry: &Retry,
+    ) -> Result<Option<ScanResponse>, AttemptError> {
         let started = Instant::now();
         let limit = retry.deadline.saturating_duration_since(started);
         let next = async {
             if self.open.is_none() {
-                let pages = open_stream(node, limit, SCAN, Request::new(self.request.clone())).await?;
+                let pages =
+                    open_stream(node, limit, SCAN, Request::new(self.request.clone())).await?;
                 self.open = Some((Arc::clone(node), pages));
             }
             match &mut self.open {

@@ -31,8 +31,16 @@ impl RawClient {
     /// first part, another one replaces it. If it is lost later, the stream ends with an error, since the caller already has some parts. An
     /// unread stream occupies up to 4 MiB of its connection's flow-control window of 16 MiB, which other requests of this client share.
     pub fn stream_sql(&self, request: SqlQueryStreamRequest) -> SqlParts {
-        let progress = Progress { client: self.clone(), request, open: None, complete: 0, ended: false };
-        SqlParts { parts: stream::unfold(progress, Progress::next).boxed() }
+        let progress = Progress {
+            client: self.clone(),
+            request,
+            open: None,
+            complete: 0,
+            ended: false,
+        };
+        SqlParts {
+            parts: stream::unfold(progress, Progress::next).boxed(),
+        }
     }
 }
 
@@ -66,7 +74,10 @@ impl Progress {
                 Ok(part)
             }
             Ok(None) if self.complete == self.request.statements.len() => return None,
-            Ok(None) => Err(ClientError::new(Code::DataLoss, "the stream ended before the results did")),
+            Ok(None) => Err(ClientError::new(
+                Code::DataLoss,
+                "the stream ended before the results did",
+            )),
             Err(error) => Err(error),
         };
         self.ended = part.is_err();
@@ -74,7 +85,9 @@ impl Progress {
     }
 
     async fn part(&mut self) -> Result<Option<SqlQueryStreamResponse>, ClientError> {
-        let Some((node, parts)) = &mut self.open else { return self.first_part().await };
+        let Some((node, parts)) = &mut self.open else {
+            return self.first_part().await;
+        };
         let limit = self.client.timeout();
         let part = match timeout(limit, next_message(parts)).await {
             Ok(part) => part,
@@ -110,7 +123,8 @@ async fn open(
     request: &SqlQueryStreamRequest,
     limit: Duration,
 ) -> Result<(Parts, Option<SqlQueryStreamResponse>), AttemptError> {
-    let mut parts: Parts = open_stream(node, limit, QUERY_STREAM, Request::new(request.clone())).await?;
+    let mut parts: Parts =
+        open_stream(node, limit, QUERY_STREAM, Request::new(request.clone())).await?;
     let first = next_message(&mut parts).await?;
     Ok((parts, first))
 }

@@ -29,7 +29,10 @@ impl RawClient {
         let (limit, mut node) = (self.timeout(), self.router().choose(Route::Any, None));
         loop {
             let opening = open_stream(&node, limit, path, Request::new(request.clone()));
-            match timeout_at(retry.deadline, opening).await.unwrap_or(Err(AttemptError::TimedOut(limit))) {
+            match timeout_at(retry.deadline, opening)
+                .await
+                .unwrap_or(Err(AttemptError::TimedOut(limit)))
+            {
                 Ok(messages) => return Ok((node, messages)),
                 Err(cause) => node = self.recover(retry, Route::Any, &node, cause).await?,
             }
@@ -47,10 +50,18 @@ impl RawClient {
         R: prost::Message + Clone + 'static,
         M: prost::Message + Default + 'static,
     {
-        let (node, mut messages) = self.open_anywhere(&mut self.retry(false, true), path, request).await?;
-        let (limit, broken) = (self.timeout(), |cause: AttemptError| cause.into_error(node.address(), false));
+        let (node, mut messages) = self
+            .open_anywhere(&mut self.retry(false, true), path, request)
+            .await?;
+        let (limit, broken) = (self.timeout(), |cause: AttemptError| {
+            cause.into_error(node.address(), false)
+        });
         let silent = |_| broken(AttemptError::TimedOut(limit));
-        while let Some(message) = timeout(limit, next_message(&mut messages)).await.map_err(silent)?.map_err(broken)? {
+        while let Some(message) = timeout(limit, next_message(&mut messages))
+            .await
+            .map_err(silent)?
+            .map_err(broken)?
+        {
             received(message);
         }
         Ok(())
@@ -58,6 +69,11 @@ impl RawClient {
 }
 
 /// Waits for the next message of a stream that is never silent for as long as `limit`.
-pub(crate) async fn next_in_time<M>(messages: &mut Streaming<M>, limit: Duration) -> Result<Option<M>, AttemptError> {
-    timeout(limit, next_message(messages)).await.unwrap_or(Err(AttemptError::TimedOut(limit)))
+pub(crate) async fn next_in_time<M>(
+    messages: &mut Streaming<M>,
+    limit: Duration,
+) -> Result<Option<M>, AttemptError> {
+    timeout(limit, next_message(messages))
+        .await
+        .unwrap_or(Err(AttemptError::TimedOut(limit)))
 }

@@ -21,7 +21,12 @@ pub struct Connection {
 
 impl Connection {
     pub(super) fn new(client: Client, database: SqlDatabase) -> Connection {
-        Connection { client, database, state: SqlConnection::default(), repairs: false }
+        Connection {
+            client,
+            database,
+            state: SqlConnection::default(),
+            repairs: false,
+        }
     }
 
     /// Allows changes to a database whose upgrade has failed, at its old version.
@@ -32,8 +37,14 @@ impl Connection {
     }
 
     /// Runs a statement. After TRANSACTION_ABORTED, all statements fail until ROLLBACK.
-    pub async fn execute(&mut self, sql: &str, params: impl Params<Value>) -> Result<StatementResult> {
-        self.send(Statement::new(sql, params).into_message()).await.map(StatementResult::from_message)
+    pub async fn execute(
+        &mut self,
+        sql: &str,
+        params: impl Params<Value>,
+    ) -> Result<StatementResult> {
+        self.send(Statement::new(sql, params).into_message())
+            .await
+            .map(StatementResult::from_message)
     }
 
     /// Like [`Connection::execute`], with the protocol's own messages.
@@ -48,8 +59,18 @@ impl Connection {
 
     /// Fails with TRANSACTION_ABORTED outside a transaction, where the next statement would commit by itself.
     pub fn check_in_transaction(&self) -> Result<()> {
-        let ended = || Failure::new(Reason::TransactionAborted, "the transaction has ended already").into();
-        if self.in_transaction() { Ok(()) } else { Err(ended()) }
+        let ended = || {
+            Failure::new(
+                Reason::TransactionAborted,
+                "the transaction has ended already",
+            )
+            .into()
+        };
+        if self.in_transaction() {
+            Ok(())
+        } else {
+            Err(ended())
+        }
     }
 
     /// Returns what the connection remembers.
@@ -71,18 +92,32 @@ impl Connection {
 
     /// Rolls back an open transaction, and drops temporary tables.
     pub async fn close(&mut self) -> Result<()> {
-        if self.state.handle.is_empty() { Ok(()) } else { self.run(Some(Action::Close(true))).await.map(drop) }
+        if self.state.handle.is_empty() {
+            Ok(())
+        } else {
+            self.run(Some(Action::Close(true))).await.map(drop)
+        }
     }
 
     fn request(&self, action: Option<Action>) -> SqlRunRequest {
         let (database, connection) = (Some(self.database.clone()), Some(self.state.clone()));
-        SqlRunRequest { database, connection, action, request_id: None, repair: self.repairs }
+        SqlRunRequest {
+            database,
+            connection,
+            action,
+            request_id: None,
+            repair: self.repairs,
+        }
     }
 
     async fn run(&mut self, action: Option<Action>) -> Result<SqlResult> {
         let response = self.client.raw().send(self.request(action)).await?;
-        self.state = response.connection.ok_or_else(|| ClientError::malformed_answer("lacks the connection"))?;
-        let Some(failure) = response.failure else { return Ok(response.result.unwrap_or_default()) };
+        self.state = response
+            .connection
+            .ok_or_else(|| ClientError::malformed_answer("lacks the connection"))?;
+        let Some(failure) = response.failure else {
+            return Ok(response.result.unwrap_or_default());
+        };
         let mut error = ClientError::from(Failure::from(failure));
         error.outcome_unknown = error.reason() == Some(Reason::OutcomeUnknown);
         Err(error)
@@ -92,7 +127,10 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         // If this fails, the leader ends the transaction once it is idle.
-        if let (false, Ok(runtime)) = (self.state.handle.is_empty(), tokio::runtime::Handle::try_current()) {
+        if let (false, Ok(runtime)) = (
+            self.state.handle.is_empty(),
+            tokio::runtime::Handle::try_current(),
+        ) {
             let (client, request) = (self.client.clone(), self.request(Some(Action::Close(true))));
             runtime.spawn(async move { client.raw().send(request).await });
         }
@@ -106,7 +144,11 @@ pub struct Transaction(pub(super) Connection);
 
 impl Transaction {
     /// Runs a statement. If it fails, the transaction stays open, unless the reason is TRANSACTION_ABORTED.
-    pub async fn execute(&mut self, sql: &str, params: impl Params<Value>) -> Result<StatementResult> {
+    pub async fn execute(
+        &mut self,
+        sql: &str,
+        params: impl Params<Value>,
+    ) -> Result<StatementResult> {
         self.0.check_in_transaction()?;
         self.0.execute(sql, params).await
     }

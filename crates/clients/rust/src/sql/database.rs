@@ -1,7 +1,9 @@
 //! The requests to one database.
 
 use cirrus_proto::v1::live_query::Query;
-use cirrus_proto::v1::{SqlDatabase, SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlStatement};
+use cirrus_proto::v1::{
+    SqlDatabase, SqlExecuteRequest, SqlQueryRequest, SqlRemoveRequest, SqlStatement,
+};
 
 use super::connection::{Connection, Transaction};
 use super::row::Row;
@@ -27,7 +29,14 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn database(&self, user: impl AsRef<[u8]>, dbname: impl Into<String>) -> Database {
-        Database { client: self.clone(), name: SqlDatabase { dbfile: 0, user: owned(user), dbname: dbname.into() } }
+        Database {
+            client: self.clone(),
+            name: SqlDatabase {
+                dbfile: 0,
+                user: owned(user),
+                dbname: dbname.into(),
+            },
+        }
     }
 }
 
@@ -44,8 +53,12 @@ impl Database {
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
     /// let notes = client.database("ada", "notes");
-    /// notes.execute("CREATE TABLE notes (text, stars)", ()).await?;
-    /// let inserted = notes.execute("INSERT INTO notes VALUES (?, ?)", ("Buy paper", 3)).await?;
+    /// notes
+    ///     .execute("CREATE TABLE notes (text, stars)", ())
+    ///     .await?;
+    /// let inserted = notes
+    ///     .execute("INSERT INTO notes VALUES (?, ?)", ("Buy paper", 3))
+    ///     .await?;
     /// assert_eq!((inserted.affected_rows, inserted.last_insert_rowid), (1, 1));
     /// # Ok(()) }
     /// ```
@@ -62,13 +75,32 @@ impl Database {
     ///
     /// let create = Statement::new("CREATE TABLE notes (text)", ());
     /// let insert = Statement::new("INSERT INTO notes VALUES (:text)", ()).bind(":text", "Buy paper");
-    /// let results = client.database("ada", "notes").transaction([create, insert]).await?;
+    /// let results = client
+    ///     .database("ada", "notes")
+    ///     .transaction([create, insert])
+    ///     .await?;
     /// assert_eq!(results[1].affected_rows, 1);
     /// # Ok(()) }
     /// ```
-    pub async fn transaction(&self, statements: impl IntoIterator<Item = Statement>) -> Result<Vec<StatementResult>> {
-        let request = self.execute_request(statements.into_iter().map(Statement::into_message).collect());
-        Ok(self.client.raw().send(request).await?.results.into_iter().map(StatementResult::from_message).collect())
+    pub async fn transaction(
+        &self,
+        statements: impl IntoIterator<Item = Statement>,
+    ) -> Result<Vec<StatementResult>> {
+        let request = self.execute_request(
+            statements
+                .into_iter()
+                .map(Statement::into_message)
+                .collect(),
+        );
+        Ok(self
+            .client
+            .raw()
+            .send(request)
+            .await?
+            .results
+            .into_iter()
+            .map(StatementResult::from_message)
+            .collect())
     }
 
     /// Begins a transaction that spans requests. The database's other writers wait for it. It fails with TRANSACTION_ABORTED, and writes
@@ -77,10 +109,13 @@ impl Database {
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
     /// let shop = client.database("ada", "shop");
-    /// shop.execute("CREATE TABLE stock AS SELECT 3 AS count", ()).await?;
+    /// shop.execute("CREATE TABLE stock AS SELECT 3 AS count", ())
+    ///     .await?;
     /// let mut order = shop.begin().await?;
     /// let count: i64 = order.query("SELECT count FROM stock", ()).await?[0].get("count")?;
-    /// order.execute("UPDATE stock SET count = ?", [count - 1]).await?;
+    /// order
+    ///     .execute("UPDATE stock SET count = ?", [count - 1])
+    ///     .await?;
     /// order.commit().await?;
     /// # Ok(()) }
     /// ```
@@ -110,8 +145,15 @@ impl Database {
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
     /// let notes = client.database("ada", "notes");
-    /// notes.execute("CREATE TABLE notes AS SELECT 'Buy paper' AS text, 3 AS stars", ()).await?;
-    /// let rows = notes.query("SELECT text FROM notes WHERE stars >= ?", [2]).await?;
+    /// notes
+    ///     .execute(
+    ///         "CREATE TABLE notes AS SELECT 'Buy paper' AS text, 3 AS stars",
+    ///         (),
+    ///     )
+    ///     .await?;
+    /// let rows = notes
+    ///     .query("SELECT text FROM notes WHERE stars >= ?", [2])
+    ///     .await?;
     /// assert_eq!(rows[0].get::<String>("text")?, "Buy paper");
     /// # Ok(()) }
     /// ```
@@ -132,13 +174,22 @@ impl Database {
     /// notes.execute("CREATE TABLE notes (text)", ()).await?;
     /// let mut all = notes.live("SELECT text FROM notes", ());
     /// assert_eq!(all.next().await?.len(), 0);
-    /// notes.execute("INSERT INTO notes VALUES ('Buy paper')", ()).await?;
+    /// notes
+    ///     .execute("INSERT INTO notes VALUES ('Buy paper')", ())
+    ///     .await?;
     /// assert_eq!(all.next().await?[0].get::<String>("text")?, "Buy paper");
     /// # Ok(()) }
     /// ```
     pub fn live(&self, sql: &str, params: impl Params<Value>) -> Live<Vec<Row>> {
-        let (database, statements) = (Some(self.name.clone()), vec![Statement::new(sql, params).into_message()]);
-        Live::of_sql(self.client.raw().live(Query::Sql(SqlQueryRequest { database, statements, consistency: 0 })))
+        let (database, statements) = (
+            Some(self.name.clone()),
+            vec![Statement::new(sql, params).into_message()],
+        );
+        Live::of_sql(self.client.raw().live(Query::Sql(SqlQueryRequest {
+            database,
+            statements,
+            consistency: 0,
+        })))
     }
 
     /// Removes the database.
@@ -152,10 +203,21 @@ impl Database {
     /// # Ok(()) }
     /// ```
     pub async fn remove(&self) -> Result<()> {
-        self.client.raw().send(SqlRemoveRequest { database: Some(self.name.clone()), request_id: None }).await.map(drop)
+        self.client
+            .raw()
+            .send(SqlRemoveRequest {
+                database: Some(self.name.clone()),
+                request_id: None,
+            })
+            .await
+            .map(drop)
     }
 
     pub(crate) fn execute_request(&self, statements: Vec<SqlStatement>) -> SqlExecuteRequest {
-        SqlExecuteRequest { database: Some(self.name.clone()), statements, request_id: None }
+        SqlExecuteRequest {
+            database: Some(self.name.clone()),
+            statements,
+            request_id: None,
+        }
     }
 }

@@ -23,19 +23,34 @@ impl Row {
     /// Returns the value in the first column with this name, in any case. Fails with `INVALID_FIELD` if there is no such column, or if the
     /// value is no `T`. Ask for an `Option` if it may be NULL.
     pub fn get<T: FromValue>(&self, column: &str) -> Result<T> {
-        match self.columns.iter().position(|name| name.eq_ignore_ascii_case(column)) {
+        match self
+            .columns
+            .iter()
+            .position(|name| name.eq_ignore_ascii_case(column))
+        {
             Some(index) => self.get_at(index),
-            None => Err(Failure::invalid_field("column", format!("{column:?} is none of {:?}", self.columns)).into()),
+            None => Err(Failure::invalid_field(
+                "column",
+                format!("{column:?} is none of {:?}", self.columns),
+            )
+            .into()),
         }
     }
 
     /// Like [`Row::get`], for the column with this index, counted from 0.
     pub fn get_at<T: FromValue>(&self, index: usize) -> Result<T> {
         let problem = match self.columns.get(index).zip(self.values.get(index)) {
-            None => format!("the index is {index}, but the row has {} columns", self.values.len()),
+            None => format!(
+                "the index is {index}, but the row has {} columns",
+                self.values.len()
+            ),
             Some((name, value)) => match T::from_value(value) {
                 Some(converted) => return Ok(converted),
-                None => format!("the {} in {name:?} is no {}", value.type_name(), std::any::type_name::<T>()),
+                None => format!(
+                    "the {} in {name:?} is no {}",
+                    value.type_name(),
+                    std::any::type_name::<T>()
+                ),
             },
         };
         Err(Failure::invalid_field("column", problem).into())
@@ -91,6 +106,10 @@ impl FromValue for Value {
 
 impl<T: FromValue> FromValue for Option<T> {
     fn from_value(value: &Value) -> Option<Self> {
-        if *value == Value::Null { Some(None) } else { T::from_value(value).map(Some) }
+        if *value == Value::Null {
+            Some(None)
+        } else {
+            T::from_value(value).map(Some)
+        }
     }
 }

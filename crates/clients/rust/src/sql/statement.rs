@@ -16,13 +16,24 @@ pub struct Statement(SqlStatement);
 impl Statement {
     /// Creates a statement with values for `?` and `?1`, in order.
     pub fn new(sql: impl Into<String>, params: impl Params<Value>) -> Self {
-        let parameters = params.into_values().into_iter().map(Value::into_cell).collect();
-        Statement(SqlStatement { sql: sql.into(), parameters, named_parameters: Vec::new() })
+        let parameters = params
+            .into_values()
+            .into_iter()
+            .map(Value::into_cell)
+            .collect();
+        Statement(SqlStatement {
+            sql: sql.into(),
+            parameters,
+            named_parameters: Vec::new(),
+        })
     }
 
     /// Adds the value of a named parameter. The name includes its prefix, as in ":name". A statement cannot have both kinds of parameters.
     pub fn bind(mut self, name: impl Into<String>, value: impl Into<Value>) -> Self {
-        self.0.named_parameters.push(SqlNamedParameter { name: name.into(), value: Some(value.into().into_cell()) });
+        self.0.named_parameters.push(SqlNamedParameter {
+            name: name.into(),
+            value: Some(value.into().into_cell()),
+        });
         self
     }
 
@@ -45,8 +56,17 @@ pub struct StatementResult {
 
 impl StatementResult {
     pub(super) fn from_message(result: SqlResult) -> Self {
-        let columns: Arc<[String]> = result.columns.into_iter().map(|column| column.name).collect();
-        let row = |row: SqlRow| Row::new(Arc::clone(&columns), row.cells.into_iter().map(Value::from_cell).collect());
+        let columns: Arc<[String]> = result
+            .columns
+            .into_iter()
+            .map(|column| column.name)
+            .collect();
+        let row = |row: SqlRow| {
+            Row::new(
+                Arc::clone(&columns),
+                row.cells.into_iter().map(Value::from_cell).collect(),
+            )
+        };
         StatementResult {
             rows: result.rows.into_iter().map(row).collect(),
             affected_rows: result.affected_rows,
@@ -56,7 +76,9 @@ impl StatementResult {
 
     /// Converts the results of a request with one statement.
     pub(crate) fn only(mut results: Vec<SqlResult>) -> Result<Self> {
-        let result = results.pop().ok_or_else(|| ClientError::malformed_answer("lacks the statement's result"))?;
+        let result = results
+            .pop()
+            .ok_or_else(|| ClientError::malformed_answer("lacks the statement's result"))?;
         Ok(StatementResult::from_message(result))
     }
 }

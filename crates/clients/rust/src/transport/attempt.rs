@@ -44,11 +44,24 @@ pub(crate) async fn attempt<R: UnaryRequest>(
 ) -> Result<Answer<R::Response>, AttemptError> {
     let failed = |status| AttemptError::from_status(&status);
     let ends_at = Instant::now() + limit;
-    let connection = node.connection(limit).await.map_err(AttemptError::NotSent)?;
-    let answer = connection.unary(R::PATH, deadline, framing::encode(request).map_err(failed)?, ANSWER_BYTES_MAX);
-    let answer = timeout_at(ends_at, answer).await.map_err(|_| AttemptError::TimedOut(limit))?;
+    let connection = node
+        .connection(limit)
+        .await
+        .map_err(AttemptError::NotSent)?;
+    let answer = connection.unary(
+        R::PATH,
+        deadline,
+        framing::encode(request).map_err(failed)?,
+        ANSWER_BYTES_MAX,
+    );
+    let answer = timeout_at(ends_at, answer)
+        .await
+        .map_err(|_| AttemptError::TimedOut(limit))?;
     let (mut headers, message) = answer.map_err(failed)?;
-    Ok(Answer { message: framing::decode(message).map_err(failed)?, leader: headers.remove(LEADER) })
+    Ok(Answer {
+        message: framing::decode(message).map_err(failed)?,
+        leader: headers.remove(LEADER),
+    })
 }
 
 /// Returns the `grpc-timeout` for an attempt. It is a little shorter than the limit, so that the node's own error arrives before the client
@@ -60,7 +73,8 @@ pub(crate) fn deadline_header(limit: Duration) -> HeaderValue {
         // Whole milliseconds repeat from request to request, so HTTP/2 sends them as one byte. gRPC allows at most 8 digits.
         _ => (limit.as_millis().min(99_999_999) as u64, 'm'),
     };
-    HeaderValue::try_from(format!("{amount}{unit}")).expect("invariant: digits and a letter are a header value")
+    HeaderValue::try_from(format!("{amount}{unit}"))
+        .expect("invariant: digits and a letter are a header value")
 }
 
 /// Opens a stream of answers from a node. `limit` only applies to connecting.
@@ -74,15 +88,25 @@ where
     R: prost::Message + 'static,
     M: prost::Message + Default + 'static,
 {
-    let connection = node.connection(limit).await.map_err(AttemptError::NotSent)?;
+    let connection = node
+        .connection(limit)
+        .await
+        .map_err(AttemptError::NotSent)?;
     let method = PathAndQuery::from_static(path);
-    let answer = grpc(connection).server_streaming(request, method, ProstCodec::default()).await;
-    Ok(answer.map_err(|status| AttemptError::from_status(&status))?.into_inner())
+    let answer = grpc(connection)
+        .server_streaming(request, method, ProstCodec::default())
+        .await;
+    Ok(answer
+        .map_err(|status| AttemptError::from_status(&status))?
+        .into_inner())
 }
 
 /// Waits for the stream's next message. Returns `None` if it has ended.
 pub(crate) async fn next_message<M>(stream: &mut Streaming<M>) -> Result<Option<M>, AttemptError> {
-    stream.message().await.map_err(|status| AttemptError::from_status(&status))
+    stream
+        .message()
+        .await
+        .map_err(|status| AttemptError::from_status(&status))
 }
 
 #[cfg(test)]
@@ -91,10 +115,18 @@ mod tests {
 
     #[test]
     fn deadlines_fit_the_header_and_come_before_the_limit() {
-        for (limit_ms, expected) in
-            [(0, "0u"), (1, "900u"), (100, "90000u"), (2_000, "1950m"), (200_000_000, "99999999m")]
-        {
-            assert_eq!(deadline_header(Duration::from_millis(limit_ms)), expected, "{limit_ms}");
+        for (limit_ms, expected) in [
+            (0, "0u"),
+            (1, "900u"),
+            (100, "90000u"),
+            (2_000, "1950m"),
+            (200_000_000, "99999999m"),
+        ] {
+            assert_eq!(
+                deadline_header(Duration::from_millis(limit_ms)),
+                expected,
+                "{limit_ms}"
+            );
         }
     }
 }

@@ -16,17 +16,26 @@ pub(crate) struct ClusterTime {
 
 impl ClusterTime {
     pub(crate) fn new(system: SystemClock) -> Self {
-        ClusterTime { system, ahead_ms: AtomicI64::new(0) }
+        ClusterTime {
+            system,
+            ahead_ms: AtomicI64::new(0),
+        }
     }
 
     /// Returns the current time in Unix milliseconds. It is at least 1, since 0 in a request id means that the time is not stated.
     pub(crate) fn now_ms(&self) -> u64 {
-        self.system.now_ms().saturating_add_signed(self.ahead_ms.load(Ordering::Relaxed)).max(1)
+        self.system
+            .now_ms()
+            .saturating_add_signed(self.ahead_ms.load(Ordering::Relaxed))
+            .max(1)
     }
 
     /// Sets the current time.
     pub(crate) fn set(&self, unix_ms: u64) {
-        self.ahead_ms.store(unix_ms.wrapping_sub(self.system.now_ms()).cast_signed(), Ordering::Relaxed);
+        self.ahead_ms.store(
+            unix_ms.wrapping_sub(self.system.now_ms()).cast_signed(),
+            Ordering::Relaxed,
+        );
     }
 }
 
@@ -41,7 +50,10 @@ mod tests {
         for set_ms in [real_ms + 86_400_000, real_ms - 86_400_000, 1_000] {
             time.set(set_ms);
             let now_ms = time.now_ms();
-            assert!((set_ms..set_ms + 60_000).contains(&now_ms), "{now_ms} after {set_ms}");
+            assert!(
+                (set_ms..set_ms + 60_000).contains(&now_ms),
+                "{now_ms} after {set_ms}"
+            );
         }
     }
 

@@ -37,7 +37,11 @@ struct Slot {
 
 impl Slot {
     fn open(&self) -> Option<Connection> {
-        self.connection.read().as_ref().filter(|connection| connection.is_open()).cloned()
+        self.connection
+            .read()
+            .as_ref()
+            .filter(|connection| connection.is_open())
+            .cloned()
     }
 }
 
@@ -45,7 +49,9 @@ impl Node {
     pub(crate) fn new(address: &str, config: &Arc<ClientConfig>, cluster: &ClusterName) -> Self {
         Node {
             address: address.to_owned(),
-            slots: (0..config.connections_per_node.max(1)).map(|_| Slot::default()).collect(),
+            slots: (0..config.connections_per_node.max(1))
+                .map(|_| Slot::default())
+                .collect(),
             next: AtomicUsize::new(0),
             suspect: Arc::new(AtomicBool::new(false)),
             was_reached: AtomicBool::new(false),

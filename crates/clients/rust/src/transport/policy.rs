@@ -52,7 +52,11 @@ pub(crate) enum Decision {
 
 /// Decides what follows a failed attempt. `resendable` means that the request can safely be sent twice.
 pub(crate) fn decide(cause: &AttemptError, resendable: bool) -> Decision {
-    let if_resendable = if resendable { Decision::Elsewhere } else { Decision::GiveUp };
+    let if_resendable = if resendable {
+        Decision::Elsewhere
+    } else {
+        Decision::GiveUp
+    };
     match cause {
         AttemptError::NotSent(_) => Decision::Elsewhere,
         AttemptError::Lost(_) | AttemptError::TimedOut(_) => if_resendable,
@@ -98,7 +102,8 @@ impl AttemptError {
     /// Whether the attempt's time ran out, in the client or in the node.
     pub(crate) fn is_timeout(&self) -> bool {
         match self {
-            AttemptError::TimedOut(_) | AttemptError::Foreign(Code::Cancelled | Code::DeadlineExceeded, _) => true,
+            AttemptError::TimedOut(_)
+            | AttemptError::Foreign(Code::Cancelled | Code::DeadlineExceeded, _) => true,
             AttemptError::Failed(failure) => failure.reason == Reason::DeadlineExceeded,
             AttemptError::NotSent(_) | AttemptError::Lost(_) | AttemptError::Foreign(..) => false,
         }
@@ -110,7 +115,9 @@ impl AttemptError {
             AttemptError::NotSent(_) => false,
             AttemptError::Lost(_) | AttemptError::TimedOut(_) => true,
             // A node may also report INTERNAL, whose advice is `Report`, for a request that may still take effect.
-            AttemptError::Failed(failure) => matches!(failure.advice(), Advice::OutcomeUnknown | Advice::Report),
+            AttemptError::Failed(failure) => {
+                matches!(failure.advice(), Advice::OutcomeUnknown | Advice::Report)
+            }
             AttemptError::Foreign(code, _) => !matches!(
                 code,
                 Code::InvalidArgument
@@ -175,16 +182,20 @@ impl AttemptError {
     /// Returns the error for the caller. `outcome_unknown` must cover all attempts.
     pub(crate) fn into_error(self, node: &str, outcome_unknown: bool) -> ClientError {
         let mut error = match self {
-            AttemptError::NotSent(problem) => {
-                ClientError::new(Code::Unavailable, format!("node {node} is unreachable: {problem}"))
-            }
-            AttemptError::Foreign(Code::Unimplemented, message) if message.is_empty() => ClientError::new(
-                Code::Unimplemented,
-                format!("node {node} does not know this request: it may run an older version"),
+            AttemptError::NotSent(problem) => ClientError::new(
+                Code::Unavailable,
+                format!("node {node} is unreachable: {problem}"),
             ),
-            AttemptError::Lost(problem) => {
-                ClientError::new(Code::Unavailable, format!("the connection to node {node} broke: {problem}"))
+            AttemptError::Foreign(Code::Unimplemented, message) if message.is_empty() => {
+                ClientError::new(
+                    Code::Unimplemented,
+                    format!("node {node} does not know this request: it may run an older version"),
+                )
             }
+            AttemptError::Lost(problem) => ClientError::new(
+                Code::Unavailable,
+                format!("the connection to node {node} broke: {problem}"),
+            ),
             AttemptError::TimedOut(limit) => ClientError::new(
                 Code::DeadlineExceeded,
                 format!("node {node} did not answer within {} ms", limit.as_millis()),
@@ -208,7 +219,11 @@ pub(crate) struct Backoff {
 impl Backoff {
     pub(crate) fn new(min: Duration, max: Duration) -> Self {
         // Allow two attempts without a pause, so that a request does not wait even if the first hint about the leader was outdated.
-        Backoff { next: min, max, hasty_left: 2 }
+        Backoff {
+            next: min,
+            max,
+            hasty_left: 2,
+        }
     }
 
     /// Returns the pause before the next attempt.
@@ -237,7 +252,10 @@ mod tests {
         use Decision::{Again, Elsewhere, GiveUp};
         let hint = AttemptError::Failed(Failure::new(Reason::NotLeader, "").with("leader", "a:1"));
         let after = |seconds| {
-            AttemptError::Failed(Failure::new(Reason::ProcedureSuspended, "").retry_after(Duration::from_secs(seconds)))
+            AttemptError::Failed(
+                Failure::new(Reason::ProcedureSuspended, "")
+                    .retry_after(Duration::from_secs(seconds)),
+            )
         };
         // The cause; the decision for a read, or a write with a request id; the decision for a write without one.
         let table = [
@@ -261,10 +279,26 @@ mod tests {
             (hint, Again, Again),
             (failed(Reason::ShuttingDown), Elsewhere, Elsewhere),
             (failed(Reason::OutcomeUnknown), Elsewhere, GiveUp),
-            (AttemptError::Foreign(Code::Unavailable, String::new()), Elsewhere, GiveUp),
-            (AttemptError::Foreign(Code::DeadlineExceeded, String::new()), Elsewhere, GiveUp),
-            (AttemptError::Foreign(Code::Unimplemented, String::new()), GiveUp, GiveUp),
-            (AttemptError::Foreign(Code::Internal, String::new()), GiveUp, GiveUp),
+            (
+                AttemptError::Foreign(Code::Unavailable, String::new()),
+                Elsewhere,
+                GiveUp,
+            ),
+            (
+                AttemptError::Foreign(Code::DeadlineExceeded, String::new()),
+                Elsewhere,
+                GiveUp,
+            ),
+            (
+                AttemptError::Foreign(Code::Unimplemented, String::new()),
+                GiveUp,
+                GiveUp,
+            ),
+            (
+                AttemptError::Foreign(Code::Internal, String::new()),
+                GiveUp,
+                GiveUp,
+            ),
         ];
         for (cause, resendable, once_only) in table {
             assert_eq!(decide(&cause, true), resendable, "{cause:?}");
@@ -291,9 +325,15 @@ mod tests {
         let own = Status::from(Failure::new(Reason::NotLeader, "go away").with("leader", "a:1"));
         assert_eq!(AttemptError::from_status(&own).leader(), Some("a:1"));
         let broken = Status::from_error(Box::new(h2::Error::from(h2::Reason::INTERNAL_ERROR)));
-        assert!(matches!(AttemptError::from_status(&broken), AttemptError::Lost(_)));
+        assert!(matches!(
+            AttemptError::from_status(&broken),
+            AttemptError::Lost(_)
+        ));
         let refused = Status::from_error(Box::new(h2::Error::from(h2::Reason::REFUSED_STREAM)));
-        assert!(matches!(AttemptError::from_status(&refused), AttemptError::NotSent(_)));
+        assert!(matches!(
+            AttemptError::from_status(&refused),
+            AttemptError::NotSent(_)
+        ));
         assert!(matches!(
             AttemptError::from_status(&Status::unavailable("proxy")),
             AttemptError::Foreign(Code::Unavailable, _)
@@ -310,7 +350,9 @@ mod tests {
             let full = Duration::from_millis(expected_ms);
             assert!(pause >= full / 2 && pause <= full, "{pause:?} of {full:?}");
         }
-        let busy = AttemptError::Failed(Failure::new(Reason::MailboxFull, "").retry_after(Duration::from_millis(70)));
+        let busy = AttemptError::Failed(
+            Failure::new(Reason::MailboxFull, "").retry_after(Duration::from_millis(70)),
+        );
         assert_eq!(backoff.pause(&busy), Duration::from_millis(70));
     }
 

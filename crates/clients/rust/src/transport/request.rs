@@ -3,19 +3,22 @@
 use bytes::Bytes;
 use cirrus_proto::v1::{self, transact_operation, write_operation};
 use cirrus_proto::v1::{
-    ActivateLibraryRequest, ActivateLibraryResponse, BatchRequest, BatchResponse, CallRequest, CallResponse,
-    DeleteLibraryRequest, DeleteLibraryResponse, DeleteRequest, DeleteResponse, DeleteScheduleRequest,
-    DeleteScheduleResponse, GetLibraryRequest, GetLibraryResponse, GetRequest, GetResponse, IncrementRequest,
-    IncrementResponse, KillCallRequest, KillCallResponse, ListLibrariesRequest, ListLibrariesResponse,
-    ListLibraryVersionsRequest, ListLibraryVersionsResponse, ListRunningCallsRequest, ListRunningCallsResponse,
-    ListSchedulesRequest, ListSchedulesResponse, PutRequest, PutResponse, RequestId, RollbackLibraryRequest,
-    RollbackLibraryResponse, ScheduleProcedureRequest, ScheduleProcedureResponse, SetLibraryLimitsRequest,
-    SetLibraryLimitsResponse, SqlDatabase, SqlDescribeRequest, SqlDescribeResponse, SqlExecuteRequest,
-    SqlExecuteResponse, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest, SqlListResponse,
+    ActivateLibraryRequest, ActivateLibraryResponse, BatchRequest, BatchResponse, CallRequest,
+    CallResponse, DeleteLibraryRequest, DeleteLibraryResponse, DeleteRequest, DeleteResponse,
+    DeleteScheduleRequest, DeleteScheduleResponse, GetLibraryRequest, GetLibraryResponse,
+    GetRequest, GetResponse, IncrementRequest, IncrementResponse, KillCallRequest,
+    KillCallResponse, ListLibrariesRequest, ListLibrariesResponse, ListLibraryVersionsRequest,
+    ListLibraryVersionsResponse, ListRunningCallsRequest, ListRunningCallsResponse,
+    ListSchedulesRequest, ListSchedulesResponse, PutRequest, PutResponse, RequestId,
+    RollbackLibraryRequest, RollbackLibraryResponse, ScheduleProcedureRequest,
+    ScheduleProcedureResponse, SetLibraryLimitsRequest, SetLibraryLimitsResponse, SqlDatabase,
+    SqlDescribeRequest, SqlDescribeResponse, SqlExecuteRequest, SqlExecuteResponse,
+    SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest, SqlListResponse,
     SqlListSchemasRequest, SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse,
-    SqlPutSphivedbSettingsRequest, SqlPutSphivedbSettingsResponse, SqlQueryRequest, SqlQueryResponse, SqlRemoveRequest,
-    SqlRemoveResponse, SqlSchemaStatusRequest, SqlSchemaStatusResponse, StatusRequest, StatusResponse, TransactRequest,
-    TransactResponse, UploadLibraryRequest, UploadLibraryResponse,
+    SqlPutSphivedbSettingsRequest, SqlPutSphivedbSettingsResponse, SqlQueryRequest,
+    SqlQueryResponse, SqlRemoveRequest, SqlRemoveResponse, SqlSchemaStatusRequest,
+    SqlSchemaStatusResponse, StatusRequest, StatusResponse, TransactRequest, TransactResponse,
+    UploadLibraryRequest, UploadLibraryResponse,
 };
 
 /// The node to which a request should go.
@@ -177,7 +180,11 @@ fn first_key(key: Option<&Bytes>) -> Route<'_> {
 
 fn batch_route(request: &BatchRequest) -> Route<'_> {
     use write_operation::Operation;
-    match request.operations.first().and_then(|first| first.operation.as_ref()) {
+    match request
+        .operations
+        .first()
+        .and_then(|first| first.operation.as_ref())
+    {
         Some(Operation::Put(put)) => Route::Key(&put.key),
         Some(Operation::Delete(delete)) => Route::Key(&delete.key),
         Some(Operation::Increment(increment)) => Route::Key(&increment.key),

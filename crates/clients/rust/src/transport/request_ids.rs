@@ -82,7 +82,8 @@ impl RequestIds {
             }
         }
         let lane = Arc::new(Lane::new());
-        let begun = Lane::begin(&lane, self.window, sent_at_ms).expect("invariant: a new lane has an empty window");
+        let begun = Lane::begin(&lane, self.window, sent_at_ms)
+            .expect("invariant: a new lane has an empty window");
         let mut lanes = self.lanes.write();
         lanes.push(lane);
         self.current.store(lanes.len() - 1, Ordering::Relaxed);
@@ -106,10 +107,15 @@ impl Lane {
     fn new() -> Self {
         // Do not use the thread's random number generator: after a fork, the child would generate the same ids as its parent.
         let mut client_id = [0_u8; 16];
-        OsRng.try_fill_bytes(&mut client_id).expect("invariant: Linux has random numbers");
+        OsRng
+            .try_fill_bytes(&mut client_id)
+            .expect("invariant: Linux has random numbers");
         Lane {
             client_id: Bytes::copy_from_slice(&client_id),
-            sequences: Mutex::new(Sequences { lowest: 1, settled: VecDeque::new() }),
+            sequences: Mutex::new(Sequences {
+                lowest: 1,
+                settled: VecDeque::new(),
+            }),
         }
     }
 
@@ -124,8 +130,19 @@ impl Lane {
             sequences.settled.push_back(false);
             (sequence, sequences.lowest)
         };
-        let request_id = RequestId { client_id: lane.client_id.clone(), sequence, acknowledged_below, sent_at_ms };
-        Some((request_id, Ticket { lane: Arc::clone(lane), sequence }))
+        let request_id = RequestId {
+            client_id: lane.client_id.clone(),
+            sequence,
+            acknowledged_below,
+            sent_at_ms,
+        };
+        Some((
+            request_id,
+            Ticket {
+                lane: Arc::clone(lane),
+                sequence,
+            },
+        ))
     }
 
     fn settle(&self, sequence: u64) {
@@ -210,10 +227,16 @@ mod tests {
         let ids = RequestIds::with_window(4, SystemClock::default());
         for _ in 0..100 {
             let waiting: Vec<_> = (0..10).map(|_| ids.begin()).collect();
-            let distinct: std::collections::HashSet<_> =
-                waiting.iter().map(|(id, _)| (id.client_id.clone(), id.sequence)).collect();
+            let distinct: std::collections::HashSet<_> = waiting
+                .iter()
+                .map(|(id, _)| (id.client_id.clone(), id.sequence))
+                .collect();
             assert_eq!(distinct.len(), 10, "no id is given twice");
         }
-        assert_eq!(ids.lanes.read().len(), 3, "10 concurrent requests fill 3 lanes of 4");
+        assert_eq!(
+            ids.lanes.read().len(),
+            3,
+            "10 concurrent requests fill 3 lanes of 4"
+        );
     }
 }

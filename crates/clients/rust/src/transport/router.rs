@@ -75,11 +75,21 @@ impl Table {
     }
 
     fn known(&self, address: &str) -> Option<Arc<Node>> {
-        let only = self.only_node.as_ref().filter(|(advertised, _)| advertised == address);
-        only.map(|(_, node)| node).or_else(|| self.nodes.get(address)).cloned()
+        let only = self
+            .only_node
+            .as_ref()
+            .filter(|(advertised, _)| advertised == address);
+        only.map(|(_, node)| node)
+            .or_else(|| self.nodes.get(address))
+            .cloned()
     }
 
-    fn node(&mut self, address: &str, config: &Arc<ClientConfig>, cluster: &ClusterName) -> Arc<Node> {
+    fn node(
+        &mut self,
+        address: &str,
+        config: &Arc<ClientConfig>,
+        cluster: &ClusterName,
+    ) -> Arc<Node> {
         if let Some(node) = self.known(address) {
             return node;
         }
@@ -95,7 +105,10 @@ impl Router {
         let cluster = ClusterName::default();
         if let Some(cluster_id) = &config.cluster_id {
             let value = HeaderValue::from_str(cluster_id).map_err(|_| {
-                ClientError::new(tonic::Code::InvalidArgument, format!("{cluster_id:?} is no cluster id"))
+                ClientError::new(
+                    tonic::Code::InvalidArgument,
+                    format!("{cluster_id:?} is no cluster id"),
+                )
             })?;
             // This cannot fail, since the cell is new and still empty.
             let _ = cluster.set(value);
@@ -116,7 +129,10 @@ impl Router {
             }
         }
         if table.order.is_empty() {
-            return Err(ClientError::new(tonic::Code::InvalidArgument, "no endpoints given"));
+            return Err(ClientError::new(
+                tonic::Code::InvalidArgument,
+                "no endpoints given",
+            ));
         }
         Ok(Router {
             config,
@@ -128,10 +144,17 @@ impl Router {
     }
 
     /// Returns the node for a request. Avoids the node `avoid` if there is another.
-    pub(crate) fn choose(self: &Arc<Self>, route: Route<'_>, avoid: Option<&Arc<Node>>) -> Arc<Node> {
+    pub(crate) fn choose(
+        self: &Arc<Self>,
+        route: Route<'_>,
+        avoid: Option<&Arc<Node>>,
+    ) -> Arc<Node> {
         let avoided = |node: &Arc<Node>| avoid.is_some_and(|avoid| Arc::ptr_eq(avoid, node));
         let table = self.table.read();
-        if table.refreshed.is_some_and(|refreshed| refreshed.elapsed() >= self.config.refresh_interval_max) {
+        if table
+            .refreshed
+            .is_some_and(|refreshed| refreshed.elapsed() >= self.config.refresh_interval_max)
+        {
             self.refresh_soon();
         }
         match table.leader(route) {
@@ -141,7 +164,8 @@ impl Router {
         }
         let start = self.next.fetch_add(1, Ordering::Relaxed);
         let count = table.order.len();
-        let in_turn = || (0..count).map(|offset| &table.order[(start.wrapping_add(offset)) % count]);
+        let in_turn =
+            || (0..count).map(|offset| &table.order[(start.wrapping_add(offset)) % count]);
         let chosen = in_turn()
             .find(|node| !avoided(node) && !node.is_suspect() && node.was_reached())
             .or_else(|| in_turn().find(|node| !avoided(node) && !node.is_suspect()))
@@ -152,7 +176,12 @@ impl Router {
 
     /// Stores a hint about the leader of a request's shard.
     pub(crate) fn learn_leader(self: &Arc<Self>, route: Route<'_>, address: &str) {
-        if self.table.read().leader(route).is_some_and(|leader| leader.address() == address) {
+        if self
+            .table
+            .read()
+            .leader(route)
+            .is_some_and(|leader| leader.address() == address)
+        {
             return;
         }
         let mut table = self.table.write();
@@ -173,12 +202,17 @@ impl Router {
         if let Some(node) = self.table.read().known(address) {
             return node;
         }
-        self.table.write().node(address, &self.config, &self.cluster)
+        self.table
+            .write()
+            .node(address, &self.config, &self.cluster)
     }
 
     /// Returns the address of the leader of a key's shard, if it is known.
     pub(crate) fn leader_address(&self, key: &[u8]) -> Option<String> {
-        self.table.read().leader(Route::Key(key)).map(|leader| leader.address().to_owned())
+        self.table
+            .read()
+            .leader(Route::Key(key))
+            .map(|leader| leader.address().to_owned())
     }
 
     /// Returns the addresses of all known nodes and endpoints.
@@ -187,7 +221,11 @@ impl Router {
     }
 
     pub(crate) fn shard_count(&self) -> u32 {
-        self.table.read().map.as_ref().map_or(0, ShardMap::shard_count)
+        self.table
+            .read()
+            .map
+            .as_ref()
+            .map_or(0, ShardMap::shard_count)
     }
 
     pub(crate) fn shard_map(&self) -> Option<ShardMap> {
@@ -201,7 +239,11 @@ impl Router {
         }
         let router = Arc::clone(self);
         tokio::spawn(async move {
-            let due = router.table.read().refreshed.map(|last| last + router.config.refresh_interval_min);
+            let due = router
+                .table
+                .read()
+                .refreshed
+                .map(|last| last + router.config.refresh_interval_min);
             if let Some(due) = due {
                 tokio::time::sleep_until(due).await;
             }
@@ -214,7 +256,13 @@ impl Router {
 
     /// Asks several nodes for the shard map. Fails if none of them answers.
     pub(crate) async fn refresh(&self) -> Result<(), ClientError> {
-        self.ask(NODES_ASKED, self.config.attempt_timeout.min(self.config.connect_timeout * 2)).await
+        self.ask(
+            NODES_ASKED,
+            self.config
+                .attempt_timeout
+                .min(self.config.connect_timeout * 2),
+        )
+        .await
     }
 
     /// Asks all endpoints for the first shard map. Gives nodes that are only slow as long as any request may take, but fails at once if all
@@ -223,7 +271,9 @@ impl Router {
         let deadline = Instant::now() + self.config.timeout;
         loop {
             let began = Instant::now();
-            let outcome = self.ask(usize::MAX, deadline.saturating_duration_since(began)).await;
+            let outcome = self
+                .ask(usize::MAX, deadline.saturating_duration_since(began))
+                .await;
             let is_unanswered = outcome.as_ref().is_err_and(|error| error.failure.is_none());
             let has_time = Instant::now() + self.config.connect_timeout <= deadline;
             if !(is_unanswered && began.elapsed() >= self.config.connect_timeout && has_time) {
@@ -240,15 +290,25 @@ impl Router {
             let table = self.table.read();
             let start = self.next.fetch_add(1, Ordering::Relaxed);
             let count = table.order.len();
-            (0..count.min(nodes_max)).map(|offset| Arc::clone(&table.order[(start + offset) % count])).collect()
+            (0..count.min(nodes_max))
+                .map(|offset| Arc::clone(&table.order[(start + offset) % count]))
+                .collect()
         };
-        let mut asked: FuturesUnordered<_> =
-            nodes
-                .iter()
-                .map(|node| async move {
-                    (node, attempt(node, &StatusRequest::default(), limit, deadline_header(limit)).await)
-                })
-                .collect();
+        let mut asked: FuturesUnordered<_> = nodes
+            .iter()
+            .map(|node| async move {
+                (
+                    node,
+                    attempt(
+                        node,
+                        &StatusRequest::default(),
+                        limit,
+                        deadline_header(limit),
+                    )
+                    .await,
+                )
+            })
+            .collect();
         let mut answers: Vec<StatusResponse> = Vec::new();
         let mut problem = None;
         loop {
@@ -296,7 +356,12 @@ impl Router {
     fn adopt(&self, view: ShardMapView) {
         let mut table = self.table.write();
         // Keep the map if the answers come from nodes that do not know the last split yet.
-        let Some(map) = view.map.filter(|map| map.shard_count() as usize + 1 >= table.leaders.len()) else { return };
+        let Some(map) = view
+            .map
+            .filter(|map| map.shard_count() as usize + 1 >= table.leaders.len())
+        else {
+            return;
+        };
         for address in &view.addresses {
             table.node(address, &self.config, &self.cluster);
         }
@@ -311,7 +376,11 @@ impl Router {
         let stays = |address: &str| {
             view.addresses.is_empty()
                 || view.addresses.contains(address)
-                || self.config.endpoints.iter().any(|endpoint| address_of(endpoint) == address)
+                || self
+                    .config
+                    .endpoints
+                    .iter()
+                    .any(|endpoint| address_of(endpoint) == address)
         };
         table.nodes.retain(|address, _| stays(address));
         table.order.retain(|node| stays(node.address()));
@@ -322,7 +391,10 @@ impl Router {
 }
 
 fn address_of(endpoint: &str) -> &str {
-    endpoint.trim().trim_start_matches("http://").trim_end_matches('/')
+    endpoint
+        .trim()
+        .trim_start_matches("http://")
+        .trim_end_matches('/')
 }
 
 #[cfg(test)]
@@ -337,8 +409,15 @@ mod tests {
     fn view(leaders: &[Option<&str>]) -> ShardMapView {
         ShardMapView {
             map: Some(ShardMap::even(leaders.len() as u32 - 1)),
-            leaders: leaders.iter().map(|leader| leader.map(str::to_owned)).collect(),
-            addresses: leaders.iter().flatten().map(|leader| (*leader).to_owned()).collect(),
+            leaders: leaders
+                .iter()
+                .map(|leader| leader.map(str::to_owned))
+                .collect(),
+            addresses: leaders
+                .iter()
+                .flatten()
+                .map(|leader| (*leader).to_owned())
+                .collect(),
         }
     }
 
@@ -349,7 +428,10 @@ mod tests {
         assert_eq!(router.choose(Route::Catalog, None).address(), "a:1");
         let leader = router.choose(Route::Key(b"k"), None);
         assert_eq!(leader.address(), "b:1");
-        assert_eq!(router.choose(Route::Key(b"k"), Some(&leader)).address(), "a:1");
+        assert_eq!(
+            router.choose(Route::Key(b"k"), Some(&leader)).address(),
+            "a:1"
+        );
     }
 
     #[tokio::test]
@@ -362,10 +444,18 @@ mod tests {
         router.learn_leader(Route::Key(b"k"), "c:1");
         assert_eq!(router.leader_address(b"k").as_deref(), Some("c:1"));
         router.adopt(view(&[Some("a:1"), None]));
-        assert_eq!(router.leader_address(b"k").as_deref(), Some("c:1"), "no leader now: the last one known");
+        assert_eq!(
+            router.leader_address(b"k").as_deref(),
+            Some("c:1"),
+            "no leader now: the last one known"
+        );
         router.adopt(view(&[Some("a:1"), Some("b:1")]));
         assert_eq!(router.leader_address(b"k").as_deref(), Some("b:1"));
-        assert_eq!(router.addresses(), ["a:1", "b:1"], "the third node is no longer in the cluster");
+        assert_eq!(
+            router.addresses(),
+            ["a:1", "b:1"],
+            "the third node is no longer in the cluster"
+        );
     }
 
     #[tokio::test]

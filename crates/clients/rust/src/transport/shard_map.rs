@@ -29,11 +29,16 @@ impl ShardMapView {
             }
         }
         let shards = || answers.iter().flat_map(|answer| &answer.shards);
-        view.map = answers.iter().filter_map(map_of).max_by_key(ShardMap::shard_count);
+        view.map = answers
+            .iter()
+            .filter_map(map_of)
+            .max_by_key(ShardMap::shard_count);
         let shard_count = view.map.as_ref().map_or(0, ShardMap::shard_count);
         let mut terms = vec![0; shard_count as usize + 1];
         view.leaders = vec![None; terms.len()];
-        for shard in shards().filter(|shard| shard.leader_node_id != 0 && shard.shard_id <= shard_count) {
+        for shard in
+            shards().filter(|shard| shard.leader_node_id != 0 && shard.shard_id <= shard_count)
+        {
             let index = shard.shard_id as usize;
             if let Some(address) = address_of.get(&shard.leader_node_id)
                 && (view.leaders[index].is_none() || shard.term > terms[index])
@@ -48,8 +53,17 @@ impl ShardMapView {
 
 /// Returns a node's map. If its slots make no sense, even ones will do, since a wrong guess only costs a hop.
 fn map_of(answer: &StatusResponse) -> Option<ShardMap> {
-    let shard_count = answer.shards.iter().map(|shard| shard.shard_id).max().filter(|count| *count > 0)?;
-    let ranges = answer.shards.iter().filter_map(|shard| shard.slots.first().copied()).collect();
+    let shard_count = answer
+        .shards
+        .iter()
+        .map(|shard| shard.shard_id)
+        .max()
+        .filter(|count| *count > 0)?;
+    let ranges = answer
+        .shards
+        .iter()
+        .filter_map(|shard| shard.slots.first().copied())
+        .collect();
     Some(ShardMap::of_ranges(ranges).unwrap_or_else(|| ShardMap::even(shard_count)))
 }
 
@@ -61,7 +75,11 @@ mod tests {
     fn answer(leaders: &[(u32, u64, u64)]) -> StatusResponse {
         StatusResponse {
             nodes: (1..=3)
-                .map(|node_id| NodeStatus { node_id, address: format!("n{node_id}:1"), ..Default::default() })
+                .map(|node_id| NodeStatus {
+                    node_id,
+                    address: format!("n{node_id}:1"),
+                    ..Default::default()
+                })
                 .collect(),
             shards: leaders
                 .iter()
@@ -84,7 +102,11 @@ mod tests {
     fn the_leader_of_the_highest_term_wins_whoever_answers_first() {
         let deposed = answer(&[(0, 1, 4), (1, 1, 4), (2, 2, 1)]);
         let current = answer(&[(0, 1, 4), (1, 3, 5), (2, 0, 1)]);
-        let expected = vec![Some("n1:1".to_owned()), Some("n3:1".to_owned()), Some("n2:1".to_owned())];
+        let expected = vec![
+            Some("n1:1".to_owned()),
+            Some("n3:1".to_owned()),
+            Some("n2:1".to_owned()),
+        ];
         assert_eq!(leaders(&[deposed.clone(), current.clone()]), expected);
         assert_eq!(leaders(&[current, deposed]), expected);
     }
@@ -92,7 +114,10 @@ mod tests {
     #[test]
     fn a_candidate_of_a_higher_term_is_no_leader() {
         assert_eq!(
-            leaders(&[answer(&[(0, 1, 1), (1, 0, 9)]), answer(&[(0, 1, 1), (1, 2, 3)])])[1],
+            leaders(&[
+                answer(&[(0, 1, 1), (1, 0, 9)]),
+                answer(&[(0, 1, 1), (1, 2, 3)])
+            ])[1],
             Some("n2:1".into())
         );
     }

@@ -73,9 +73,15 @@ impl FakeNode {
         listener.set_nonblocking(true).unwrap();
         let address: SocketAddr = listener.local_addr().unwrap();
         // Use only one worker thread, so that one blocked handler freezes the whole node.
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         let script = Arc::new(Mutex::new(Script::default()));
-        let service = Service { script: Arc::clone(&script) };
+        let service = Service {
+            script: Arc::clone(&script),
+        };
         runtime.spawn(async move {
             let incoming = TcpListenerStream::new(TcpListener::from_std(listener).unwrap());
             tonic::transport::Server::builder()
@@ -85,7 +91,11 @@ impl FakeNode {
                 .await
                 .unwrap();
         });
-        FakeNode { address: address.to_string(), script, runtime: Some(runtime) }
+        FakeNode {
+            address: address.to_string(),
+            script,
+            runtime: Some(runtime),
+        }
     }
 
     pub(crate) fn script(&self) -> parking_lot::MutexGuard<'_, Script> {
@@ -116,10 +126,19 @@ pub(crate) fn form_cluster(nodes: &[&FakeNode], leader: usize) {
         nodes: nodes
             .iter()
             .zip(1..)
-            .map(|(node, node_id)| NodeStatus { node_id, address: node.address.clone(), ..Default::default() })
+            .map(|(node, node_id)| NodeStatus {
+                node_id,
+                address: node.address.clone(),
+                ..Default::default()
+            })
             .collect(),
         shards: (0..=1)
-            .map(|shard_id| ShardStatus { shard_id, leader_node_id: leader as u64 + 1, term: 1, ..Default::default() })
+            .map(|shard_id| ShardStatus {
+                shard_id,
+                leader_node_id: leader as u64 + 1,
+                term: 1,
+                ..Default::default()
+            })
             .collect(),
         ..Default::default()
     };
@@ -150,7 +169,9 @@ impl Service {
             Some(Step::Fail(failure)) => Err(failure.into()),
             Some(Step::HintLeader(leader)) => {
                 let mut response = Response::new(answer);
-                response.metadata_mut().insert(LEADER_METADATA, leader.parse().unwrap());
+                response
+                    .metadata_mut()
+                    .insert(LEADER_METADATA, leader.parse().unwrap());
                 Ok(response)
             }
             Some(Step::Hang) => {
@@ -179,11 +200,19 @@ impl KeyValue for Service {
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         self.script.lock().gets += 1;
-        self.play(GetResponse { found: true, value: request.into_inner().key, ..Default::default() }).await
+        self.play(GetResponse {
+            found: true,
+            value: request.into_inner().key,
+            ..Default::default()
+        })
+        .await
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let deadline = request.metadata().get("grpc-timeout").map(|value| value.to_str().unwrap().to_owned());
+        let deadline = request
+            .metadata()
+            .get("grpc-timeout")
+            .map(|value| value.to_str().unwrap().to_owned());
         let request = request.into_inner();
         let version = request.value.len() as u64;
         {
@@ -191,14 +220,21 @@ impl KeyValue for Service {
             script.deadlines.extend(deadline);
             script.puts.push(request);
         }
-        self.play(PutResponse { applied: true, version }).await
+        self.play(PutResponse {
+            applied: true,
+            version,
+        })
+        .await
     }
 
     async fn delete(&self, _: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
         self.play(DeleteResponse::default()).await
     }
 
-    async fn increment(&self, _: Request<IncrementRequest>) -> Result<Response<IncrementResponse>, Status> {
+    async fn increment(
+        &self,
+        _: Request<IncrementRequest>,
+    ) -> Result<Response<IncrementResponse>, Status> {
         self.play(IncrementResponse::default()).await
     }
 
@@ -206,15 +242,23 @@ impl KeyValue for Service {
         self.play(BatchResponse::default()).await
     }
 
-    async fn transact(&self, _: Request<TransactRequest>) -> Result<Response<TransactResponse>, Status> {
+    async fn transact(
+        &self,
+        _: Request<TransactRequest>,
+    ) -> Result<Response<TransactResponse>, Status> {
         self.play(TransactResponse::default()).await
     }
 
-    async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+    async fn scan(
+        &self,
+        request: Request<ScanRequest>,
+    ) -> Result<Response<Self::ScanStream>, Status> {
         let mut script = self.script.lock();
         script.scans.push(request.into_inner());
         let items: Vec<_> = match script.steps.pop_front() {
-            Some(Step::PagesThenStatus(pages, status)) => pages.into_iter().map(Ok).chain([Err(status)]).collect(),
+            Some(Step::PagesThenStatus(pages, status)) => {
+                pages.into_iter().map(Ok).chain([Err(status)]).collect()
+            }
             _ => Vec::new(),
         };
         Ok(Response::new(stream::iter(items).boxed()))
@@ -230,8 +274,15 @@ impl KeyValue for Service {
                 return Err(Status::unimplemented("only puts"));
             };
             // The answers are as large as the requests, so that flow control limits both directions.
-            let answer = GetResponse { found: true, value: put.value, ..Default::default() };
-            Ok(PipelineResponse { id: request.id, response: Some(pipeline_response::Response::Get(answer)) })
+            let answer = GetResponse {
+                found: true,
+                value: put.value,
+                ..Default::default()
+            };
+            Ok(PipelineResponse {
+                id: request.id,
+                response: Some(pipeline_response::Response::Get(answer)),
+            })
         });
         Ok(Response::new(answers.boxed()))
     }
@@ -249,7 +300,10 @@ impl Cluster for Service {
 
     type VerifyStream = BoxedStream<VerifyResponse>;
 
-    async fn verify(&self, _: Request<VerifyRequest>) -> Result<Response<Self::VerifyStream>, Status> {
+    async fn verify(
+        &self,
+        _: Request<VerifyRequest>,
+    ) -> Result<Response<Self::VerifyStream>, Status> {
         Err(Status::unimplemented("not part of these tests"))
     }
 
@@ -265,7 +319,10 @@ impl Cluster for Service {
         Err(Status::unimplemented("not part of these tests"))
     }
 
-    async fn remove_node(&self, _: Request<v1::RemoveNodeRequest>) -> Answer<v1::RemoveNodeResponse> {
+    async fn remove_node(
+        &self,
+        _: Request<v1::RemoveNodeRequest>,
+    ) -> Answer<v1::RemoveNodeResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }
 
@@ -273,39 +330,66 @@ impl Cluster for Service {
         Err(Status::unimplemented("not part of these tests"))
     }
 
-    async fn split_shards(&self, _: Request<v1::SplitShardsRequest>) -> Answer<v1::SplitShardsResponse> {
+    async fn split_shards(
+        &self,
+        _: Request<v1::SplitShardsRequest>,
+    ) -> Answer<v1::SplitShardsResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }
 
-    async fn pause_moves(&self, _: Request<v1::PauseMovesRequest>) -> Answer<v1::PauseMovesResponse> {
+    async fn pause_moves(
+        &self,
+        _: Request<v1::PauseMovesRequest>,
+    ) -> Answer<v1::PauseMovesResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }
 
-    async fn list_events(&self, _: Request<v1::ListEventsRequest>) -> Answer<v1::ListEventsResponse> {
+    async fn list_events(
+        &self,
+        _: Request<v1::ListEventsRequest>,
+    ) -> Answer<v1::ListEventsResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }
 
-    async fn get_settings(&self, _: Request<v1::GetSettingsRequest>) -> Answer<v1::GetSettingsResponse> {
+    async fn get_settings(
+        &self,
+        _: Request<v1::GetSettingsRequest>,
+    ) -> Answer<v1::GetSettingsResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }
 
-    async fn change_settings(&self, _: Request<v1::ChangeSettingsRequest>) -> Answer<v1::ChangeSettingsResponse> {
+    async fn change_settings(
+        &self,
+        _: Request<v1::ChangeSettingsRequest>,
+    ) -> Answer<v1::ChangeSettingsResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }
 
-    async fn get_metrics(&self, _: Request<v1::GetMetricsRequest>) -> Answer<v1::GetMetricsResponse> {
+    async fn get_metrics(
+        &self,
+        _: Request<v1::GetMetricsRequest>,
+    ) -> Answer<v1::GetMetricsResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }
 
-    async fn init_cluster(&self, _: Request<v1::InitClusterRequest>) -> Answer<v1::InitClusterResponse> {
+    async fn init_cluster(
+        &self,
+        _: Request<v1::InitClusterRequest>,
+    ) -> Answer<v1::InitClusterResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }
 
-    async fn lift_quarantine(&self, _: Request<v1::LiftQuarantineRequest>) -> Answer<v1::LiftQuarantineResponse> {
+    async fn lift_quarantine(
+        &self,
+        _: Request<v1::LiftQuarantineRequest>,
+    ) -> Answer<v1::LiftQuarantineResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }
 
-    async fn finalize_upgrade(&self, _: Request<v1::FinalizeUpgradeRequest>) -> Answer<v1::FinalizeUpgradeResponse> {
+    async fn finalize_upgrade(
+        &self,
+        _: Request<v1::FinalizeUpgradeRequest>,
+    ) -> Answer<v1::FinalizeUpgradeResponse> {
         Err(Status::unimplemented("not part of these tests"))
     }
 }

@@ -24,14 +24,25 @@ pub struct QuarantineFile {
 
 impl QuarantineFile {
     /// Puts the stored incidents into force. A damaged file does not keep the node from starting, since the other nodes have copies.
-    pub fn open(disk: Arc<dyn Disk>, data_dir: &Path, quarantine: Arc<Quarantine>) -> QuarantineFile {
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        data_dir: &Path,
+        quarantine: Arc<Quarantine>,
+    ) -> QuarantineFile {
         let path = data_dir.join(FILE_NAME);
         match read(&*disk, &path) {
             Ok(list) => quarantine.change(|incidents| incidents.merge(list.incidents)),
-            Err(failure) => tracing::error!(path = %path.display(), %failure, "starts without its quarantine"),
+            Err(failure) => {
+                tracing::error!(path = %path.display(), %failure, "starts without its quarantine")
+            }
         }
         let stored = Mutex::new(quarantine.incidents());
-        QuarantineFile { disk, path, quarantine, stored }
+        QuarantineFile {
+            disk,
+            path,
+            quarantine,
+            stored,
+        }
     }
 
     /// Says what a stopped node's file holds, or what is wrong with it. Returns `None` if there is no file.
@@ -39,7 +50,11 @@ impl QuarantineFile {
         let path = data_dir.join(FILE_NAME);
         disk.exists(&path).then(|| {
             let list = read(disk, &path).map_err(|failure| failure.message)?;
-            let active = list.incidents.iter().filter(|incident| !incident.is_lifted).count();
+            let active = list
+                .incidents
+                .iter()
+                .filter(|incident| !incident.is_lifted)
+                .count();
             Ok(format!("incidents in force: {active}"))
         })
     }
@@ -52,7 +67,9 @@ impl QuarantineFile {
             return Ok(());
         }
 
-        let list = IncidentList { incidents: current.all().to_vec() };
+        let list = IncidentList {
+            incidents: current.all().to_vec(),
+        };
         replace_file(&*self.disk, &self.path, &seal(&list)).map_err(Failure::internal)?;
         *stored = current;
         Ok(())

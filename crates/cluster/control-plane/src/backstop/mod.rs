@@ -13,7 +13,9 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use cirrus_platform::threads;
-use cirrus_proto::internal::v1::{Incident, IncidentList, IncidentListAnswer, execute_request, execute_response};
+use cirrus_proto::internal::v1::{
+    Incident, IncidentList, IncidentListAnswer, execute_request, execute_response,
+};
 use cirrus_proto::v1::{LiftQuarantineRequest, LiftQuarantineResponse};
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_quarantine::{Incidents, Quarantine, describe};
@@ -89,7 +91,10 @@ impl Backstop {
                 backstop.raise_alarm(incident);
             }
         });
-        tasks.start(Gossip { changes: backstop.quarantine.subscribe(), backstop: backstop.clone() });
+        tasks.start(Gossip {
+            changes: backstop.quarantine.subscribe(),
+            backstop: backstop.clone(),
+        });
         backstop
     }
 
@@ -114,8 +119,14 @@ impl Backstop {
     }
 
     fn spread_on_own_runtime(&self) -> Result<(), Failure> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::internal)?;
-        runtime.block_on(async { self.store_and_spread(&self.peers.with_own_connections()).await })
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(Failure::internal)?;
+        runtime.block_on(async {
+            self.store_and_spread(&self.peers.with_own_connections())
+                .await
+        })
     }
 
     /// Does both at once, so that a slow disk delays no warning. Only the disk can make it fail, since exchanges are repeated anyway.
@@ -126,31 +137,52 @@ impl Backstop {
 
     async fn store(&self) -> Result<(), Failure> {
         let file = self.file.clone();
-        threads::spawn_blocking(move || file.store()).await.map_err(Failure::internal)?
+        threads::spawn_blocking(move || file.store())
+            .await
+            .map_err(Failure::internal)?
     }
 
     /// Merges this node's incidents with those of each other node.
     async fn exchange(&self, peers: &PeerClient) -> Vec<Peer> {
-        let others = self.cluster.members().into_values().filter(|node| node.node_id != self.cluster.node_id());
-        let exchanges = others.map(|node| async move {
-            let state = self.exchange_with(peers, &node).await.unwrap_or_else(|failure| {
+        let others = self
+            .cluster
+            .members()
+            .into_values()
+            .filter(|node| node.node_id != self.cluster.node_id());
+        let exchanges =
+            others.map(|node| async move {
+                let state = self.exchange_with(peers, &node).await.unwrap_or_else(|failure| {
                 tracing::debug!(node = node.node_id, %failure, "has not exchanged incidents");
                 PeerState::Unreachable
             });
-            Peer { node_id: node.node_id, state }
-        });
+                Peer {
+                    node_id: node.node_id,
+                    state,
+                }
+            });
         join_all(exchanges).await
     }
 
     async fn exchange_with(&self, peers: &PeerClient, node: &Node) -> Result<PeerState, Failure> {
-        let list = IncidentList { incidents: self.quarantine.incidents().all().to_vec() };
+        let list = IncidentList {
+            incidents: self.quarantine.incidents().all().to_vec(),
+        };
         let request = execute_request::Kind::Incidents(list);
-        let answer = match peers.ask(&node.into(), CATALOG_SHARD, request, Instant::now() + EXCHANGE_TIMEOUT).await? {
+        let answer = match peers
+            .ask(
+                &node.into(),
+                CATALOG_SHARD,
+                request,
+                Instant::now() + EXCHANGE_TIMEOUT,
+            )
+            .await?
+        {
             Some(execute_response::Kind::Incidents(answer)) => answer,
             other => return Err(unexpected(other)),
         };
 
-        self.quarantine.change(|incidents| incidents.merge(answer.incidents));
+        self.quarantine
+            .change(|incidents| incidents.merge(answer.incidents));
         Ok(if answer.is_restarting {
             PeerState::Restarting
         } else if answer.is_ready {
@@ -162,7 +194,8 @@ impl Backstop {
 
     /// Puts another node's incidents into force, and answers with all that are known. They are stored in the background.
     pub fn answer_exchange(&self, list: IncidentList) -> IncidentListAnswer {
-        self.quarantine.change(|incidents| incidents.merge(list.incidents));
+        self.quarantine
+            .change(|incidents| incidents.merge(list.incidents));
         IncidentListAnswer {
             incidents: self.quarantine.incidents().all().to_vec(),
             is_restarting: self.has_claimed_turn.load(Ordering::SeqCst),
@@ -179,13 +212,23 @@ impl Backstop {
     ///
     /// # Errors
     /// INVALID_FIELD for an unknown id; INTERNAL if this node's disk fails.
-    pub fn lift(&self, request: LiftQuarantineRequest) -> BoxFuture<'_, Result<LiftQuarantineResponse, Failure>> {
+    pub fn lift(
+        &self,
+        request: LiftQuarantineRequest,
+    ) -> BoxFuture<'_, Result<LiftQuarantineResponse, Failure>> {
         Box::pin(async move {
             // This node may have been down when the incident happened.
             self.exchange(&self.peers).await;
             let id = &request.incident_id;
-            if self.quarantine.incidents().all().iter().all(|incident| incident.id != *id) {
-                let problem = format!("there is no incident \"{id:.40}\". `cirrus status` lists them");
+            if self
+                .quarantine
+                .incidents()
+                .all()
+                .iter()
+                .all(|incident| incident.id != *id)
+            {
+                let problem =
+                    format!("there is no incident \"{id:.40}\". `cirrus status` lists them");
                 return Err(Failure::invalid_field("incident_id", problem));
             }
 
@@ -193,8 +236,12 @@ impl Backstop {
             self.store().await?;
 
             let peers = self.exchange(&self.peers).await;
-            let unreachable = peers.iter().filter(|peer| peer.state == PeerState::Unreachable);
-            Ok(LiftQuarantineResponse { unreachable_node_ids: unreachable.map(|peer| peer.node_id).collect() })
+            let unreachable = peers
+                .iter()
+                .filter(|peer| peer.state == PeerState::Unreachable);
+            Ok(LiftQuarantineResponse {
+                unreachable_node_ids: unreachable.map(|peer| peer.node_id).collect(),
+            })
         })
     }
 
@@ -212,7 +259,9 @@ impl Backstop {
                 self.has_claimed_turn.store(true, Ordering::SeqCst);
             }
 
-            let stored = timeout(EXCHANGE_TIMEOUT, self.store()).await.map_err(Failure::internal);
+            let stored = timeout(EXCHANGE_TIMEOUT, self.store())
+                .await
+                .map_err(Failure::internal);
             if let Err(failure) = stored.and_then(|stored| stored) {
                 tracing::error!(%failure, "restarts although the incident is not stored");
             }
@@ -235,7 +284,9 @@ impl Backstop {
             PeerState::Restarting => true,
             PeerState::NotReady | PeerState::Unreachable => {
                 let since_ms = self.cluster.now_ms().saturating_sub(RESTART_WINDOW_MS);
-                let is_recent = |incident: &Incident| incident.node_id == peer.node_id && incident.at_ms >= since_ms;
+                let is_recent = |incident: &Incident| {
+                    incident.node_id == peer.node_id && incident.at_ms >= since_ms
+                };
                 self.quarantine.incidents().all().iter().any(is_recent)
             }
         }
@@ -253,13 +304,20 @@ impl Task for Gossip {
     const CADENCE: Cadence = Cadence::every_ms(10_000).backoff_ms(1000).at_once();
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        self.changes.wait_for(|incidents| !incidents.all().is_empty()).await.map_err(Failure::internal)?;
+        self.changes
+            .wait_for(|incidents| !incidents.all().is_empty())
+            .await
+            .map_err(Failure::internal)?;
 
         let backstop = &self.backstop;
         backstop.store_and_spread(&backstop.peers).await?;
 
         let is_urgent = backstop.quarantine.incidents().active().next().is_some();
-        Ok(if is_urgent { Next::After(ACTIVE_EXCHANGE_INTERVAL) } else { Next::Period })
+        Ok(if is_urgent {
+            Next::After(ACTIVE_EXCHANGE_INTERVAL)
+        } else {
+            Next::Period
+        })
     }
 
     async fn wait(&mut self, until: Instant) {

@@ -14,11 +14,11 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{query, query_result, reply};
 use cirrus_proto::v1::{
-    ActivateLibraryRequest, ActivateLibraryResponse, DeleteLibraryRequest, DeleteLibraryResponse, GetLibraryRequest,
-    GetLibraryResponse, LintLibraryRequest, LintLibraryResponse, LintWarning, ListLibrariesRequest,
-    ListLibrariesResponse, ListLibraryVersionsRequest, ListLibraryVersionsResponse, RollbackLibraryRequest,
-    RollbackLibraryResponse, SetLibraryLimitsRequest, SetLibraryLimitsResponse, UploadLibraryRequest,
-    UploadLibraryResponse,
+    ActivateLibraryRequest, ActivateLibraryResponse, DeleteLibraryRequest, DeleteLibraryResponse,
+    GetLibraryRequest, GetLibraryResponse, LintLibraryRequest, LintLibraryResponse, LintWarning,
+    ListLibrariesRequest, ListLibrariesResponse, ListLibraryVersionsRequest,
+    ListLibraryVersionsResponse, RollbackLibraryRequest, RollbackLibraryResponse,
+    SetLibraryLimitsRequest, SetLibraryLimitsResponse, UploadLibraryRequest, UploadLibraryResponse,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::{Quarantine, Suspect};
@@ -41,7 +41,11 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<UploadLibraryResponse, Failure> {
         let source = request.source.clone();
-        match self.router.change_and_fence(Kind::UploadLibrary(request), deadline).await? {
+        match self
+            .router
+            .change_and_fence(Kind::UploadLibrary(request), deadline)
+            .await?
+        {
             Some(reply::Kind::UploadLibrary(response)) => Ok(UploadLibraryResponse {
                 warnings: lint_warnings(self.quarantine(), source, false).await,
                 ..response
@@ -59,11 +63,20 @@ impl Definitions {
         request: LintLibraryRequest,
         deadline: Instant,
     ) -> Result<LintLibraryResponse, Failure> {
-        self.cluster.limits().check_source("source", &request.source)?;
-        match tokio::time::timeout_at(deadline, lint_warnings(self.quarantine(), request.source, request.is_test)).await
+        self.cluster
+            .limits()
+            .check_source("source", &request.source)?;
+        match tokio::time::timeout_at(
+            deadline,
+            lint_warnings(self.quarantine(), request.source, request.is_test),
+        )
+        .await
         {
             Ok(warnings) => Ok(LintLibraryResponse { warnings }),
-            Err(_) => Err(Failure::new(Reason::DeadlineExceeded, "the source was not linted before the deadline")),
+            Err(_) => Err(Failure::new(
+                Reason::DeadlineExceeded,
+                "the source was not linted before the deadline",
+            )),
         }
     }
 
@@ -76,7 +89,11 @@ impl Definitions {
         request: ActivateLibraryRequest,
         deadline: Instant,
     ) -> Result<ActivateLibraryResponse, Failure> {
-        match self.router.change_and_fence(Kind::ActivateLibrary(request), deadline).await? {
+        match self
+            .router
+            .change_and_fence(Kind::ActivateLibrary(request), deadline)
+            .await?
+        {
             Some(reply::Kind::ActivateLibrary(response)) => Ok(response),
             other => Err(unexpected(other)),
         }
@@ -91,7 +108,11 @@ impl Definitions {
         request: RollbackLibraryRequest,
         deadline: Instant,
     ) -> Result<RollbackLibraryResponse, Failure> {
-        match self.router.change_and_fence(Kind::RollbackLibrary(request), deadline).await? {
+        match self
+            .router
+            .change_and_fence(Kind::RollbackLibrary(request), deadline)
+            .await?
+        {
             Some(reply::Kind::RollbackLibrary(response)) => Ok(response),
             other => Err(unexpected(other)),
         }
@@ -106,7 +127,11 @@ impl Definitions {
         request: SetLibraryLimitsRequest,
         deadline: Instant,
     ) -> Result<SetLibraryLimitsResponse, Failure> {
-        match self.router.change_and_fence(Kind::SetLibraryLimits(request), deadline).await? {
+        match self
+            .router
+            .change_and_fence(Kind::SetLibraryLimits(request), deadline)
+            .await?
+        {
             Some(reply::Kind::SetLibraryLimits(response)) => Ok(response),
             other => Err(unexpected(other)),
         }
@@ -121,7 +146,11 @@ impl Definitions {
         request: DeleteLibraryRequest,
         deadline: Instant,
     ) -> Result<DeleteLibraryResponse, Failure> {
-        match self.router.change_and_fence(Kind::DeleteLibrary(request), deadline).await? {
+        match self
+            .router
+            .change_and_fence(Kind::DeleteLibrary(request), deadline)
+            .await?
+        {
             Some(reply::Kind::DeleteLibrary(response)) => Ok(response),
             other => Err(unexpected(other)),
         }
@@ -136,7 +165,14 @@ impl Definitions {
         _: ListLibrariesRequest,
         deadline: Instant,
     ) -> Result<ListLibrariesResponse, Failure> {
-        match self.router.ask_catalog(query::Kind::ListLibraries(ListLibrariesRequest {}), deadline).await? {
+        match self
+            .router
+            .ask_catalog(
+                query::Kind::ListLibraries(ListLibrariesRequest {}),
+                deadline,
+            )
+            .await?
+        {
             Some(query_result::Kind::ListLibraries(response)) => Ok(response),
             other => Err(unexpected(other)),
         }
@@ -151,7 +187,11 @@ impl Definitions {
         request: GetLibraryRequest,
         deadline: Instant,
     ) -> Result<GetLibraryResponse, Failure> {
-        match self.router.ask_catalog(query::Kind::GetLibrary(request), deadline).await? {
+        match self
+            .router
+            .ask_catalog(query::Kind::GetLibrary(request), deadline)
+            .await?
+        {
             Some(query_result::Kind::GetLibrary(response)) => Ok(response),
             other => Err(unexpected(other)),
         }
@@ -166,7 +206,11 @@ impl Definitions {
         request: ListLibraryVersionsRequest,
         deadline: Instant,
     ) -> Result<ListLibraryVersionsResponse, Failure> {
-        match self.router.ask_catalog(query::Kind::ListLibraryVersions(request), deadline).await? {
+        match self
+            .router
+            .ask_catalog(query::Kind::ListLibraryVersions(request), deadline)
+            .await?
+        {
             Some(query_result::Kind::ListLibraryVersions(response)) => Ok(response),
             other => Err(unexpected(other)),
         }
@@ -179,7 +223,11 @@ static LINTING: Semaphore = Semaphore::const_new(1);
 /// The linter cannot be stopped. It counts as stalled after this much processor time.
 const LINT_TIME_MAX: Duration = Duration::from_secs(30);
 
-async fn lint_warnings(quarantine: Arc<Quarantine>, source: Bytes, is_test: bool) -> Vec<LintWarning> {
+async fn lint_warnings(
+    quarantine: Arc<Quarantine>,
+    source: Bytes,
+    is_test: bool,
+) -> Vec<LintWarning> {
     // This cannot fail, since the semaphore is never closed.
     let permit = LINTING.acquire().await;
     let lint = move || {
@@ -187,15 +235,26 @@ async fn lint_warnings(quarantine: Arc<Quarantine>, source: Bytes, is_test: bool
         let _permit = permit;
         quarantine.run(&Suspect::definition(&source), || {
             cirrus_guarded_stack::start_time_limit(LINT_TIME_MAX);
-            if is_test { cirrus_lua_tools::lint_test(&source) } else { cirrus_lua_tools::lint(&source) }
+            if is_test {
+                cirrus_lua_tools::lint_test(&source)
+            } else {
+                cirrus_lua_tools::lint(&source)
+            }
         })
     };
-    let linted = threads::spawn_blocking(lint).await.map_err(Failure::internal);
+    let linted = threads::spawn_blocking(lint)
+        .await
+        .map_err(Failure::internal);
     let warnings = match linted.and_then(|linted| linted) {
         Ok(warnings) => warnings.into_iter(),
         Err(failure) => {
             let message = format!("the source was not linted ({})", failure.reason.as_str());
-            return vec![LintWarning { line: 1, column: 0, code: "not-linted".to_owned(), message }];
+            return vec![LintWarning {
+                line: 1,
+                column: 0,
+                code: "not-linted".to_owned(),
+                message,
+            }];
         }
     };
     let message = |warning: Warning| LintWarning {

@@ -19,9 +19,18 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Describes the metrics of this module.
 pub(crate) fn describe() {
-    metrics::describe_counter!("cirrus_schedule_runs_total", "Ticks of schedules that ran, by schedule");
-    metrics::describe_counter!("cirrus_schedule_failures_total", "Ticks that failed, by schedule and reason");
-    metrics::describe_counter!("cirrus_schedule_skipped_total", "Ticks that were missed and skipped, by schedule");
+    metrics::describe_counter!(
+        "cirrus_schedule_runs_total",
+        "Ticks of schedules that ran, by schedule"
+    );
+    metrics::describe_counter!(
+        "cirrus_schedule_failures_total",
+        "Ticks that failed, by schedule and reason"
+    );
+    metrics::describe_counter!(
+        "cirrus_schedule_skipped_total",
+        "Ticks that were missed and skipped, by schedule"
+    );
     metrics::describe_histogram!(
         "cirrus_schedule_lateness_seconds",
         Unit::Seconds,
@@ -54,14 +63,19 @@ impl ScheduleMetrics {
         let label = self.label(&schedule.name);
         metrics::counter!("cirrus_schedule_runs_total", "schedule" => label.clone()).increment(1);
         if turn.skipped > 0 {
-            metrics::counter!("cirrus_schedule_skipped_total", "schedule" => label.clone()).increment(turn.skipped);
+            metrics::counter!("cirrus_schedule_skipped_total", "schedule" => label.clone())
+                .increment(turn.skipped);
         }
         let late = Duration::from_millis(run.ran_at_ms.saturating_sub(run.due_at_ms));
         metrics::histogram!("cirrus_schedule_lateness_seconds").record(late);
         match &run.failure {
             None => {
                 if self.failing.remove(&schedule.id).is_some() {
-                    tracing::info!(schedule = schedule.name, tick = run.tick, "a schedule no longer fails");
+                    tracing::info!(
+                        schedule = schedule.name,
+                        tick = run.tick,
+                        "a schedule no longer fails"
+                    );
                 }
             }
             Some(failure) => {
@@ -78,7 +92,9 @@ impl ScheduleMetrics {
     }
 
     fn label(&mut self, name: &str) -> String {
-        if self.known.contains(name) || self.known.len() < SCHEDULES_MAX && self.known.insert(name.to_owned()) {
+        if self.known.contains(name)
+            || self.known.len() < SCHEDULES_MAX && self.known.insert(name.to_owned())
+        {
             return name.to_owned();
         }
         OTHER.to_owned()
@@ -95,7 +111,11 @@ impl ScheduleMetrics {
             Some(failing) => failing.failures,
             None => 0,
         };
-        let failing = Failing { reason: reason.to_owned(), logged_at: now, failures: 0 };
+        let failing = Failing {
+            reason: reason.to_owned(),
+            logged_at: now,
+            failures: 0,
+        };
         self.failing.insert(schedule.id, failing);
         tracing::warn!(
             schedule = schedule.name,
@@ -126,13 +146,26 @@ mod tests {
     #[test]
     fn a_schedule_that_goes_on_failing_is_not_logged_each_time() {
         let mut metrics = ScheduleMetrics::default();
-        let schedule = Schedule { id: 1, name: "flush".to_owned(), ..Default::default() };
-        let turn = |reason: Option<&str>| {
-            let failure =
-                reason.map(|reason| cirrus_proto::v1::Failure { reason: reason.to_owned(), ..Default::default() });
-            ScheduleTurn { run: Some(ScheduleRun { failure, ..Default::default() }), ..Default::default() }
+        let schedule = Schedule {
+            id: 1,
+            name: "flush".to_owned(),
+            ..Default::default()
         };
-        let kept_quiet = |metrics: &ScheduleMetrics| metrics.failing.get(&1).map(|failing| failing.failures);
+        let turn = |reason: Option<&str>| {
+            let failure = reason.map(|reason| cirrus_proto::v1::Failure {
+                reason: reason.to_owned(),
+                ..Default::default()
+            });
+            ScheduleTurn {
+                run: Some(ScheduleRun {
+                    failure,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }
+        };
+        let kept_quiet =
+            |metrics: &ScheduleMetrics| metrics.failing.get(&1).map(|failing| failing.failures);
         for (reason, expected) in [
             (Some("CALL_TIMEOUT"), Some(0)),
             (Some("CALL_TIMEOUT"), Some(1)),

@@ -90,8 +90,14 @@ struct Swept {
 
 /// The result of a job.
 enum Ended {
-    Turn { schedule: Arc<Schedule>, outcome: Box<RunOutcome> },
-    Sweep { shard_id: u32, is_complete: bool },
+    Turn {
+        schedule: Arc<Schedule>,
+        outcome: Box<RunOutcome>,
+    },
+    Sweep {
+        shard_id: u32,
+        is_complete: bool,
+    },
 }
 
 struct RunOutcome {
@@ -108,7 +114,9 @@ impl Task for ScheduleRunner {
         if let Err(failure) = self.refresh() {
             tracing::error!(%failure, "the catalog's schedules are unreadable");
         }
-        Ok(Next::After(self.begin_jobs().saturating_duration_since(Instant::now())))
+        Ok(Next::After(
+            self.begin_jobs().saturating_duration_since(Instant::now()),
+        ))
     }
 
     async fn wait(&mut self, until: Instant) {
@@ -124,7 +132,11 @@ impl Task for ScheduleRunner {
 
 impl ScheduleRunner {
     /// Creates the task from the parts that it uses.
-    pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>, replication: &Arc<Replication>) -> Self {
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        replication: &Arc<Replication>,
+    ) -> Self {
         schedule_metrics::describe();
         ScheduleRunner {
             cluster: cluster.clone(),
@@ -143,21 +155,34 @@ impl ScheduleRunner {
 
     /// Reads the schedules again if the catalog or the shard map has changed.
     fn refresh(&mut self) -> Result<(), Failure> {
-        let Some(replica) = self.replication.shard(CATALOG_SHARD) else { return Ok(()) };
+        let Some(replica) = self.replication.shard(CATALOG_SHARD) else {
+            return Ok(());
+        };
         // Read the index first, so that the next refresh notices entries that are applied in the meantime.
         let (applied_next, shard_count) = (replica.applied_next(), self.router.shard_count());
-        if (applied_next, shard_count) == (self.known.applied_next, self.known.shard_count) || shard_count == 0 {
+        if (applied_next, shard_count) == (self.known.applied_next, self.known.shard_count)
+            || shard_count == 0
+        {
             return Ok(());
         }
         let mut schedules: BTreeMap<u32, Vec<Arc<Schedule>>> = BTreeMap::new();
         for schedule in catalog::schedules(&replica.view())? {
-            schedules.entry(self.router.shard_of(&schedule.key)?).or_default().push(Arc::new(schedule));
+            schedules
+                .entry(self.router.shard_of(&schedule.key)?)
+                .or_default()
+                .push(Arc::new(schedule));
         }
         (self.known.applied_next, self.known.shard_count) = (applied_next, shard_count);
         if schedules != self.known.schedules {
             self.known.schedules = schedules;
             self.known.edition += 1;
-            let ids: HashSet<u64> = self.known.schedules.values().flatten().map(|schedule| schedule.id).collect();
+            let ids: HashSet<u64> = self
+                .known
+                .schedules
+                .values()
+                .flatten()
+                .map(|schedule| schedule.id)
+                .collect();
             self.checks.retain(|id, _| ids.contains(id));
             self.metrics.retain(|id| ids.contains(&id));
         }
@@ -176,8 +201,11 @@ impl ScheduleRunner {
         let leading = self.replication.shards().into_values();
         for shard in leading.filter(|shard| shard.id() != CATALOG_SHARD && shard.leads()) {
             let mut due = Vec::new();
-            for schedule in
-                self.known.in_shard(shard.id()).iter().filter(|schedule| !self.running.contains(&schedule.id))
+            for schedule in self
+                .known
+                .in_shard(shard.id())
+                .iter()
+                .filter(|schedule| !self.running.contains(&schedule.id))
             {
                 match self.checks.get(&schedule.id) {
                     Some(check_at) if *check_at > now => wake = wake.min(*check_at),
@@ -199,26 +227,53 @@ impl ScheduleRunner {
 
     /// Without a permit, the schedule stays due until another turn has ended.
     fn begin_turn(&mut self, shard: &Arc<Shard>, schedule: Arc<Schedule>) {
-        let limiter = self.limiters.entry(shard.id()).or_insert_with(|| Limiter::new("schedules", TURNS_PER_SHARD));
-        let Ok(permit) = limiter.try_acquire(Tenant::of_user(routing_key(&schedule.key))) else { return };
+        let limiter = self
+            .limiters
+            .entry(shard.id())
+            .or_insert_with(|| Limiter::new("schedules", TURNS_PER_SHARD));
+        let Ok(permit) = limiter.try_acquire(Tenant::of_user(routing_key(&schedule.key))) else {
+            return;
+        };
 
         let shard = shard.clone();
         self.running.insert(schedule.id);
         self.jobs.spawn(async move {
-            let outcome = run_due_tick(&shard, &schedule).await.unwrap_or_else(|failure| {
-                log_failure(shard.id(), format_args!("running the schedule {}", schedule.name), &failure);
-                RunOutcome { check_at: Instant::now() + BACKOFF, done: None }
-            });
+            let outcome = run_due_tick(&shard, &schedule)
+                .await
+                .unwrap_or_else(|failure| {
+                    log_failure(
+                        shard.id(),
+                        format_args!("running the schedule {}", schedule.name),
+                        &failure,
+                    );
+                    RunOutcome {
+                        check_at: Instant::now() + BACKOFF,
+                        done: None,
+                    }
+                });
             drop(permit);
-            Ended::Turn { schedule, outcome: Box::new(outcome) }
+            Ended::Turn {
+                schedule,
+                outcome: Box::new(outcome),
+            }
         });
     }
 
     fn begin_sweep(&mut self, shard: Arc<Shard>) {
         let shard_id = shard.id();
-        let existing = self.known.in_shard(shard_id).iter().map(|schedule| schedule.id).collect();
+        let existing = self
+            .known
+            .in_shard(shard_id)
+            .iter()
+            .map(|schedule| schedule.id)
+            .collect();
         self.sweeping.insert(shard_id);
-        self.jobs.spawn(async move { Ended::Sweep { shard_id, is_complete: forget_gone(&shard, &existing).await } });
+        self.jobs.spawn(async move {
+            Ended::Sweep {
+                shard_id,
+                is_complete: forget_gone(&shard, &existing).await,
+            }
+        });
     }
 
     fn end_job(&mut self, ended: Result<Ended, JoinError>) {
@@ -230,7 +285,10 @@ impl ScheduleRunner {
                     self.metrics.record(&schedule, done);
                 }
             }
-            Ok(Ended::Sweep { shard_id, is_complete }) => {
+            Ok(Ended::Sweep {
+                shard_id,
+                is_complete,
+            }) => {
                 self.sweeping.remove(&shard_id);
                 if let Some(swept) = self.swept.get_mut(&shard_id) {
                     swept.done = is_complete;
@@ -250,7 +308,12 @@ impl ScheduleRunner {
     /// changed.
     fn is_sweep_due(&mut self, shard: &Shard, now: Instant) -> bool {
         let (term, edition) = (shard.leader().borrow().term, self.known.edition);
-        let anew = || Swept { term, edition, since: now, done: false };
+        let anew = || Swept {
+            term,
+            edition,
+            since: now,
+            done: false,
+        };
         let swept = self.swept.entry(shard.id()).or_insert_with(anew);
         if (swept.term, swept.edition) != (term, edition) {
             *swept = anew();
@@ -268,7 +331,11 @@ async fn run_due_tick(shard: &Shard, schedule: &Schedule) -> Result<RunOutcome, 
             propose(
                 shard,
                 routing_key(&schedule.key),
-                RunSchedule { name: schedule.name.clone(), slots, ..Default::default() },
+                RunSchedule {
+                    name: schedule.name.clone(),
+                    slots,
+                    ..Default::default()
+                },
             )
             .await?,
         );
@@ -280,7 +347,10 @@ async fn run_due_tick(shard: &Shard, schedule: &Schedule) -> Result<RunOutcome, 
             Duration::from_millis(tick.due_at_ms.saturating_sub(now_ms)).min(CHECK_PAUSE_MAX)
         }
     };
-    Ok(RunOutcome { check_at: Instant::now() + wait, done })
+    Ok(RunOutcome {
+        check_at: Instant::now() + wait,
+        done,
+    })
 }
 
 /// Returns the schedule's next step, and the shard's current time.
@@ -288,16 +358,23 @@ fn next(shard: &Shard, schedule: &Schedule) -> Result<(schedules::Next, u64), Fa
     let view = shard.view();
     let head = shard.clock().head_now(&view)?;
     let progress = schedules::progress(&view, schedule)?;
-    Ok((schedules::next(schedule, progress.as_ref(), head.clock_ms), head.clock_ms))
+    Ok((
+        schedules::next(schedule, progress.as_ref(), head.clock_ms),
+        head.clock_ms,
+    ))
 }
 
 /// `user` is empty if the turn runs nobody's code.
 async fn propose(shard: &Shard, user: &[u8], turn: RunSchedule) -> Result<ScheduleTurn, Failure> {
     let kind = Kind::RunSchedule(turn);
-    let executed = shard.execute_on_behalf_of(user, Command::own(kind), Instant::now() + COMMAND_TIMEOUT).await?;
+    let executed = shard
+        .execute_on_behalf_of(user, Command::own(kind), Instant::now() + COMMAND_TIMEOUT)
+        .await?;
     match executed.reply.kind {
         Some(reply::Kind::ScheduleTurn(turn)) => Ok(turn),
-        _ => Err(Failure::internal("a turn of a schedule answered with something else")),
+        _ => Err(Failure::internal(
+            "a turn of a schedule answered with something else",
+        )),
     }
 }
 
@@ -312,10 +389,22 @@ async fn forget_gone(shard: &Shard, there: &HashSet<u64>) -> bool {
         }
     };
     for (name, _) in gone {
-        if let Err(failure) =
-            propose(shard, b"", RunSchedule { name: name.clone(), forget: true, ..Default::default() }).await
+        if let Err(failure) = propose(
+            shard,
+            b"",
+            RunSchedule {
+                name: name.clone(),
+                forget: true,
+                ..Default::default()
+            },
+        )
+        .await
         {
-            log_failure(shard.id(), format_args!("dropping the schedule {name}"), &failure);
+            log_failure(
+                shard.id(),
+                format_args!("dropping the schedule {name}"),
+                &failure,
+            );
             return false;
         }
     }

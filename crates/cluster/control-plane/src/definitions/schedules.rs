@@ -10,12 +10,13 @@ use std::time::Duration;
 use cirrus_kv::schedules;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    Command, Query, RunSchedule, ScheduleProgressQuery, ScheduleProgressResult, StoredScheduleProgress, query,
-    query_result, reply,
+    Command, Query, RunSchedule, ScheduleProgressQuery, ScheduleProgressResult,
+    StoredScheduleProgress, query, query_result, reply,
 };
 use cirrus_proto::v1::{
-    DeleteScheduleRequest, DeleteScheduleResponse, ListSchedulesRequest, ListSchedulesResponse, ReadConsistency,
-    Schedule, ScheduleProcedureRequest, ScheduleProcedureResponse, ScheduleStatus, SlotRange,
+    DeleteScheduleRequest, DeleteScheduleResponse, ListSchedulesRequest, ListSchedulesResponse,
+    ReadConsistency, Schedule, ScheduleProcedureRequest, ScheduleProcedureResponse, ScheduleStatus,
+    SlotRange,
 };
 use cirrus_proto::{Failure, Reason, feature_level};
 use cirrus_routing::{shard_of_command, unexpected};
@@ -40,15 +41,32 @@ impl Definitions {
         request: ScheduleProcedureRequest,
         deadline: Instant,
     ) -> Result<ScheduleProcedureResponse, Failure> {
-        if self.cluster.check_feature_level(feature_level::TRANSACTIONS).is_err() {
+        if self
+            .cluster
+            .check_feature_level(feature_level::TRANSACTIONS)
+            .is_err()
+        {
             // Until then, the keys must stay together, even in the splits that are already planned.
-            let planned =
-                self.cluster.layout().shard_map(self.cluster.require_info()?.first_shard_count, usize::MAX)?;
-            shard_of_command(&Command::own(Kind::Call(schedules::call(&request))), &planned).map_err(|failure| {
-                Failure { message: format!("after the planned splits, {}", failure.message), ..failure }
+            let planned = self
+                .cluster
+                .layout()
+                .shard_map(self.cluster.require_info()?.first_shard_count, usize::MAX)?;
+            shard_of_command(
+                &Command::own(Kind::Call(schedules::call(&request))),
+                &planned,
+            )
+            .map_err(|failure| Failure {
+                message: format!("after the planned splits, {}", failure.message),
+                ..failure
             })?;
         }
-        match self.router.change_catalog(Kind::ScheduleProcedure(request), deadline).await?.reply.kind {
+        match self
+            .router
+            .change_catalog(Kind::ScheduleProcedure(request), deadline)
+            .await?
+            .reply
+            .kind
+        {
             Some(reply::Kind::ScheduleProcedure(response)) => Ok(response),
             other => Err(unexpected(other)),
         }
@@ -64,17 +82,40 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<DeleteScheduleResponse, Failure> {
         let name = request.name.clone();
-        let executed = self.router.change_catalog(Kind::DeleteSchedule(request), deadline).await?;
+        let executed = self
+            .router
+            .change_catalog(Kind::DeleteSchedule(request), deadline)
+            .await?;
         let Some(reply::Kind::DeleteSchedule(response)) = executed.reply.kind else {
             return Err(unexpected(executed.reply.kind));
         };
-        let forgotten = self.end_schedule(name, response.schedule.as_ref(), executed.applied_index, deadline).await;
+        let forgotten = self
+            .end_schedule(
+                name,
+                response.schedule.as_ref(),
+                executed.applied_index,
+                deadline,
+            )
+            .await;
         let forgotten = forgotten.map_err(|failure| {
-            let text = format!("the catalog has no such schedule any more, but its shard may still run it: {failure}");
-            Failure { reason: Reason::OutcomeUnknown, message: text, ..failure }
+            let text = format!(
+                "the catalog has no such schedule any more, but its shard may still run it: \
+                 {failure}"
+            );
+            Failure {
+                reason: Reason::OutcomeUnknown,
+                message: text,
+                ..failure
+            }
         })?;
-        let progress = response.schedule.as_ref().and_then(|schedule| schedules::of_schedule(forgotten, schedule));
-        Ok(DeleteScheduleResponse { progress, ..response })
+        let progress = response
+            .schedule
+            .as_ref()
+            .and_then(|schedule| schedules::of_schedule(forgotten, schedule));
+        Ok(DeleteScheduleResponse {
+            progress,
+            ..response
+        })
     }
 
     /// Makes the schedule's shard forget the schedule, so that it no longer runs. If the schedule had already been deleted, its shard is
@@ -87,19 +128,39 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<Option<StoredScheduleProgress>, Failure> {
         let Some(schedule) = deleted else {
-            return self.router.fence(catalog_index, deadline).await.map(|()| None);
+            return self
+                .router
+                .fence(catalog_index, deadline)
+                .await
+                .map(|()| None);
         };
         let shard_id = self.router.shard_of(&schedule.key)?;
-        let turn = RunSchedule { name, catalog_index, forget: true, slots: Some(SlotRange::of_key(&schedule.key)) };
+        let turn = RunSchedule {
+            name,
+            catalog_index,
+            forget: true,
+            slots: Some(SlotRange::of_key(&schedule.key)),
+        };
         let command = Command::own(Kind::RunSchedule(turn));
         loop {
-            match self.router.command(shard_id, command.clone(), deadline, true).await {
+            match self
+                .router
+                .command(shard_id, command.clone(), deadline, true)
+                .await
+            {
                 Ok(routed) => match routed.value.reply.kind {
                     Some(reply::Kind::ScheduleTurn(turn)) => return Ok(turn.forgotten),
-                    other => return Err(Failure::internal(format!("a turn of a schedule answered with {other:?}"))),
+                    other => {
+                        return Err(Failure::internal(format!(
+                            "a turn of a schedule answered with {other:?}"
+                        )));
+                    }
                 },
                 // The leader's catalog does not have the change yet.
-                Err(failure) if failure.reason == Reason::NotReady && Instant::now() + CATALOG_POLL < deadline => {
+                Err(failure)
+                    if failure.reason == Reason::NotReady
+                        && Instant::now() + CATALOG_POLL < deadline =>
+                {
                     tokio::time::sleep(CATALOG_POLL).await;
                 }
                 Err(failure) => return Err(failure),
@@ -116,21 +177,35 @@ impl Definitions {
         _: ListSchedulesRequest,
         deadline: Instant,
     ) -> Result<ListSchedulesResponse, Failure> {
-        let schedules =
-            match self.router.ask_catalog(query::Kind::ListSchedules(ListSchedulesRequest {}), deadline).await? {
-                Some(query_result::Kind::ListSchedules(list)) => list.schedules,
-                other => return Err(unexpected(other)),
-            };
+        let schedules = match self
+            .router
+            .ask_catalog(
+                query::Kind::ListSchedules(ListSchedulesRequest {}),
+                deadline,
+            )
+            .await?
+        {
+            Some(query_result::Kind::ListSchedules(list)) => list.schedules,
+            other => return Err(unexpected(other)),
+        };
         let map = self.router.shard_map()?;
         let mut names: BTreeMap<u32, Vec<String>> = BTreeMap::new();
         for schedule in &schedules {
-            names.entry(map.shard_of(&schedule.key)).or_default().push(schedule.name.clone());
+            names
+                .entry(map.shard_of(&schedule.key))
+                .or_default()
+                .push(schedule.name.clone());
         }
         let asked = names.into_iter().map(async |(shard_id, names)| {
             // A shard without a leader must not use up all the time until the deadline.
             let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
-            let query = ScheduleProgressQuery { names, slots: map.slots_of(shard_id) };
-            let answered = self.schedule_progress(shard_id, query, Instant::now() + timeout.min(SHARD_TIMEOUT)).await;
+            let query = ScheduleProgressQuery {
+                names,
+                slots: map.slots_of(shard_id),
+            };
+            let answered = self
+                .schedule_progress(shard_id, query, Instant::now() + timeout.min(SHARD_TIMEOUT))
+                .await;
             (shard_id, answered)
         });
         let mut response = ListSchedulesResponse::default();
@@ -156,7 +231,8 @@ impl Definitions {
                 Some(result) => {
                     let stored = result.progress.remove(&schedule.name);
                     let progress = schedules::of_schedule(stored, &schedule);
-                    let next = schedules::next(&schedule, progress.as_ref(), self.cluster.now_ms()).tick();
+                    let next =
+                        schedules::next(&schedule, progress.as_ref(), self.cluster.now_ms()).tick();
                     ScheduleStatus {
                         schedule: Some(schedule),
                         shard_id,
@@ -165,7 +241,11 @@ impl Definitions {
                         next_due_at_ms: next.due_at_ms,
                     }
                 }
-                None => ScheduleStatus { schedule: Some(schedule), shard_id, ..Default::default() },
+                None => ScheduleStatus {
+                    schedule: Some(schedule),
+                    shard_id,
+                    ..Default::default()
+                },
             });
         }
         Ok(response)
@@ -177,10 +257,21 @@ impl Definitions {
         query: ScheduleProgressQuery,
         deadline: Instant,
     ) -> Result<ScheduleProgressResult, Failure> {
-        let query = Query::own(query::Kind::ScheduleProgress(query), ReadConsistency::Linearizable);
-        match self.router.query(shard_id, &query, deadline, true).await?.value.kind {
+        let query = Query::own(
+            query::Kind::ScheduleProgress(query),
+            ReadConsistency::Linearizable,
+        );
+        match self
+            .router
+            .query(shard_id, &query, deadline, true)
+            .await?
+            .value
+            .kind
+        {
             Some(query_result::Kind::ScheduleProgress(result)) => Ok(result),
-            other => Err(Failure::internal(format!("shard {shard_id} answered with {other:?}"))),
+            other => Err(Failure::internal(format!(
+                "shard {shard_id} answered with {other:?}"
+            ))),
         }
     }
 }

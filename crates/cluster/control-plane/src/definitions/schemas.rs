@@ -9,10 +9,10 @@ use cirrus_catalog::offers_dbfile;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{self as pb, query, query_result, reply};
 use cirrus_proto::v1::{
-    SqlDatabaseInfo, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest, SqlListSchemasRequest,
-    SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse, SqlPutSphivedbSettingsRequest,
-    SqlPutSphivedbSettingsResponse, SqlRollout, SqlRolloutState, SqlSchemaStatusRequest, SqlSchemaStatusResponse,
-    SqlVersionCount,
+    SqlDatabaseInfo, SqlGetSchemaRequest, SqlGetSchemaResponse, SqlListRequest,
+    SqlListSchemasRequest, SqlListSchemasResponse, SqlPutSchemaRequest, SqlPutSchemaResponse,
+    SqlPutSphivedbSettingsRequest, SqlPutSphivedbSettingsResponse, SqlRollout, SqlRolloutState,
+    SqlSchemaStatusRequest, SqlSchemaStatusResponse, SqlVersionCount,
 };
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_routing::unexpected;
@@ -49,10 +49,18 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<SqlPutSchemaResponse, Failure> {
         // A catalog's leader of version 0.2 would ignore these.
-        if request.foreign_keys == Some(true) || request.rollout.is_some() || request.ddl.trim().is_empty() {
-            self.cluster.check_feature_level(cirrus_proto::feature_level::TRANSACTIONS)?;
+        if request.foreign_keys == Some(true)
+            || request.rollout.is_some()
+            || request.ddl.trim().is_empty()
+        {
+            self.cluster
+                .check_feature_level(cirrus_proto::feature_level::TRANSACTIONS)?;
         }
-        match self.router.change_and_fence(Kind::SqlPutSchema(request), deadline).await? {
+        match self
+            .router
+            .change_and_fence(Kind::SqlPutSchema(request), deadline)
+            .await?
+        {
             Some(reply::Kind::SqlPutSchema(response)) => Ok(response),
             other => Err(unexpected(other)),
         }
@@ -67,7 +75,11 @@ impl Definitions {
         request: SqlGetSchemaRequest,
         deadline: Instant,
     ) -> Result<SqlGetSchemaResponse, Failure> {
-        match self.router.ask_catalog(query::Kind::SqlGetSchema(request), deadline).await? {
+        match self
+            .router
+            .ask_catalog(query::Kind::SqlGetSchema(request), deadline)
+            .await?
+        {
             Some(query_result::Kind::SqlGetSchema(response)) => Ok(*response),
             other => Err(unexpected(other)),
         }
@@ -82,7 +94,14 @@ impl Definitions {
         _: SqlListSchemasRequest,
         deadline: Instant,
     ) -> Result<SqlListSchemasResponse, Failure> {
-        match self.router.ask_catalog(query::Kind::SqlListSchemas(SqlListSchemasRequest {}), deadline).await? {
+        match self
+            .router
+            .ask_catalog(
+                query::Kind::SqlListSchemas(SqlListSchemasRequest {}),
+                deadline,
+            )
+            .await?
+        {
             Some(query_result::Kind::SqlListSchemas(response)) => Ok(response),
             other => Err(unexpected(other)),
         }
@@ -98,7 +117,14 @@ impl Definitions {
         deadline: Instant,
     ) -> Result<SqlSchemaStatusResponse, Failure> {
         let dbname = request.dbname;
-        let schema = self.get_schema(SqlGetSchemaRequest { dbname: dbname.clone() }, deadline).await?;
+        let schema = self
+            .get_schema(
+                SqlGetSchemaRequest {
+                    dbname: dbname.clone(),
+                },
+                deadline,
+            )
+            .await?;
         let current_version = schema.schema.map_or(0, |schema| schema.version);
         let mut versions: BTreeMap<u64, u64> = BTreeMap::new();
         let mut status = SqlSchemaStatusResponse {
@@ -108,8 +134,10 @@ impl Definitions {
         };
         let mut page_token = Bytes::new();
         loop {
-            let page =
-                self.databases.list_databases(Principal::Cluster, of_dbname(&dbname, page_token), deadline).await?;
+            let page = self
+                .databases
+                .list_databases(Principal::Cluster, of_dbname(&dbname, page_token), deadline)
+                .await?;
             for info in page.databases {
                 *versions.entry(info.schema_version).or_default() += 1;
                 if info.upgrade_failure.is_some() {
@@ -129,9 +157,19 @@ impl Definitions {
         Ok(status)
     }
 
-    async fn rollout(&self, dbname: &str, deadline: Instant) -> Result<Option<SqlRollout>, Failure> {
-        let schemas = self.list_schemas(SqlListSchemasRequest {}, deadline).await?.schemas;
-        Ok(schemas.into_iter().find(|schema| schema.dbname == dbname).and_then(|schema| schema.rollout))
+    async fn rollout(
+        &self,
+        dbname: &str,
+        deadline: Instant,
+    ) -> Result<Option<SqlRollout>, Failure> {
+        let schemas = self
+            .list_schemas(SqlListSchemasRequest {}, deadline)
+            .await?
+            .schemas;
+        Ok(schemas
+            .into_iter()
+            .find(|schema| schema.dbname == dbname)
+            .and_then(|schema| schema.rollout))
     }
 
     /// Upgrades the outdated databases of a dbname to its schema's version, at most `databases_per_second`. Calls `progress` at least once
@@ -147,9 +185,20 @@ impl Definitions {
         progress: impl Fn(MigrationProgress) -> BoxFuture<'static, bool> + Send,
     ) -> Result<MigrationProgress, Failure> {
         let bound = || Instant::now() + STEP_TIMEOUT;
-        let schema = self.get_schema(SqlGetSchemaRequest { dbname: dbname.to_owned() }, bound()).await?;
+        let schema = self
+            .get_schema(
+                SqlGetSchemaRequest {
+                    dbname: dbname.to_owned(),
+                },
+                bound(),
+            )
+            .await?;
         let current_version = schema.schema.map_or(0, |schema| schema.version);
-        if self.rollout(dbname, bound()).await?.is_some_and(|rollout| rollout.state() != SqlRolloutState::Done) {
+        if self
+            .rollout(dbname, bound())
+            .await?
+            .is_some_and(|rollout| rollout.state() != SqlRolloutState::Done)
+        {
             return Err(Failure::new(
                 Reason::ChangeRefused,
                 "the schema has an unfinished rollout: resume or finish that",
@@ -162,17 +211,30 @@ impl Definitions {
         let mut made = MigrationProgress::default();
         let mut page_token = Bytes::new();
         loop {
-            let page =
-                self.databases.list_databases(Principal::Cluster, of_dbname(dbname, page_token), bound()).await?;
-            for SqlDatabaseInfo { database, schema_version, .. } in page.databases {
+            let page = self
+                .databases
+                .list_databases(Principal::Cluster, of_dbname(dbname, page_token), bound())
+                .await?;
+            for SqlDatabaseInfo {
+                database,
+                schema_version,
+                ..
+            } in page.databases
+            {
                 made.examined += 1;
-                let Some(database) = database.filter(|_| schema_version < current_version) else { continue };
+                let Some(database) = database.filter(|_| schema_version < current_version) else {
+                    continue;
+                };
                 ticks.tick().await;
                 match self.databases.upgrade(database, false).await {
                     Ok(()) => made.upgraded += 1,
                     // The database was removed in the meantime, or is being imported. In the latter case, the first request after the
                     // import upgrades it.
-                    Err(failure) if matches!(failure.reason, Reason::DatabaseNotFound | Reason::DatabaseBusy) => {}
+                    Err(failure)
+                        if matches!(
+                            failure.reason,
+                            Reason::DatabaseNotFound | Reason::DatabaseBusy
+                        ) => {}
                     Err(failure) => {
                         tracing::warn!(dbname, %failure, "a database was not upgraded");
                         made.failed += 1;
@@ -201,7 +263,11 @@ impl Definitions {
         request: SqlPutSphivedbSettingsRequest,
         deadline: Instant,
     ) -> Result<SqlPutSphivedbSettingsResponse, Failure> {
-        match self.router.change_and_fence(Kind::SqlPutSphivedbSettings(request), deadline).await? {
+        match self
+            .router
+            .change_and_fence(Kind::SqlPutSphivedbSettings(request), deadline)
+            .await?
+        {
             Some(reply::Kind::Done(_)) => Ok(SqlPutSphivedbSettingsResponse {}),
             other => Err(unexpected(other)),
         }
@@ -212,24 +278,45 @@ impl Definitions {
     ///
     /// # Errors
     /// Those of [`Router::query`](cirrus_routing::Router::query).
-    pub async fn sphivedb_offers(&self, dbfile: u32, dbname: &str, deadline: Instant) -> Result<(bool, bool), Failure> {
+    pub async fn sphivedb_offers(
+        &self,
+        dbfile: u32,
+        dbname: &str,
+        deadline: Instant,
+    ) -> Result<(bool, bool), Failure> {
         let here = self.evaluators.sphivedb_offers(dbfile, dbname);
         if here == Ok((true, true)) {
             return here;
         }
-        let settings = self.router.ask_catalog(query::Kind::SqlGetSphivedbSettings(pb::Done {}), deadline).await?;
+        let settings = self
+            .router
+            .ask_catalog(query::Kind::SqlGetSphivedbSettings(pb::Done {}), deadline)
+            .await?;
         let Some(query_result::Kind::SqlGetSphivedbSettings(settings)) = settings else {
             return Err(unexpected(settings));
         };
-        let schema = self.get_schema(SqlGetSchemaRequest { dbname: dbname.to_owned() }, deadline).await;
+        let schema = self
+            .get_schema(
+                SqlGetSchemaRequest {
+                    dbname: dbname.to_owned(),
+                },
+                deadline,
+            )
+            .await;
         match schema {
             Ok(_) => Ok((offers_dbfile(&settings, dbfile), true)),
-            Err(failure) if failure.reason == Reason::SchemaNotFound => Ok((offers_dbfile(&settings, dbfile), false)),
+            Err(failure) if failure.reason == Reason::SchemaNotFound => {
+                Ok((offers_dbfile(&settings, dbfile), false))
+            }
             Err(failure) => Err(failure),
         }
     }
 }
 
 pub(crate) fn of_dbname(dbname: &str, page_token: Bytes) -> SqlListRequest {
-    SqlListRequest { dbname: Some(dbname.to_owned()), page_token, ..Default::default() }
+    SqlListRequest {
+        dbname: Some(dbname.to_owned()),
+        page_token,
+        ..Default::default()
+    }
 }

@@ -36,23 +36,36 @@ impl Membership {
     ///
     /// # Errors
     /// INTERNAL if a replica cannot be opened; NODE_CONFLICT if the directory's cluster does not fit the configuration.
-    pub async fn resume(self: &Arc<Self>, identity: NodeIdentity, data_dir: &Path) -> Result<(), Failure> {
+    pub async fn resume(
+        self: &Arc<Self>,
+        identity: NodeIdentity,
+        data_dir: &Path,
+    ) -> Result<(), Failure> {
         if identity.cluster_id.is_empty() {
             return Ok(());
         }
-        self.cluster.belong(&identity.cluster_id, identity.shard_count);
-        let started =
-            self.replication.stored_shards().into_iter().map(|shard_id| self.replication.start_shard(shard_id));
+        self.cluster
+            .belong(&identity.cluster_id, identity.shard_count);
+        let started = self
+            .replication
+            .stored_shards()
+            .into_iter()
+            .map(|shard_id| self.replication.start_shard(shard_id));
         let started = futures::stream::iter(started).buffer_unordered(OPENED_AT_ONCE);
         started.try_for_each(|_| async { Ok(()) }).await?;
         self.check_is_not_alone(data_dir)?;
         if let Some(founding) = identity.founding {
             self.complete(founding);
         }
-        tracing::info!(cluster = identity.cluster_id, starts = self.replication.node().starts, "resumed");
+        tracing::info!(
+            cluster = identity.cluster_id,
+            starts = self.replication.node().starts,
+            "resumed"
+        );
         if self.config.expected_nodes > 1 && !self.config.needs_tls {
             tracing::warn!(
-                "if all nodes lose their disks, --expect lets them create a second, empty cluster: leave it out"
+                "if all nodes lose their disks, --expect lets them create a second, empty \
+                 cluster: leave it out"
             );
         }
         self.tasks.start(Registering(self.clone()));
@@ -61,7 +74,10 @@ impl Membership {
 
     /// Starts to create or join a cluster, unless the node belongs to one.
     pub fn start(self: &Arc<Self>) {
-        self.tasks.start(Joining { membership: self.clone(), refused_since: None });
+        self.tasks.start(Joining {
+            membership: self.clone(),
+            refused_since: None,
+        });
     }
 
     /// Refuses a configuration for several nodes if the directory belongs to a cluster of one node that no other can join. Otherwise this
@@ -71,14 +87,17 @@ impl Membership {
         if config.closed || (config.join.is_empty() && config.expected_nodes <= 1) {
             return Ok(());
         }
-        let Some(catalog) = self.replication.shard(CATALOG_SHARD) else { return Ok(()) };
+        let Some(catalog) = self.replication.shard(CATALOG_SHARD) else {
+            return Ok(());
+        };
         if !catalog::cluster(&catalog.view())?.is_some_and(|cluster| cluster.closed) {
             return Ok(());
         }
         let directory = data_dir.display();
         let text = format!(
-            "{directory} belongs to a cluster of one node, which was created by a start without --node-id and which no other node can \
-             join. Remove the directory to create or join a cluster with others. To keep its data, start without --node-id, --join and --expect"
+            "{directory} belongs to a cluster of one node, which was created by a start without \
+             --node-id and which no other node can join. Remove the directory to create or join a \
+             cluster with others. To keep its data, start without --node-id, --join and --expect"
         );
         Err(Failure::new(Reason::NodeConflict, text))
     }
@@ -86,7 +105,9 @@ impl Membership {
     async fn attempt(self: &Arc<Self>) -> Result<(), Failure> {
         let (config, own) = (&self.config, self.replication.node());
         if config.join.is_empty() {
-            return self.adopt(self.founding(vec![own.clone()], config.closed, self.founding_level())?).await;
+            return self
+                .adopt(self.founding(vec![own.clone()], config.closed, self.founding_level())?)
+                .await;
         }
         let request = GreetRequest {
             from: Some(self.replication.greeting()),
@@ -96,7 +117,10 @@ impl Membership {
         let found = Discovery::ask(&self.peers, &config.join, request).await;
         match found.cluster_id(config.encrypts)? {
             None => self.found_with(&found).await,
-            Some(_) => self.joined_cluster(self.ask_to_join(found.members()).await?).await,
+            Some(_) => {
+                self.joined_cluster(self.ask_to_join(found.members()).await?)
+                    .await
+            }
         }
     }
 
@@ -112,8 +136,8 @@ impl Membership {
         let waits = |why: String| Err(Failure::new(Reason::NotReady, why));
         if expected == 0 {
             return waits(format!(
-                "none of the nodes that --join names belongs to a cluster ({} do not answer){hint}. If these nodes never had one, \
-                 `cirrus cluster init` creates it",
+                "none of the nodes that --join names belongs to a cluster ({} do not \
+                 answer){hint}. If these nodes never had one, `cirrus cluster init` creates it",
                 silent.len()
             ));
         }
@@ -123,8 +147,14 @@ impl Membership {
                 silent.join(", ")
             ));
         }
-        if let Some((address, answer)) = found.answers().find(|(_, answer)| answer.expected_nodes != expected) {
-            return waits(format!("the node at {address} has --expect {}, this one {expected}", answer.expected_nodes));
+        if let Some((address, answer)) = found
+            .answers()
+            .find(|(_, answer)| answer.expected_nodes != expected)
+        {
+            return waits(format!(
+                "the node at {address} has --expect {}, this one {expected}",
+                answer.expected_nodes
+            ));
         }
         let nodes = found.nodes(own)?;
         let ids: Vec<u64> = nodes.iter().map(|node| node.node_id).collect();
@@ -139,25 +169,34 @@ impl Membership {
         for (address, answer) in found.answers() {
             let theirs = &answer.found_node_ids;
             if theirs.is_empty() {
-                return waits(format!("waits until the node at {address} has found all others"));
+                return waits(format!(
+                    "waits until the node at {address} has found all others"
+                ));
             }
             if *theirs != ids {
                 return waits(format!(
-                    "the node at {address} found nodes {theirs:?}, this one {ids:?}: --join must name the same"
+                    "the node at {address} found nodes {theirs:?}, this one {ids:?}: --join must \
+                     name the same"
                 ));
             }
         }
         if ids[0] != own.node_id {
             return waits(format!("waits for node {} to create the cluster", ids[0]));
         }
-        self.adopt(self.founding(nodes, false, found.feature_level(self.founding_level()))?).await
+        self.adopt(self.founding(nodes, false, found.feature_level(self.founding_level()))?)
+            .await
     }
 
     /// Asks the nodes, one by one, to register this node. If all fail, a refusal takes precedence over a failure to connect.
-    async fn ask_to_join(&self, addresses: impl Iterator<Item = &str>) -> Result<JoinResponse, Failure> {
+    async fn ask_to_join(
+        &self,
+        addresses: impl Iterator<Item = &str>,
+    ) -> Result<JoinResponse, Failure> {
         let mut why = Failure::new(Reason::NoLeader, "no other node is known");
         for address in addresses {
-            let request = JoinRequest { from: Some(self.replication.greeting()) };
+            let request = JoinRequest {
+                from: Some(self.replication.greeting()),
+            };
             match self.peers.join(address, request, COMMAND_TIMEOUT).await {
                 Ok(joined) => return Ok(joined),
                 Err(failure) if why.reason != Reason::NodeConflict => why = failure,
@@ -172,7 +211,10 @@ impl Membership {
         if self.cluster.info().is_some() {
             return Ok(());
         }
-        let JoinResponse { cluster_id, shard_count } = joined;
+        let JoinResponse {
+            cluster_id,
+            shard_count,
+        } = joined;
         identity.store_cluster(&cluster_id, shard_count, None)?;
         // The catalog's leader then finds this node in the catalog and sends it entries, which starts its replica.
         self.cluster.belong(&cluster_id, shard_count);
@@ -185,19 +227,29 @@ impl Membership {
     async fn register_start(&self) -> Result<(), Failure> {
         let greeting = || Some(self.replication.greeting());
         for address in &self.config.join {
-            let request = GreetRequest { from: greeting(), expected_nodes: 0, founding: None };
+            let request = GreetRequest {
+                from: greeting(),
+                expected_nodes: 0,
+                founding: None,
+            };
             // Ignore the answer: the greeting only has to deliver this node's address.
             let _ = self.peers.greet(address, request, GREET_TIMEOUT).await;
         }
         let own = self.replication.node();
         let members = self.cluster.members();
-        let others: Vec<&Node> = members.values().filter(|member| member.node_id != own.node_id).collect();
+        let others: Vec<&Node> = members
+            .values()
+            .filter(|member| member.node_id != own.node_id)
+            .collect();
         let known = others.iter().map(|other| other.address.clone());
         // Without the catalog, a node knows only the addresses that it was started with.
         let addresses: Vec<String> = known.chain(self.config.join.iter().cloned()).collect();
         match members.contains_key(&own.node_id) && others.is_empty() {
             true => self.registrar.register(own.clone()).await,
-            false => self.ask_to_join(addresses.iter().map(String::as_str)).await.map(|_| ()),
+            false => self
+                .ask_to_join(addresses.iter().map(String::as_str))
+                .await
+                .map(|_| ()),
         }
     }
 }
@@ -217,16 +269,21 @@ impl Task for Joining {
         if self.membership.cluster.info().is_some() {
             return Ok(Next::Done);
         }
-        let Err(failure) = self.membership.attempt().await else { return Ok(Next::Period) };
+        let Err(failure) = self.membership.attempt().await else {
+            return Ok(Next::Period);
+        };
         let is_taken = failure.metadata.contains_key(TAKEN_ID);
         self.refused_since = is_taken.then(|| self.refused_since.unwrap_or_else(Instant::now));
         if failure.metadata.contains_key(HOLDER_ANSWERS)
-            || self.refused_since.is_some_and(|since| since.elapsed() > REFUSED_MAX)
+            || self
+                .refused_since
+                .is_some_and(|since| since.elapsed() > REFUSED_MAX)
         {
             tracing::error!(reason = failure.message, "gives up joining the cluster");
-            self.membership
-                .cluster
-                .set_waits_for(format!("{}. It does not try again until it is restarted", failure.message));
+            self.membership.cluster.set_waits_for(format!(
+                "{}. It does not try again until it is restarted",
+                failure.message
+            ));
             return Ok(Next::Done);
         }
         Err(failure)
@@ -236,7 +293,9 @@ impl Task for Joining {
     fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
         if let Some(failure) = failure.filter(|_| has_changed) {
             tracing::warn!(reason = failure.message, "not in a cluster yet");
-            self.membership.cluster.set_waits_for(failure.message.clone());
+            self.membership
+                .cluster
+                .set_waits_for(failure.message.clone());
         }
     }
 }
@@ -255,7 +314,10 @@ impl Task for Registering {
     fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
         match failure {
             Some(failure) if failure.reason == Reason::NodeConflict && has_changed => {
-                tracing::warn!(reason = failure.message, "another node does not register this one");
+                tracing::warn!(
+                    reason = failure.message,
+                    "another node does not register this one"
+                );
             }
             Some(failure) => tracing::debug!(%failure, "this start is not registered yet"),
             None => {}

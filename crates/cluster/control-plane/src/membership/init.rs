@@ -20,18 +20,38 @@ impl Membership {
     ///
     /// # Errors
     /// INVALID_FIELD; NOT_READY while a founder does not answer; NODE_CONFLICT if the nodes' settings or certificates do not fit.
-    pub async fn init_cluster(self: &Arc<Self>, request: InitClusterRequest) -> Result<InitClusterResponse, Failure> {
-        let exists = |cluster_id: &str| Ok(InitClusterResponse { cluster_id: cluster_id.to_owned(), created: false });
+    pub async fn init_cluster(
+        self: &Arc<Self>,
+        request: InitClusterRequest,
+    ) -> Result<InitClusterResponse, Failure> {
+        let exists = |cluster_id: &str| {
+            Ok(InitClusterResponse {
+                cluster_id: cluster_id.to_owned(),
+                created: false,
+            })
+        };
         if let Some(cluster) = self.cluster.info() {
             return exists(&cluster.cluster_id);
         }
-        check_founders(&request.founders).map_err(|problem| Failure::invalid_field("founders", problem))?;
+        check_founders(&request.founders)
+            .map_err(|problem| Failure::invalid_field("founders", problem))?;
         let (config, own) = (&self.config, self.replication.node());
-        let founders = if request.founders.is_empty() { &config.join } else { &request.founders };
-        let greeting = |founding| GreetRequest { from: Some(self.replication.greeting()), expected_nodes: 0, founding };
+        let founders = if request.founders.is_empty() {
+            &config.join
+        } else {
+            &request.founders
+        };
+        let greeting = |founding| GreetRequest {
+            from: Some(self.replication.greeting()),
+            expected_nodes: 0,
+            founding,
+        };
 
         // The other nodes in `--join` need not answer, but one that does may show that the cluster exists.
-        let others = config.join.iter().filter(|address| !founders.contains(address));
+        let others = config
+            .join
+            .iter()
+            .filter(|address| !founders.contains(address));
         let addresses: Vec<String> = founders.iter().chain(others).cloned().collect();
         let mut found = Discovery::ask(&self.peers, &addresses, greeting(None)).await;
         if let Some(cluster_id) = found.cluster_id(config.encrypts)? {
@@ -39,13 +59,23 @@ impl Membership {
         }
         found.retain(founders);
         if !found.silent().is_empty() {
-            let text = format!("node {} gets no answer from {}", own.node_id, found.silent().join(", "));
+            let text = format!(
+                "node {} gets no answer from {}",
+                own.node_id,
+                found.silent().join(", ")
+            );
             return Err(Failure::new(Reason::NotReady, text + &found.tls_hint()));
         }
         let nodes = found.nodes(own)?;
-        let mut expected = found.answers().map(|(_, answer)| answer.expected_nodes).chain([config.expected_nodes]);
+        let mut expected = found
+            .answers()
+            .map(|(_, answer)| answer.expected_nodes)
+            .chain([config.expected_nodes]);
         if let Some(expected) = expected.find(|expected| !may_found(*expected, nodes.len())) {
-            let text = format!("one of these {} nodes has --expect {expected}: restart it without", nodes.len());
+            let text = format!(
+                "one of these {} nodes has --expect {expected}: restart it without",
+                nodes.len()
+            );
             return Err(Failure::new(Reason::NodeConflict, text));
         }
 
@@ -55,11 +85,18 @@ impl Membership {
         let cluster_id = founding.cluster_id.clone();
         let adopted = match first.node_id == own.node_id {
             true => self.adopt(founding).await,
-            false => self.peers.greet(&first.address, greeting(Some(founding)), COMMAND_TIMEOUT).await.map(drop),
+            false => self
+                .peers
+                .greet(&first.address, greeting(Some(founding)), COMMAND_TIMEOUT)
+                .await
+                .map(drop),
         };
         // If another request came first, the retry finds its cluster.
         adopted.map_err(|failure| Failure::new(Reason::NotReady, failure.message))?;
-        Ok(InitClusterResponse { cluster_id, created: true })
+        Ok(InitClusterResponse {
+            cluster_id,
+            created: true,
+        })
     }
 }
 
@@ -70,5 +107,7 @@ fn check_founders(founders: &[String]) -> Result<(), String> {
             founders.len()
         ));
     }
-    founders.iter().try_for_each(|address| check_address(address))
+    founders
+        .iter()
+        .try_for_each(|address| check_address(address))
 }

@@ -93,7 +93,9 @@ impl Membership {
     /// NODE_CONFLICT if the two nodes cannot belong to the same cluster.
     pub async fn greet(self: &Arc<Self>, request: GreetRequest) -> Result<GreetResponse, Failure> {
         if let Some(founding) = request.founding {
-            if !may_found(self.config.expected_nodes, founding.nodes.len()) && self.cluster.info().is_none() {
+            if !may_found(self.config.expected_nodes, founding.nodes.len())
+                && self.cluster.info().is_none()
+            {
                 let text = format!("node {} waits for no such cluster", self.cluster.node_id());
                 return Err(Failure::new(Reason::NodeConflict, text));
             }
@@ -106,7 +108,10 @@ impl Membership {
             // Only log a refusal, and answer anyway. A greeting just reports an address; nodes check each other's identity when they open
             // links.
             if let Err(failure) = self.replication.admit(&greeting) {
-                tracing::warn!(why = failure.message, "a node greets this one and is refused");
+                tracing::warn!(
+                    why = failure.message,
+                    "a node greets this one and is refused"
+                );
             }
         }
         Ok(GreetResponse {

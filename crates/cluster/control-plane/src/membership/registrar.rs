@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, GreetRequest, GreetResponse, JoinRequest, JoinResponse, RegisterNode};
+use cirrus_proto::internal::v1::{
+    Command, GreetRequest, GreetResponse, JoinRequest, JoinResponse, RegisterNode,
+};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use cirrus_replication::{Node, Replication};
 use cirrus_routing::{ClusterView, PeerClient, Router};
@@ -73,7 +75,10 @@ impl Registrar {
             self.replication.admit(&greeting)?;
         }
         self.register(joining).await?;
-        Ok(JoinResponse { cluster_id: membership.cluster_id.clone(), shard_count: membership.first_shard_count })
+        Ok(JoinResponse {
+            cluster_id: membership.cluster_id.clone(),
+            shard_count: membership.first_shard_count,
+        })
     }
 
     /// Verifies a registration, since anybody may claim to be a node: greets the node at its stated address, and checks that no other
@@ -83,13 +88,21 @@ impl Registrar {
     /// NODE_CONFLICT.
     pub(crate) async fn check_registration(&self, joining: &Node) -> Result<(), Failure> {
         let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
-        let is = |one: &Node, other: &Node| (one.node_id, one.incarnation) == (other.node_id, other.incarnation);
+        let is = |one: &Node, other: &Node| {
+            (one.node_id, one.incarnation) == (other.node_id, other.incarnation)
+        };
         let mut holders = vec![self.replication.node().clone()];
         // Use the registered address. The latest known one may come from the joining node itself.
-        holders.extend(self.cluster.known_nodes().remove(&joining.node_id).map(|known| known.node));
+        holders.extend(
+            self.cluster
+                .known_nodes()
+                .remove(&joining.node_id)
+                .map(|known| known.node),
+        );
         // The joining node may be this one, since the catalog's leader registers its own start through another node.
         let is_own = joining == self.replication.node();
-        let has_the_id = |holder: &&Node| !is_own && holder.node_id == joining.node_id && *holder != joining;
+        let has_the_id =
+            |holder: &&Node| !is_own && holder.node_id == joining.node_id && *holder != joining;
         for holder in holders.iter().filter(has_the_id) {
             // Also ask the other nodes, since the holder of the id may be running although this node cannot reach it. If the holder has the
             // joining node's data, it is an earlier process of that node. Such a process has ended, unless somebody has started a copy of
@@ -104,8 +117,13 @@ impl Registrar {
                     "node {} runs at {} already, so the node at {} needs another --node-id",
                     holder.node_id, holder.address, joining.address
                 );
-                let failure = Failure::new(Reason::NodeConflict, text).with(TAKEN_ID, holder.node_id);
-                return Err(if answers { failure.with(HOLDER_ANSWERS, true) } else { failure });
+                let failure =
+                    Failure::new(Reason::NodeConflict, text).with(TAKEN_ID, holder.node_id);
+                return Err(if answers {
+                    failure.with(HOLDER_ANSWERS, true)
+                } else {
+                    failure
+                });
             }
         }
         let (id, address) = (joining.node_id, &joining.address);
@@ -116,24 +134,29 @@ impl Registrar {
             }
             Ok(reached) if reached == *joining => Ok(()),
             Ok(reached) => conflict(format!(
-                "{reached} answers at the address that node {id} gives as its own: check its --advertise"
+                "{reached} answers at the address that node {id} gives as its own: check its \
+                 --advertise"
             )),
-            Err(failure) => {
-                conflict(format!("node {id} is not reached at {address}, which it gives as its address: {failure}"))
-            }
+            Err(failure) => conflict(format!(
+                "node {id} is not reached at {address}, which it gives as its address: {failure}"
+            )),
         }
     }
 
     /// Checks that every shard can do without a node's earlier data, which is refused for good once the node is admitted without it. Its
     /// disk may only be unmounted.
     async fn check_data_may_be_given_up(&self, node_id: u64) -> Result<(), Failure> {
-        let shard_ids = self.surveyor.shared_survey().await.shards_that_need(node_id);
+        let shard_ids = self
+            .surveyor
+            .shared_survey()
+            .await
+            .shards_that_need(node_id);
         if shard_ids.is_empty() {
             return Ok(());
         }
         let text = format!(
-            "node {node_id} does not have its data, and without it there is no majority in {}. Mount its disk and restart it, or start \
-             the other nodes that are down",
+            "node {node_id} does not have its data, and without it there is no majority in {}. \
+             Mount its disk and restart it, or start the other nodes that are down",
             named_shards(&shard_ids)
         );
         Err(Failure::new(Reason::NodeConflict, text))
@@ -145,7 +168,11 @@ impl Registrar {
     }
 
     async fn ask_who(&self, address: &str) -> Result<GreetResponse, Failure> {
-        let request = GreetRequest { from: Some(self.replication.greeting()), expected_nodes: 0, founding: None };
+        let request = GreetRequest {
+            from: Some(self.replication.greeting()),
+            expected_nodes: 0,
+            founding: None,
+        };
         self.peers.greet(address, request, GREET_TIMEOUT).await
     }
 
@@ -155,8 +182,11 @@ impl Registrar {
             return true;
         }
         let own_id = self.cluster.node_id();
-        let others =
-            self.cluster.members().into_values().filter(|node| node.node_id != own_id && node.node_id != node_id);
+        let others = self
+            .cluster
+            .members()
+            .into_values()
+            .filter(|node| node.node_id != own_id && node.node_id != node_id);
         let asked = others.map(|node| async move {
             let answer = self.ask_who(&node.address).await;
             // A node that does not answer cannot confirm a link.
@@ -166,23 +196,39 @@ impl Registrar {
     }
 
     pub(super) async fn register(&self, node: Node) -> Result<(), Failure> {
-        let command = Kind::RegisterNode(RegisterNode { node: Some(node.into()) });
+        let command = Kind::RegisterNode(RegisterNode {
+            node: Some(node.into()),
+        });
         let deadline = Instant::now() + COMMAND_TIMEOUT;
-        self.router.command(CATALOG_SHARD, Command::own(command), deadline, true).await.map(drop)
+        self.router
+            .command(CATALOG_SHARD, Command::own(command), deadline, true)
+            .await
+            .map(drop)
     }
 }
 
-pub(crate) fn greeted(node: Option<cirrus_proto::internal::v1::MemberNode>) -> Result<Node, Failure> {
+pub(crate) fn greeted(
+    node: Option<cirrus_proto::internal::v1::MemberNode>,
+) -> Result<Node, Failure> {
     let node = node.ok_or_else(|| Failure::invalid_field("node", "is missing"))?;
-    for (field, address) in [("address", &node.address), ("http_address", &node.http_address)] {
+    for (field, address) in [
+        ("address", &node.address),
+        ("http_address", &node.http_address),
+    ] {
         if address.len() > ADDRESS_BYTES_MAX {
             return Err(Failure::invalid_field(
                 field,
-                format!("has {} bytes, the limit is {ADDRESS_BYTES_MAX}", address.len()),
+                format!(
+                    "has {} bytes, the limit is {ADDRESS_BYTES_MAX}",
+                    address.len()
+                ),
             ));
         }
         if address.contains(char::is_control) {
-            return Err(Failure::invalid_field(field, format!("{address:?} contains a control character")));
+            return Err(Failure::invalid_field(
+                field,
+                format!("{address:?} contains a control character"),
+            ));
         }
     }
     Node::try_from(node).map_err(|error| Failure::invalid_field("node", error.to_string()))

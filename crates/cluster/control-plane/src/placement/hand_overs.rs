@@ -24,22 +24,34 @@ pub(super) struct FailedHandOvers {
 impl FailedHandOvers {
     /// Records the result of a step.
     pub(super) fn note(&mut self, step: Step, has_succeeded: bool, now: Instant) {
-        let (Step::HandOver(node_id) | Step::Resign(node_id)) = step else { return };
+        let (Step::HandOver(node_id) | Step::Resign(node_id)) = step else {
+            return;
+        };
         if has_succeeded {
             self.handed_over.remove(&node_id);
             self.stepped_aside.remove(&node_id);
             return;
         }
-        self.handed_over.entry(node_id).or_default().fail(now, HAND_OVER_PAUSE);
+        self.handed_over
+            .entry(node_id)
+            .or_default()
+            .fail(now, HAND_OVER_PAUSE);
         if matches!(step, Step::Resign(_)) {
-            self.stepped_aside.entry(node_id).or_default().fail(now, STEP_ASIDE_PAUSE);
+            self.stepped_aside
+                .entry(node_id)
+                .or_default()
+                .fail(now, STEP_ASIDE_PAUSE);
         }
     }
 
     /// Returns the nodes that get no [`Step::HandOver`] for now, and those that get no [`Step::Resign`].
     pub(super) fn paused(&self, now: Instant) -> (BTreeSet<u64>, BTreeSet<u64>) {
         let pausing = |failed: &BTreeMap<u64, Backoff>| {
-            failed.iter().filter(|(_, backoff)| backoff.is_pausing(now)).map(|(node_id, _)| *node_id).collect()
+            failed
+                .iter()
+                .filter(|(_, backoff)| backoff.is_pausing(now))
+                .map(|(node_id, _)| *node_id)
+                .collect()
         };
         (pausing(&self.handed_over), pausing(&self.stepped_aside))
     }
@@ -48,7 +60,9 @@ impl FailedHandOvers {
     pub(super) fn thin_out<T>(&self, steps: &mut Vec<(T, Step)>) {
         let mut tried = BTreeSet::new();
         steps.retain(|(_, step)| match step {
-            Step::HandOver(node_id) if self.handed_over.contains_key(node_id) => tried.insert(*node_id),
+            Step::HandOver(node_id) if self.handed_over.contains_key(node_id) => {
+                tried.insert(*node_id)
+            }
             _ => true,
         });
     }
@@ -65,11 +79,16 @@ mod tests {
             // Several shards that fail together count once.
             (0..3).for_each(|_| failed.note(Step::HandOver(2), false, now));
             now += Duration::from_secs(seconds);
-            assert_eq!(failed.paused(now - Duration::from_millis(1)), (BTreeSet::from([2]), BTreeSet::new()));
+            assert_eq!(
+                failed.paused(now - Duration::from_millis(1)),
+                (BTreeSet::from([2]), BTreeSet::new())
+            );
             assert!(failed.paused(now).0.is_empty());
         }
         let offered = |failed: &FailedHandOvers| {
-            let mut steps = [2, 2, 3, 3].map(|node_id| ((), Step::HandOver(node_id))).to_vec();
+            let mut steps = [2, 2, 3, 3]
+                .map(|node_id| ((), Step::HandOver(node_id)))
+                .to_vec();
             failed.thin_out(&mut steps);
             steps.len()
         };

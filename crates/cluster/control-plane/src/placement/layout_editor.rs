@@ -57,9 +57,21 @@ impl LayoutEditor {
     }
 
     pub(crate) async fn raise_feature_level(&self, deadline: Instant) -> Result<(), Failure> {
-        let events = vec![format!("the feature level has risen to {}", feature_level::MAX)];
+        let events = vec![format!(
+            "the feature level has risen to {}",
+            feature_level::MAX
+        )];
         let layout = Some((*self.cluster.layout()).clone());
-        self.submit_change(ChangeLayout { layout, events, feature_level: feature_level::MAX }, deadline, true).await
+        self.submit_change(
+            ChangeLayout {
+                layout,
+                events,
+                feature_level: feature_level::MAX,
+            },
+            deadline,
+            true,
+        )
+        .await
     }
 
     pub(crate) async fn store_layout(
@@ -68,14 +80,29 @@ impl LayoutEditor {
         deadline: Instant,
         may_forward: bool,
     ) -> Result<(), Failure> {
-        let change =
-            ChangeLayout { layout: Some(draft.layout.clone()), events: draft.events.clone(), feature_level: 0 };
+        let change = ChangeLayout {
+            layout: Some(draft.layout.clone()),
+            events: draft.events.clone(),
+            feature_level: 0,
+        };
         self.submit_change(change, deadline, may_forward).await
     }
 
-    async fn submit_change(&self, change: ChangeLayout, deadline: Instant, may_forward: bool) -> Result<(), Failure> {
+    async fn submit_change(
+        &self,
+        change: ChangeLayout,
+        deadline: Instant,
+        may_forward: bool,
+    ) -> Result<(), Failure> {
         let events = change.events.clone();
-        self.router.command(CATALOG_SHARD, Command::own(Kind::ChangeLayout(change)), deadline, may_forward).await?;
+        self.router
+            .command(
+                CATALOG_SHARD,
+                Command::own(Kind::ChangeLayout(change)),
+                deadline,
+                may_forward,
+            )
+            .await?;
         events.iter().for_each(|event| tracing::info!("{event}"));
         Ok(())
     }
@@ -83,12 +110,25 @@ impl LayoutEditor {
     /// Checks a change that another node has sent. Only the planner on the catalog's leader may move replicas and complete removals, since
     /// it acts on what the shards' leaders have reported to it.
     pub(crate) fn check_forwarded_change(&self, change: &ChangeLayout) -> Result<(), Failure> {
-        let shard = self.replication.shard(CATALOG_SHARD).filter(|shard| shard.leads());
-        let before = catalog::layout(&shard.ok_or_else(|| self.router.elsewhere(CATALOG_SHARD))?.view())?;
-        let after = change.layout.as_ref().ok_or_else(|| Failure::invalid_field("layout", "is missing"))?;
+        let shard = self
+            .replication
+            .shard(CATALOG_SHARD)
+            .filter(|shard| shard.leads());
+        let before = catalog::layout(
+            &shard
+                .ok_or_else(|| self.router.elsewhere(CATALOG_SHARD))?
+                .view(),
+        )?;
+        let after = change
+            .layout
+            .as_ref()
+            .ok_or_else(|| Failure::invalid_field("layout", "is missing"))?;
         check_sizes(after).map_err(|problem| Failure::invalid_field("layout", problem))?;
         if after.version != before.version {
-            return Err(Failure::new(Reason::NotReady, "another change to the cluster came first"));
+            return Err(Failure::new(
+                Reason::NotReady,
+                "another change to the cluster came first",
+            ));
         }
         if after.shards != before.shards
             || after.removed_node_ids != before.removed_node_ids
@@ -113,7 +153,10 @@ impl LayoutEditor {
             let survey = self.surveyor.catch_up(deadline).await?;
             self.cluster.check_feature_level(feature_level::LAYOUT)?;
             let before = self.cluster.layout();
-            let (mut draft, change) = (Draft::new((*before).clone(), self.surveyor.observe(&survey)), change.clone());
+            let (mut draft, change) = (
+                Draft::new((*before).clone(), self.surveyor.observe(&survey)),
+                change.clone(),
+            );
             // A forecast for many shards takes too long for the runtime's thread, so it gets another one.
             let permit = self.forecasting.clone().lock_owned().await;
             let changing = threads::spawn_blocking(move || {
@@ -125,12 +168,16 @@ impl LayoutEditor {
                 Ok((answer, mut draft)) if !dry_run => {
                     // In a new cluster, leave it to the planner to enter the shards.
                     draft.layout.shards.clone_from(&before.shards);
-                    self.store_layout(&draft, deadline, true).await.map(|()| answer)
+                    self.store_layout(&draft, deadline, true)
+                        .await
+                        .map(|()| answer)
                 }
                 other => other.map(|(answer, _)| answer),
             };
             match result {
-                Err(failure) if survey.may_pass(&failure) && Instant::now() + ATTEMPT_MIN < deadline => {
+                Err(failure)
+                    if survey.may_pass(&failure) && Instant::now() + ATTEMPT_MIN < deadline =>
+                {
                     tokio::time::sleep(RETRY_PAUSE).await
                 }
                 result => return result,
@@ -139,25 +186,63 @@ impl LayoutEditor {
     }
 
     /// On the catalog's leader: makes a change that no other node may make.
-    pub(crate) async fn redraft(&self, deadline: Instant, change: impl FnOnce(&mut Draft)) -> Result<(), Failure> {
-        let catalog = self.replication.shard(CATALOG_SHARD).ok_or_else(|| self.router.elsewhere(CATALOG_SHARD))?;
+    pub(crate) async fn redraft(
+        &self,
+        deadline: Instant,
+        change: impl FnOnce(&mut Draft),
+    ) -> Result<(), Failure> {
+        let catalog = self
+            .replication
+            .shard(CATALOG_SHARD)
+            .ok_or_else(|| self.router.elsewhere(CATALOG_SHARD))?;
         catalog.read_barrier(deadline).await?;
         self.watcher.refresh().await?;
         let before = self.cluster.layout();
-        let mut draft = Draft::new((*before).clone(), self.surveyor.observe(&self.surveyor.survey().await));
+        let mut draft = Draft::new(
+            (*before).clone(),
+            self.surveyor.observe(&self.surveyor.survey().await),
+        );
         change(&mut draft);
-        if draft.layout == *before { Ok(()) } else { self.store_layout(&draft, deadline, false).await }
+        if draft.layout == *before {
+            Ok(())
+        } else {
+            self.store_layout(&draft, deadline, false).await
+        }
     }
 }
 
 /// Applies the limits of operators' requests. A layout that somebody has filled to its maximum size could never be changed again.
 fn check_sizes(layout: &StoredLayout) -> Result<(), String> {
-    let reason_bytes = layout.planned_splits.iter().map(|split| split.reason.len()).max().unwrap_or(0);
+    let reason_bytes = layout
+        .planned_splits
+        .iter()
+        .map(|split| split.reason.len())
+        .max()
+        .unwrap_or(0);
     for (what, actual, limit) in [
-        ("expected nodes", layout.expected_nodes.len(), EXPECTED_NODES_MAX),
-        ("versions of the settings", layout.settings.len(), VERSIONS_KEPT),
-        ("bytes about restores", layout.branch.as_ref().map_or(0, prost::Message::encoded_len), BRANCH_BYTES_MAX),
-        ("bytes in the reason for a split", reason_bytes, SPLIT_REASON_BYTES_MAX),
+        (
+            "expected nodes",
+            layout.expected_nodes.len(),
+            EXPECTED_NODES_MAX,
+        ),
+        (
+            "versions of the settings",
+            layout.settings.len(),
+            VERSIONS_KEPT,
+        ),
+        (
+            "bytes about restores",
+            layout
+                .branch
+                .as_ref()
+                .map_or(0, prost::Message::encoded_len),
+            BRANCH_BYTES_MAX,
+        ),
+        (
+            "bytes in the reason for a split",
+            reason_bytes,
+            SPLIT_REASON_BYTES_MAX,
+        ),
     ] {
         if actual > limit {
             return Err(format!("has {actual} {what}, the limit is {limit}"));
@@ -168,5 +253,9 @@ fn check_sizes(layout: &StoredLayout) -> Result<(), String> {
         .values()
         .try_for_each(|address| check_address(address))
         .map_err(|problem| format!("an address {problem}"))?;
-    layout.nodes.values().try_for_each(|node| check_zone(&node.zone)).map_err(|problem| format!("a zone {problem}"))
+    layout
+        .nodes
+        .values()
+        .try_for_each(|node| check_zone(&node.zone))
+        .map_err(|problem| format!("a zone {problem}"))
 }

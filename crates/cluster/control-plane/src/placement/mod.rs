@@ -17,7 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_catalog as catalog;
-use cirrus_proto::v1::{FinalizeUpgradeRequest, FinalizeUpgradeResponse, ListEventsRequest, ListEventsResponse};
+use cirrus_proto::v1::{
+    FinalizeUpgradeRequest, FinalizeUpgradeResponse, ListEventsRequest, ListEventsResponse,
+};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
 use cirrus_replication::Replication;
 use tokio::time::Instant;
@@ -56,10 +58,19 @@ impl Placement {
     ///
     /// # Errors
     /// NOT_READY, DEADLINE_EXCEEDED.
-    pub async fn list_events(&self, _: ListEventsRequest, deadline: Instant) -> Result<ListEventsResponse, Failure> {
+    pub async fn list_events(
+        &self,
+        _: ListEventsRequest,
+        deadline: Instant,
+    ) -> Result<ListEventsResponse, Failure> {
         self.surveyor.catch_up(deadline).await?;
-        let shard = self.replication.shard(CATALOG_SHARD).ok_or_else(no_catalog)?;
-        Ok(ListEventsResponse { events: catalog::events(&shard.view())? })
+        let shard = self
+            .replication
+            .shard(CATALOG_SHARD)
+            .ok_or_else(no_catalog)?;
+        Ok(ListEventsResponse {
+            events: catalog::events(&shard.view())?,
+        })
     }
 
     /// Raises the feature level, even if nodes run with `--preserve-downgrade`.
@@ -76,24 +87,34 @@ impl Placement {
             for node in survey.merged().nodes {
                 let problem = match node.details {
                     Some(details) if details.feature_level_max >= feature_level::MAX => continue,
-                    Some(details) => format!("still runs version {}: upgrade it first", details.version),
-                    None => {
-                        "does not answer, so its version is unknown: start it, if necessary with an empty directory"
-                            .to_owned()
+                    Some(details) => {
+                        format!("still runs version {}: upgrade it first", details.version)
                     }
+                    None => "does not answer, so its version is unknown: start it, if necessary \
+                             with an empty directory"
+                        .to_owned(),
                 };
-                return Err(Failure::new(Reason::ChangeRefused, format!("node {} {problem}", node.node_id)));
+                return Err(Failure::new(
+                    Reason::ChangeRefused,
+                    format!("node {} {problem}", node.node_id),
+                ));
             }
             self.editor.raise_feature_level(deadline).await?;
         }
-        Ok(FinalizeUpgradeResponse { feature_level: feature_level::MAX })
+        Ok(FinalizeUpgradeResponse {
+            feature_level: feature_level::MAX,
+        })
     }
 
     /// Hands over the leadership of every shard that has another reachable voter. This node continues as a follower.
     pub async fn hand_over(&self, bound: Duration) {
         let layout = self.cluster.layout();
         let preferred = |shard_id, voters: &_| {
-            layout.shards.get(&shard_id).map(|shard| shard.leader).or_else(|| default_leader(shard_id, voters))
+            layout
+                .shards
+                .get(&shard_id)
+                .map(|shard| shard.leader)
+                .or_else(|| default_leader(shard_id, voters))
         };
         self.replication.hand_over(bound, preferred).await;
     }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use cirrus_proto::v1::{
-    AddNodeRequest, AddNodeResponse, DrainNodeRequest, DrainNodeResponse, GetPlanRequest, GetPlanResponse,
-    PauseMovesRequest, PauseMovesResponse, RemoveNodeRequest, RemoveNodeResponse, SplitShardsRequest,
-    SplitShardsResponse,
+    AddNodeRequest, AddNodeResponse, DrainNodeRequest, DrainNodeResponse, GetPlanRequest,
+    GetPlanResponse, PauseMovesRequest, PauseMovesResponse, RemoveNodeRequest, RemoveNodeResponse,
+    SplitShardsRequest, SplitShardsResponse,
 };
 use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Node;
@@ -23,11 +23,24 @@ impl Placement {
     ///
     /// # Errors
     /// INVALID_FIELD; CHANGE_REFUSED if no node can join the cluster.
-    pub async fn add_node(&self, request: AddNodeRequest, deadline: Instant) -> Result<AddNodeResponse, Failure> {
-        let AddNodeRequest { address, zone, dry_run } = request;
+    pub async fn add_node(
+        &self,
+        request: AddNodeRequest,
+        deadline: Instant,
+    ) -> Result<AddNodeResponse, Failure> {
+        let AddNodeRequest {
+            address,
+            zone,
+            dry_run,
+        } = request;
         check_address(&address).map_err(|problem| Failure::invalid_field("address", problem))?;
         check_zone(&zone).map_err(|problem| Failure::invalid_field("zone", problem))?;
-        self.cluster.check_accepts_nodes().map_err(|failure| Failure { reason: Reason::ChangeRefused, ..failure })?;
+        self.cluster
+            .check_accepts_nodes()
+            .map_err(|failure| Failure {
+                reason: Reason::ChangeRefused,
+                ..failure
+            })?;
 
         let absent_ids = self.surveyor.absent_from(&address).await;
         let cluster = self.cluster.clone();
@@ -39,7 +52,8 @@ impl Placement {
                     let facts = draft.observed.nodes.get(&node.node_id);
                     let is_linked = facts.is_some_and(|facts| facts.silent_for.is_none());
                     let is_present = node.address == address && !absent_ids.contains(&node.node_id);
-                    (is_linked || is_present) && !draft.layout.removed_node_ids.contains(&node.node_id)
+                    (is_linked || is_present)
+                        && !draft.layout.removed_node_ids.contains(&node.node_id)
                 });
 
                 let join = running.iter().map(|node| node.address.clone()).collect();
@@ -48,8 +62,15 @@ impl Placement {
                     None => reserve_id(draft, &address),
                 };
                 let mut observed = draft.observed.clone();
-                observed.nodes.entry(node_id).or_insert_with(|| NodeFacts::fresh(&zone));
-                Ok(AddNodeResponse { node_id, join, plan: Some(Draft::new(draft.layout.clone(), observed).plan()) })
+                observed
+                    .nodes
+                    .entry(node_id)
+                    .or_insert_with(|| NodeFacts::fresh(&zone));
+                Ok(AddNodeResponse {
+                    node_id,
+                    join,
+                    plan: Some(Draft::new(draft.layout.clone(), observed).plan()),
+                })
             })
             .await
     }
@@ -58,15 +79,30 @@ impl Placement {
     ///
     /// # Errors
     /// INVALID_FIELD for an unknown node; CHANGE_REFUSED, with what would be lost.
-    pub async fn drain_node(&self, request: DrainNodeRequest, deadline: Instant) -> Result<DrainNodeResponse, Failure> {
-        let DrainNodeRequest { node_id, dry_run, accept_fewer_replicas, cancel } = request;
+    pub async fn drain_node(
+        &self,
+        request: DrainNodeRequest,
+        deadline: Instant,
+    ) -> Result<DrainNodeResponse, Failure> {
+        let DrainNodeRequest {
+            node_id,
+            dry_run,
+            accept_fewer_replicas,
+            cancel,
+        } = request;
         self.editor
             .change_layout(dry_run, deadline, move |draft| {
                 match cancel {
                     true => draft.stay(node_id)?,
-                    false => draft.depart(Departure { node_id, accept_fewer_replicas, ..Departure::default() })?,
+                    false => draft.depart(Departure {
+                        node_id,
+                        accept_fewer_replicas,
+                        ..Departure::default()
+                    })?,
                 }
-                Ok(DrainNodeResponse { plan: Some(draft.plan()) })
+                Ok(DrainNodeResponse {
+                    plan: Some(draft.plan()),
+                })
             })
             .await
     }
@@ -80,11 +116,23 @@ impl Placement {
         request: RemoveNodeRequest,
         deadline: Instant,
     ) -> Result<RemoveNodeResponse, Failure> {
-        let RemoveNodeRequest { node_id, dry_run, accept_fewer_replicas, replacement_node_id } = request;
+        let RemoveNodeRequest {
+            node_id,
+            dry_run,
+            accept_fewer_replicas,
+            replacement_node_id,
+        } = request;
         self.editor
             .change_layout(dry_run, deadline, move |draft| {
-                draft.depart(Departure { node_id, is_final: true, accept_fewer_replicas, replacement_node_id })?;
-                Ok(RemoveNodeResponse { plan: Some(draft.plan()) })
+                draft.depart(Departure {
+                    node_id,
+                    is_final: true,
+                    accept_fewer_replicas,
+                    replacement_node_id,
+                })?;
+                Ok(RemoveNodeResponse {
+                    plan: Some(draft.plan()),
+                })
             })
             .await
     }
@@ -104,7 +152,9 @@ impl Placement {
                     true => draft.cancel_splits(),
                     false => draft.plan_splits(request)?,
                 }
-                Ok(SplitShardsResponse { plan: Some(draft.plan()) })
+                Ok(SplitShardsResponse {
+                    plan: Some(draft.plan()),
+                })
             })
             .await
     }
@@ -113,8 +163,18 @@ impl Placement {
     ///
     /// # Errors
     /// NOT_READY; CHANGE_REFUSED at the first feature level.
-    pub async fn get_plan(&self, _: GetPlanRequest, deadline: Instant) -> Result<GetPlanResponse, Failure> {
-        self.editor.change_layout(true, deadline, |draft| Ok(GetPlanResponse { plan: Some(draft.plan()) })).await
+    pub async fn get_plan(
+        &self,
+        _: GetPlanRequest,
+        deadline: Instant,
+    ) -> Result<GetPlanResponse, Failure> {
+        self.editor
+            .change_layout(true, deadline, |draft| {
+                Ok(GetPlanResponse {
+                    plan: Some(draft.plan()),
+                })
+            })
+            .await
     }
 
     /// Pauses or resumes the moves.
@@ -130,7 +190,10 @@ impl Placement {
             .change_layout(false, deadline, move |draft| {
                 if draft.layout.paused == request.resume {
                     draft.layout.paused = !request.resume;
-                    draft.events.push(format!("moves were {}", if request.resume { "resumed" } else { "paused" }));
+                    draft.events.push(format!(
+                        "moves were {}",
+                        if request.resume { "resumed" } else { "paused" }
+                    ));
                 }
                 Ok(PauseMovesResponse {})
             })
@@ -140,13 +203,25 @@ impl Placement {
 
 fn reserve_id(draft: &mut Draft, address: &str) -> u64 {
     let layout = &mut draft.layout;
-    if let Some((node_id, _)) = layout.expected_nodes.iter().find(|(_, expected)| *expected == address) {
+    if let Some((node_id, _)) = layout
+        .expected_nodes
+        .iter()
+        .find(|(_, expected)| *expected == address)
+    {
         return *node_id;
     }
-    let taken: BTreeSet<u64> =
-        layout.nodes.keys().chain(&layout.removed_node_ids).chain(layout.expected_nodes.keys()).copied().collect();
+    let taken: BTreeSet<u64> = layout
+        .nodes
+        .keys()
+        .chain(&layout.removed_node_ids)
+        .chain(layout.expected_nodes.keys())
+        .copied()
+        .collect();
     // If somebody has taken the highest possible id, begin again at the lowest.
-    let mut node_id = taken.last().and_then(|highest| highest.checked_add(1)).unwrap_or(1);
+    let mut node_id = taken
+        .last()
+        .and_then(|highest| highest.checked_add(1))
+        .unwrap_or(1);
     while taken.contains(&node_id) {
         node_id += 1;
     }
@@ -154,22 +229,36 @@ fn reserve_id(draft: &mut Draft, address: &str) -> u64 {
         layout.expected_nodes.pop_first();
     }
     layout.expected_nodes.insert(node_id, address.to_owned());
-    draft.events.push(format!("node {node_id} is expected at {address}"));
+    draft
+        .events
+        .push(format!("node {node_id} is expected at {address}"));
     node_id
 }
 
 /// Accepts only plain names, since the address becomes part of a command line.
 pub(crate) fn check_address(address: &str) -> Result<(), String> {
     if address.len() > ADDRESS_BYTES_MAX {
-        return Err(format!("has {} bytes, the limit is {ADDRESS_BYTES_MAX}", address.len()));
+        return Err(format!(
+            "has {} bytes, the limit is {ADDRESS_BYTES_MAX}",
+            address.len()
+        ));
     }
     let is_host = |host: &str| {
-        !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(&byte))
+        !host.is_empty()
+            && host
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(&byte))
     };
     match address.rsplit_once(':') {
-        Some(("0.0.0.0" | "[::]", _)) => Err(format!("other nodes cannot reach {address}: name the machine")),
-        Some((host, port)) if is_host(host) && port.parse::<std::num::NonZeroU16>().is_ok() => Ok(()),
-        _ => Err(format!("{address:?} does not have the form host:port, with a port from 1 to 65535")),
+        Some(("0.0.0.0" | "[::]", _)) => Err(format!(
+            "other nodes cannot reach {address}: name the machine"
+        )),
+        Some((host, port)) if is_host(host) && port.parse::<std::num::NonZeroU16>().is_ok() => {
+            Ok(())
+        }
+        _ => Err(format!(
+            "{address:?} does not have the form host:port, with a port from 1 to 65535"
+        )),
     }
 }
 
@@ -183,13 +272,24 @@ mod tests {
     #[test]
     fn each_new_address_gets_an_id_of_its_own() {
         let mut draft = Draft::new(StoredLayout::default(), Observed::default());
-        let ids: Vec<u64> = (1..=100).map(|port| reserve_id(&mut draft, &format!("host:{port}"))).collect();
-        assert_eq!((ids, draft.layout.expected_nodes.len()), (Vec::from_iter(1..=100), EXPECTED_NODES_MAX));
+        let ids: Vec<u64> = (1..=100)
+            .map(|port| reserve_id(&mut draft, &format!("host:{port}")))
+            .collect();
+        assert_eq!(
+            (ids, draft.layout.expected_nodes.len()),
+            (Vec::from_iter(1..=100), EXPECTED_NODES_MAX)
+        );
     }
 
     #[test]
     fn nodes_can_be_added_after_one_with_the_highest_id() {
-        let layout = StoredLayout { removed_node_ids: vec![1, u64::MAX], ..StoredLayout::default() };
-        assert_eq!(reserve_id(&mut Draft::new(layout, Observed::default()), "host:1"), 2);
+        let layout = StoredLayout {
+            removed_node_ids: vec![1, u64::MAX],
+            ..StoredLayout::default()
+        };
+        assert_eq!(
+            reserve_id(&mut Draft::new(layout, Observed::default()), "host:1"),
+            2
+        );
     }
 }

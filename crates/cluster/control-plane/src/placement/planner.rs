@@ -64,7 +64,10 @@ impl Planner {
 
     /// Returns how far the catalog is applied, if this node leads it and the cluster has been created.
     fn leading(&self) -> Option<u64> {
-        let shard = self.replication.shard(CATALOG_SHARD).filter(|shard| shard.leads())?;
+        let shard = self
+            .replication
+            .shard(CATALOG_SHARD)
+            .filter(|shard| shard.leads())?;
         (!matches!(catalog::cluster(&shard.view()), Ok(None))).then(|| shard.applied_next())
     }
 
@@ -76,10 +79,18 @@ impl Planner {
         let survey = self.surveyor.survey().await;
         let level = self.replication.feature_level();
         if level < feature_level::MAX {
-            let agrees =
-                |details: &NodeDetails| details.feature_level_max >= feature_level::MAX && !details.preserve_downgrade;
-            if survey.merged().nodes.iter().all(|node| node.details.as_ref().is_some_and(agrees)) {
-                self.editor.raise_feature_level(Instant::now() + COMMAND_TIMEOUT).await?;
+            let agrees = |details: &NodeDetails| {
+                details.feature_level_max >= feature_level::MAX && !details.preserve_downgrade
+            };
+            if survey
+                .merged()
+                .nodes
+                .iter()
+                .all(|node| node.details.as_ref().is_some_and(agrees))
+            {
+                self.editor
+                    .raise_feature_level(Instant::now() + COMMAND_TIMEOUT)
+                    .await?;
             }
         }
         if level < feature_level::LAYOUT {
@@ -87,15 +98,26 @@ impl Planner {
         }
         let mut observed = self.surveyor.observe(&survey);
         let silent_since = &mut self.silent_since;
-        silent_since.retain(|id, _| observed.nodes.get(id).is_some_and(|facts| facts.silent_for.is_some()));
+        silent_since.retain(|id, _| {
+            observed
+                .nodes
+                .get(id)
+                .is_some_and(|facts| facts.silent_for.is_some())
+        });
         for (node_id, facts) in &mut observed.nodes {
-            facts.silent_for =
-                facts.silent_for.map(|_| silent_since.entry(*node_id).or_insert_with(Instant::now).elapsed());
+            facts.silent_for = facts.silent_for.map(|_| {
+                silent_since
+                    .entry(*node_id)
+                    .or_insert_with(Instant::now)
+                    .elapsed()
+            });
         }
         let mut draft = Draft::new((*before).clone(), observed);
         draft.advance();
         if draft.layout != *before {
-            self.editor.store_layout(&draft, Instant::now() + COMMAND_TIMEOUT, false).await?;
+            self.editor
+                .store_layout(&draft, Instant::now() + COMMAND_TIMEOUT, false)
+                .await?;
         }
         Ok(draft.running().next().is_some() || draft.layout.running_split().is_some())
     }
@@ -111,8 +133,10 @@ impl Task for Planner {
             return Ok(Next::Period);
         };
         if applied != self.seen || Instant::now() >= self.due {
-            (self.due, self.seen) =
-                (Instant::now() + QUIET_INTERVAL + QUIET_PER_SHARD * self.router.shard_count(), applied);
+            (self.due, self.seen) = (
+                Instant::now() + QUIET_INTERVAL + QUIET_PER_SHARD * self.router.shard_count(),
+                applied,
+            );
             if self.plan().await? {
                 self.due = Instant::now();
             }

@@ -41,7 +41,11 @@ pub struct Reconciler {
 
 impl Reconciler {
     /// Creates the task from the parts that it uses.
-    pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>, replication: &Arc<Replication>) -> Self {
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        replication: &Arc<Replication>,
+    ) -> Self {
         Reconciler {
             cluster: cluster.clone(),
             router: router.clone(),
@@ -58,10 +62,29 @@ impl Reconciler {
         let (own_id, members) = (self.cluster.node_id(), self.cluster.learn_members());
         // Connect even if no shard needs the link. Nodes report their last log records over links, which reveals a node that runs on an
         // older copy of its data.
-        let reached = members.values().filter(|member| member.node_id != own_id && self.replication.connect(member));
-        let since = |id| (id, self.connected_since.get(&id).copied().unwrap_or_else(Instant::now));
-        self.connected_since = reached.map(|member| member.node_id).chain([own_id]).map(since).collect();
-        let leaving = known.layout.nodes.iter().filter(|(_, node)| node.state().is_leaving()).map(|(id, _)| *id);
+        let reached = members
+            .values()
+            .filter(|member| member.node_id != own_id && self.replication.connect(member));
+        let since = |id| {
+            (
+                id,
+                self.connected_since
+                    .get(&id)
+                    .copied()
+                    .unwrap_or_else(Instant::now),
+            )
+        };
+        self.connected_since = reached
+            .map(|member| member.node_id)
+            .chain([own_id])
+            .map(since)
+            .collect();
+        let leaving = known
+            .layout
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.state().is_leaving())
+            .map(|(id, _)| *id);
         let (paused, paused_aside) = self.failed.paused(Instant::now());
         let is_mutual = |id: u64| id == own_id || self.replication.is_called_by(id);
         Surroundings {
@@ -71,7 +94,9 @@ impl Reconciler {
             settled: self
                 .connected_since
                 .iter()
-                .filter(|(id, since)| since.elapsed() >= LEADER_SETTLE && is_mutual(**id) && !paused.contains(*id))
+                .filter(|(id, since)| {
+                    since.elapsed() >= LEADER_SETTLE && is_mutual(**id) && !paused.contains(*id)
+                })
                 .map(|(id, _)| *id)
                 .collect(),
             unfit: leaving.chain(self.replication.unfit_to_lead()).collect(),
@@ -80,12 +105,25 @@ impl Reconciler {
         }
     }
 
-    async fn step_of(&self, shard: &Shard, known: &CatalogSnapshot, around: &Surroundings) -> Option<Step> {
+    async fn step_of(
+        &self,
+        shard: &Shard,
+        known: &CatalogSnapshot,
+        around: &Surroundings,
+    ) -> Option<Step> {
         let report = shard.report();
-        if let Some(split) = self.announced_split(shard, known).filter(|_| !report.is_changing) {
+        if let Some(split) = self
+            .announced_split(shard, known)
+            .filter(|_| !report.is_changing)
+        {
             return Some(Step::Split(split));
         }
-        let step = next_step(shard.id(), &report, &self.goal(shard.id(), &report, known, around), around)?;
+        let step = next_step(
+            shard.id(),
+            &report,
+            &self.goal(shard.id(), &report, known, around),
+            around,
+        )?;
         // A leader whose catalog lags would undo what an earlier leader has done. Reading the head rarely needs the disk.
         let in_memory = ShardHead::load(&MemoryView::new(shard.state()));
         let head = match in_memory {
@@ -102,16 +140,39 @@ impl Reconciler {
 
     /// Returns the running split if it concerns this shard, and the new shard does not exist yet.
     fn announced_split(&self, shard: &Shard, known: &CatalogSnapshot) -> Option<SplitShard> {
-        let new_shard_id = known.layout.running_split().filter(|split| split.shard_id == shard.id())?.new_shard_id;
-        let map = self.router.shard_map().ok().filter(|map| map.shard_count() < new_shard_id)?;
-        let is_due = shard.own_slots().ok()?.is_none_or(|own| own.shard_count < new_shard_id)
+        let new_shard_id = known
+            .layout
+            .running_split()
+            .filter(|split| split.shard_id == shard.id())?
+            .new_shard_id;
+        let map = self
+            .router
+            .shard_map()
+            .ok()
+            .filter(|map| map.shard_count() < new_shard_id)?;
+        let is_due = shard
+            .own_slots()
+            .ok()?
+            .is_none_or(|own| own.shard_count < new_shard_id)
             && !self.replication.disk().hangs();
-        is_due.then(|| SplitShard { new_shard_id, slots: map.slots_of(shard.id()) })
+        is_due.then(|| SplitShard {
+            new_shard_id,
+            slots: map.slots_of(shard.id()),
+        })
     }
 
-    fn goal(&self, shard_id: u32, report: &ShardReport, known: &CatalogSnapshot, around: &Surroundings) -> Goal {
+    fn goal(
+        &self,
+        shard_id: u32,
+        report: &ShardReport,
+        known: &CatalogSnapshot,
+        around: &Surroundings,
+    ) -> Goal {
         match known.layout.shards.get(&shard_id) {
-            Some(wanted) => Goal { voters: wanted.voters.iter().copied().collect(), leader: Some(wanted.leader) },
+            Some(wanted) => Goal {
+                voters: wanted.voters.iter().copied().collect(),
+                leader: Some(wanted.leader),
+            },
             None if self.replication.feature_level() < feature_level::LAYOUT => {
                 Goal::first_nodes(shard_id, report, around)
             }
@@ -131,22 +192,34 @@ impl Task for Reconciler {
         let around = self.observe_nodes(&known);
         let mut shards = self.replication.shards();
         shards.retain(|_, shard| shard.leads() && shard.successor().is_none());
-        self.hand_over_from.retain(|shard_id, _| shards.contains_key(shard_id));
-        let is_unchanged =
-            self.at_rest.as_ref().is_some_and(|(read_at, before)| *read_at == known.read_at && around == *before);
+        self.hand_over_from
+            .retain(|shard_id, _| shards.contains_key(shard_id));
+        let is_unchanged = self
+            .at_rest
+            .as_ref()
+            .is_some_and(|(read_at, before)| *read_at == known.read_at && around == *before);
         shards.retain(|_, shard| !is_unchanged || checks_all || !shard.is_asleep());
         let (mut steps, mut has_work) = (Vec::new(), false);
         for (shard_id, shard) in &shards {
-            let is_settled = *self.hand_over_from.entry(*shard_id).or_insert_with(|| Instant::now() + LEADER_SETTLE)
+            let is_settled = *self
+                .hand_over_from
+                .entry(*shard_id)
+                .or_insert_with(|| Instant::now() + LEADER_SETTLE)
                 <= Instant::now();
             let step = self.step_of(shard, &known, &around).await;
             has_work |= step.is_some();
-            steps
-                .extend(step.filter(|step| is_settled || !matches!(step, Step::HandOver(_))).map(|step| (shard, step)));
+            steps.extend(
+                step.filter(|step| is_settled || !matches!(step, Step::HandOver(_)))
+                    .map(|step| (shard, step)),
+            );
         }
         self.failed.thin_out(&mut steps);
-        let taken =
-            futures::future::join_all(steps.iter().map(|(shard, step)| take(shard, *step, &known, &around))).await;
+        let taken = futures::future::join_all(
+            steps
+                .iter()
+                .map(|(shard, step)| take(shard, *step, &known, &around)),
+        )
+        .await;
         self.at_rest = (!has_work).then_some((known.read_at, around));
         for ((shard, step), result) in steps.into_iter().zip(taken) {
             self.failed.note(step, result.is_ok(), Instant::now());
@@ -165,21 +238,43 @@ async fn load_head(shard: &Shard) -> Result<ShardHead, Failure> {
         Reconciler::CADENCE.period(),
         threads::spawn_blocking(move || ShardHead::load(&StateView(&state))),
     );
-    loading.await.map_err(Failure::internal)?.map_err(Failure::internal)?
+    loading
+        .await
+        .map_err(Failure::internal)?
+        .map_err(Failure::internal)?
 }
 
-async fn take(shard: &Shard, step: Step, known: &CatalogSnapshot, around: &Surroundings) -> Result<(), Failure> {
+async fn take(
+    shard: &Shard,
+    step: Step,
+    known: &CatalogSnapshot,
+    around: &Surroundings,
+) -> Result<(), Failure> {
     tracing::info!(shard = shard.id(), ?step, "placement");
-    let member =
-        |id| around.members.get(&id).cloned().ok_or_else(|| Failure::internal(format!("node {id} is unknown")));
+    let member = |id| {
+        around
+            .members
+            .get(&id)
+            .cloned()
+            .ok_or_else(|| Failure::internal(format!("node {id} is unknown")))
+    };
     let follows_layout = matches!(
         step,
-        Step::AddLearner(_) | Step::Promote(_) | Step::Demote { .. } | Step::RemoveLearner(_) | Step::Split(_)
+        Step::AddLearner(_)
+            | Step::Promote(_)
+            | Step::Demote { .. }
+            | Step::RemoveLearner(_)
+            | Step::Split(_)
     );
     if follows_layout && known.layout.version > 0 {
         // Record in the shard on which layout the step is based, for the check in `step_of`.
-        let require = Kind::RequireCatalog(RequireCatalog { catalog_index: known.read_at, ..Default::default() });
-        shard.execute(Command::own(require), Instant::now() + CHANGE_TIMEOUT).await?;
+        let require = Kind::RequireCatalog(RequireCatalog {
+            catalog_index: known.read_at,
+            ..Default::default()
+        });
+        shard
+            .execute(Command::own(require), Instant::now() + CHANGE_TIMEOUT)
+            .await?;
     }
     match step {
         Step::AddLearner(id) => shard.add_learner(member(id)?, CHANGE_TIMEOUT).await,
@@ -189,9 +284,13 @@ async fn take(shard: &Shard, step: Step, known: &CatalogSnapshot, around: &Surro
         Step::RemoveLearner(id) => shard.remove_learner(id, CHANGE_TIMEOUT).await,
         Step::RemoveIdleLearners => shard.remove_idle_learners(CHANGE_TIMEOUT).await,
         Step::UpdateNode(id) => shard.update_node(member(id)?, CHANGE_TIMEOUT).await,
-        Step::Split(split) => {
-            shard.execute(Command::own(Kind::SplitShard(split)), Instant::now() + CHANGE_TIMEOUT).await.map(drop)
-        }
+        Step::Split(split) => shard
+            .execute(
+                Command::own(Kind::SplitShard(split)),
+                Instant::now() + CHANGE_TIMEOUT,
+            )
+            .await
+            .map(drop),
         Step::HandOver(id) | Step::Resign(id) => shard.transfer_leader(id, HAND_OVER_TIMEOUT).await,
     }
 }

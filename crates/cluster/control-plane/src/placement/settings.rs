@@ -4,7 +4,8 @@ use cirrus_proto::internal::v1::StoredLayout;
 use cirrus_proto::settings::REPLICATION_FACTOR;
 use cirrus_proto::v1::change_settings_request::Change;
 use cirrus_proto::v1::{
-    ChangeSettingsRequest, ChangeSettingsResponse, ClusterSettings, GetSettingsRequest, GetSettingsResponse, Setting,
+    ChangeSettingsRequest, ChangeSettingsResponse, ClusterSettings, GetSettingsRequest,
+    GetSettingsResponse, Setting,
 };
 use cirrus_proto::{Failure, Reason, settings};
 use tokio::time::Instant;
@@ -19,9 +20,15 @@ impl Placement {
     ///
     /// # Errors
     /// NOT_READY, DEADLINE_EXCEEDED.
-    pub async fn get_settings(&self, _: GetSettingsRequest, deadline: Instant) -> Result<GetSettingsResponse, Failure> {
+    pub async fn get_settings(
+        &self,
+        _: GetSettingsRequest,
+        deadline: Instant,
+    ) -> Result<GetSettingsResponse, Failure> {
         self.surveyor.catch_up(deadline).await?;
-        Ok(GetSettingsResponse { versions: versions(&self.cluster.layout()) })
+        Ok(GetSettingsResponse {
+            versions: versions(&self.cluster.layout()),
+        })
     }
 
     /// Makes a new version of the settings, unless it would equal the current one.
@@ -33,16 +40,27 @@ impl Placement {
         request: ChangeSettingsRequest,
         deadline: Instant,
     ) -> Result<ChangeSettingsResponse, Failure> {
-        let change = request.change.ok_or_else(|| Failure::invalid_field("change", "one must be set"))?;
+        let change = request
+            .change
+            .ok_or_else(|| Failure::invalid_field("change", "one must be set"))?;
         let now_ms = self.cluster.now_ms();
-        let settings = self.editor.change_layout(false, deadline, move |draft| apply(draft, &change, now_ms)).await?;
-        Ok(ChangeSettingsResponse { settings: Some(settings) })
+        let settings = self
+            .editor
+            .change_layout(false, deadline, move |draft| apply(draft, &change, now_ms))
+            .await?;
+        Ok(ChangeSettingsResponse {
+            settings: Some(settings),
+        })
     }
 }
 
 /// Returns the kept versions. The first version of all is 0, in which nothing is set.
 fn versions(layout: &StoredLayout) -> Vec<ClusterSettings> {
-    if layout.settings.is_empty() { vec![ClusterSettings::default()] } else { layout.settings.clone() }
+    if layout.settings.is_empty() {
+        vec![ClusterSettings::default()]
+    } else {
+        layout.settings.clone()
+    }
 }
 
 fn apply(draft: &mut Draft, change: &Change, now_ms: u64) -> Result<ClusterSettings, Failure> {
@@ -60,13 +78,16 @@ fn apply(draft: &mut Draft, change: &Change, now_ms: u64) -> Result<ClusterSetti
             format!("{name} has its default again")
         }
         Change::RollbackTo(version) => {
-            let earlier = versions.iter().find(|kept| kept.version == *version).ok_or_else(|| {
-                let (first, last) = (versions[0].version, current.version);
-                Failure::invalid_field(
-                    "rollback_to",
-                    format!("must be a kept version, {first} to {last}, not {version}"),
-                )
-            })?;
+            let earlier = versions
+                .iter()
+                .find(|kept| kept.version == *version)
+                .ok_or_else(|| {
+                    let (first, last) = (versions[0].version, current.version);
+                    Failure::invalid_field(
+                        "rollback_to",
+                        format!("must be a kept version, {first} to {last}, not {version}"),
+                    )
+                })?;
             values.clone_from(&earlier.values);
             format!("the values of version {version} apply again")
         }
@@ -77,11 +98,20 @@ fn apply(draft: &mut Draft, change: &Change, now_ms: u64) -> Result<ClusterSetti
     let nodes = draft.layout.staying_nodes() as u64;
     let factor = values.get(REPLICATION_FACTOR.name).copied().unwrap_or(0);
     if factor > nodes.max(draft.layout.setting(&REPLICATION_FACTOR)) {
-        let text = format!("{factor} replicas need {factor} nodes, and the cluster has {nodes}: `cirrus cluster add`");
+        let text = format!(
+            "{factor} replicas need {factor} nodes, and the cluster has {nodes}: `cirrus cluster \
+             add`"
+        );
         return Err(Failure::new(Reason::ChangeRefused, text));
     }
-    let next = ClusterSettings { version: current.version.saturating_add(1), changed_at_ms: now_ms, values };
-    draft.events.push(format!("settings, version {}: {event}", next.version));
+    let next = ClusterSettings {
+        version: current.version.saturating_add(1),
+        changed_at_ms: now_ms,
+        values,
+    };
+    draft
+        .events
+        .push(format!("settings, version {}: {event}", next.version));
     versions.push(next.clone());
     draft.layout.settings = versions.split_off(versions.len().saturating_sub(VERSIONS_KEPT));
     Ok(next)

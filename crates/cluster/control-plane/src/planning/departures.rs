@@ -28,7 +28,12 @@ fn refused(text: String) -> Result<(), Failure> {
 impl Draft {
     /// Marks the node as leaving. Repeating the request changes nothing. After a failure, the draft must be dropped.
     pub(crate) fn depart(&mut self, departure: Departure) -> Result<(), Failure> {
-        let Departure { node_id, is_final, replacement_node_id, .. } = departure;
+        let Departure {
+            node_id,
+            is_final,
+            replacement_node_id,
+            ..
+        } = departure;
         if is_final && self.layout.removed_node_ids.contains(&node_id) {
             return Ok(());
         }
@@ -38,31 +43,46 @@ impl Draft {
                 message: format!("{}. Add it first: `cirrus cluster add`", failure.message),
                 ..failure
             };
-            self.check_member("replacement_node_id", replacement_node_id).map_err(with_remedy)?;
+            self.check_member("replacement_node_id", replacement_node_id)
+                .map_err(with_remedy)?;
             if replacement_node_id == node_id
                 || !self.is_active(replacement_node_id)
                 || !self.works(replacement_node_id)
             {
                 return refused(format!(
-                    "node {replacement_node_id} cannot replace node {node_id}: that takes another node that is active and running"
+                    "node {replacement_node_id} cannot replace node {node_id}: that takes another \
+                     node that is active and running"
                 ));
             }
-            self.layout.nodes.entry(node_id).and_modify(|node| node.replacement_node_id = replacement_node_id);
+            self.layout
+                .nodes
+                .entry(node_id)
+                .and_modify(|node| node.replacement_node_id = replacement_node_id);
         }
-        let (was_leaving, replicas_before) = (self.state(node_id).is_leaving(), self.layout.replicas_wanted());
+        let (was_leaving, replicas_before) = (
+            self.state(node_id).is_leaving(),
+            self.layout.replicas_wanted(),
+        );
         if is_final {
             self.set_state(node_id, NodeState::Removing, "is being removed");
         } else if !was_leaving {
             self.set_state(node_id, NodeState::Draining, "is being drained");
         }
-        if was_leaving { Ok(()) } else { self.check_departure(departure, replicas_before) }
+        if was_leaving {
+            Ok(())
+        } else {
+            self.check_departure(departure, replicas_before)
+        }
     }
 
     /// Makes a leaving node active again.
     pub(crate) fn stay(&mut self, node_id: u64) -> Result<(), Failure> {
         self.check_member("node_id", node_id)?;
         if self.state(node_id).is_leaving() {
-            self.layout.nodes.entry(node_id).and_modify(|node| node.replacement_node_id = 0);
+            self.layout
+                .nodes
+                .entry(node_id)
+                .and_modify(|node| node.replacement_node_id = 0);
             self.set_state(node_id, NodeState::Active, "is active again");
         }
         Ok(())
@@ -72,19 +92,35 @@ impl Draft {
     /// The catalog then stops all backups.
     pub(crate) fn give_up(&mut self, lost: &LostNodes) {
         let node_ids = &lost.node_ids;
-        let known: Vec<u64> = node_ids.iter().copied().filter(|id| self.layout.nodes.contains_key(id)).collect();
-        known.into_iter().for_each(|node_id| self.set_state(node_id, NodeState::Removing, "is lost"));
-        let survivors: Vec<u64> = self.layout.nodes.keys().copied().filter(|id| !node_ids.contains(id)).collect();
+        let known: Vec<u64> = node_ids
+            .iter()
+            .copied()
+            .filter(|id| self.layout.nodes.contains_key(id))
+            .collect();
+        known
+            .into_iter()
+            .for_each(|node_id| self.set_state(node_id, NodeState::Removing, "is lost"));
+        let survivors: Vec<u64> = self
+            .layout
+            .nodes
+            .keys()
+            .copied()
+            .filter(|id| !node_ids.contains(id))
+            .collect();
         // Somebody must stay, even if the only survivors were being drained.
         if self.layout.staying_nodes() == 0 {
-            survivors.iter().for_each(|node_id| self.set_state(*node_id, NodeState::Active, "is active again"));
+            survivors
+                .iter()
+                .for_each(|node_id| self.set_state(*node_id, NodeState::Active, "is active again"));
         }
         for shard in self.layout.shards.values_mut() {
             shard.voters.retain(|id| !node_ids.contains(id));
-            shard.voters.extend(survivors.first().filter(|_| shard.voters.is_empty()));
             shard
-                .moving
-                .take_if(|moving| node_ids.contains(&moving.from_node_id) || node_ids.contains(&moving.to_node_id));
+                .voters
+                .extend(survivors.first().filter(|_| shard.voters.is_empty()));
+            shard.moving.take_if(|moving| {
+                node_ids.contains(&moving.from_node_id) || node_ids.contains(&moving.to_node_id)
+            });
             if !shard.voters.contains(&shard.leader) {
                 shard.leader = shard.voters.first().copied().unwrap_or(0);
             }
@@ -95,10 +131,17 @@ impl Draft {
         branch.running_recovery = Some(lost.clone());
         // A database that has the number of a lost schema would skip the upgrade to another one with that number. And a new schedule would
         // go on at the tick of a lost one.
-        branch.number_floor += if lost.catalog_is_behind { LOST_NUMBERS_MAX } else { 0 };
+        branch.number_floor += if lost.catalog_is_behind {
+            LOST_NUMBERS_MAX
+        } else {
+            0
+        };
         branch.recoveries = branch.recoveries.saturating_add(1);
-        self.events
-            .push("an operator has recovered the cluster from a minority; acknowledged writes may be lost".to_owned());
+        self.events.push(
+            "an operator has recovered the cluster from a minority; acknowledged writes may be \
+             lost"
+                .to_owned(),
+        );
     }
 
     /// The second half: removes the lost nodes for good.
@@ -118,24 +161,35 @@ impl Draft {
             return Ok(());
         }
         let nodes = listed(&self.layout.nodes.keys().copied().collect::<Vec<_>>());
-        Err(Failure::invalid_field(field, format!("node {node_id} is not in the cluster; its nodes are {nodes}")))
+        Err(Failure::invalid_field(
+            field,
+            format!("node {node_id} is not in the cluster; its nodes are {nodes}"),
+        ))
     }
 
     fn check_departure(&self, departure: Departure, replicas_before: usize) -> Result<(), Failure> {
         let (node_id, replicas) = (departure.node_id, self.layout.replicas_wanted());
         if replicas == 0 {
-            return refused(format!("node {node_id} is the last active node: all data would be lost"));
+            return refused(format!(
+                "node {node_id} is the last active node: all data would be lost"
+            ));
         }
         if let Some(leaderless) = self.leaderless() {
             return refused(format!(
-                "{leaderless}, so node {node_id} may have the only copy of some writes. Start the missing nodes first"
+                "{leaderless}, so node {node_id} may have the only copy of some writes. Start the \
+                 missing nodes first"
             ));
         }
         if replicas < replicas_before && !departure.accept_fewer_replicas {
-            let risk = if replicas < 3 { ", and would stop if one more node failed" } else { "" };
+            let risk = if replicas < 3 {
+                ", and would stop if one more node failed"
+            } else {
+                ""
+            };
             return refused(format!(
-                "without node {node_id}, every shard would have {} instead of {replicas_before}{risk}. Add a node first \
-                 (`cirrus cluster add`), or use --accept-fewer-replicas",
+                "without node {node_id}, every shard would have {} instead of \
+                 {replicas_before}{risk}. Add a node first (`cirrus cluster add`), or use \
+                 --accept-fewer-replicas",
                 counted(replicas, "replica")
             ));
         }

@@ -19,7 +19,11 @@ impl Draft {
         }
         // Wait until the replicas have settled, since every hand-over briefly holds up writes. In a new cluster, the counts also lack
         // the shards that have not reported yet.
-        let lacks_shards = self.observed.shards.keys().any(|shard_id| !self.layout.shards.contains_key(shard_id));
+        let lacks_shards = self
+            .observed
+            .shards
+            .keys()
+            .any(|shard_id| !self.layout.shards.contains_key(shard_id));
         if self.layout.paused || self.running().next().is_some() || lacks_shards {
             return;
         }
@@ -31,12 +35,19 @@ impl Draft {
     }
 
     fn set_leader(&mut self, shard_id: u32, leader: u64) {
-        self.layout.shards.entry(shard_id).and_modify(|shard| shard.leader = leader);
+        self.layout
+            .shards
+            .entry(shard_id)
+            .and_modify(|shard| shard.leader = leader);
     }
 
     fn eligible(&self, shard: &ShardLayout) -> impl Iterator<Item = u64> {
         let arriving = shard.moving.as_ref().map(|moving| moving.to_node_id);
-        shard.voters.iter().copied().filter(move |id| self.is_active(*id) && Some(*id) != arriving)
+        shard
+            .voters
+            .iter()
+            .copied()
+            .filter(move |id| self.is_active(*id) && Some(*id) != arriving)
     }
 
     /// Returns the number of data shards that each node should lead. Nodes without any are left out.
@@ -57,13 +68,20 @@ impl Draft {
         // A node from which a busier node's search found nothing need not be searched again.
         let mut seen = BTreeSet::new();
         for (start, most) in busiest {
-            let mut queue: VecDeque<_> = seen.insert(*start).then_some((*start, Vec::new())).into_iter().collect();
+            let mut queue: VecDeque<_> = seen
+                .insert(*start)
+                .then_some((*start, Vec::new()))
+                .into_iter()
+                .collect();
             while let Some((node_id, chain)) = queue.pop_front() {
                 if counts.get(&node_id).unwrap_or(&0) + 2 <= *most {
                     return Some(chain);
                 }
-                for (shard_id, shard) in
-                    self.layout.shards.range(CATALOG_SHARD + 1..).filter(|(_, shard)| shard.leader == node_id)
+                for (shard_id, shard) in self
+                    .layout
+                    .shards
+                    .range(CATALOG_SHARD + 1..)
+                    .filter(|(_, shard)| shard.leader == node_id)
                 {
                     for next in self.eligible(shard).filter(|id| seen.insert(*id)) {
                         queue.push_back((next, [&chain[..], &[(*shard_id, next)]].concat()));

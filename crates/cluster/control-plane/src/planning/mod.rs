@@ -35,12 +35,19 @@ const ZONE_BYTES_MAX: usize = 63;
 
 /// Returns the maximum number of a shard's voters before the cluster has a layout.
 pub(crate) fn first_voters_max(shard_id: u32) -> usize {
-    if shard_id == CATALOG_SHARD { CATALOG_VOTERS_MAX } else { FIRST_DATA_VOTERS_MAX }
+    if shard_id == CATALOG_SHARD {
+        CATALOG_VOTERS_MAX
+    } else {
+        FIRST_DATA_VOTERS_MAX
+    }
 }
 
 /// Returns the voter that should lead if the layout names none. The choice spreads the leaders over the nodes.
 pub(crate) fn default_leader(shard_id: u32, voters: &BTreeSet<u64>) -> Option<u64> {
-    voters.iter().nth(shard_id as usize % voters.len().max(1)).copied()
+    voters
+        .iter()
+        .nth(shard_id as usize % voters.len().max(1))
+        .copied()
 }
 
 /// Checks the name of a zone, which may be empty.
@@ -49,11 +56,19 @@ pub(crate) fn default_leader(shard_id: u32, voters: &BTreeSet<u64>) -> Option<u6
 /// A description of the problem.
 pub fn check_zone(zone: &str) -> Result<(), String> {
     if zone.len() > ZONE_BYTES_MAX {
-        return Err(format!("has {} bytes, the limit is {ZONE_BYTES_MAX}", zone.len()));
+        return Err(format!(
+            "has {} bytes, the limit is {ZONE_BYTES_MAX}",
+            zone.len()
+        ));
     }
-    match zone.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
+    match zone
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+    {
         true => Ok(()),
-        false => Err(format!("{zone:?} may only contain letters, digits, '-', '_' and '.'")),
+        false => Err(format!(
+            "{zone:?} may only contain letters, digits, '-', '_' and '.'"
+        )),
     }
 }
 
@@ -140,12 +155,23 @@ impl Draft {
     /// Begins a change. Adds the nodes and shards that the layout does not contain yet, as they are.
     pub(crate) fn new(mut layout: StoredLayout, observed: Observed) -> Draft {
         let mut events = Vec::new();
-        for (node_id, facts) in observed.nodes.iter().filter(|(id, _)| !layout.removed_node_ids.contains(id)) {
+        for (node_id, facts) in observed
+            .nodes
+            .iter()
+            .filter(|(id, _)| !layout.removed_node_ids.contains(id))
+        {
             let node = layout.nodes.entry(*node_id).or_insert_with(|| {
                 events.push(format!("node {node_id} has joined"));
-                NodeLayout { state: NodeState::Active.into(), ..NodeLayout::default() }
+                NodeLayout {
+                    state: NodeState::Active.into(),
+                    ..NodeLayout::default()
+                }
             });
-            if let Some(zone) = facts.zone.as_ref().filter(|zone| **zone != node.zone && check_zone(zone).is_ok()) {
+            if let Some(zone) = facts
+                .zone
+                .as_ref()
+                .filter(|zone| **zone != node.zone && check_zone(zone).is_ok())
+            {
                 events.push(match zone.is_empty() {
                     true => format!("node {node_id} no longer has a zone"),
                     false => format!("node {node_id} is in zone {zone}"),
@@ -155,15 +181,27 @@ impl Draft {
             layout.expected_nodes.remove(node_id);
         }
         for (shard_id, facts) in &observed.shards {
-            if let Some(facts) = facts.as_ref().filter(|_| !layout.shards.contains_key(shard_id)) {
+            if let Some(facts) = facts
+                .as_ref()
+                .filter(|_| !layout.shards.contains_key(shard_id))
+            {
                 let voters = &facts.voters | &facts.lost_voters;
                 let leader = default_leader(*shard_id, &voters).unwrap_or(0);
-                layout
-                    .shards
-                    .insert(*shard_id, ShardLayout { voters: voters.into_iter().collect(), leader, moving: None });
+                layout.shards.insert(
+                    *shard_id,
+                    ShardLayout {
+                        voters: voters.into_iter().collect(),
+                        leader,
+                        moving: None,
+                    },
+                );
             }
         }
-        Draft { layout, observed, events }
+        Draft {
+            layout,
+            observed,
+            events,
+        }
     }
 
     /// Records what has happened, and starts the next moves.
@@ -174,7 +212,10 @@ impl Draft {
         self.advance_splits();
         // A move in a shard without a leader uses no bandwidth, and must not keep the other shards from being repaired.
         while !self.layout.paused
-            && (self.running().filter(|moving| self.facts(moving.shard_id).is_some()).count() as u64)
+            && (self
+                .running()
+                .filter(|moving| self.facts(moving.shard_id).is_some())
+                .count() as u64)
                 < self.layout.setting(&MOVES_MAX)
             && let Some(next) = self.next_move()
         {
@@ -184,7 +225,10 @@ impl Draft {
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = &Move> {
-        self.layout.shards.values().filter_map(|shard| shard.moving.as_ref())
+        self.layout
+            .shards
+            .values()
+            .filter_map(|shard| shard.moving.as_ref())
     }
 
     fn facts(&self, shard_id: u32) -> Option<&ShardFacts> {
@@ -192,7 +236,10 @@ impl Draft {
     }
 
     fn state(&self, node_id: u64) -> NodeState {
-        self.layout.nodes.get(&node_id).map_or(NodeState::Removing, NodeLayout::state)
+        self.layout
+            .nodes
+            .get(&node_id)
+            .map_or(NodeState::Removing, NodeLayout::state)
     }
 
     fn is_active(&self, node_id: u64) -> bool {
@@ -200,11 +247,19 @@ impl Draft {
     }
 
     fn works(&self, node_id: u64) -> bool {
-        self.observed.nodes.get(&node_id).is_some_and(|facts| facts.silent_for.is_none())
+        self.observed
+            .nodes
+            .get(&node_id)
+            .is_some_and(|facts| facts.silent_for.is_none())
     }
 
     fn set_state(&mut self, node_id: u64, state: NodeState, event: &str) {
-        if let Some(node) = self.layout.nodes.get_mut(&node_id).filter(|node| node.state() != state) {
+        if let Some(node) = self
+            .layout
+            .nodes
+            .get_mut(&node_id)
+            .filter(|node| node.state() != state)
+        {
             node.set_state(state);
             self.events.push(format!("node {node_id} {event}"));
         }
@@ -221,33 +276,52 @@ impl Draft {
                         &format!("has been silent for {limit} s, and counts as dead"),
                     );
                 }
-                (NodeState::Dead, None) => self.set_state(node_id, NodeState::Active, "has returned"),
+                (NodeState::Dead, None) => {
+                    self.set_state(node_id, NodeState::Active, "has returned")
+                }
                 _ => {}
             }
         }
     }
 
     fn start(&mut self, next: Move) {
-        self.events.push(format!("{} has begun: {}", describe(&next), next.reason));
+        self.events
+            .push(format!("{} has begun: {}", describe(&next), next.reason));
         if let Some(shard) = self.layout.shards.get_mut(&next.shard_id) {
             exchange(shard, next.from_node_id, next.to_node_id);
-            shard.moving = Some(Move { running: true, ..next });
+            shard.moving = Some(Move {
+                running: true,
+                ..next
+            });
         }
     }
 
     /// Ends the moves that are complete, and takes back those that cannot be completed.
     fn end_moves(&mut self) {
         for moving in self.running().cloned().collect::<Vec<_>>() {
-            let Some(facts) = self.facts(moving.shard_id).filter(|facts| !facts.is_changing) else { continue };
+            let Some(facts) = self
+                .facts(moving.shard_id)
+                .filter(|facts| !facts.is_changing)
+            else {
+                continue;
+            };
             let (from, to) = (moving.from_node_id, moving.to_node_id);
-            let is_done = if to == 0 { !facts.counts(from) } else { facts.counts(to) };
+            let is_done = if to == 0 {
+                !facts.counts(from)
+            } else {
+                facts.counts(to)
+            };
             if !is_done && !self.should_cancel(&moving, facts) {
                 continue;
             }
             self.events.push(format!(
                 "{} {}",
                 describe(&moving),
-                if is_done { "is complete" } else { "was cancelled" }
+                if is_done {
+                    "is complete"
+                } else {
+                    "was cancelled"
+                }
             ));
             if let Some(shard) = self.layout.shards.get_mut(&moving.shard_id) {
                 shard.moving = None;
@@ -262,10 +336,17 @@ impl Draft {
     fn should_cancel(&self, moving: &Move, facts: &ShardFacts) -> bool {
         let to = moving.to_node_id;
         if to == 0 {
-            let voters = self.layout.shards.get(&moving.shard_id).map_or(&[][..], |shard| &shard.voters);
-            return voters.len() < self.voters_wanted(moving.shard_id) || !self.has_majority(voters.iter());
+            let voters = self
+                .layout
+                .shards
+                .get(&moving.shard_id)
+                .map_or(&[][..], |shard| &shard.voters);
+            return voters.len() < self.voters_wanted(moving.shard_id)
+                || !self.has_majority(voters.iter());
         }
-        let is_unusable = |node: &NodeFacts| node.refuses_replicas || node.silent_for > Some(DESTINATION_SILENCE_MAX);
+        let is_unusable = |node: &NodeFacts| {
+            node.refuses_replicas || node.silent_for > Some(DESTINATION_SILENCE_MAX)
+        };
         !self.is_active(to)
             || self.observed.nodes.get(&to).is_some_and(is_unusable)
             || self.works(to) && facts.unreached.contains(&to)
@@ -279,7 +360,11 @@ impl Draft {
 
     /// Whether the layout has a voter on a node that is down, and dead or leaving.
     fn needs_repair(&self) -> bool {
-        self.layout.shards.values().flat_map(|shard| &shard.voters).any(|id| !self.is_active(*id) && !self.works(*id))
+        self.layout
+            .shards
+            .values()
+            .flat_map(|shard| &shard.voters)
+            .any(|id| !self.is_active(*id) && !self.works(*id))
     }
 
     /// Completes the drains and removals of nodes on which no shard depends any more.
@@ -290,8 +375,19 @@ impl Draft {
                     self.set_state(node_id, NodeState::Drained, "is drained, and safe to stop");
                 }
                 // A leader that had not yet learnt that a move was cancelled may have completed it.
-                NodeState::Drained if self.observed.shards.values().flatten().any(|facts| facts.counts(node_id)) => {
-                    self.set_state(node_id, NodeState::Draining, "has become a voter again, and is being drained");
+                NodeState::Drained
+                    if self
+                        .observed
+                        .shards
+                        .values()
+                        .flatten()
+                        .any(|facts| facts.counts(node_id)) =>
+                {
+                    self.set_state(
+                        node_id,
+                        NodeState::Draining,
+                        "has become a voter again, and is being drained",
+                    );
                 }
                 NodeState::Removing if self.is_vacated(node_id) => {
                     self.layout.nodes.remove(&node_id);
@@ -312,14 +408,22 @@ impl Draft {
             })
         };
         self.shards_on(node_id).is_empty()
-            && self.layout.running_split().is_none_or(|split| self.layout.shards.contains_key(&split.new_shard_id))
+            && self
+                .layout
+                .running_split()
+                .is_none_or(|split| self.layout.shards.contains_key(&split.new_shard_id))
             && !self.running().any(|moving| moving.from_node_id == node_id)
             && self.observed.shards.iter().all(does_without)
     }
 
     /// Returns the shards in which the layout makes the node a voter.
     fn shards_on(&self, node_id: u64) -> Vec<u32> {
-        self.layout.shards.iter().filter(|(_, shard)| shard.voters.contains(&node_id)).map(|(id, _)| *id).collect()
+        self.layout
+            .shards
+            .iter()
+            .filter(|(_, shard)| shard.voters.contains(&node_id))
+            .map(|(id, _)| *id)
+            .collect()
     }
 }
 

@@ -66,7 +66,10 @@ pub(crate) struct Goal {
 impl Goal {
     /// Keeps a shard on its present nodes.
     pub(crate) fn unchanged(report: &ShardReport) -> Goal {
-        Goal { voters: &report.voters | &report.lost_voters, leader: None }
+        Goal {
+            voters: &report.voters | &report.lost_voters,
+            leader: None,
+        }
     }
 
     /// Returns the goal at the first feature level, at which a shard grows to the first nodes and stays there.
@@ -77,11 +80,19 @@ impl Goal {
                 voters.insert(*node_id);
             }
         }
-        Goal { voters, leader: default_leader(shard_id, &(&report.voters - &around.unfit)) }
+        Goal {
+            voters,
+            leader: default_leader(shard_id, &(&report.voters - &around.unfit)),
+        }
     }
 }
 
-pub(crate) fn next_step(shard_id: u32, report: &ShardReport, goal: &Goal, around: &Surroundings) -> Option<Step> {
+pub(crate) fn next_step(
+    shard_id: u32,
+    report: &ShardReport,
+    goal: &Goal,
+    around: &Surroundings,
+) -> Option<Step> {
     if report.is_changing {
         return Some(Step::CompleteChange);
     }
@@ -89,7 +100,11 @@ pub(crate) fn next_step(shard_id: u32, report: &ShardReport, goal: &Goal, around
         return Some(Step::Resign(id));
     }
     let should_hold = |id: &u64| shard_id == CATALOG_SHARD || goal.voters.contains(id);
-    if let Some(id) = around.members.keys().find(|id| should_hold(id) && !report.nodes.contains_key(id)) {
+    if let Some(id) = around
+        .members
+        .keys()
+        .find(|id| should_hold(id) && !report.nodes.contains_key(id))
+    {
         return Some(Step::AddLearner(*id));
     }
     let hand_over = better_leader(shard_id, report, goal, around).map(Step::HandOver);
@@ -104,16 +119,16 @@ pub(crate) fn next_step(shard_id: u32, report: &ShardReport, goal: &Goal, around
     }
     // Only a goal with a leader is a decision. Without one, the node does not know the current layout.
     let is_surplus = |id: &&u64| {
-        goal.leader.is_some() && (!should_hold(id) || shard_id == CATALOG_SHARD && !around.members.contains_key(id))
+        goal.leader.is_some()
+            && (!should_hold(id) || shard_id == CATALOG_SHARD && !around.members.contains_key(id))
     };
     if let Some(id) = report.learners.iter().find(is_surplus) {
         return Some(Step::RemoveLearner(*id));
     }
     let moved = |(id, node): &(&u64, &Node)| {
-        around
-            .members
-            .get(id)
-            .is_some_and(|known| known.incarnation == node.incarnation && known.address != node.address)
+        around.members.get(id).is_some_and(|known| {
+            known.incarnation == node.incarnation && known.address != node.address
+        })
     };
     if let Some((id, _)) = report.nodes.iter().find(moved) {
         return Some(Step::UpdateNode(*id));
@@ -123,77 +138,151 @@ pub(crate) fn next_step(shard_id: u32, report: &ShardReport, goal: &Goal, around
 
 fn change_of_voters(report: &ShardReport, goal: &Goal, around: &Surroundings) -> Option<Step> {
     let keeps_up = |id: &u64| {
-        around.reached.contains(id) && report.matched.contains_key(id) && report.lag(*id) <= PROMOTION_LAG_MAX
+        around.reached.contains(id)
+            && report.matched.contains_key(id)
+            && report.lag(*id) <= PROMOTION_LAG_MAX
     };
     let works = |id: &u64| keeps_up(id) && report.voters.contains(id);
     // A few entries may be most of the data, and only new entries are sent without a budget.
     let has_data = |id: &u64| report.matched.get(id) >= Some(&report.membership_index);
     let counted = &report.voters | &report.lost_voters;
     // A leader never removes itself. It hands over first.
-    let surplus = counted.difference(&goal.voters).copied().filter(|id| *id != around.own_id).min_by_key(works);
-    if let Some(&learner) = report.learners.intersection(&goal.voters).find(|id| keeps_up(id) && has_data(id)) {
+    let surplus = counted
+        .difference(&goal.voters)
+        .copied()
+        .filter(|id| *id != around.own_id)
+        .min_by_key(works);
+    if let Some(&learner) = report
+        .learners
+        .intersection(&goal.voters)
+        .find(|id| keeps_up(id) && has_data(id))
+    {
         return Some(match surplus {
             Some(voter) if !counted.contains(&learner) && counted.len() >= goal.voters.len() => {
-                Step::Demote { voter, successor: Some(learner) }
+                Step::Demote {
+                    voter,
+                    successor: Some(learner),
+                }
             }
             _ => Step::Promote(learner),
         });
     }
     // A change that no majority can acknowledge would stop the shard.
-    let keeps_majority =
-        |voter: &u64| counted.iter().filter(|id| *id != voter && works(id)).count() * 2 > counted.len() - 1;
+    let keeps_majority = |voter: &u64| {
+        counted
+            .iter()
+            .filter(|id| *id != voter && works(id))
+            .count()
+            * 2
+            > counted.len() - 1
+    };
     surplus
         .filter(|voter| counted.len() > goal.voters.len() && keeps_majority(voter))
-        .map(|voter| Step::Demote { voter, successor: None })
+        .map(|voter| Step::Demote {
+            voter,
+            successor: None,
+        })
 }
 
 /// Rates a leader that is cut off from these nodes. Less is better. The shard's replicas count first, since they fall behind, whereas other
 /// nodes only need a detour for their requests.
 fn handicap(report: &ShardReport, cut_off: &BTreeSet<u64>) -> (usize, usize) {
-    (cut_off.iter().filter(|id| report.nodes.contains_key(*id)).count(), cut_off.len())
+    (
+        cut_off
+            .iter()
+            .filter(|id| report.nodes.contains_key(*id))
+            .count(),
+        cut_off.len(),
+    )
 }
 
 /// Returns the other voters that stay, and have caught up.
 fn possible_leaders(report: &ShardReport, goal: &Goal, around: &Surroundings) -> BTreeSet<u64> {
-    let keeps_up = |id: &u64| report.matched.contains_key(id) && report.lag(*id) <= HAND_OVER_LAG_MAX;
-    report.voters.intersection(&goal.voters).copied().filter(|id| *id != around.own_id && keeps_up(id)).collect()
+    let keeps_up =
+        |id: &u64| report.matched.contains_key(id) && report.lag(*id) <= HAND_OVER_LAG_MAX;
+    report
+        .voters
+        .intersection(&goal.voters)
+        .copied()
+        .filter(|id| *id != around.own_id && keeps_up(id))
+        .collect()
 }
 
 /// Chooses one of the nodes with the least handicap.
-fn best_of(shard_id: u32, nodes: &BTreeSet<u64>, handicap: impl Fn(u64) -> (usize, usize)) -> Option<u64> {
+fn best_of(
+    shard_id: u32,
+    nodes: &BTreeSet<u64>,
+    handicap: impl Fn(u64) -> (usize, usize),
+) -> Option<u64> {
     let least = nodes.iter().map(|id| handicap(*id)).min()?;
-    default_leader(shard_id, &nodes.iter().copied().filter(|id| handicap(*id) == least).collect())
+    default_leader(
+        shard_id,
+        &nodes
+            .iter()
+            .copied()
+            .filter(|id| handicap(*id) == least)
+            .collect(),
+    )
 }
 
 /// Returns a voter that is known to have fewer broken links than this node, and can win an election.
-fn better_connected(shard_id: u32, report: &ShardReport, goal: &Goal, around: &Surroundings) -> Option<u64> {
-    let own = Some(around.links.cut_off_from(around.own_id)).filter(|cut_off| !cut_off.is_empty())?;
+fn better_connected(
+    shard_id: u32,
+    report: &ShardReport,
+    goal: &Goal,
+    around: &Surroundings,
+) -> Option<u64> {
+    let own =
+        Some(around.links.cut_off_from(around.own_id)).filter(|cut_off| !cut_off.is_empty())?;
     let is_better = |id: &u64| {
         let cut_off = around.links.possibly_cut_off_from(*id);
-        let electors =
-            report.voters.iter().filter(|voter| around.reached.contains(*voter) && !cut_off.contains(*voter));
+        let electors = report
+            .voters
+            .iter()
+            .filter(|voter| around.reached.contains(*voter) && !cut_off.contains(*voter));
         handicap(report, &cut_off) < handicap(report, &own)
             && electors.count() * 2 > report.voters.len() + report.lost_voters.len()
     };
-    let may_lead =
-        |id: &u64| around.reached.contains(id) && !around.unfit.contains(id) && !around.paused_aside.contains(id);
-    let better = possible_leaders(report, goal, around).into_iter().filter(may_lead).filter(is_better).collect();
-    best_of(shard_id, &better, |id| handicap(report, &around.links.possibly_cut_off_from(id)))
+    let may_lead = |id: &u64| {
+        around.reached.contains(id)
+            && !around.unfit.contains(id)
+            && !around.paused_aside.contains(id)
+    };
+    let better = possible_leaders(report, goal, around)
+        .into_iter()
+        .filter(may_lead)
+        .filter(is_better)
+        .collect();
+    best_of(shard_id, &better, |id| {
+        handicap(report, &around.links.possibly_cut_off_from(id))
+    })
 }
 
-fn better_leader(shard_id: u32, report: &ShardReport, goal: &Goal, around: &Surroundings) -> Option<u64> {
+fn better_leader(
+    shard_id: u32,
+    report: &ShardReport,
+    goal: &Goal,
+    around: &Surroundings,
+) -> Option<u64> {
     let (own_id, links) = (around.own_id, &around.links);
     let ready = &possible_leaders(report, goal, around) & &around.settled;
     let fit = &ready - &around.unfit;
     let now = |id| handicap(report, &links.cut_off_from(id));
     let recently = |id| handicap(report, &links.recently_cut_off_from(id));
     let is_no_worse = |id: u64| {
-        now(id) <= now(own_id) && recently(id) <= recently(own_id) && !links.recently_cut_off_from(id).contains(&own_id)
+        now(id) <= now(own_id)
+            && recently(id) <= recently(own_id)
+            && !links.recently_cut_off_from(id).contains(&own_id)
     };
-    match goal.leader.filter(|id| fit.contains(id) && is_no_worse(*id)) {
+    match goal
+        .leader
+        .filter(|id| fit.contains(id) && is_no_worse(*id))
+    {
         Some(preferred) => Some(preferred),
         // The move cannot end while this node leads, so even an unfit voter will do.
-        None if !goal.voters.contains(&own_id) => best_of(shard_id, &fit, now).or(ready.first().copied()),
+        None if !goal.voters.contains(&own_id) => {
+            best_of(shard_id, &fit, now).or(ready.first().copied())
+        }
         None if around.unfit.contains(&own_id) => best_of(shard_id, &fit, now),
         None => None,
     }
@@ -220,12 +309,21 @@ mod tests {
     fn without(down: &[u64]) -> Surroundings {
         let reached: BTreeSet<u64> = (1..=5).filter(|id| !down.contains(id)).collect();
         let members = (1..=5).map(|id| (id, Node::default())).collect();
-        Surroundings { own_id: 1, members, settled: reached.clone(), reached, ..Surroundings::default() }
+        Surroundings {
+            own_id: 1,
+            members,
+            settled: reached.clone(),
+            reached,
+            ..Surroundings::default()
+        }
     }
 
     /// The first of the voters should lead.
     fn goal(voters: &[u64]) -> Goal {
-        Goal { voters: voters.iter().copied().collect(), leader: voters.first().copied() }
+        Goal {
+            voters: voters.iter().copied().collect(),
+            leader: voters.first().copied(),
+        }
     }
 
     #[test]
@@ -233,22 +331,48 @@ mod tests {
         let step = |report: &ShardReport| next_step(3, report, &goal(&[1, 2, 4]), &without(&[]));
         assert_eq!(step(&report(&[1, 2, 3], &[])), Some(Step::AddLearner(4)));
         let mut filling = report(&[1, 2, 3], &[4]);
-        assert_eq!(step(&filling), Some(Step::Demote { voter: 3, successor: Some(4) }));
+        assert_eq!(
+            step(&filling),
+            Some(Step::Demote {
+                voter: 3,
+                successor: Some(4)
+            })
+        );
         filling.membership_index = 5000;
         filling.matched.insert(4, 4990);
-        assert_eq!(step(&filling), None, "it lacks only ten entries, but they are older than the learner");
+        assert_eq!(
+            step(&filling),
+            None,
+            "it lacks only ten entries, but they are older than the learner"
+        );
         filling.membership_index = 0;
         filling.matched.insert(4, 10);
         assert_eq!(step(&filling), None);
-        assert_eq!(step(&ShardReport { is_changing: true, ..filling }), Some(Step::CompleteChange));
-        assert_eq!(step(&report(&[1, 2, 4], &[3])), Some(Step::RemoveLearner(3)));
+        assert_eq!(
+            step(&ShardReport {
+                is_changing: true,
+                ..filling
+            }),
+            Some(Step::CompleteChange)
+        );
+        assert_eq!(
+            step(&report(&[1, 2, 4], &[3])),
+            Some(Step::RemoveLearner(3))
+        );
         assert_eq!(step(&report(&[1, 2, 4], &[])), None);
     }
 
     #[test]
     fn no_step_leaves_a_shard_without_a_majority_or_a_leader() {
-        let step = |voters, down| next_step(3, &report(&[1, 2, 3], &[]), &goal(voters), &without(down));
-        assert_eq!(step(&[1, 2], &[3]), Some(Step::Demote { voter: 3, successor: None }));
+        let step =
+            |voters, down| next_step(3, &report(&[1, 2, 3], &[]), &goal(voters), &without(down));
+        assert_eq!(
+            step(&[1, 2], &[3]),
+            Some(Step::Demote {
+                voter: 3,
+                successor: None
+            })
+        );
         assert_eq!(step(&[1, 2], &[2]), None);
         assert_eq!(step(&[2, 3], &[]), Some(Step::HandOver(2)));
         assert_eq!(step(&[2, 1, 3], &[2]), None, "the preferred leader is down");
@@ -257,7 +381,10 @@ mod tests {
     #[test]
     fn a_lost_replica_is_replaced_on_its_node() {
         let step = |report| {
-            let report = ShardReport { lost_voters: BTreeSet::from([3]), ..report };
+            let report = ShardReport {
+                lost_voters: BTreeSet::from([3]),
+                ..report
+            };
             next_step(4, &report, &Goal::unchanged(&report), &without(&[]))
         };
         assert_eq!(step(report(&[1, 2], &[])), Some(Step::AddLearner(3)));
@@ -267,7 +394,10 @@ mod tests {
     #[test]
     fn an_unfit_leader_hands_over_if_another_voter_is_fit() {
         let step = |unfit: &[u64]| {
-            let around = Surroundings { unfit: unfit.iter().copied().collect(), ..without(&[]) };
+            let around = Surroundings {
+                unfit: unfit.iter().copied().collect(),
+                ..without(&[])
+            };
             next_step(3, &report(&[1, 2, 3], &[]), &goal(&[1, 2, 3]), &around)
         };
         assert_eq!(step(&[1, 3]), Some(Step::HandOver(2)));
@@ -277,27 +407,64 @@ mod tests {
     #[test]
     fn leadership_goes_to_the_voter_with_the_fewest_broken_links_and_stays_there() {
         let step = |voters: &[u64], broken: &[(u64, u64)], repaired: &[(u64, u64)]| {
-            let (broken, repaired) = (broken.iter().copied().collect(), repaired.iter().copied().collect());
-            let around =
-                Surroundings { links: Connectivity { broken, repaired, ..Default::default() }, ..without(&[]) };
+            let (broken, repaired) = (
+                broken.iter().copied().collect(),
+                repaired.iter().copied().collect(),
+            );
+            let around = Surroundings {
+                links: Connectivity {
+                    broken,
+                    repaired,
+                    ..Default::default()
+                },
+                ..without(&[])
+            };
             next_step(3, &report(&[1, 2, 3], &[]), &goal(voters), &around)
         };
         assert_eq!(step(&[1, 2, 3], &[(1, 2)], &[]), Some(Step::Resign(3)));
-        assert_eq!(step(&[1, 2, 3], &[(1, 2), (3, 4), (3, 5)], &[]), Some(Step::Resign(3)), "replicas count first");
-        assert_eq!(step(&[2, 1, 3], &[(2, 1), (2, 3)], &[]), None, "the preferred leader cannot connect");
-        assert_eq!(step(&[2, 1, 3], &[], &[(2, 3)]), None, "its link may break again");
-        assert_eq!(step(&[2, 1, 3], &[(1, 3), (2, 3)], &[]), Some(Step::HandOver(2)), "node 3 is at fault");
+        assert_eq!(
+            step(&[1, 2, 3], &[(1, 2), (3, 4), (3, 5)], &[]),
+            Some(Step::Resign(3)),
+            "replicas count first"
+        );
+        assert_eq!(
+            step(&[2, 1, 3], &[(2, 1), (2, 3)], &[]),
+            None,
+            "the preferred leader cannot connect"
+        );
+        assert_eq!(
+            step(&[2, 1, 3], &[], &[(2, 3)]),
+            None,
+            "its link may break again"
+        );
+        assert_eq!(
+            step(&[2, 1, 3], &[(1, 3), (2, 3)], &[]),
+            Some(Step::HandOver(2)),
+            "node 3 is at fault"
+        );
     }
 
     #[test]
     fn at_the_first_level_data_stays_on_three_nodes_and_every_node_holds_the_catalog() {
         let around = without(&[]);
-        let step =
-            |shard_id, report| next_step(shard_id, &report, &Goal::first_nodes(shard_id, &report, &around), &around);
+        let step = |shard_id, report| {
+            next_step(
+                shard_id,
+                &report,
+                &Goal::first_nodes(shard_id, &report, &around),
+                &around,
+            )
+        };
         assert_eq!(step(3, report(&[1], &[])), Some(Step::AddLearner(2)));
         assert_eq!(step(3, report(&[1, 2, 3], &[])), None);
         assert_eq!(step(4, report(&[1, 2, 3], &[])), Some(Step::HandOver(2)));
-        assert_eq!(step(CATALOG_SHARD, report(&[1, 2, 3], &[4])), Some(Step::AddLearner(5)));
-        assert_eq!(step(CATALOG_SHARD, report(&[1, 2, 3, 4], &[5])), Some(Step::Promote(5)));
+        assert_eq!(
+            step(CATALOG_SHARD, report(&[1, 2, 3], &[4])),
+            Some(Step::AddLearner(5))
+        );
+        assert_eq!(
+            step(CATALOG_SHARD, report(&[1, 2, 3, 4], &[5])),
+            Some(Step::Promote(5))
+        );
     }
 }

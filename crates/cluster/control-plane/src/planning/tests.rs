@@ -6,10 +6,15 @@ use super::*;
 
 /// Returns a cluster with a node in each of the zones, whose shards are all on node 1.
 fn cluster(zones: &[&str], shards: u32) -> Draft {
-    let facts = ShardFacts { voters: BTreeSet::from([1]), ..ShardFacts::default() };
+    let facts = ShardFacts {
+        voters: BTreeSet::from([1]),
+        ..ShardFacts::default()
+    };
     let observed = Observed {
         first_shard_count: shards,
-        nodes: (1..).zip(zones.iter().map(|zone| NodeFacts::fresh(zone))).collect(),
+        nodes: (1..)
+            .zip(zones.iter().map(|zone| NodeFacts::fresh(zone)))
+            .collect(),
         shards: (0..=shards).map(|id| (id, Some(facts.clone()))).collect(),
         has_transactions: true,
         schedules: Arc::default(),
@@ -24,8 +29,14 @@ fn settled(mut draft: Draft) -> Draft {
         draft.advance();
         assert!(draft.running().count() <= 2);
         for (shard_id, shard) in &draft.layout.shards {
-            draft.observed.shards.get_mut(shard_id).unwrap().as_mut().unwrap().voters =
-                shard.voters.iter().copied().collect();
+            draft
+                .observed
+                .shards
+                .get_mut(shard_id)
+                .unwrap()
+                .as_mut()
+                .unwrap()
+                .voters = shard.voters.iter().copied().collect();
         }
         if draft.layout == before {
             return draft;
@@ -47,33 +58,66 @@ fn silent(mut draft: Draft, node_id: u64, seconds: u64) -> Draft {
 /// Returns the difference between the highest and the lowest number of data shards that count for a node.
 fn spread(draft: &Draft, counts: impl Fn(&ShardLayout, &u64) -> bool) -> usize {
     let per_node = || {
-        draft
-            .layout
-            .nodes
-            .keys()
-            .map(|id| draft.layout.shards.values().skip(1).filter(|shard| counts(shard, id)).count())
+        draft.layout.nodes.keys().map(|id| {
+            draft
+                .layout
+                .shards
+                .values()
+                .skip(1)
+                .filter(|shard| counts(shard, id))
+                .count()
+        })
     };
     per_node().max().unwrap() - per_node().min().unwrap()
 }
 
 fn removal(node_id: u64) -> Departure {
-    Departure { node_id, is_final: true, ..Departure::default() }
+    Departure {
+        node_id,
+        is_final: true,
+        ..Departure::default()
+    }
 }
 
 #[test]
 fn replicas_and_leaders_stay_even_while_a_cluster_grows_and_shrinks() {
     let check = |draft: Draft| {
-        let (draft, nodes) =
-            (settled(draft.clone()), draft.layout.nodes.values().filter(|node| !node.state().is_leaving()).count());
+        let (draft, nodes) = (
+            settled(draft.clone()),
+            draft
+                .layout
+                .nodes
+                .values()
+                .filter(|node| !node.state().is_leaving())
+                .count(),
+        );
         assert_eq!(draft.layout.nodes.len(), nodes);
-        assert!(draft.layout.shards.values().skip(1).all(|shard| shard.voters.len() == nodes.min(3)));
-        assert_eq!(draft.layout.shards[&0].voters.len(), if nodes >= 5 { 5 } else { nodes.min(3) });
-        assert!(spread(&draft, |shard, id| shard.voters.contains(id)) <= 1, "{draft:?}");
-        assert!(spread(&draft, |shard, id| shard.leader == *id) <= 1, "{draft:?}");
+        assert!(
+            draft
+                .layout
+                .shards
+                .values()
+                .skip(1)
+                .all(|shard| shard.voters.len() == nodes.min(3))
+        );
+        assert_eq!(
+            draft.layout.shards[&0].voters.len(),
+            if nodes >= 5 { 5 } else { nodes.min(3) }
+        );
+        assert!(
+            spread(&draft, |shard, id| shard.voters.contains(id)) <= 1,
+            "{draft:?}"
+        );
+        assert!(
+            spread(&draft, |shard, id| shard.leader == *id) <= 1,
+            "{draft:?}"
+        );
         draft
     };
     for shards in [1, 2, 8, 17] {
-        let mut draft = (2..=7).fold(cluster(&[""], shards), |draft, node_id| check(joined(draft, node_id, "")));
+        let mut draft = (2..=7).fold(cluster(&[""], shards), |draft, node_id| {
+            check(joined(draft, node_id, ""))
+        });
         for node_id in 1..=4 {
             draft.depart(removal(node_id)).unwrap();
             draft = check(draft);
@@ -85,7 +129,10 @@ fn replicas_and_leaders_stay_even_while_a_cluster_grows_and_shrinks() {
 fn every_shard_survives_the_loss_of_a_zone_once_there_are_three() {
     let draft = settled(joined(settled(cluster(&["a", "a", "a", "b"], 8)), 5, "c"));
     for shard in draft.layout.shards.values() {
-        assert!(shard.voters.len() == 3 && shard.voters.ends_with(&[4, 5]), "{shard:?}");
+        assert!(
+            shard.voters.len() == 3 && shard.voters.ends_with(&[4, 5]),
+            "{shard:?}"
+        );
     }
 }
 
@@ -96,7 +143,13 @@ fn nodes_with_a_large_or_busy_shard_get_fewer_others() {
         let heavy = draft.observed.shards.get_mut(&1).unwrap().as_mut().unwrap();
         (heavy.bytes, heavy.entries_per_second) = (bytes, entries_per_second);
         let draft = settled(draft);
-        assert!(draft.layout.shards[&1].voters.iter().all(|id| draft.shards_on(*id).len() <= 3), "{draft:?}");
+        assert!(
+            draft.layout.shards[&1]
+                .voters
+                .iter()
+                .all(|id| draft.shards_on(*id).len() <= 3),
+            "{draft:?}"
+        );
     }
 }
 
@@ -116,8 +169,12 @@ fn the_plan_lists_the_moves_that_then_happen() {
     draft.layout.paused = true;
     let mut draft = settled(draft);
     assert!(draft.shards_on(4).is_empty());
-    let planned: Vec<String> =
-        draft.plan().moves.iter().map(|next| format!("{} is complete", describe(next))).collect();
+    let planned: Vec<String> = draft
+        .plan()
+        .moves
+        .iter()
+        .map(|next| format!("{} is complete", describe(next)))
+        .collect();
     draft.layout.paused = false;
     let mut happened = settled(draft).events;
     happened.retain(|event| event.ends_with("is complete"));
@@ -130,13 +187,22 @@ fn a_move_to_a_node_that_vanishes_is_taken_back() {
     draft.advance();
     assert_eq!(draft.shards_on(4).len(), 2);
     let draft = settled(silent(draft, 4, 31));
-    assert!(draft.layout.shards.values().all(|shard| shard.voters == [1, 2, 3]));
+    assert!(
+        draft
+            .layout
+            .shards
+            .values()
+            .all(|shard| shard.voters == [1, 2, 3])
+    );
 }
 
 #[test]
 fn a_refusal_names_what_would_be_lost() {
     let of = |nodes: usize| settled(cluster(&vec![""; nodes], 2));
-    let anyway = Departure { accept_fewer_replicas: true, ..removal(1) };
+    let anyway = Departure {
+        accept_fewer_replicas: true,
+        ..removal(1)
+    };
     let mut leaderless = of(4);
     leaderless.observed.shards.insert(2, None);
     for (mut draft, departure, expected) in [
@@ -144,7 +210,11 @@ fn a_refusal_names_what_would_be_lost() {
         (of(3), removal(1), "2 replicas instead of 3"),
         (of(3), removal(9), "its nodes are 1, 2 and 3"),
         (silent(of(3), 2, 1), anyway, "start the nodes that are down"),
-        (silent(joined(of(3), 4, ""), 4, 1), removal(1), "can take shards 0, 1 and 2 from node 1"),
+        (
+            silent(joined(of(3), 4, ""), 4, 1),
+            removal(1),
+            "can take shards 0, 1 and 2 from node 1",
+        ),
         (leaderless, anyway, "no leader answers for shard 2"),
     ] {
         let message = draft.depart(departure).unwrap_err().message;
@@ -157,12 +227,23 @@ fn a_move_that_hangs_gives_way() {
     let mut balancing = joined(settled(cluster(&[""; 3], 8)), 4, "");
     balancing.advance();
     let mut cut_off = balancing.clone();
-    cut_off.observed.shards.values_mut().flatten().for_each(|facts| facts.unreached = BTreeSet::from([4]));
+    cut_off
+        .observed
+        .shards
+        .values_mut()
+        .flatten()
+        .for_each(|facts| facts.unreached = BTreeSet::from([4]));
     cut_off.advance();
     assert_eq!(cut_off.running().count(), 0);
     let mut repairing = silent(balancing, 3, 600);
     repairing.advance();
-    assert_eq!(repairing.running().map(|moving| moving.from_node_id).collect::<Vec<_>>(), [3, 3]);
+    assert_eq!(
+        repairing
+            .running()
+            .map(|moving| moving.from_node_id)
+            .collect::<Vec<_>>(),
+        [3, 3]
+    );
 }
 
 #[test]
@@ -178,11 +259,21 @@ fn a_voter_that_is_down_goes_before_one_that_the_majority_needs() {
 #[test]
 fn a_split_waits_until_its_nodes_are_ready_and_then_cannot_be_cancelled() {
     let mut draft = settled(cluster(&["", "", ""], 2));
-    draft.plan_splits(cirrus_proto::v1::SplitShardsRequest { shard_count: 4, ..Default::default() }).unwrap();
+    draft
+        .plan_splits(cirrus_proto::v1::SplitShardsRequest {
+            shard_count: 4,
+            ..Default::default()
+        })
+        .unwrap();
     for is_ready in [false, true] {
         draft.observed.nodes.get_mut(&3).unwrap().is_ready = is_ready;
         draft.advance();
-        assert_eq!(draft.layout.running_split().is_some(), is_ready, "{:?}", draft.plan());
+        assert_eq!(
+            draft.layout.running_split().is_some(),
+            is_ready,
+            "{:?}",
+            draft.plan()
+        );
     }
     draft.cancel_splits();
     assert_eq!(draft.layout.planned_splits.len(), 1);
@@ -190,10 +281,19 @@ fn a_split_waits_until_its_nodes_are_ready_and_then_cannot_be_cancelled() {
 
 #[test]
 fn the_only_shard_is_split_once_requests_may_cross_shards() {
-    let request = cirrus_proto::v1::SplitShardsRequest { shard_count: 2, ..Default::default() };
+    let request = cirrus_proto::v1::SplitShardsRequest {
+        shard_count: 2,
+        ..Default::default()
+    };
     let mut draft = settled(cluster(&[""], 1));
     draft.observed.has_transactions = false;
-    assert!(draft.plan_splits(request).unwrap_err().message.contains("complete the upgrade"));
+    assert!(
+        draft
+            .plan_splits(request)
+            .unwrap_err()
+            .message
+            .contains("complete the upgrade")
+    );
     draft.observed.has_transactions = true;
     draft.plan_splits(request).unwrap();
     assert_eq!(draft.layout.planned_splits.len(), 1);
@@ -215,54 +315,116 @@ fn before_the_upgrade_a_shard_does_not_split_by_itself_if_that_would_break_a_sch
         draft.observed.schedules = Arc::from_iter(SpreadSchedule::of(schedule));
         draft.advance();
         assert_eq!(draft.layout.running_split().is_none(), is_broken);
-        assert_eq!(draft.split_warnings().concat().contains("schedule nightly"), is_broken);
+        assert_eq!(
+            draft.split_warnings().concat().contains("schedule nightly"),
+            is_broken
+        );
     }
 }
 
 fn with_factor(mut draft: Draft, factor: u64) -> Draft {
     let values = [("replication_factor".to_owned(), factor)].into();
-    draft.layout.settings.push(cirrus_proto::v1::ClusterSettings { values, ..Default::default() });
+    draft
+        .layout
+        .settings
+        .push(cirrus_proto::v1::ClusterSettings {
+            values,
+            ..Default::default()
+        });
     draft
 }
 
 #[test]
 fn the_catalog_survives_as_many_lost_nodes_as_the_data() {
     let five = settled(with_factor(cluster(&["a", "a", "a", "b", "c"], 4), 5));
-    assert!(five.layout.shards.values().all(|shard| shard.voters.len() == 5), "{five:?}");
+    assert!(
+        five.layout
+            .shards
+            .values()
+            .all(|shard| shard.voters.len() == 5),
+        "{five:?}"
+    );
     let three = settled(with_factor(five, 3));
-    assert!(three.layout.shards.values().all(|shard| shard.voters.len() == 3), "{three:?}");
+    assert!(
+        three
+            .layout
+            .shards
+            .values()
+            .all(|shard| shard.voters.len() == 3),
+        "{three:?}"
+    );
 }
 
 #[test]
 fn the_plan_names_shards_that_no_node_has_space_for() {
     let mut draft = joined(settled(cluster(&[""; 2], 2)), 3, "");
     draft.observed.nodes.get_mut(&3).unwrap().free_bytes = 1000;
-    draft.observed.shards.get_mut(&2).unwrap().as_mut().unwrap().bytes = 1000;
+    draft
+        .observed
+        .shards
+        .get_mut(&2)
+        .unwrap()
+        .as_mut()
+        .unwrap()
+        .bytes = 1000;
     let obstacles = settled(draft).plan().obstacles;
-    assert!(obstacles.len() == 1 && obstacles[0].contains("a further replica of shard 2"), "{obstacles:?}");
+    assert!(
+        obstacles.len() == 1 && obstacles[0].contains("a further replica of shard 2"),
+        "{obstacles:?}"
+    );
 }
 
 #[test]
 fn a_node_that_cannot_create_replicas_holds_up_no_repair() {
-    let mut draft = silent(joined(joined(settled(cluster(&[""; 3], 8)), 4, ""), 5, ""), 3, 600);
+    let mut draft = silent(
+        joined(joined(settled(cluster(&[""; 3], 8)), 4, ""), 5, ""),
+        3,
+        600,
+    );
     draft.advance();
     assert!(draft.running().any(|moving| moving.to_node_id == 4));
     draft.observed.nodes.get_mut(&4).unwrap().refuses_replicas = true;
     let draft = settled(draft);
-    assert!(draft.layout.shards.values().all(|shard| shard.voters == [1, 2, 5]), "{draft:?}");
+    assert!(
+        draft
+            .layout
+            .shards
+            .values()
+            .all(|shard| shard.voters == [1, 2, 5]),
+        "{draft:?}"
+    );
     assert!(draft.plan().obstacles[0].contains("node 4 cannot store"));
 }
 
 #[test]
 fn a_drained_node_that_has_become_a_voter_is_no_longer_safe_to_stop() {
     let mut draft = joined(settled(cluster(&[""; 3], 2)), 4, "");
-    draft.depart(Departure { node_id: 4, ..Departure::default() }).unwrap();
+    draft
+        .depart(Departure {
+            node_id: 4,
+            ..Departure::default()
+        })
+        .unwrap();
     draft.advance();
     assert_eq!(draft.state(4), NodeState::Drained);
-    draft.observed.shards.get_mut(&1).unwrap().as_mut().unwrap().voters = BTreeSet::from([1, 2, 4]);
+    draft
+        .observed
+        .shards
+        .get_mut(&1)
+        .unwrap()
+        .as_mut()
+        .unwrap()
+        .voters = BTreeSet::from([1, 2, 4]);
     draft.advance();
     assert_eq!(draft.state(4), NodeState::Draining);
-    draft.observed.shards.get_mut(&1).unwrap().as_mut().unwrap().voters = BTreeSet::from([1, 2, 3]);
+    draft
+        .observed
+        .shards
+        .get_mut(&1)
+        .unwrap()
+        .as_mut()
+        .unwrap()
+        .voters = BTreeSet::from([1, 2, 3]);
     draft.advance();
     assert_eq!(draft.state(4), NodeState::Drained);
 }
@@ -270,11 +432,17 @@ fn a_drained_node_that_has_become_a_voter_is_no_longer_safe_to_stop() {
 #[test]
 fn a_new_cluster_keeps_its_leaders_whichever_shards_report_first() {
     let mut all = cluster(&[""; 3], 4).observed;
-    all.shards.values_mut().flatten().for_each(|facts| facts.voters = BTreeSet::from([1, 2, 3]));
+    all.shards
+        .values_mut()
+        .flatten()
+        .for_each(|facts| facts.voters = BTreeSet::from([1, 2, 3]));
     let mut first = all.clone();
     first.shards.extend([(2, None), (3, None)]);
     let mut draft = Draft::new(StoredLayout::default(), first);
     draft.advance();
     let draft = settled(Draft::new(draft.layout, all));
-    assert_eq!(Vec::from_iter(draft.layout.shards.values().map(|shard| shard.leader)), [1, 2, 3, 1, 2]);
+    assert_eq!(
+        Vec::from_iter(draft.layout.shards.values().map(|shard| shard.leader)),
+        [1, 2, 3, 1, 2]
+    );
 }

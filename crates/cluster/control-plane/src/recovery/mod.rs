@@ -63,7 +63,9 @@ impl Findings {
             return Ok(());
         }
         let shards = named_shards(&gone);
-        Err(refused(format!("no replica of {shards} has survived: start one of the lost nodes, or restore a backup")))
+        Err(refused(format!(
+            "no replica of {shards} has survived: start one of the lost nodes, or restore a backup"
+        )))
     }
 }
 
@@ -71,27 +73,57 @@ impl Findings {
 fn assess(shard_id: u32, survivors: &[(u64, Survivor)]) -> Option<Broken> {
     // Only a leader notices that it has no majority. Its followers still hear from it.
     let position = |(_, survivor): &&(u64, Survivor)| {
-        (survivor.last_log_id.map(|last| (last.term, last.index)), survivor.was_leader)
+        (
+            survivor.last_log_id.map(|last| (last.term, last.index)),
+            survivor.was_leader,
+        )
     };
     let is_member = |(_, survivor): &&(u64, Survivor)| {
-        survivor.membership.as_ref().is_some_and(|members| members.nodes.contains_key(&survivor.replica_id))
+        survivor
+            .membership
+            .as_ref()
+            .is_some_and(|members| members.nodes.contains_key(&survivor.replica_id))
     };
     let Some((node_id, best)) = survivors.iter().filter(is_member).max_by_key(position) else {
-        return Some(Broken { shard_id, best: None });
+        return Some(Broken {
+            shard_id,
+            best: None,
+        });
     };
     let mut members = best.membership.clone().unwrap_or_default();
     members.nodes.retain(|id, node| {
-        survivors.iter().any(|(node_id, survivor)| (survivor.replica_id, *node_id) == (*id, node.node_id))
+        survivors
+            .iter()
+            .any(|(node_id, survivor)| (survivor.replica_id, *node_id) == (*id, node.node_id))
     });
-    let surviving = |voters: &VoterSet| voters.replica_ids.iter().filter(|id| members.nodes.contains_key(id)).count();
-    if members.configurations.iter().all(|voters| 2 * surviving(voters) > voters.replica_ids.len()) {
+    let surviving = |voters: &VoterSet| {
+        voters
+            .replica_ids
+            .iter()
+            .filter(|id| members.nodes.contains_key(id))
+            .count()
+    };
+    if members
+        .configurations
+        .iter()
+        .all(|voters| 2 * surviving(voters) > voters.replica_ids.len())
+    {
         return None;
     }
     let votes = |id: &u64| {
-        *id == best.replica_id || members.configurations.iter().any(|voters| voters.replica_ids.contains(id))
+        *id == best.replica_id
+            || members
+                .configurations
+                .iter()
+                .any(|voters| voters.replica_ids.contains(id))
     };
-    members.configurations = vec![VoterSet { replica_ids: members.nodes.keys().copied().filter(votes).collect() }];
-    Some(Broken { shard_id, best: Some((*node_id, best.clone(), members)) })
+    members.configurations = vec![VoterSet {
+        replica_ids: members.nodes.keys().copied().filter(votes).collect(),
+    }];
+    Some(Broken {
+        shard_id,
+        best: Some((*node_id, best.clone(), members)),
+    })
 }
 
 fn refused(text: String) -> Failure {
@@ -101,7 +133,10 @@ fn refused(text: String) -> Failure {
 /// What a recovery needs to know about the cluster's archive.
 pub trait ArchiveProbe: Send + Sync {
     /// Reads how far an archive reaches; `None` if it does not say yet.
-    fn end<'p>(&'p self, target: &'p BackupTarget) -> BoxFuture<'p, Result<Option<ArchiveEnd>, Failure>>;
+    fn end<'p>(
+        &'p self,
+        target: &'p BackupTarget,
+    ) -> BoxFuture<'p, Result<Option<ArchiveEnd>, Failure>>;
 }
 
 /// Serves an operator's request to go on with a minority of the nodes.
@@ -141,22 +176,34 @@ impl Recovery {
     ///
     /// # Errors
     /// CHANGE_REFUSED if the consent does not match the cluster's state, or a shard has no survivor; NO_LEADER, DEADLINE_EXCEEDED.
-    pub async fn recover(&self, request: RecoverRequest, deadline: Instant) -> Result<RecoverResponse, Failure> {
+    pub async fn recover(
+        &self,
+        request: RecoverRequest,
+        deadline: Instant,
+    ) -> Result<RecoverResponse, Failure> {
         self.cluster.check_has_history()?;
         let found = self.find_broken().await;
-        let (response, lost_node_ids) = (self.describe_recovery(&found).await, found.silent.clone());
+        let (response, lost_node_ids) =
+            (self.describe_recovery(&found).await, found.silent.clone());
         if !request.accept_data_loss || (found.broken.is_empty() && !response.was_interrupted) {
             return Ok(response);
         }
         let mut named = request.lost_node_ids;
         // An interrupted recovery may have removed them already.
         named.retain(|node_id| {
-            !self.cluster.layout().removed_node_ids.contains(node_id) || lost_node_ids.contains(node_id)
+            !self.cluster.layout().removed_node_ids.contains(node_id)
+                || lost_node_ids.contains(node_id)
         });
         named.sort_unstable();
         if named != lost_node_ids {
-            let silent = if lost_node_ids.is_empty() { "none".to_owned() } else { listed(&lost_node_ids) };
-            return Err(refused(format!("the lost nodes must be exactly those that do not answer: {silent}")));
+            let silent = if lost_node_ids.is_empty() {
+                "none".to_owned()
+            } else {
+                listed(&lost_node_ids)
+            };
+            return Err(refused(format!(
+                "the lost nodes must be exactly those that do not answer: {silent}"
+            )));
         }
         let links = self.replication.connectivity();
         let runs = |id: u64| self.replication.can_call(id) || !links.cut_off_from(id).is_empty();
@@ -165,20 +212,40 @@ impl Recovery {
         }
         found.check_all_survived()?;
         let recoveries = self.cluster.layout().recoveries();
-        self.force(&found, |shard_id| shard_id == CATALOG_SHARD, deadline).await?;
-        let RecoverResponse { catalog_is_behind, rights_are_behind, .. } = response;
-        let lost = LostNodes { node_ids: lost_node_ids, catalog_is_behind, rights_are_behind };
-        while let Err(failure) = self.survivors.ask_catalog_leader(Kind::GiveUp(lost.clone())).await {
-            if matches!(failure.advice(), Advice::FixRequest | Advice::Report) || Instant::now() + PAUSE >= deadline {
+        self.force(&found, |shard_id| shard_id == CATALOG_SHARD, deadline)
+            .await?;
+        let RecoverResponse {
+            catalog_is_behind,
+            rights_are_behind,
+            ..
+        } = response;
+        let lost = LostNodes {
+            node_ids: lost_node_ids,
+            catalog_is_behind,
+            rights_are_behind,
+        };
+        while let Err(failure) = self
+            .survivors
+            .ask_catalog_leader(Kind::GiveUp(lost.clone()))
+            .await
+        {
+            if matches!(failure.advice(), Advice::FixRequest | Advice::Report)
+                || Instant::now() + PAUSE >= deadline
+            {
                 return Err(failure);
             }
             tokio::time::sleep(PAUSE).await;
         }
-        self.survivors.await_nodes(deadline, |answer| answer.recoveries > recoveries).await;
+        self.survivors
+            .await_nodes(deadline, |answer| answer.recoveries > recoveries)
+            .await;
         // Any step may have to wait for an election or for the catalog, and a shard that gets a leader may still apply a split.
         while let Err(failure) = self.finish_recovery(deadline).await {
             if Instant::now() + ANSWER_TIMEOUT >= deadline {
-                let message = format!("the recovery is not complete: run it again. {}", failure.message);
+                let message = format!(
+                    "the recovery is not complete: run it again. {}",
+                    failure.message
+                );
                 return Err(Failure { message, ..failure });
             }
             tokio::time::sleep(PAUSE).await;
@@ -202,7 +269,9 @@ impl Recovery {
         self.editor
             .change_layout(false, deadline, |draft| {
                 let was_recovering = draft.layout.branch_mut().running_recovery.take().is_some();
-                draft.events.extend(was_recovering.then(|| "the recovery is complete".to_owned()));
+                draft
+                    .events
+                    .extend(was_recovering.then(|| "the recovery is complete".to_owned()));
                 Ok(())
             })
             .await
@@ -210,13 +279,29 @@ impl Recovery {
 
     /// Asks the catalog's nodes, and then those that only the shards' memberships know.
     async fn find_broken(&self) -> Findings {
-        let (mut found, mut shards) = (Findings::default(), BTreeMap::<u32, Vec<(u64, Survivor)>>::new());
-        let mut asked: BTreeSet<u64> = self.cluster.layout().removed_node_ids.iter().copied().collect();
+        let (mut found, mut shards) = (
+            Findings::default(),
+            BTreeMap::<u32, Vec<(u64, Survivor)>>::new(),
+        );
+        let mut asked: BTreeSet<u64> = self
+            .cluster
+            .layout()
+            .removed_node_ids
+            .iter()
+            .copied()
+            .collect();
         let mut next = self.survivors.recipients();
         while !next.is_empty() {
             asked.extend(next.keys());
-            let (question, deadline) = (Kind::DescribeNode(Blank {}), Instant::now() + ANSWER_TIMEOUT);
-            for (node_id, answer) in self.survivors.ask_each(next.clone(), question, deadline).await {
+            let (question, deadline) = (
+                Kind::DescribeNode(Blank {}),
+                Instant::now() + ANSWER_TIMEOUT,
+            );
+            for (node_id, answer) in self
+                .survivors
+                .ask_each(next.clone(), question, deadline)
+                .await
+            {
                 let Ok(answer) = answer else {
                     found.silent.push(node_id);
                     continue;
@@ -224,41 +309,71 @@ impl Recovery {
                 found.answering.extend(next.remove_entry(&node_id));
                 for survivor in answer.survivors {
                     found.heads.add(&survivor);
-                    shards.entry(survivor.shard_id).or_default().push((node_id, survivor));
+                    shards
+                        .entry(survivor.shard_id)
+                        .or_default()
+                        .push((node_id, survivor));
                 }
             }
-            let memberships = shards.values().flatten().filter_map(|(_, survivor)| survivor.membership.as_ref());
+            let memberships = shards
+                .values()
+                .flatten()
+                .filter_map(|(_, survivor)| survivor.membership.as_ref());
             let unknown = memberships.flat_map(|members| members.nodes.values());
             let unknown = unknown.filter(|node| !asked.contains(&node.node_id));
             next = unknown
-                .map(|node| (node.node_id, Recipient { node_id: node.node_id, address: node.address.as_str().into() }))
+                .map(|node| {
+                    (
+                        node.node_id,
+                        Recipient {
+                            node_id: node.node_id,
+                            address: node.address.as_str().into(),
+                        },
+                    )
+                })
                 .collect();
         }
         for shard_id in 0..=self.router.shard_count().max(found.heads.shard_count()) {
             shards.entry(shard_id).or_default();
         }
         let catalogs = shards[&CATALOG_SHARD].iter().map(|(_, survivor)| survivor);
-        if let Some(best) = catalogs.max_by_key(|survivor| survivor.last_log_id.map(|last| (last.term, last.index))) {
+        if let Some(best) =
+            catalogs.max_by_key(|survivor| survivor.last_log_id.map(|last| (last.term, last.index)))
+        {
             found.catalog_index = best.last_log_id.map_or(0, |last| last.index);
             let members = best.membership.clone().unwrap_or_default();
-            let voters = members.configurations.iter().flat_map(|voters| &voters.replica_ids);
-            found.catalog_voters = voters.filter_map(|id| members.nodes.get(id)).map(|node| node.node_id).collect();
+            let voters = members
+                .configurations
+                .iter()
+                .flat_map(|voters| &voters.replica_ids);
+            found.catalog_voters = voters
+                .filter_map(|id| members.nodes.get(id))
+                .map(|node| node.node_id)
+                .collect();
         }
         found.silent.sort_unstable();
-        found.broken = shards.iter().filter_map(|(shard_id, survivors)| assess(*shard_id, survivors)).collect();
+        found.broken = shards
+            .iter()
+            .filter_map(|(shard_id, survivors)| assess(*shard_id, survivors))
+            .collect();
         found
     }
 
     async fn describe_recovery(&self, found: &Findings) -> RecoverResponse {
         let target = self.cluster.backups().archive().cloned();
         let reading = async {
-            let Some(target) = &target else { return Ok(None) };
+            let Some(target) = &target else {
+                return Ok(None);
+            };
             self.archive.end(target).await
         };
         let (end, archive_problem) = match tokio::time::timeout(ANSWER_TIMEOUT, reading).await {
             Ok(Ok(end)) => (end.unwrap_or_default(), String::new()),
             Ok(Err(failure)) => (ArchiveEnd::default(), failure.message),
-            Err(_) => (ArchiveEnd::default(), format!("no answer in {} s", ANSWER_TIMEOUT.as_secs())),
+            Err(_) => (
+                ArchiveEnd::default(),
+                format!("no answer in {} s", ANSWER_TIMEOUT.as_secs()),
+            ),
         };
         let describe = |Broken { shard_id, best }: &Broken| {
             let (node_id, survivor, _) = best.clone().unwrap_or_default();
@@ -266,18 +381,41 @@ impl Recovery {
                 .shards
                 .get(shard_id)
                 .is_some_and(|end| end.index > survivor.last_log_id.map_or(0, |last| last.index));
-            ShardRecovery { shard_id: *shard_id, node_id, last_change_at_ms: survivor.clock_ms, archive_is_ahead }
+            ShardRecovery {
+                shard_id: *shard_id,
+                node_id,
+                last_change_at_ms: survivor.clock_ms,
+                archive_is_ahead,
+            }
         };
         let archive_url = target.map(|target| target.url).unwrap_or_default();
         // Until the layout records the recovery, only the catalog's voters show that its first step was taken.
         let layout = self.cluster.layout();
-        let ShardLayout { mut voters, moving, .. } = layout.shards.get(&CATALOG_SHARD).cloned().unwrap_or_default();
-        voters.retain(|id| moving.as_ref().is_none_or(|moving| moving.to_node_id != *id));
-        let is_dropped = |id: &&u64| found.silent.contains(id) && !found.catalog_voters.contains(id);
+        let ShardLayout {
+            mut voters, moving, ..
+        } = layout
+            .shards
+            .get(&CATALOG_SHARD)
+            .cloned()
+            .unwrap_or_default();
+        voters.retain(|id| {
+            moving
+                .as_ref()
+                .is_none_or(|moving| moving.to_node_id != *id)
+        });
+        let is_dropped =
+            |id: &&u64| found.silent.contains(id) && !found.catalog_voters.contains(id);
         let dropped = voters.iter().filter(is_dropped).count();
-        let was_interrupted = layout.is_recovering() || (dropped > 0 && 2 * dropped >= voters.len());
-        let earlier = layout.branch.as_ref().and_then(|branch| branch.running_recovery.clone()).unwrap_or_default();
-        let is_lost = |index: u64| (was_interrupted || !found.broken.is_empty()) && found.catalog_index < index;
+        let was_interrupted =
+            layout.is_recovering() || (dropped > 0 && 2 * dropped >= voters.len());
+        let earlier = layout
+            .branch
+            .as_ref()
+            .and_then(|branch| branch.running_recovery.clone())
+            .unwrap_or_default();
+        let is_lost = |index: u64| {
+            (was_interrupted || !found.broken.is_empty()) && found.catalog_index < index
+        };
         RecoverResponse {
             lost_node_ids: found.silent.clone(),
             shards: found.broken.iter().map(describe).collect(),
@@ -291,15 +429,29 @@ impl Recovery {
     }
 
     /// Makes the broken shards that are wanted go on with their survivors.
-    async fn force(&self, found: &Findings, is_wanted: fn(u32) -> bool, deadline: Instant) -> Result<(), Failure> {
+    async fn force(
+        &self,
+        found: &Findings,
+        is_wanted: fn(u32) -> bool,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
         for Broken { shard_id, best } in &found.broken {
             if !is_wanted(*shard_id) {
                 continue;
             }
-            let best = best.as_ref().and_then(|(node_id, _, members)| Some((found.answering.get(node_id)?, members)));
-            let (node, members) =
-                best.ok_or_else(|| refused(format!("no replica of shard {shard_id} has survived")))?;
-            self.survivors.ask_survivor(node, *shard_id, Kind::ForceMembers(members.clone()), deadline).await?;
+            let best = best
+                .as_ref()
+                .and_then(|(node_id, _, members)| Some((found.answering.get(node_id)?, members)));
+            let (node, members) = best
+                .ok_or_else(|| refused(format!("no replica of shard {shard_id} has survived")))?;
+            self.survivors
+                .ask_survivor(
+                    node,
+                    *shard_id,
+                    Kind::ForceMembers(members.clone()),
+                    deadline,
+                )
+                .await?;
         }
         Ok(())
     }
@@ -315,10 +467,39 @@ mod tests {
 
     /// Replica N is on node N. Node 6 has a learner.
     fn survivor(id: u64, (term, index): (u64, u64), voters: &[&[u64]]) -> (u64, Survivor) {
-        let nodes = (1..=6).map(|node_id| (node_id, MemberNode { node_id, ..Default::default() })).collect();
-        let configurations = voters.iter().map(|ids| VoterSet { replica_ids: ids.to_vec() }).collect();
-        let (last_log_id, membership) = (Some(LogId { term, index }), Some(Membership { configurations, nodes }));
-        (id, Survivor { replica_id: id, last_log_id, membership, ..Default::default() })
+        let nodes = (1..=6)
+            .map(|node_id| {
+                (
+                    node_id,
+                    MemberNode {
+                        node_id,
+                        ..Default::default()
+                    },
+                )
+            })
+            .collect();
+        let configurations = voters
+            .iter()
+            .map(|ids| VoterSet {
+                replica_ids: ids.to_vec(),
+            })
+            .collect();
+        let (last_log_id, membership) = (
+            Some(LogId { term, index }),
+            Some(Membership {
+                configurations,
+                nodes,
+            }),
+        );
+        (
+            id,
+            Survivor {
+                replica_id: id,
+                last_log_id,
+                membership,
+                ..Default::default()
+            },
+        )
     }
 
     fn new_voters(survivors: &[(u64, Survivor)]) -> Option<(u64, Vec<u64>)> {
@@ -329,12 +510,31 @@ mod tests {
 
     #[test]
     fn the_most_complete_survivor_goes_on_unless_a_majority_is_left() {
-        let (five, joint): (&[&[u64]], &[&[u64]]) = (&[&[1, 2, 3, 4, 5]], &[&[1, 2, 3], &[2, 3, 4]]);
+        let (five, joint): (&[&[u64]], &[&[u64]]) =
+            (&[&[1, 2, 3, 4, 5]], &[&[1, 2, 3], &[2, 3, 4]]);
         let (one, two) = (survivor(1, (2, 90), five), survivor(2, (3, 80), five));
-        assert_eq!(new_voters(&[one.clone(), two.clone(), survivor(3, (1, 1), five)]), None);
-        assert_eq!(new_voters(&[one.clone(), two.clone(), survivor(6, (1, 1), five)]), Some((2, vec![1, 2])));
-        assert_eq!(new_voters(&[one, survivor(6, (4, 99), five)]), Some((6, vec![1, 6])));
-        assert_eq!(new_voters(&[survivor(1, (3, 81), joint), two]), Some((1, vec![1, 2])));
-        assert!(assess(1, &[(1, Survivor::default())]).unwrap().best.is_none(), "an empty replica is no survivor");
+        assert_eq!(
+            new_voters(&[one.clone(), two.clone(), survivor(3, (1, 1), five)]),
+            None
+        );
+        assert_eq!(
+            new_voters(&[one.clone(), two.clone(), survivor(6, (1, 1), five)]),
+            Some((2, vec![1, 2]))
+        );
+        assert_eq!(
+            new_voters(&[one, survivor(6, (4, 99), five)]),
+            Some((6, vec![1, 6]))
+        );
+        assert_eq!(
+            new_voters(&[survivor(1, (3, 81), joint), two]),
+            Some((1, vec![1, 2]))
+        );
+        assert!(
+            assess(1, &[(1, Survivor::default())])
+                .unwrap()
+                .best
+                .is_none(),
+            "an empty replica is no survivor"
+        );
     }
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use cirrus_proto::internal::v1::recovery_request::Kind;
 use cirrus_proto::internal::v1::{
-    Blank, LostNodes, Membership, RecoveryAnswer, RecoveryRequest, execute_request, execute_response,
+    Blank, LostNodes, Membership, RecoveryAnswer, RecoveryRequest, execute_request,
+    execute_response,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure};
 use cirrus_replication::{Recipient, Replication};
@@ -54,14 +55,27 @@ impl RecoveryPeers {
     ) -> Result<RecoveryAnswer, Failure> {
         self.cluster.check_has_history()?;
         let mut answer = RecoveryAnswer::default();
-        match request.kind.ok_or_else(|| Failure::invalid_field("kind", "one must be set"))? {
+        match request
+            .kind
+            .ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?
+        {
             Kind::DescribeNode(_) => {
                 let layout = self.cluster.layout();
-                (answer.recoveries, answer.restore_token) = (layout.recoveries(), layout.restore_token());
-                answer.survivors = self.replication.shards().values().map(|shard| shard.survivor()).collect();
+                (answer.recoveries, answer.restore_token) =
+                    (layout.recoveries(), layout.restore_token());
+                answer.survivors = self
+                    .replication
+                    .shards()
+                    .values()
+                    .map(|shard| shard.survivor())
+                    .collect();
             }
             Kind::ForceMembers(members) => self.force_members(shard_id, members).await?,
-            Kind::AdoptSplit(split) => self.editor.redraft(deadline, |draft| draft.adopt_split(split)).await?,
+            Kind::AdoptSplit(split) => {
+                self.editor
+                    .redraft(deadline, |draft| draft.adopt_split(split))
+                    .await?
+            }
             Kind::GiveUp(lost) => self.give_up(&lost, deadline).await?,
         }
         Ok(answer)
@@ -79,9 +93,20 @@ impl RecoveryPeers {
         if node.node_id == self.cluster.node_id() {
             return Box::pin(self.answer_recovery(shard_id, request, deadline)).await;
         }
-        match self.peers.ask(node, shard_id, execute_request::Kind::Recovery(request), deadline).await? {
+        match self
+            .peers
+            .ask(
+                node,
+                shard_id,
+                execute_request::Kind::Recovery(request),
+                deadline,
+            )
+            .await?
+        {
             Some(execute_response::Kind::Recovery(answer)) => Ok(answer),
-            _ => Err(Failure::internal(format!("{node} answered with something else"))),
+            _ => Err(Failure::internal(format!(
+                "{node} answered with something else"
+            ))),
         }
     }
 
@@ -90,13 +115,20 @@ impl RecoveryPeers {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let ask = |leader: Recipient| {
             let kind = kind.clone();
-            async move { self.ask_survivor(&leader, CATALOG_SHARD, kind, deadline).await }
+            async move {
+                self.ask_survivor(&leader, CATALOG_SHARD, kind, deadline)
+                    .await
+            }
         };
         self.router.with_leader(CATALOG_SHARD, deadline, ask).await
     }
 
     pub(super) fn recipients(&self) -> BTreeMap<u64, Recipient> {
-        self.cluster.members().iter().map(|(node_id, node)| (*node_id, node.into())).collect()
+        self.cluster
+            .members()
+            .iter()
+            .map(|(node_id, node)| (*node_id, node.into()))
+            .collect()
     }
 
     pub(super) async fn ask_each(
@@ -107,13 +139,23 @@ impl RecoveryPeers {
     ) -> Vec<(u64, Result<RecoveryAnswer, Failure>)> {
         let ask = |(node_id, node): (u64, Recipient)| {
             let kind = kind.clone();
-            async move { (node_id, self.ask_survivor(&node, CATALOG_SHARD, kind, deadline).await) }
+            async move {
+                (
+                    node_id,
+                    self.ask_survivor(&node, CATALOG_SHARD, kind, deadline)
+                        .await,
+                )
+            }
         };
         futures::future::join_all(nodes.into_iter().map(ask).collect::<Vec<_>>()).await
     }
 
     /// Waits until every node that answers knows a change of the layout, but not beyond the deadline.
-    pub(super) async fn await_nodes(&self, deadline: Instant, knows: impl Fn(&RecoveryAnswer) -> bool) {
+    pub(super) async fn await_nodes(
+        &self,
+        deadline: Instant,
+        knows: impl Fn(&RecoveryAnswer) -> bool,
+    ) {
         while Instant::now() < deadline {
             let answers = self
                 .ask_each(
@@ -140,9 +182,16 @@ impl RecoveryPeers {
     /// On the catalog's leader: removes the lost nodes. That takes two changes, since only a node without replicas can be removed.
     async fn give_up(&self, lost: &LostNodes, deadline: Instant) -> Result<(), Failure> {
         if lost.node_ids.contains(&self.cluster.node_id()) {
-            return Err(refused(format!("node {} is running", self.cluster.node_id())));
+            return Err(refused(format!(
+                "node {} is running",
+                self.cluster.node_id()
+            )));
         }
-        self.editor.redraft(deadline, |draft| draft.give_up(lost)).await?;
-        self.editor.redraft(deadline, |draft| draft.remove_given_up(&lost.node_ids)).await
+        self.editor
+            .redraft(deadline, |draft| draft.give_up(lost))
+            .await?;
+        self.editor
+            .redraft(deadline, |draft| draft.remove_given_up(&lost.node_ids))
+            .await
     }
 }

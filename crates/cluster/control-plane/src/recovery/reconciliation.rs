@@ -35,13 +35,21 @@ impl Heads {
         self.security_index = self.security_index.max(survivor.security_index);
         if let Some(own) = survivor.own_slots {
             let known = self.slots.entry(survivor.shard_id).or_insert(own);
-            *known = if own.shard_count > known.shard_count { own } else { *known };
+            *known = if own.shard_count > known.shard_count {
+                own
+            } else {
+                *known
+            };
         }
     }
 
     /// Returns the number of data shards after the latest split that any of them knows; 0 if there was none.
     pub(super) fn shard_count(&self) -> u32 {
-        self.slots.values().map(|own| own.shard_count).max().unwrap_or(0)
+        self.slots
+            .values()
+            .map(|own| own.shard_count)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns the splits that a map lacks, in their order. A new shard keeps its first slot for ever, which tells where it came from.
@@ -50,12 +58,15 @@ impl Heads {
         let split = |shard_id: u32| {
             let first = self.slots.get(&shard_id).map(|own| own.first);
             let split = first.and_then(|first| map.split(map.find(first).0).ok());
-            split.filter(|split| split.slots.map(|slots| slots.first) == first).ok_or_else(|| {
-                let text = format!(
-                    "shard {shard_id} was split off, and its data has not survived: start one of the lost nodes, or restore a backup"
-                );
-                Failure::new(Reason::ChangeRefused, text)
-            })
+            split
+                .filter(|split| split.slots.map(|slots| slots.first) == first)
+                .ok_or_else(|| {
+                    let text = format!(
+                        "shard {shard_id} was split off, and its data has not survived: start one \
+                         of the lost nodes, or restore a backup"
+                    );
+                    Failure::new(Reason::ChangeRefused, text)
+                })
         };
         (first_unknown..=self.shard_count()).map(split).collect()
     }
@@ -103,11 +114,16 @@ impl Reconciliation {
         let begun = usize::from(layout.running_split().is_some());
         let map = layout.shard_map(self.cluster.require_info()?.first_shard_count, begun)?;
         if let Some(split) = heads.splits_after(map)?.into_iter().next() {
-            self.survivors.ask_catalog_leader(recovery_request::Kind::AdoptSplit(split)).await?;
+            self.survivors
+                .ask_catalog_leader(recovery_request::Kind::AdoptSplit(split))
+                .await?;
         }
         match heads.shard_count() {
             count if count <= self.router.shard_count() => Ok(()),
-            count => Err(Failure::new(Reason::NotReady, format!("the catalog does not have shard {count} yet"))),
+            count => Err(Failure::new(
+                Reason::NotReady,
+                format!("the catalog does not have shard {count} yet"),
+            )),
         }
     }
 
@@ -130,7 +146,12 @@ impl Reconciliation {
     /// Makes every shard require the catalog as it is now. This is a write to each of them.
     pub(super) async fn replace_fences(&self, deadline: Instant) -> Result<(), Failure> {
         let catalog_index = self.security.learn_rights(deadline).await?;
-        let fence = RequireCatalog { catalog_index, security: true, replaces: true, ..RequireCatalog::default() };
+        let fence = RequireCatalog {
+            catalog_index,
+            security: true,
+            replaces: true,
+            ..RequireCatalog::default()
+        };
         self.router.fence_shards(fence, deadline).await
     }
 }
@@ -146,8 +167,17 @@ mod tests {
         let mut heads = Heads::default();
         for shard_id in shard_ids {
             let (slots, shard_count) = (map.slots_of(shard_id).unwrap(), map.shard_count());
-            let own = OwnSlots { first: slots.first, last: slots.last, shard_count, has_leftovers: false };
-            heads.add(&Survivor { shard_id, own_slots: Some(own), ..Default::default() });
+            let own = OwnSlots {
+                first: slots.first,
+                last: slots.last,
+                shard_count,
+                has_leftovers: false,
+            };
+            heads.add(&Survivor {
+                shard_id,
+                own_slots: Some(own),
+                ..Default::default()
+            });
         }
         heads
     }
@@ -156,9 +186,17 @@ mod tests {
     fn the_splits_that_the_catalog_has_lost_follow_from_the_slots() {
         let mut map = ShardMap::even(2);
         let splits = [1, 3, 2, 1].map(|shard_id| map.split(shard_id).unwrap());
-        assert_eq!(heads(&map, 1..=6).splits_after(ShardMap::even(2)).unwrap(), splits);
+        assert_eq!(
+            heads(&map, 1..=6).splits_after(ShardMap::even(2)).unwrap(),
+            splits
+        );
         assert_eq!(heads(&map, 1..=6).splits_after(map.clone()).unwrap(), []);
-        let refusal = heads(&map, [1, 2, 3, 5, 6]).splits_after(ShardMap::even(2)).unwrap_err();
-        assert!(refusal.message.starts_with("shard 4 was split off"), "{refusal}");
+        let refusal = heads(&map, [1, 2, 3, 5, 6])
+            .splits_after(ShardMap::even(2))
+            .unwrap_err();
+        assert!(
+            refusal.message.starts_with("shard 4 was split off"),
+            "{refusal}"
+        );
     }
 }

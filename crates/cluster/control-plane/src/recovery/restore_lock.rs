@@ -43,7 +43,9 @@ impl RestoreLock {
     /// # Errors
     /// NOT_READY, DEADLINE_EXCEEDED.
     pub async fn token(&self) -> Result<u64, Failure> {
-        self.surveyor.catch_up(Instant::now() + REQUEST_TIMEOUT).await?;
+        self.surveyor
+            .catch_up(Instant::now() + REQUEST_TIMEOUT)
+            .await?;
         Ok(self.cluster.layout().restore_token())
     }
 
@@ -51,7 +53,12 @@ impl RestoreLock {
     ///
     /// # Errors
     /// CHANGE_REFUSED if the layout has neither token, or splits are planned; those of a catalog command.
-    pub async fn change_token(&self, from: u64, to: u64, origin: Option<Origin>) -> Result<(), Failure> {
+    pub async fn change_token(
+        &self,
+        from: u64,
+        to: u64,
+        origin: Option<Origin>,
+    ) -> Result<(), Failure> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         self.editor
             .change_layout(false, deadline, move |draft| {
@@ -60,21 +67,27 @@ impl RestoreLock {
                     return refused("another restore has begun");
                 }
                 if from == 0 && !draft.layout.planned_splits.is_empty() {
-                    return refused("shards are being split: wait until `cirrus cluster plan` shows no splits");
+                    return refused(
+                        "shards are being split: wait until `cirrus cluster plan` shows no splits",
+                    );
                 }
                 draft.events.extend(match &origin {
-                    Some(Origin { url, at_ms, .. }) => {
-                        Some(format!("restored from {url}, up to {}", time_with_ms(*at_ms)))
-                    }
+                    Some(Origin { url, at_ms, .. }) => Some(format!(
+                        "restored from {url}, up to {}",
+                        time_with_ms(*at_ms)
+                    )),
                     None if from == 0 => Some("a restore has begun".to_owned()),
                     None => (to == 0).then(|| "the restore was undone".to_owned()),
                 });
                 let branch = draft.layout.branch_mut();
-                (branch.restore_token, branch.origin) = (to, origin.clone().or(branch.origin.take()));
+                (branch.restore_token, branch.origin) =
+                    (to, origin.clone().or(branch.origin.take()));
                 Ok(())
             })
             .await?;
-        self.survivors.await_nodes(deadline, |answer| answer.restore_token == to).await;
+        self.survivors
+            .await_nodes(deadline, |answer| answer.restore_token == to)
+            .await;
         Ok(())
     }
 }

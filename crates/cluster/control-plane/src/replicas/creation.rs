@@ -45,15 +45,21 @@ impl ReplicaCreator {
         while let Some(replica) = wanted.recv().await {
             let shard_id = replica.shard_id();
             // An outdated node, which runs on an older copy of its data, must not take part. This has already been logged.
-            if self.replication.outdated().is_some() || !self.router.accepts_empty_replica(shard_id) {
+            if self.replication.outdated().is_some() || !self.router.accepts_empty_replica(shard_id)
+            {
                 continue;
             }
             let Err(failure) = self.replication.begin_replica(replica).await else {
                 self.failures.lock().remove(&shard_id);
                 continue;
             };
-            let before = self.failures.lock().insert(shard_id, (Instant::now(), failure.message.clone()));
-            if before.is_none_or(|(at, problem)| problem != failure.message || at.elapsed() >= REPORTED_FOR) {
+            let before = self
+                .failures
+                .lock()
+                .insert(shard_id, (Instant::now(), failure.message.clone()));
+            if before.is_none_or(|(at, problem)| {
+                problem != failure.message || at.elapsed() >= REPORTED_FOR
+            }) {
                 tracing::error!(shard = shard_id, %failure, "cannot create a replica");
             }
             // Pause, since the leader repeats its request many times a second.
@@ -65,7 +71,10 @@ impl ReplicaCreator {
 impl HealthSource for ReplicaCreator {
     fn describe(&self, details: &mut NodeDetails) {
         let latest = self.failures.lock().values().max().cloned();
-        details.new_replica_problem =
-            latest.filter(|(at, _)| at.elapsed() < REPORTED_FOR).unzip().1.unwrap_or_default();
+        details.new_replica_problem = latest
+            .filter(|(at, _)| at.elapsed() < REPORTED_FOR)
+            .unzip()
+            .1
+            .unwrap_or_default();
     }
 }

@@ -30,7 +30,11 @@ pub struct ExpirySweep {
 impl ExpirySweep {
     /// Creates the task from the parts that it uses.
     pub fn new(cluster: &Arc<ClusterView>, replication: &Arc<Replication>) -> Self {
-        ExpirySweep { cluster: cluster.clone(), replication: replication.clone(), round: 0 }
+        ExpirySweep {
+            cluster: cluster.clone(),
+            replication: replication.clone(),
+            round: 0,
+        }
     }
 }
 
@@ -59,11 +63,14 @@ impl Task for ExpirySweep {
 
 async fn sweep(shard: &Shard) -> Result<(), Failure> {
     loop {
-        let outcome = shard.execute(sweep_command(SWEEP_LIMIT), Instant::now() + COMMAND_TIMEOUT).await?;
+        let outcome = shard
+            .execute(sweep_command(SWEEP_LIMIT), Instant::now() + COMMAND_TIMEOUT)
+            .await?;
         let Some(reply::Kind::Sweep(swept)) = outcome.reply.kind else {
             return Err(Failure::internal("a sweep answered with something else"));
         };
-        metrics::counter!("cirrus_expired_total", "shard" => shard.id().to_string()).increment(swept.removed.into());
+        metrics::counter!("cirrus_expired_total", "shard" => shard.id().to_string())
+            .increment(swept.removed.into());
         if !swept.more {
             return Ok(());
         }

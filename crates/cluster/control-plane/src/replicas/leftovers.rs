@@ -30,8 +30,17 @@ pub struct LeftoverSweep {
 
 impl LeftoverSweep {
     /// Creates the task from the parts that it uses.
-    pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>, replication: &Arc<Replication>) -> Self {
-        LeftoverSweep { cluster: cluster.clone(), router: router.clone(), replication: replication.clone(), round: 0 }
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        replication: &Arc<Replication>,
+    ) -> Self {
+        LeftoverSweep {
+            cluster: cluster.clone(),
+            router: router.clone(),
+            replication: replication.clone(),
+            round: 0,
+        }
     }
 
     async fn sweep_pages(&self, shard: &Arc<Shard>) -> Result<(), Failure> {
@@ -41,12 +50,21 @@ impl LeftoverSweep {
             let (began, tried, limits) = (Instant::now(), shard.clone(), self.cluster.limits());
             let trying = threads::spawn_blocking(move || {
                 let view = tried.view();
-                cirrus_evaluator::sweep_pages(&mut Transaction::new(&view, tried.clock().head_now(&view)?, &limits))
+                cirrus_evaluator::sweep_pages(&mut Transaction::new(
+                    &view,
+                    tried.clock().head_now(&view)?,
+                    &limits,
+                ))
             });
             if trying.await.map_err(Failure::internal)??.removed == 0 {
                 return Ok(());
             }
-            shard.execute(Command::own(Kind::SweepPages(Done {})), began + COMMAND_TIMEOUT).await?;
+            shard
+                .execute(
+                    Command::own(Kind::SweepPages(Done {})),
+                    began + COMMAND_TIMEOUT,
+                )
+                .await?;
             throttle(began, PAUSE_MAX).await;
         }
         Ok(())
@@ -60,11 +78,14 @@ impl Task for LeftoverSweep {
     async fn run(&mut self) -> Result<Next, Failure> {
         self.round += 1;
         for shard_id in 1..=self.router.shard_count() {
-            let Some(shard) = self.replication.shard(shard_id) else { continue };
+            let Some(shard) = self.replication.shard(shard_id) else {
+                continue;
+            };
             if let Err(failure) = sweep(&shard).await {
                 log_failure(shard_id, "deleting the leftovers of a split", &failure);
             }
-            let is_due = (self.round + u64::from(shard_id)).is_multiple_of(PAGE_ROUNDS) && shard.leads();
+            let is_due =
+                (self.round + u64::from(shard_id)).is_multiple_of(PAGE_ROUNDS) && shard.leads();
             if is_due && let Err(failure) = self.sweep_pages(&shard).await {
                 log_failure(shard_id, "deleting replaced pages", &failure);
             }
@@ -74,13 +95,22 @@ impl Task for LeftoverSweep {
 }
 
 async fn sweep(shard: &Shard) -> Result<(), Failure> {
-    let is_due = || shard.own_slots().map(|own| own.is_some_and(|own| own.has_leftovers) && shard.leads());
+    let is_due = || {
+        shard
+            .own_slots()
+            .map(|own| own.is_some_and(|own| own.has_leftovers) && shard.leads())
+    };
     if is_due()? {
         tracing::info!(shard = shard.id(), "split: deletes the leftovers");
     }
     while is_due()? {
         let began = Instant::now();
-        shard.execute(Command::own(Kind::SweepLeftovers(Done {})), began + COMMAND_TIMEOUT).await?;
+        shard
+            .execute(
+                Command::own(Kind::SweepLeftovers(Done {})),
+                began + COMMAND_TIMEOUT,
+            )
+            .await?;
         throttle(began, PAUSE_MAX).await;
     }
     Ok(())

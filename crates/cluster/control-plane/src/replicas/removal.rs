@@ -16,14 +16,29 @@ pub struct ReplicaRemoval {
 
 impl ReplicaRemoval {
     /// Creates the task from the parts that it uses.
-    pub fn new(cluster: &Arc<ClusterView>, replication: &Arc<Replication>, peers: &Arc<PeerClient>) -> Self {
-        ReplicaRemoval { cluster: cluster.clone(), replication: replication.clone(), peers: peers.clone() }
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        replication: &Arc<Replication>,
+        peers: &Arc<PeerClient>,
+    ) -> Self {
+        ReplicaRemoval {
+            cluster: cluster.clone(),
+            replication: replication.clone(),
+            peers: peers.clone(),
+        }
     }
 
     async fn check(&self, shard_id: u32) -> Result<(), Failure> {
-        let Some((_, leader)) = self.replication.reported_leader(shard_id) else { return Ok(()) };
-        let described = self.peers.describe_replica(&self.cluster.recipient(&leader), shard_id).await?;
-        self.replication.remove_if_excluded(shard_id, &described).await
+        let Some((_, leader)) = self.replication.reported_leader(shard_id) else {
+            return Ok(());
+        };
+        let described = self
+            .peers
+            .describe_replica(&self.cluster.recipient(&leader), shard_id)
+            .await?;
+        self.replication
+            .remove_if_excluded(shard_id, &described)
+            .await
     }
 }
 
@@ -39,9 +54,14 @@ impl Task for ReplicaRemoval {
         let layout = self.cluster.layout();
         for shard_id in self.replication.stored_shards() {
             // A shard may have left and returned while this node was down. The old replica is then in the way of the new one.
-            let is_abandoned = self.replication.shard(shard_id).is_none_or(|shard| shard.leader().borrow().is_overdue);
-            let has_moved =
-                layout.shards.get(&shard_id).is_some_and(|wanted| !wanted.voters.contains(&self.cluster.node_id()));
+            let is_abandoned = self
+                .replication
+                .shard(shard_id)
+                .is_none_or(|shard| shard.leader().borrow().is_overdue);
+            let has_moved = layout
+                .shards
+                .get(&shard_id)
+                .is_some_and(|wanted| !wanted.voters.contains(&self.cluster.node_id()));
             let is_doubtful = is_abandoned || has_moved && shard_id != CATALOG_SHARD;
             if is_doubtful
                 && self.replication.stores_replica(shard_id)

@@ -60,7 +60,11 @@ pub struct SplitReasons {
 
 impl SplitReasons {
     /// Creates it from the parts that it uses.
-    pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>, replication: &Arc<Replication>) -> Arc<Self> {
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        replication: &Arc<Replication>,
+    ) -> Arc<Self> {
         Arc::new(SplitReasons {
             cluster: cluster.clone(),
             router: router.clone(),
@@ -71,19 +75,24 @@ impl SplitReasons {
 
     /// Starts the tasks that measure the load and the size.
     pub fn start(self: &Arc<Self>, tasks: &Tasks) {
-        tasks.start(LoadWatch { reasons: self.clone(), since: Instant::now() });
+        tasks.start(LoadWatch {
+            reasons: self.clone(),
+            since: Instant::now(),
+        });
         tasks.start(SizeWatch(self.clone()));
     }
 
     /// Returns why the shard with these slots should be split, if it should.
     pub(crate) fn of(&self, slots: SlotRange, layout: &StoredLayout) -> Option<String> {
         let measured = self.measured.lock();
-        let (key, mib, percent) = ((slots.first, slots.last), layout.split_mib(), layout.setting(&SPLIT_BUSY_PERCENT));
-        if measured
-            .sizes
-            .get(&key)
-            .is_some_and(|size| size.stored_bytes > mib << 20 && exceeds(size.live_bytes, mib << 20))
-        {
+        let (key, mib, percent) = (
+            (slots.first, slots.last),
+            layout.split_mib(),
+            layout.setting(&SPLIT_BUSY_PERCENT),
+        );
+        if measured.sizes.get(&key).is_some_and(|size| {
+            size.stored_bytes > mib << 20 && exceeds(size.live_bytes, mib << 20)
+        }) {
             return Some(format!("it is larger than {mib} MiB"));
         }
         // With more shards, the processors are the limit, and all shards look busy.
@@ -94,64 +103,115 @@ impl SplitReasons {
 
     /// Notes the shards that were too busy in the last period.
     fn measure_load(&self, period: Duration) {
-        let limit_us = period.as_micros() as u64 * self.cluster.layout().setting(&SPLIT_BUSY_PERCENT) / 100;
+        let limit_us =
+            period.as_micros() as u64 * self.cluster.layout().setting(&SPLIT_BUSY_PERCENT) / 100;
         let busy: Vec<_> = (1..=self.router.shard_count())
             .filter_map(|shard_id| self.candidate(shard_id))
             .filter(|(shard, [_, upper])| {
-                exceeds(shard.load().take(*upper).map(|time| time.as_micros() as u64), limit_us)
+                exceeds(
+                    shard
+                        .load()
+                        .take(*upper)
+                        .map(|time| time.as_micros() as u64),
+                    limit_us,
+                )
             })
             .map(|(_, halves)| key_of(halves))
             .collect();
         let ticks = &mut self.measured.lock().busy_ticks;
-        *ticks = busy.into_iter().map(|key| (key, ticks.get(&key).unwrap_or(&0) + 1)).collect();
+        *ticks = busy
+            .into_iter()
+            .map(|key| (key, ticks.get(&key).unwrap_or(&0) + 1))
+            .collect();
     }
 
     /// Measures the shards whose files are above the limit. Repeats that whenever their size has changed by a tenth.
     async fn measure_sizes(&self) {
         let mut large = Vec::new();
         for shard_id in 1..=self.router.shard_count() {
-            let Some((sizes, halves)) =
-                self.candidate(shard_id).map(|(shard, halves)| (shard.state().statistics(), halves))
+            let Some((sizes, halves)) = self
+                .candidate(shard_id)
+                .map(|(shard, halves)| (shard.state().statistics(), halves))
             else {
                 continue;
             };
-            let (stored_bytes, limit) =
-                (sizes.disk_bytes + sizes.memory_bytes, self.cluster.layout().split_mib() << 20);
+            let (stored_bytes, limit) = (
+                sizes.disk_bytes + sizes.memory_bytes,
+                self.cluster.layout().split_mib() << 20,
+            );
             if limit == 0 || stored_bytes <= limit {
                 continue;
             }
             let key = key_of(halves);
             large.push(key);
-            let before = self.measured.lock().sizes.get(&key).map_or(0, |size| size.stored_bytes);
+            let before = self
+                .measured
+                .lock()
+                .sizes
+                .get(&key)
+                .map_or(0, |size| size.stored_bytes);
             if stored_bytes.abs_diff(before) > before / 10 {
                 match self.measure(shard_id, halves).await {
                     Ok(Some(live_bytes)) => {
-                        self.measured.lock().sizes.insert(key, Size { stored_bytes, live_bytes });
+                        self.measured.lock().sizes.insert(
+                            key,
+                            Size {
+                                stored_bytes,
+                                live_bytes,
+                            },
+                        );
                     }
                     Ok(None) => {}
-                    Err(failure) => tracing::error!(shard = shard_id, %failure, "the shard cannot be measured"),
+                    Err(failure) => {
+                        tracing::error!(shard = shard_id, %failure, "the shard cannot be measured")
+                    }
                 }
             }
         }
-        self.measured.lock().sizes.retain(|key, _| large.contains(key));
+        self.measured
+            .lock()
+            .sizes
+            .retain(|key, _| large.contains(key));
     }
 
     /// Returns a shard and its halves, if this node leads it and it may split by itself. The only shard of a cluster may not, since scripts
     /// may rely on what they have put into the stash, and on `@reach shard` for all users.
     fn candidate(&self, shard_id: u32) -> Option<(Arc<Shard>, Halves)> {
-        let shard = self.replication.shard(shard_id).filter(|shard| shard.leads())?;
-        let slots = self.router.shard_map().ok()?.slots_of(shard_id).filter(|slots| *slots != SlotRange::ALL)?;
-        shard.own_slots().ok()?.is_none_or(|own| !own.has_leftovers).then_some((shard, slots.halves()?))
+        let shard = self
+            .replication
+            .shard(shard_id)
+            .filter(|shard| shard.leads())?;
+        let slots = self
+            .router
+            .shard_map()
+            .ok()?
+            .slots_of(shard_id)
+            .filter(|slots| *slots != SlotRange::ALL)?;
+        shard
+            .own_slots()
+            .ok()?
+            .is_none_or(|own| !own.has_leftovers)
+            .then_some((shard, slots.halves()?))
     }
 
     /// Reads the whole shard, with pauses. Returns `None` if it is split or gets another leader in the meantime.
     async fn measure(&self, shard_id: u32, halves: Halves) -> Result<Option<[u64; 2]>, Failure> {
         let (mut bytes, mut position) = ([0; 2], Some(StatePosition::default()));
         while let Some(from) = position {
-            let Some((shard, _)) = self.candidate(shard_id).filter(|(_, now)| *now == halves) else { return Ok(None) };
+            let Some((shard, _)) = self.candidate(shard_id).filter(|(_, now)| *now == halves)
+            else {
+                return Ok(None);
+            };
             let (began, limits) = (Instant::now(), self.cluster.limits());
-            let step = move || split::walk(&Transaction::new(&shard.view(), ShardHead::default(), &limits), &from);
-            let (items, next) = threads::spawn_blocking(step).await.map_err(Failure::internal)??;
+            let step = move || {
+                split::walk(
+                    &Transaction::new(&shard.view(), ShardHead::default(), &limits),
+                    &from,
+                )
+            };
+            let (items, next) = threads::spawn_blocking(step)
+                .await
+                .map_err(Failure::internal)??;
             for item in items {
                 bytes[usize::from(halves[1].covers(item.slot))] += item.bytes as u64;
             }

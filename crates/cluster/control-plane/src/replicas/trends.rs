@@ -27,7 +27,11 @@ pub struct Trends {
 impl Trends {
     /// Creates it from the parts that it uses.
     pub fn new(read_usage: ReadDiskUsage, replication: &Arc<Replication>) -> Arc<Self> {
-        Arc::new(Trends { read_usage, replication: replication.clone(), samples: Mutex::default() })
+        Arc::new(Trends {
+            read_usage,
+            replication: replication.clone(),
+            samples: Mutex::default(),
+        })
     }
 
     pub(crate) fn entries_per_second(&self, shard_id: u32) -> f64 {
@@ -49,7 +53,10 @@ impl Task for TrendSampler {
             .shards()
             .into_values()
             .filter(|shard| shard.is_established() && shard.leader().borrow().leader.is_some());
-        trends.samples.lock().note_applied(voters.map(|shard| (shard.id(), shard.applied_next())));
+        trends
+            .samples
+            .lock()
+            .note_applied(voters.map(|shard| (shard.id(), shard.applied_next())));
         let read_usage = trends.read_usage.clone();
         if let Ok(Some(usage)) = threads::spawn_blocking(move || read_usage()).await {
             metrics::gauge!("cirrus_disk_size_bytes").set(usage.total as f64);
@@ -90,7 +97,9 @@ struct Load {
 
 impl Samples {
     fn entries_per_second(&self, shard_id: u32) -> f64 {
-        self.loads.get(&shard_id).map_or(0.0, |load| load.entries_per_second)
+        self.loads
+            .get(&shard_id)
+            .map_or(0.0, |load| load.entries_per_second)
     }
 
     fn disk_free_bytes(&self) -> u64 {
@@ -98,8 +107,12 @@ impl Samples {
     }
 
     fn disk_full_in_seconds(&self) -> Option<u64> {
-        let used = self.free_bytes.front()?.checked_sub(self.disk_free_bytes())?;
-        let seconds = (self.free_bytes.len() - 1) as f64 * TrendSampler::CADENCE.period().as_secs_f64();
+        let used = self
+            .free_bytes
+            .front()?
+            .checked_sub(self.disk_free_bytes())?;
+        let seconds =
+            (self.free_bytes.len() - 1) as f64 * TrendSampler::CADENCE.period().as_secs_f64();
         (used > 0 && self.free_bytes.len() >= DISK_TICKS.start)
             .then(|| (self.disk_free_bytes() as f64 / used as f64 * seconds).ceil() as u64)
     }
@@ -114,16 +127,25 @@ impl Samples {
     fn note_applied(&mut self, applied: impl Iterator<Item = (u32, u64)>) {
         let averaged = |(shard_id, applied): (u32, u64)| {
             let Some(before) = self.loads.get(&shard_id) else {
-                return (shard_id, Load { applied, entries_per_second: 0.0, ticks: 0.0 });
+                return (
+                    shard_id,
+                    Load {
+                        applied,
+                        entries_per_second: 0.0,
+                        ticks: 0.0,
+                    },
+                );
             };
-            let latest = applied.saturating_sub(before.applied) as f64 / TrendSampler::CADENCE.period().as_secs_f64();
+            let latest = applied.saturating_sub(before.applied) as f64
+                / TrendSampler::CADENCE.period().as_secs_f64();
             let ticks = (before.ticks + 1.0).min(LOAD_TICKS);
             (
                 shard_id,
                 Load {
                     applied,
                     ticks,
-                    entries_per_second: before.entries_per_second + (latest - before.entries_per_second) / ticks,
+                    entries_per_second: before.entries_per_second
+                        + (latest - before.entries_per_second) / ticks,
                 },
             )
         };
@@ -142,8 +164,15 @@ mod tests {
             assert_eq!(trends.disk_full_in_seconds().is_some(), tick >= 120);
             trends.note_free(50_000 - tick * 10);
             trends.note_applied([(1, tick * 500)].into_iter());
-            assert_eq!(trends.entries_per_second(1), if tick == 0 { 0.0 } else { 100.0 });
+            assert_eq!(
+                trends.entries_per_second(1),
+                if tick == 0 { 0.0 } else { 100.0 }
+            );
         }
-        assert!(trends.disk_full_in_seconds().is_some_and(|seconds| seconds.abs_diff(20_000) <= 1));
+        assert!(
+            trends
+                .disk_full_in_seconds()
+                .is_some_and(|seconds| seconds.abs_diff(20_000) <= 1)
+        );
     }
 }

@@ -10,8 +10,8 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{Query, SqlTryUpgrade, query, query_result, reply};
 use cirrus_proto::v1::{
-    ReadConsistency, SqlChangeRolloutRequest, SqlChangeRolloutResponse, SqlDatabaseInfo, SqlGetSchemaRequest,
-    SqlPutSchemaRequest, SqlSchema, SqlTrySchemaRequest, SqlTrySchemaResponse,
+    ReadConsistency, SqlChangeRolloutRequest, SqlChangeRolloutResponse, SqlDatabaseInfo,
+    SqlGetSchemaRequest, SqlPutSchemaRequest, SqlSchema, SqlTrySchemaRequest, SqlTrySchemaResponse,
 };
 use cirrus_proto::{Failure, Principal, Reason, feature_level};
 use cirrus_quarantine::Suspect;
@@ -58,9 +58,16 @@ impl Rollouts {
         request: SqlChangeRolloutRequest,
         deadline: Instant,
     ) -> Result<SqlChangeRolloutResponse, Failure> {
-        self.cluster.check_feature_level(feature_level::TRANSACTIONS)?;
-        match self.router.change_and_fence(Kind::SqlChangeRollout(request), deadline).await? {
-            Some(reply::Kind::SqlRollout(rollout)) => Ok(SqlChangeRolloutResponse { rollout: Some(rollout) }),
+        self.cluster
+            .check_feature_level(feature_level::TRANSACTIONS)?;
+        match self
+            .router
+            .change_and_fence(Kind::SqlChangeRollout(request), deadline)
+            .await?
+        {
+            Some(reply::Kind::SqlRollout(rollout)) => Ok(SqlChangeRolloutResponse {
+                rollout: Some(rollout),
+            }),
             other => Err(unexpected(other)),
         }
     }
@@ -74,24 +81,43 @@ impl Rollouts {
         request: SqlTrySchemaRequest,
         deadline: Instant,
     ) -> Result<SqlTrySchemaResponse, Failure> {
-        self.cluster.check_feature_level(feature_level::TRANSACTIONS)?;
+        self.cluster
+            .check_feature_level(feature_level::TRANSACTIONS)?;
         let size = match request.sample {
             0 => SAMPLE_DEFAULT,
             size @ ..=SAMPLE_MAX => size,
-            size => return Err(Failure::invalid_field("sample", format!("{size} is above the limit of {SAMPLE_MAX}"))),
+            size => {
+                return Err(Failure::invalid_field(
+                    "sample",
+                    format!("{size} is above the limit of {SAMPLE_MAX}"),
+                ));
+            }
         };
         let until = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
         let schema = self
-            .candidate(request.schema.ok_or_else(|| Failure::invalid_field("schema", "must be set"))?, deadline)
+            .candidate(
+                request
+                    .schema
+                    .ok_or_else(|| Failure::invalid_field("schema", "must be set"))?,
+                deadline,
+            )
             .await?;
         let (databases, sample) = self.sample(&schema, size as usize, deadline).await?;
         let (schema, mut trials) = (Bytes::from(schema.encode_to_vec()), Vec::new());
         for database in sample.into_iter().filter_map(|info| info.database) {
             let shard_id = self.router.shard_of_user(&database.user)?;
-            let trial = query::Kind::SqlTryUpgrade(SqlTryUpgrade { database: Some(database), schema: schema.clone() });
+            let trial = query::Kind::SqlTryUpgrade(SqlTryUpgrade {
+                database: Some(database),
+                schema: schema.clone(),
+            });
             match self
                 .router
-                .query(shard_id, &Query::own(trial, ReadConsistency::Linearizable), deadline, true)
+                .query(
+                    shard_id,
+                    &Query::own(trial, ReadConsistency::Linearizable),
+                    deadline,
+                    true,
+                )
                 .await?
                 .value
                 .kind
@@ -107,14 +133,33 @@ impl Rollouts {
     }
 
     /// Returns the version that the request would leave as the current one.
-    async fn candidate(&self, request: SqlPutSchemaRequest, deadline: Instant) -> Result<SqlSchema, Failure> {
-        let current =
-            match self.definitions.get_schema(SqlGetSchemaRequest { dbname: request.dbname.clone() }, deadline).await {
-                Err(failure) if failure.reason == Reason::SchemaNotFound => None,
-                found => found?.schema,
-            };
-        let (limits, floor) = (*self.cluster.sql_limits(), self.cluster.layout().number_floor());
-        let version = current.as_ref().map_or(0, |current| current.version).max(floor) + 1;
+    async fn candidate(
+        &self,
+        request: SqlPutSchemaRequest,
+        deadline: Instant,
+    ) -> Result<SqlSchema, Failure> {
+        let current = match self
+            .definitions
+            .get_schema(
+                SqlGetSchemaRequest {
+                    dbname: request.dbname.clone(),
+                },
+                deadline,
+            )
+            .await
+        {
+            Err(failure) if failure.reason == Reason::SchemaNotFound => None,
+            found => found?.schema,
+        };
+        let (limits, floor) = (
+            *self.cluster.sql_limits(),
+            self.cluster.layout().number_floor(),
+        );
+        let version = current
+            .as_ref()
+            .map_or(0, |current| current.version)
+            .max(floor)
+            + 1;
         let source = request.encode_to_vec();
         let plan = move || match current {
             Some(current) if is_unchanged(&current, &request) => Ok(current),
@@ -136,11 +181,23 @@ impl Rollouts {
     ) -> Result<(u64, Vec<SqlDatabaseInfo>), Failure> {
         let (mut count, mut sample, mut token) = (0, Vec::<SqlDatabaseInfo>::new(), Bytes::new());
         loop {
-            let page =
-                self.databases.list_databases(Principal::Cluster, of_dbname(&schema.dbname, token), deadline).await?;
-            for mut info in page.databases.into_iter().filter(|info| info.schema_version < schema.version && !info.busy)
+            let page = self
+                .databases
+                .list_databases(
+                    Principal::Cluster,
+                    of_dbname(&schema.dbname, token),
+                    deadline,
+                )
+                .await?;
+            for mut info in page
+                .databases
+                .into_iter()
+                .filter(|info| info.schema_version < schema.version && !info.busy)
             {
-                if let Some(largest) = sample.first_mut().filter(|largest| largest.size_bytes < info.size_bytes) {
+                if let Some(largest) = sample
+                    .first_mut()
+                    .filter(|largest| largest.size_bytes < info.size_bytes)
+                {
                     std::mem::swap(largest, &mut info);
                 }
                 // Reservoir sampling, in the places after the first one.

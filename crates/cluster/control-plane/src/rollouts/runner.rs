@@ -36,7 +36,11 @@ pub struct RolloutRunner {
 
 impl RolloutRunner {
     /// Creates the task from the parts that it uses.
-    pub fn new(router: &Arc<Router>, databases: &Arc<Databases>, replication: &Arc<Replication>) -> Self {
+    pub fn new(
+        router: &Arc<Router>,
+        databases: &Arc<Databases>,
+        replication: &Arc<Replication>,
+    ) -> Self {
         RolloutRunner {
             router: router.clone(),
             databases: databases.clone(),
@@ -48,26 +52,52 @@ impl RolloutRunner {
 
     /// Returns the catalog's next index, if this node leads it.
     fn position(&self) -> Option<u64> {
-        self.replication.shard(CATALOG_SHARD).filter(|catalog| catalog.leads()).map(|catalog| catalog.applied_next())
+        self.replication
+            .shard(CATALOG_SHARD)
+            .filter(|catalog| catalog.leads())
+            .map(|catalog| catalog.applied_next())
     }
 
     async fn running(&self) -> Result<Vec<(String, StoredRollout)>, Failure> {
-        let Some(catalog) = self.replication.shard(CATALOG_SHARD).filter(|catalog| catalog.leads()) else {
+        let Some(catalog) = self
+            .replication
+            .shard(CATALOG_SHARD)
+            .filter(|catalog| catalog.leads())
+        else {
             return Ok(Vec::new());
         };
-        threads::spawn_blocking(move || running_rollouts(&catalog.view())).await.map_err(Failure::internal)?
+        threads::spawn_blocking(move || running_rollouts(&catalog.view()))
+            .await
+            .map_err(Failure::internal)?
     }
 
     /// Upgrades about a second's worth of databases, and records that.
     async fn run_page(&self, rollout: &(String, StoredRollout)) -> Result<(), Failure> {
-        let mut page =
-            SqlAdvanceRollout { dbname: rollout.0.clone(), revision: rollout.1.revision, ..Default::default() };
+        let mut page = SqlAdvanceRollout {
+            dbname: rollout.0.clone(),
+            revision: rollout.1.revision,
+            ..Default::default()
+        };
         let outcome = self.upgrade_page(rollout, &mut page).await;
-        let is_last = page.next_page_token.as_ref().is_some_and(|token| token.is_empty());
-        let (advance, deadline) = (Kind::SqlAdvanceRollout(page), Instant::now() + REQUEST_TIMEOUT);
+        let is_last = page
+            .next_page_token
+            .as_ref()
+            .is_some_and(|token| token.is_empty());
+        let (advance, deadline) = (
+            Kind::SqlAdvanceRollout(page),
+            Instant::now() + REQUEST_TIMEOUT,
+        );
         match is_last {
-            true => self.router.change_and_fence(advance, deadline).await.and(outcome),
-            false => self.router.change_catalog(advance, deadline).await.and(outcome),
+            true => self
+                .router
+                .change_and_fence(advance, deadline)
+                .await
+                .and(outcome),
+            false => self
+                .router
+                .change_catalog(advance, deadline)
+                .await
+                .and(outcome),
         }
     }
 
@@ -78,30 +108,60 @@ impl RolloutRunner {
     ) -> Result<(), Failure> {
         let (rollout, mut checked_at) = (running.1.rollout.clone().unwrap_or_default(), None);
         let options = rollout.options.unwrap_or_default();
-        let (rate, percent) = (options.databases_per_second().max(1), options.percent().max(1));
-        let request =
-            SqlListRequest { page_size: rate * 100 / percent, ..of_dbname(&running.0, running.1.page_token.clone()) };
-        let listed =
-            self.databases.list_databases(Principal::Cluster, request, Instant::now() + REQUEST_TIMEOUT).await?;
+        let (rate, percent) = (
+            options.databases_per_second().max(1),
+            options.percent().max(1),
+        );
+        let request = SqlListRequest {
+            page_size: rate * 100 / percent,
+            ..of_dbname(&running.0, running.1.page_token.clone())
+        };
+        let listed = self
+            .databases
+            .list_databases(
+                Principal::Cluster,
+                request,
+                Instant::now() + REQUEST_TIMEOUT,
+            )
+            .await?;
         page.examined = listed.databases.len() as u64;
-        let outdated = listed.databases.into_iter().filter(|info| info.schema_version < rollout.version && !info.busy);
+        let outdated = listed
+            .databases
+            .into_iter()
+            .filter(|info| info.schema_version < rollout.version && !info.busy);
         // The same users are always first, and a larger canary includes a smaller one.
-        let is_chosen = |database: &SqlDatabase| SlotRange::of_user(&database.user).first % 100 < percent;
-        let due: Vec<SqlDatabase> = outdated.filter_map(|info| info.database).filter(is_chosen).collect();
+        let is_chosen =
+            |database: &SqlDatabase| SlotRange::of_user(&database.user).first % 100 < percent;
+        let due: Vec<SqlDatabase> = outdated
+            .filter_map(|info| info.database)
+            .filter(is_chosen)
+            .collect();
         for some in due.chunks((rate / RATE_OF_ONE).clamp(1, AT_ONCE_MAX) as usize) {
             let (began, position) = (Instant::now(), Some(self.position()));
-            if std::mem::replace(&mut checked_at, position) != position && !self.running().await?.contains(running) {
+            if std::mem::replace(&mut checked_at, position) != position
+                && !self.running().await?.contains(running)
+            {
                 return Ok(());
             }
             let mut interruption = Ok(());
-            for (database, outcome) in
-                some.iter().zip(join_all(some.iter().map(|one| self.databases.upgrade(one.clone(), true))).await)
-            {
+            for (database, outcome) in some.iter().zip(
+                join_all(
+                    some.iter()
+                        .map(|one| self.databases.upgrade(one.clone(), true)),
+                )
+                .await,
+            ) {
                 match outcome {
                     Ok(()) => page.upgraded += 1,
                     // A database in a long transaction is upgraded by its first request after the rollout.
-                    Err(failure) if matches!(failure.reason, Reason::DatabaseNotFound | Reason::ChangeRefused) => {}
-                    Err(failure) if matches!(failure.advice(), Advice::FixRequest | Advice::Report) => {
+                    Err(failure)
+                        if matches!(
+                            failure.reason,
+                            Reason::DatabaseNotFound | Reason::ChangeRefused
+                        ) => {}
+                    Err(failure)
+                        if matches!(failure.advice(), Advice::FixRequest | Advice::Report) =>
+                    {
                         tracing::warn!(
                             dbname = database.dbname,
                             reason = failure.reason.as_str(),
@@ -127,7 +187,10 @@ impl Task for RolloutRunner {
     const CADENCE: Cadence = Cadence::every_ms(500);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let Some(position) = self.position().filter(|position| self.idle_at != Some(*position)) else {
+        let Some(position) = self
+            .position()
+            .filter(|position| self.idle_at != Some(*position))
+        else {
             return Ok(Next::Period);
         };
         let running = self.running().await?;
@@ -142,11 +205,17 @@ impl Task for RolloutRunner {
             .collect();
         if self.fenced != versions {
             self.router
-                .fence(self.position().unwrap_or(position).saturating_sub(1), Instant::now() + REQUEST_TIMEOUT)
+                .fence(
+                    self.position().unwrap_or(position).saturating_sub(1),
+                    Instant::now() + REQUEST_TIMEOUT,
+                )
                 .await?;
             self.fenced = versions;
         }
-        join_all(running.iter().map(|rollout| self.run_page(rollout))).await.into_iter().collect::<Result<(), _>>()?;
+        join_all(running.iter().map(|rollout| self.run_page(rollout)))
+            .await
+            .into_iter()
+            .collect::<Result<(), _>>()?;
         Ok(Next::After(Duration::ZERO))
     }
 }

@@ -11,33 +11,74 @@ use metrics::Unit;
 
 /// Describes the metrics of this module.
 fn describe() {
-    metrics::describe_gauge!("cirrus_disk_size_bytes", Unit::Bytes, "Size of the disk with the node's data");
-    metrics::describe_gauge!("cirrus_build_info", "Always 1; the label is the node's version");
+    metrics::describe_gauge!(
+        "cirrus_disk_size_bytes",
+        Unit::Bytes,
+        "Size of the disk with the node's data"
+    );
+    metrics::describe_gauge!(
+        "cirrus_build_info",
+        "Always 1; the label is the node's version"
+    );
     metrics::describe_gauge!("cirrus_feature_level", "The cluster's feature level");
-    metrics::describe_gauge!("cirrus_moves_paused", "Whether an operator has paused moves and splits");
-    metrics::describe_gauge!("cirrus_moves_running", "Replicas that are being moved in the whole cluster");
-    metrics::describe_gauge!("cirrus_shard_is_leader", "Whether this node leads the shard");
-    metrics::describe_gauge!("cirrus_shard_term", "The shard's term, which grows with every election");
-    metrics::describe_gauge!("cirrus_shard_has_leader", "Whether this node knows a leader of the shard");
-    metrics::describe_gauge!("cirrus_replica_lag_entries", "On the leader: entries that the slowest voter lacks");
+    metrics::describe_gauge!(
+        "cirrus_moves_paused",
+        "Whether an operator has paused moves and splits"
+    );
+    metrics::describe_gauge!(
+        "cirrus_moves_running",
+        "Replicas that are being moved in the whole cluster"
+    );
+    metrics::describe_gauge!(
+        "cirrus_shard_is_leader",
+        "Whether this node leads the shard"
+    );
+    metrics::describe_gauge!(
+        "cirrus_shard_term",
+        "The shard's term, which grows with every election"
+    );
+    metrics::describe_gauge!(
+        "cirrus_shard_has_leader",
+        "Whether this node knows a leader of the shard"
+    );
+    metrics::describe_gauge!(
+        "cirrus_replica_lag_entries",
+        "On the leader: entries that the slowest voter lacks"
+    );
     metrics::describe_gauge!(
         "cirrus_shard_missing_replicas",
         "On the leader: voters that are down, lost, or not created"
     );
-    metrics::describe_counter!("cirrus_requests_rerouted_total", "Requests that reached a shard after its split");
-    metrics::describe_counter!("cirrus_expired_total", "Values and sessions that were removed after they had expired");
+    metrics::describe_counter!(
+        "cirrus_requests_rerouted_total",
+        "Requests that reached a shard after its split"
+    );
+    metrics::describe_counter!(
+        "cirrus_expired_total",
+        "Values and sessions that were removed after they had expired"
+    );
     metrics::describe_gauge!(
         "cirrus_disk_wait_seconds",
         Unit::Seconds,
         "How long the log has been waiting for its disk"
     );
-    metrics::describe_gauge!("cirrus_state_disk_bytes", Unit::Bytes, "Live table files of a replica's state, by shard");
-    metrics::describe_gauge!("cirrus_state_memory_bytes", Unit::Bytes, "What of it is in memory so far, by shard");
+    metrics::describe_gauge!(
+        "cirrus_state_disk_bytes",
+        Unit::Bytes,
+        "Live table files of a replica's state, by shard"
+    );
+    metrics::describe_gauge!(
+        "cirrus_state_memory_bytes",
+        Unit::Bytes,
+        "What of it is in memory so far, by shard"
+    );
 }
 
 fn record(shard_id: u32, disk_bytes: u64, memory_bytes: u64) {
-    metrics::gauge!("cirrus_state_disk_bytes", "shard" => shard_id.to_string()).set(disk_bytes as f64);
-    metrics::gauge!("cirrus_state_memory_bytes", "shard" => shard_id.to_string()).set(memory_bytes as f64);
+    metrics::gauge!("cirrus_state_disk_bytes", "shard" => shard_id.to_string())
+        .set(disk_bytes as f64);
+    metrics::gauge!("cirrus_state_memory_bytes", "shard" => shard_id.to_string())
+        .set(memory_bytes as f64);
 }
 
 /// The task that records the metrics.
@@ -51,7 +92,11 @@ pub struct StatusMetrics {
 
 impl StatusMetrics {
     /// Creates the task from the parts that it uses.
-    pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>, replication: &Arc<Replication>) -> Self {
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        replication: &Arc<Replication>,
+    ) -> Self {
         describe();
         metrics::gauge!("cirrus_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1);
         StatusMetrics {
@@ -66,29 +111,43 @@ impl StatusMetrics {
         let layout = self.cluster.layout();
         metrics::gauge!("cirrus_feature_level").set(self.replication.feature_level());
         metrics::gauge!("cirrus_moves_paused").set(u8::from(layout.paused));
-        metrics::gauge!("cirrus_moves_running")
-            .set(layout.shards.values().flat_map(|shard| &shard.moving).count() as f64);
+        metrics::gauge!("cirrus_moves_running").set(
+            layout
+                .shards
+                .values()
+                .flat_map(|shard| &shard.moving)
+                .count() as f64,
+        );
     }
 
     fn record_health(&self, shard_id: u32) {
-        let set =
-            |name: &'static str, value: u64| metrics::gauge!(name, "shard" => shard_id.to_string()).set(value as f64);
+        let set = |name: &'static str, value: u64| {
+            metrics::gauge!(name, "shard" => shard_id.to_string()).set(value as f64)
+        };
         let led = self
             .replication
             .shard(shard_id)
             .filter(|shard| shard.leads())
             .map(|shard| shard.report())
             .unwrap_or_default();
-        let (reached, down): (Vec<u64>, Vec<u64>) =
-            led.voters.iter().partition(|id| **id == self.cluster.node_id() || self.replication.is_connected(**id));
+        let (reached, down): (Vec<u64>, Vec<u64>) = led
+            .voters
+            .iter()
+            .partition(|id| **id == self.cluster.node_id() || self.replication.is_connected(**id));
         let view = self.router.leader_of(shard_id);
         set("cirrus_shard_has_leader", view.leader.is_some().into());
         set("cirrus_shard_is_leader", view.is_here.into());
         set("cirrus_shard_term", view.term);
-        set("cirrus_replica_lag_entries", reached.into_iter().map(|id| led.lag(id)).max().unwrap_or(0));
+        set(
+            "cirrus_replica_lag_entries",
+            reached.into_iter().map(|id| led.lag(id)).max().unwrap_or(0),
+        );
         let counted = led.voters.len() + led.lost_voters.len();
-        let wanted =
-            if counted == 0 || shard_id == CATALOG_SHARD { 0 } else { self.cluster.layout().replicas_wanted() };
+        let wanted = if counted == 0 || shard_id == CATALOG_SHARD {
+            0
+        } else {
+            self.cluster.layout().replicas_wanted()
+        };
         set(
             "cirrus_shard_missing_replicas",
             (down.len() + led.lost_voters.len() + wanted.saturating_sub(counted)) as u64,
@@ -112,7 +171,12 @@ impl Task for StatusMetrics {
         for gone in self.recorded.difference(&here) {
             record(*gone, 0, 0);
         }
-        for shard_id in self.cluster.info().into_iter().flat_map(|_| 0..=self.router.shard_count()) {
+        for shard_id in self
+            .cluster
+            .info()
+            .into_iter()
+            .flat_map(|_| 0..=self.router.shard_count())
+        {
             self.record_health(shard_id);
         }
         self.recorded = here;

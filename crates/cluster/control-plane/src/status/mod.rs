@@ -74,7 +74,10 @@ impl LocalStatus {
     pub fn status(&self) -> StatusResponse {
         let own_id = self.cluster.node_id();
         let membership = self.cluster.info();
-        let (refusals, lost) = (self.replication.refusals(), self.replication.lost_replicas());
+        let (refusals, lost) = (
+            self.replication.refusals(),
+            self.replication.lost_replicas(),
+        );
         let low_on_space = self.replication.low_on_space();
         let disks = self.replication.disks();
         let clocks = self.replication.clock().peers_ahead_ms();
@@ -91,18 +94,30 @@ impl LocalStatus {
                 unreached_node_ids: links.unreached_by(node_id),
                 refusal: refusals.get(&node_id).cloned().unwrap_or_default(),
                 disk_low: low_on_space.contains(&node_id),
-                disk_wait_ms: disks.get(&node_id).map_or(0, |disk| disk.wait.as_millis() as u64),
+                disk_wait_ms: disks
+                    .get(&node_id)
+                    .map_or(0, |disk| disk.wait.as_millis() as u64),
                 disk_failed: disks.get(&node_id).is_some_and(|disk| disk.has_failed),
                 clock_ahead_ms: clocks.get(&node_id).copied().unwrap_or(0),
                 state: layout.nodes.get(&node_id).map_or(0, |node| node.state),
-                zone: layout.nodes.get(&node_id).map(|node| node.zone.clone()).unwrap_or_default(),
-                round_trip_us: self.replication.round_trip(node_id).map_or(0, |took| took.as_micros() as u64),
+                zone: layout
+                    .nodes
+                    .get(&node_id)
+                    .map(|node| node.zone.clone())
+                    .unwrap_or_default(),
+                round_trip_us: self
+                    .replication
+                    .round_trip(node_id)
+                    .map_or(0, |took| took.as_micros() as u64),
                 ..NodeStatus::default()
             })
             .collect();
         self.router.notice_splits(&layout);
         let map = self.router.shard_map().ok();
-        let data_shards = map.iter().flat_map(|map| map.shards()).map(|(shard_id, slots)| (shard_id, Some(slots)));
+        let data_shards = map
+            .iter()
+            .flat_map(|map| map.shards())
+            .map(|(shard_id, slots)| (shard_id, Some(slots)));
         let shards = map
             .iter()
             .map(|_| (CATALOG_SHARD, None))
@@ -114,14 +129,30 @@ impl LocalStatus {
                     let role = if problem.is_empty() { "none" } else { "lost" }.to_owned();
                     let slots = Vec::from_iter(slots);
                     let view = self.router.leader_of(shard_id);
-                    let (term, leader_node_id) = (view.term, view.leader.map_or(0, |node| node.node_id));
-                    let voters = layout.shards.get(&shard_id).map(|shard| shard.voters.clone()).unwrap_or_default();
-                    ShardStatus { shard_id, slots, role, problem, term, leader_node_id, voters, ..Default::default() }
+                    let (term, leader_node_id) =
+                        (view.term, view.leader.map_or(0, |node| node.node_id));
+                    let voters = layout
+                        .shards
+                        .get(&shard_id)
+                        .map(|shard| shard.voters.clone())
+                        .unwrap_or_default();
+                    ShardStatus {
+                        shard_id,
+                        slots,
+                        role,
+                        problem,
+                        term,
+                        leader_node_id,
+                        voters,
+                        ..Default::default()
+                    }
                 }
             })
             .collect();
         StatusResponse {
-            cluster_id: membership.map(|membership| membership.cluster_id.clone()).unwrap_or_default(),
+            cluster_id: membership
+                .map(|membership| membership.cluster_id.clone())
+                .unwrap_or_default(),
             answering_node_id: own_id,
             feature_level: self.replication.feature_level(),
             warnings: Vec::new(),
@@ -136,8 +167,13 @@ impl LocalStatus {
     /// Returns the status with this node's details, and the locks in the shards that it leads.
     pub(crate) fn detailed_status(&self) -> StatusResponse {
         let (mut status, layout) = (self.status(), self.cluster.layout());
-        let in_force = |(name, own): (&String, &u64)| (name.clone(), layout.set_value(name).unwrap_or(*own));
-        if let Some(own) = status.nodes.iter_mut().find(|node| node.node_id == self.cluster.node_id()) {
+        let in_force =
+            |(name, own): (&String, &u64)| (name.clone(), layout.set_value(name).unwrap_or(*own));
+        if let Some(own) = status
+            .nodes
+            .iter_mut()
+            .find(|node| node.node_id == self.cluster.node_id())
+        {
             own.zone.clone_from(&self.config.zone);
             let mut details = NodeDetails {
                 version: status.version.clone(),
@@ -149,11 +185,21 @@ impl LocalStatus {
                 foreign_node: self.replication.foreigner().unwrap_or_default(),
                 ..NodeDetails::default()
             };
-            self.sources.iter().for_each(|source| source.describe(&mut details));
+            self.sources
+                .iter()
+                .for_each(|source| source.describe(&mut details));
             own.details = Some(details);
         }
-        for led in status.shards.iter_mut().filter(|shard| shard.role == "leader") {
-            let Some(contention) = self.replication.shard(led.shard_id).map(|shard| shard.contention()) else {
+        for led in status
+            .shards
+            .iter_mut()
+            .filter(|shard| shard.role == "leader")
+        {
+            let Some(contention) = self
+                .replication
+                .shard(led.shard_id)
+                .map(|shard| shard.contention())
+            else {
                 continue;
             };
             (led.locks, led.oldest_lock_ms) = (contention.locks, contention.oldest_lock_ms);
@@ -172,16 +218,28 @@ impl LocalStatus {
         let (report, sizes) = (shard.report(), shard.state().statistics());
         let view = shard.leader().borrow().clone();
         // A leader that has lost its quorum still considers itself the leader. Report it as a candidate, since it does not work.
-        let role = if view.is_overdue && report.role == "leader" { "candidate" } else { report.role };
+        let role = if view.is_overdue && report.role == "leader" {
+            "candidate"
+        } else {
+            report.role
+        };
         ShardStatus {
             shard_id: shard.id(),
             slots: Vec::from_iter(slots),
-            split_reason: slots.and_then(|slots| self.split_reasons.of(slots, &layout)).unwrap_or_default(),
-            has_leftovers: shard.own_slots().is_ok_and(|own| own.is_some_and(|own| own.has_leftovers)),
+            split_reason: slots
+                .and_then(|slots| self.split_reasons.of(slots, &layout))
+                .unwrap_or_default(),
+            has_leftovers: shard
+                .own_slots()
+                .is_ok_and(|own| own.is_some_and(|own| own.has_leftovers)),
             leader_node_id: view.leader.map_or(0, |node| node.node_id),
             term: report.term,
             changing: report.is_changing || report.membership_index > report.applied_index,
-            lag_entries: report.matched.keys().map(|node_id| (*node_id, report.lag(*node_id))).collect(),
+            lag_entries: report
+                .matched
+                .keys()
+                .map(|node_id| (*node_id, report.lag(*node_id)))
+                .collect(),
             entries_per_second: self.trends.entries_per_second(shard.id()),
             voters: report.voters.into_iter().collect(),
             learners: report.learners.into_iter().collect(),
@@ -198,5 +256,7 @@ impl LocalStatus {
 }
 
 fn process_cpu() -> Duration {
-    clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).expect("every process has a CPU clock").into()
+    clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID)
+        .expect("every process has a CPU clock")
+        .into()
 }

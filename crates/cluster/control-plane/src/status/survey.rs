@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use cirrus_proto::internal::v1::{GreetRequest, Greeting};
-use cirrus_proto::v1::{GetMetricsRequest, GetMetricsResponse, NodeStatus, ShardStatus, StatusResponse, StatusScope};
+use cirrus_proto::v1::{
+    GetMetricsRequest, GetMetricsResponse, NodeStatus, ShardStatus, StatusResponse, StatusScope,
+};
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
 use cirrus_replication::Replication;
 use cirrus_routing::{ClusterView, PeerClient};
@@ -69,8 +71,12 @@ impl Surveyor {
             StatusScope::Cluster => {
                 let (survey, layout) = (self.shared_survey().await, self.cluster.layout());
                 let status = survey.merged();
-                let of_splits = Draft::new((*layout).clone(), self.observe(&survey)).split_warnings();
-                StatusResponse { warnings: [warnings(&status, &layout), of_splits].concat(), ..status }
+                let of_splits =
+                    Draft::new((*layout).clone(), self.observe(&survey)).split_warnings();
+                StatusResponse {
+                    warnings: [warnings(&status, &layout), of_splits].concat(),
+                    ..status
+                }
             }
         }
     }
@@ -80,12 +86,19 @@ impl Surveyor {
     pub async fn catch_up(&self, deadline: Instant) -> Result<Arc<Survey>, Failure> {
         self.cluster.check_speaks_for_cluster()?;
         let survey = self.shared_survey().await;
-        let shard = self.replication.shard(CATALOG_SHARD).ok_or_else(no_catalog)?;
+        let shard = self
+            .replication
+            .shard(CATALOG_SHARD)
+            .ok_or_else(no_catalog)?;
         if let Some(led) = survey.led(CATALOG_SHARD) {
             shard.wait_applied(led.applied_index, deadline).await?;
         }
         self.watcher.refresh().await?;
-        if self.cluster.members().is_empty() { Err(no_catalog()) } else { Ok(survey) }
+        if self.cluster.members().is_empty() {
+            Err(no_catalog())
+        } else {
+            Ok(survey)
+        }
     }
 
     /// Returns a survey that begins after this call. All callers that wait at the same time get the same one.
@@ -96,20 +109,36 @@ impl Surveyor {
             return survey.clone();
         }
         let number = self.begun.fetch_add(1, Ordering::SeqCst);
-        last.insert((number, Arc::new(self.survey().await))).1.clone()
+        last.insert((number, Arc::new(self.survey().await)))
+            .1
+            .clone()
     }
 
     /// Asks every node that this one can call.
     pub(crate) async fn survey(&self) -> Survey {
-        let linked = self.cluster.members().into_values().filter(|node| self.replication.can_call(node.node_id));
+        let linked = self
+            .cluster
+            .members()
+            .into_values()
+            .filter(|node| self.replication.can_call(node.node_id));
         let asked = linked.map(|node| async move {
             // The survey shows that an answer is missing. The reason makes no difference to its users.
-            let answer = tokio::time::timeout(ANSWER_TIMEOUT, self.peers.status(&(&node).into())).await.ok()?.ok()?;
+            let answer = tokio::time::timeout(ANSWER_TIMEOUT, self.peers.status(&(&node).into()))
+                .await
+                .ok()?
+                .ok()?;
             (answer.answering_node_id == node.node_id).then_some((node.node_id, answer))
         });
         let others = join_all(asked).await.into_iter().flatten().collect();
-        let first_shard_count = self.cluster.info().map_or(0, |membership| membership.first_shard_count);
-        Survey { own: self.status.detailed_status(), first_shard_count, others }
+        let first_shard_count = self
+            .cluster
+            .info()
+            .map_or(0, |membership| membership.first_shard_count);
+        Survey {
+            own: self.status.detailed_status(),
+            first_shard_count,
+            others,
+        }
     }
 
     /// Returns the ids of the members that are registered with this address, and do not answer there.
@@ -117,17 +146,28 @@ impl Surveyor {
     /// A survey cannot tell them from a node that has just joined, since nobody has a link to that one yet.
     pub(crate) async fn absent_from(&self, address: &str) -> Vec<u64> {
         let members = self.cluster.members().into_values();
-        let mut node_ids: Vec<u64> = members.filter(|node| node.address == address).map(|node| node.node_id).collect();
+        let mut node_ids: Vec<u64> = members
+            .filter(|node| node.address == address)
+            .map(|node| node.node_id)
+            .collect();
         if node_ids.is_empty() {
             return node_ids;
         }
 
         let own = self.replication.greeting();
         // A node that is still joining may not have stored the cluster's id yet.
-        let may_be_ours = |greeting: &Greeting| greeting.cluster_id.is_empty() || greeting.cluster_id == own.cluster_id;
-        let request = GreetRequest { from: Some(own.clone()), ..GreetRequest::default() };
+        let may_be_ours = |greeting: &Greeting| {
+            greeting.cluster_id.is_empty() || greeting.cluster_id == own.cluster_id
+        };
+        let request = GreetRequest {
+            from: Some(own.clone()),
+            ..GreetRequest::default()
+        };
         if let Ok(answer) = self.peers.greet(address, request, ANSWER_TIMEOUT).await
-            && let Some(present) = answer.from.filter(may_be_ours).and_then(|greeting| greeting.node)
+            && let Some(present) = answer
+                .from
+                .filter(may_be_ours)
+                .and_then(|greeting| greeting.node)
         {
             node_ids.retain(|node_id| *node_id != present.node_id);
         }
@@ -135,14 +175,24 @@ impl Surveyor {
     }
 
     /// Returns the id of each other node, and its metrics if it answers.
-    pub async fn metrics_of_others(&self, request: &GetMetricsRequest) -> Vec<(u64, Option<GetMetricsResponse>)> {
-        let others = self.cluster.members().into_values().filter(|node| node.node_id != self.cluster.node_id());
+    pub async fn metrics_of_others(
+        &self,
+        request: &GetMetricsRequest,
+    ) -> Vec<(u64, Option<GetMetricsResponse>)> {
+        let others = self
+            .cluster
+            .members()
+            .into_values()
+            .filter(|node| node.node_id != self.cluster.node_id());
         let asked = others.map(|node| async move {
             if !self.replication.can_call(node.node_id) {
                 return (node.node_id, None);
             }
-            let answer =
-                tokio::time::timeout(ANSWER_TIMEOUT, self.peers.metrics(&(&node).into(), request.clone())).await;
+            let answer = tokio::time::timeout(
+                ANSWER_TIMEOUT,
+                self.peers.metrics(&(&node).into(), request.clone()),
+            )
+            .await;
             (node.node_id, answer.ok().and_then(Result::ok))
         });
         join_all(asked).await
@@ -161,47 +211,82 @@ impl Survey {
     }
 
     fn answer_of(&self, node_id: u64) -> Option<&StatusResponse> {
-        self.answers().find(|answer| answer.answering_node_id == node_id)
+        self.answers()
+            .find(|answer| answer.answering_node_id == node_id)
     }
 
     /// Returns a shard's status from its leader, unless that leader has been replaced or is still replaying its log.
     pub(crate) fn led(&self, shard_id: u32) -> Option<&ShardStatus> {
-        let replicas = self.answers().filter_map(|answer| answer.shards.get(shard_id as usize));
-        let newest =
-            replicas.filter(|shard| shard.leader_node_id != 0).max_by_key(|shard| (shard.term, shard.role == "leader"));
+        let replicas = self
+            .answers()
+            .filter_map(|answer| answer.shards.get(shard_id as usize));
+        let newest = replicas
+            .filter(|shard| shard.leader_node_id != 0)
+            .max_by_key(|shard| (shard.term, shard.role == "leader"));
         newest.filter(|shard| shard.role == "leader")
     }
 
     /// Whether a change of the catalog that was based on this survey, and has failed, may work after another one.
     pub fn may_pass(&self, failure: &Failure) -> bool {
-        failure.reason == Reason::NotReady || failure.reason == Reason::ChangeRefused && !self.is_complete()
+        failure.reason == Reason::NotReady
+            || failure.reason == Reason::ChangeRefused && !self.is_complete()
     }
 
     /// Whether every reachable node has answered, and every shard has a leader. If not, another survey may soon show more.
     fn is_complete(&self) -> bool {
-        let has_answered = |node_id| self.answer_of(node_id).is_some_and(|answer| answer.node(node_id).is_some());
-        self.own.nodes.iter().all(|node| !node.reachable || has_answered(node.node_id))
-            && self.own.shards.iter().all(|shard| self.led(shard.shard_id).is_some())
+        let has_answered = |node_id| {
+            self.answer_of(node_id)
+                .is_some_and(|answer| answer.node(node_id).is_some())
+        };
+        self.own
+            .nodes
+            .iter()
+            .all(|node| !node.reachable || has_answered(node.node_id))
+            && self
+                .own
+                .shards
+                .iter()
+                .all(|shard| self.led(shard.shard_id).is_some())
     }
 
     /// Returns the shards in which a node votes, and which have no leader with a majority of working replicas on other nodes.
     pub(crate) fn shards_that_need(&self, node_id: u64) -> Vec<u32> {
-        let counts = |shard: &ShardStatus| shard.voters.contains(&node_id) || shard.lost_voters.contains(&node_id);
+        let counts = |shard: &ShardStatus| {
+            shard.voters.contains(&node_id) || shard.lost_voters.contains(&node_id)
+        };
         let needs = |shard_id: &u32| {
             let Some(led) = self.led(*shard_id) else {
-                return self.answers().filter_map(|answer| answer.shards.get(*shard_id as usize)).any(counts);
+                return self
+                    .answers()
+                    .filter_map(|answer| answer.shards.get(*shard_id as usize))
+                    .any(counts);
             };
             let leader = self.answer_of(led.leader_node_id);
-            let helps = |id: &&u64| **id != node_id && leader.and_then(|leader| leader.node(**id)).is_some_and(works);
-            counts(led) && led.voters.iter().filter(helps).count() * 2 <= led.voters.len() + led.lost_voters.len()
+            let helps = |id: &&u64| {
+                **id != node_id
+                    && leader
+                        .and_then(|leader| leader.node(**id))
+                        .is_some_and(works)
+            };
+            counts(led)
+                && led.voters.iter().filter(helps).count() * 2
+                    <= led.voters.len() + led.lost_voters.len()
         };
-        self.own.shards.iter().map(|shard| shard.shard_id).filter(needs).collect()
+        self.own
+            .shards
+            .iter()
+            .map(|shard| shard.shard_id)
+            .filter(needs)
+            .collect()
     }
 
     /// Returns this node's status, completed with what the other nodes and the shards' leaders report.
     pub(crate) fn merged(&self) -> StatusResponse {
         let shard = |own: &ShardStatus| match self.led(own.shard_id) {
-            Some(led) if own.role == "none" => ShardStatus { role: own.role.clone(), ..led.clone() },
+            Some(led) if own.role == "none" => ShardStatus {
+                role: own.role.clone(),
+                ..led.clone()
+            },
             Some(led) => ShardStatus {
                 // This node's replica does not hear from a leader that cannot connect to it.
                 leader_node_id: led.leader_node_id,
@@ -219,7 +304,11 @@ impl Survey {
         let shards: Vec<ShardStatus> = self.own.shards.iter().map(shard).collect();
         let node = |node: &NodeStatus| {
             let (id, answer) = (node.node_id, self.answer_of(node.node_id));
-            let data = || shards.iter().filter(|shard| shard.shard_id != CATALOG_SHARD);
+            let data = || {
+                shards
+                    .iter()
+                    .filter(|shard| shard.shard_id != CATALOG_SHARD)
+            };
             NodeStatus {
                 details: answer.map(StatusResponse::own_details),
                 replicas: data().filter(|shard| shard.voters.contains(&id)).count() as u32,
@@ -229,16 +318,27 @@ impl Survey {
                     .flat_map(|answer| answer.shards.iter().skip(1))
                     .map(bytes)
                     .fold(0, u64::saturating_add),
-                lag_entries: shards.iter().filter_map(|shard| shard.lag_entries.get(&id).copied()).max().unwrap_or(0),
+                lag_entries: shards
+                    .iter()
+                    .filter_map(|shard| shard.lag_entries.get(&id).copied())
+                    .max()
+                    .unwrap_or(0),
                 ..node.clone()
             }
         };
-        StatusResponse { nodes: self.own.nodes.iter().map(node).collect(), shards, ..self.own.clone() }
+        StatusResponse {
+            nodes: self.own.nodes.iter().map(node).collect(),
+            shards,
+            ..self.own.clone()
+        }
     }
 
     /// Returns the median of the loads that a shard's voters report. A replica that has just started does not know the load yet.
     fn load(&self, led: &ShardStatus) -> f64 {
-        let replicas = led.voters.iter().filter_map(|id| self.answer_of(*id)?.shards.get(led.shard_id as usize));
+        let replicas = led
+            .voters
+            .iter()
+            .filter_map(|id| self.answer_of(*id)?.shards.get(led.shard_id as usize));
         let mut loads: Vec<f64> = replicas.map(|replica| replica.entries_per_second).collect();
         loads.sort_by(f64::total_cmp);
         loads.get(loads.len() / 2).copied().unwrap_or(0.0)
@@ -247,13 +347,22 @@ impl Survey {
     /// Returns the facts for planning. Nodes that do not work count as having just fallen silent.
     fn observed(&self, schedules: Arc<[SpreadSchedule]>) -> Observed {
         let node = |node_id: u64| {
-            let works = self.answers().filter_map(|answer| answer.node(node_id)).any(works);
-            let own = self.answer_of(node_id).and_then(|answer| answer.node(node_id));
-            let disk = own.filter(|own| !own.disk_low).and_then(|own| own.details.as_ref());
+            let works = self
+                .answers()
+                .filter_map(|answer| answer.node(node_id))
+                .any(works);
+            let own = self
+                .answer_of(node_id)
+                .and_then(|answer| answer.node(node_id));
+            let disk = own
+                .filter(|own| !own.disk_low)
+                .and_then(|own| own.details.as_ref());
             NodeFacts {
                 silent_for: (!works).then_some(Duration::ZERO),
                 zone: own.map(|own| own.zone.clone()),
-                is_ready: self.answer_of(node_id).is_some_and(|answer| answer.not_ready.is_empty()),
+                is_ready: self
+                    .answer_of(node_id)
+                    .is_some_and(|answer| answer.not_ready.is_empty()),
                 refuses_replicas: own.is_some_and(refuses_replicas),
                 free_bytes: disk.map_or(0, |disk| {
                     if disk.disk_total_bytes == 0 {
@@ -292,18 +401,34 @@ impl Survey {
             schedules,
             has_transactions: self.own.feature_level >= feature_level::TRANSACTIONS,
             first_shard_count: self.first_shard_count,
-            nodes: self.own.nodes.iter().map(|known| (known.node_id, node(known.node_id))).collect(),
-            shards: self.own.shards.iter().map(|own| (own.shard_id, self.led(own.shard_id).map(shard))).collect(),
+            nodes: self
+                .own
+                .nodes
+                .iter()
+                .map(|known| (known.node_id, node(known.node_id)))
+                .collect(),
+            shards: self
+                .own
+                .shards
+                .iter()
+                .map(|own| (own.shard_id, self.led(own.shard_id).map(shard)))
+                .collect(),
         }
     }
 }
 
 fn bytes(shard: &ShardStatus) -> u64 {
-    shard.state_disk_bytes.saturating_add(shard.state_memory_bytes)
+    shard
+        .state_disk_bytes
+        .saturating_add(shard.state_memory_bytes)
 }
 
 fn refuses_replicas(node: &NodeStatus) -> bool {
-    node.disk_low || node.details.as_ref().is_some_and(|details| !details.new_replica_problem.is_empty())
+    node.disk_low
+        || node
+            .details
+            .as_ref()
+            .is_some_and(|details| !details.new_replica_problem.is_empty())
 }
 
 fn works(node: &NodeStatus) -> bool {
@@ -311,5 +436,6 @@ fn works(node: &NodeStatus) -> bool {
 }
 
 pub(crate) fn no_catalog() -> Failure {
-    Failure::new(Reason::NotReady, "this node does not have the catalog yet").retry_after(Duration::from_millis(100))
+    Failure::new(Reason::NotReady, "this node does not have the catalog yet")
+        .retry_after(Duration::from_millis(100))
 }

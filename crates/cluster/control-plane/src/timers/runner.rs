@@ -28,7 +28,11 @@ pub struct TimerRunner {
 
 impl TimerRunner {
     /// Creates the task from the parts that it uses.
-    pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>, replication: &Arc<Replication>) -> Self {
+    pub fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        replication: &Arc<Replication>,
+    ) -> Self {
         worker::describe_metrics();
         TimerRunner {
             cluster: cluster.clone(),
@@ -55,12 +59,16 @@ impl Task for TimerRunner {
             let now_ms = shard.clock().now().now_ms;
             match shard.head_in_memory().map(|head| head.next_timer_ms) {
                 Some(0) => {}
-                Some(next_ms) if next_ms > now_ms => pause = pause.min(Duration::from_millis(next_ms - now_ms)),
+                Some(next_ms) if next_ms > now_ms => {
+                    pause = pause.min(Duration::from_millis(next_ms - now_ms))
+                }
                 // A worker may wait for the disk.
                 Some(_) | None => {
                     self.busy.insert(
                         shard_id,
-                        self.workers.spawn(Worker::new(&self.cluster, &self.router, shard).run()).id(),
+                        self.workers
+                            .spawn(Worker::new(&self.cluster, &self.router, shard).run())
+                            .id(),
                     );
                 }
             }

@@ -41,10 +41,16 @@ impl TimeSlices {
     pub(super) fn begin_pass(&mut self, reading: Duration, now: Instant) {
         self.slice = reading.max(SLICE_MIN);
         let is_paused = |user: &User| user.paused_until.is_some_and(|until| until > now);
-        self.users.retain(|name, user| self.skipped.contains(name) || is_paused(user));
+        self.users
+            .retain(|name, user| self.skipped.contains(name) || is_paused(user));
         self.users.values_mut().for_each(|user| user.started = 0);
-        self.skipped =
-            Arc::new(self.users.iter().filter(|(_, user)| is_paused(user)).map(|(name, _)| name.clone()).collect());
+        self.skipped = Arc::new(
+            self.users
+                .iter()
+                .filter(|(_, user)| is_paused(user))
+                .map(|(name, _)| name.clone())
+                .collect(),
+        );
     }
 
     /// Returns the users whose entries the rest of the pass leaves out.
@@ -58,8 +64,14 @@ impl TimeSlices {
             return 0;
         }
         let user = self.users.entry(name.clone()).or_default();
-        let fitting = |estimate: Duration| (self.slice.as_micros() / estimate.as_micros().max(1)).max(1) as usize;
-        let count = wanted.min(user.estimate.map_or(FIRST_COMMANDS, fitting).saturating_sub(user.started));
+        let fitting = |estimate: Duration| {
+            (self.slice.as_micros() / estimate.as_micros().max(1)).max(1) as usize
+        };
+        let count = wanted.min(
+            user.estimate
+                .map_or(FIRST_COMMANDS, fitting)
+                .saturating_sub(user.started),
+        );
         user.started += count;
         if count < wanted {
             Arc::make_mut(&mut self.skipped).insert(name.clone());
@@ -86,9 +98,20 @@ mod tests {
 
     #[test]
     fn a_user_gets_one_slice_in_each_pass_and_none_during_a_pause() {
-        let (mut slices, now, [ada, eve]) = (TimeSlices::default(), Instant::now(), ["ada", "eve"].map(Bytes::from));
+        let (mut slices, now, [ada, eve]) = (
+            TimeSlices::default(),
+            Instant::now(),
+            ["ada", "eve"].map(Bytes::from),
+        );
         slices.begin_pass(Duration::ZERO, now);
-        assert_eq!([slices.take(&eve, 100), slices.take(&eve, 1), slices.take(&ada, 1)], [FIRST_COMMANDS, 0, 1]);
+        assert_eq!(
+            [
+                slices.take(&eve, 100),
+                slices.take(&eve, 1),
+                slices.take(&ada, 1)
+            ],
+            [FIRST_COMMANDS, 0, 1]
+        );
         slices.note_time(&eve, Duration::from_millis(50));
         slices.begin_pass(Duration::ZERO, now);
         assert_eq!(slices.take(&eve, 100), 1);

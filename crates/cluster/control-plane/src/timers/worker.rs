@@ -50,7 +50,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const BACKOFF: Duration = Duration::from_millis(200);
 
 pub(super) fn describe_metrics() {
-    metrics::describe_counter!("cirrus_timer_attempts_total", "Attempts of timers and messages, by kind and outcome");
+    metrics::describe_counter!(
+        "cirrus_timer_attempts_total",
+        "Attempts of timers and messages, by kind and outcome"
+    );
     metrics::describe_histogram!(
         "cirrus_timer_lateness_seconds",
         Unit::Seconds,
@@ -86,7 +89,11 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    pub(super) fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>, shard: Arc<Shard>) -> Worker {
+    pub(super) fn new(
+        cluster: &Arc<ClusterView>,
+        router: &Arc<Router>,
+        shard: Arc<Shard>,
+    ) -> Worker {
         Worker {
             cluster: cluster.clone(),
             router: router.clone(),
@@ -113,7 +120,10 @@ impl Worker {
     async fn run_passes(&mut self) -> Result<(), Failure> {
         let mut has_worked = false;
         loop {
-            let Some(mut scan) = self.read(|transaction| Ok(DueScan::begin(transaction.head()))).await? else {
+            let Some(mut scan) = self
+                .read(|transaction| Ok(DueScan::begin(transaction.head())))
+                .await?
+            else {
                 if self.running.is_empty() {
                     // Without this pause, a head that is never in memory would keep the runner busy.
                     if !has_worked {
@@ -126,14 +136,18 @@ impl Worker {
             };
             has_worked = true;
             let (began, mut has_started) = (Instant::now(), false);
-            self.slices.begin_pass(std::mem::take(&mut self.reading), began);
+            self.slices
+                .begin_pass(std::mem::take(&mut self.reading), began);
             while !scan.has_ended() {
                 has_started |= self.run_round(&mut scan).await?;
             }
             // If only commands that wait are left, the time cannot advance, and trying would only fill the log.
             if has_started || (self.running.is_empty() && self.slices.skipped().is_empty()) {
                 self.shard
-                    .execute(Command::own(Kind::AdvanceTimers(Done {})), Instant::now() + COMMAND_TIMEOUT)
+                    .execute(
+                        Command::own(Kind::AdvanceTimers(Done {})),
+                        Instant::now() + COMMAND_TIMEOUT,
+                    )
                     .await?;
             } else {
                 // Many entries may be waiting behind them, which must not keep a thread busy.
@@ -156,29 +170,44 @@ impl Worker {
             self.collect(Instant::now() + PATIENCE).await?;
         }
         let estimate = self.estimate.unwrap_or(FIRST_ESTIMATE);
-        let size = (ROUND_TIME.as_micros() / estimate.as_micros().max(1)).clamp(1, ROUND_COMMANDS_MAX) as usize;
+        let size = (ROUND_TIME.as_micros() / estimate.as_micros().max(1))
+            .clamp(1, ROUND_COMMANDS_MAX) as usize;
         let (mut moved, skipped, began) = (scan.clone(), self.slices.skipped(), Instant::now());
         let due;
-        (due, *scan) = self.read(move |transaction| Ok((moved.next(transaction, size, &skipped)?, moved))).await?;
+        (due, *scan) = self
+            .read(move |transaction| Ok((moved.next(transaction, size, &skipped)?, moved)))
+            .await?;
         self.reading += began.elapsed();
-        let (mut count, share) = (0, ((size / due.len().max(1)) as u64).clamp(1, QUEUE_COMMANDS_MAX));
+        let (mut count, share) = (
+            0,
+            ((size / due.len().max(1)) as u64).clamp(1, QUEUE_COMMANDS_MAX),
+        );
         for (id, calls) in due {
             count += self.start(id, calls.clamp(1, share) as usize)?;
         }
         // Entries that cannot start yet are skipped without a pause.
-        let patience = if count > 0 || scan.has_ended() { PATIENCE + estimate * count as u32 } else { Duration::ZERO };
+        let patience = if count > 0 || scan.has_ended() {
+            PATIENCE + estimate * count as u32
+        } else {
+            Duration::ZERO
+        };
         self.collect(Instant::now() + patience).await?;
         Ok(count > 0)
     }
 
     /// Starts up to `count` commands for a timer or a queue, unless some are running. Returns their number.
     fn start(&mut self, id: TimerId, mut count: usize) -> Result<usize, Failure> {
-        let crosses = !id.receiver.is_empty() && self.router.shard_of(&id.receiver)? != self.shard.id();
+        let crosses =
+            !id.receiver.is_empty() && self.router.shard_of(&id.receiver)? != self.shard.id();
         let (key, user) = (record_key(&id), id.user.clone());
         if crosses {
             count = count.min(CROSSING_MAX - self.crossing.get(&id.user).unwrap_or(&0));
         }
-        count = if self.started.contains(&key) { 0 } else { self.slices.take(&user, count) };
+        count = if self.started.contains(&key) {
+            0
+        } else {
+            self.slices.take(&user, count)
+        };
         let permits = self.acquire(&user, count);
         let count = permits.len();
         if count == 0 {
@@ -188,16 +217,30 @@ impl Worker {
         if crosses {
             *self.crossing.entry(id.user.clone()).or_default() += count;
         }
-        let turns =
-            futures::future::join_all(permits.into_iter().map(|permit| turn(self.shard.clone(), id.clone(), permit)));
-        self.running.push(turns.map(move |turns| Ended { key, user, crosses, turns }).boxed());
+        let turns = futures::future::join_all(
+            permits
+                .into_iter()
+                .map(|permit| turn(self.shard.clone(), id.clone(), permit)),
+        );
+        self.running.push(
+            turns
+                .map(move |turns| Ended {
+                    key,
+                    user,
+                    crosses,
+                    turns,
+                })
+                .boxed(),
+        );
         Ok(count)
     }
 
     /// Takes up to `count` permits. A user who gets fewer is left out for a moment, so that its timers keep their order.
     fn acquire(&mut self, user: &Bytes, count: usize) -> Vec<Permit> {
         let tenant = Tenant::of_user(user);
-        let permits: Vec<Permit> = (0..count).map_while(|_| self.commands.try_acquire(tenant).ok()).collect();
+        let permits: Vec<Permit> = (0..count)
+            .map_while(|_| self.commands.try_acquire(tenant).ok())
+            .collect();
         if permits.len() < count {
             self.slices.pause(user, Instant::now() + PATIENCE);
         }
@@ -207,15 +250,28 @@ impl Worker {
     /// Takes the replies until all have arrived, or until a time.
     async fn collect(&mut self, until: Instant) -> Result<(), Failure> {
         while let Ok(Some(ended)) = tokio::time::timeout_at(until, self.running.next()).await {
-            let Ended { key, user, crosses, turns } = ended;
+            let Ended {
+                key,
+                user,
+                crosses,
+                turns,
+            } = ended;
             self.started.remove(&key);
-            if let Some((sender, count)) = crosses.then(|| self.crossing.remove_entry(&user)).flatten() {
-                self.crossing.extend((count > turns.len()).then(|| (sender, count - turns.len())));
+            if let Some((sender, count)) =
+                crosses.then(|| self.crossing.remove_entry(&user)).flatten()
+            {
+                self.crossing
+                    .extend((count > turns.len()).then(|| (sender, count - turns.len())));
             }
             for turn in turns {
-                let TimerTurn { took_us, pause_ms, .. } = turn?;
+                let TimerTurn {
+                    took_us, pause_ms, ..
+                } = turn?;
                 if pause_ms > 0 {
-                    self.slices.pause(&user, Instant::now() + Duration::from_millis(pause_ms).min(PAUSE_MAX));
+                    self.slices.pause(
+                        &user,
+                        Instant::now() + Duration::from_millis(pause_ms).min(PAUSE_MAX),
+                    );
                 } else {
                     self.estimate = Some(averaged(self.estimate, Duration::from_micros(took_us)));
                     self.slices.note_time(&user, Duration::from_micros(took_us));
@@ -226,14 +282,21 @@ impl Worker {
     }
 
     /// Reads the applied state at the shard's time, on a thread that may wait for the disk.
-    fn read<T: Send + 'static, F: FnOnce(&Transaction<'_>) -> Result<T, Failure> + Send + 'static>(
+    fn read<
+        T: Send + 'static,
+        F: FnOnce(&Transaction<'_>) -> Result<T, Failure> + Send + 'static,
+    >(
         &self,
         read: F,
     ) -> impl Future<Output = Result<T, Failure>> + use<T, F> {
         let (shard, limits) = (self.shard.clone(), self.cluster.limits());
         let reading = threads::spawn_blocking(move || {
             let view = shard.view();
-            read(&Transaction::new(&view, shard.clock().head_now(&view)?, &limits))
+            read(&Transaction::new(
+                &view,
+                shard.clock().head_now(&view)?,
+                &limits,
+            ))
         });
         async { reading.await.map_err(Failure::internal)? }
     }
@@ -241,15 +304,40 @@ impl Worker {
 
 /// Makes one attempt. Fails if the shard as a whole cannot run timers at the moment.
 async fn turn(shard: Arc<Shard>, id: TimerId, _permit: Permit) -> Result<TimerTurn, Failure> {
-    let kind = if id.receiver.is_empty() { "timer" } else { "message" };
-    let turn = match propose(&shard, RunTimer { id: Some(id.clone()), failure: None }).await {
+    let kind = if id.receiver.is_empty() {
+        "timer"
+    } else {
+        "message"
+    };
+    let turn = match propose(
+        &shard,
+        RunTimer {
+            id: Some(id.clone()),
+            failure: None,
+        },
+    )
+    .await
+    {
         Ok(turn) => turn,
         Err(failure) if failure.reason == Reason::ShuttingDown => return Err(failure),
         // It may be only this user's share that is used up.
         Err(failure) if failure.reason == Reason::MailboxFull => return Ok(paused()),
         // The cause may be in another shard, or in this timer alone. It must make way for the others.
-        Err(failure) => match propose(&shard, RunTimer { id: Some(id), failure: Some(failure.into()) }).await {
-            Err(failure) if matches!(failure.reason, Reason::MailboxFull | Reason::DeadlineExceeded) => {
+        Err(failure) => match propose(
+            &shard,
+            RunTimer {
+                id: Some(id),
+                failure: Some(failure.into()),
+            },
+        )
+        .await
+        {
+            Err(failure)
+                if matches!(
+                    failure.reason,
+                    Reason::MailboxFull | Reason::DeadlineExceeded
+                ) =>
+            {
                 return Ok(paused());
             }
             recorded => recorded?,
@@ -268,18 +356,28 @@ async fn turn(shard: Arc<Shard>, id: TimerId, _permit: Permit) -> Result<TimerTu
             "set_aside"
         }
     };
-    metrics::counter!("cirrus_timer_attempts_total", "kind" => kind, "outcome" => outcome).increment(1);
-    metrics::histogram!("cirrus_timer_lateness_seconds").record(Duration::from_millis(turn.late_ms));
+    metrics::counter!("cirrus_timer_attempts_total", "kind" => kind, "outcome" => outcome)
+        .increment(1);
+    metrics::histogram!("cirrus_timer_lateness_seconds")
+        .record(Duration::from_millis(turn.late_ms));
     Ok(turn)
 }
 
 /// Returns a turn that has not run, after which its user is left out for a while.
 fn paused() -> TimerTurn {
-    TimerTurn { pause_ms: BACKOFF.as_millis() as u64, ..TimerTurn::default() }
+    TimerTurn {
+        pause_ms: BACKOFF.as_millis() as u64,
+        ..TimerTurn::default()
+    }
 }
 
 async fn propose(shard: &Shard, request: RunTimer) -> Result<TimerTurn, Failure> {
-    let executed = shard.execute(Command::own(Kind::RunTimer(request)), Instant::now() + COMMAND_TIMEOUT).await?;
+    let executed = shard
+        .execute(
+            Command::own(Kind::RunTimer(request)),
+            Instant::now() + COMMAND_TIMEOUT,
+        )
+        .await?;
     match executed.reply.kind {
         Some(reply::Kind::TimerTurn(turn)) => Ok(turn),
         other => Err(unexpected(other)),

@@ -11,8 +11,8 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::note_archive::Note;
 use cirrus_proto::internal::v1::{
-    ArchiveEnd, ArchivedLogProgress, ArchivingAnswer, ArchivingReport, ArchivingRequest, BackupTarget, Base, Command,
-    NoteArchive, ShardArchiving, execute_request, execute_response,
+    ArchiveEnd, ArchivedLogProgress, ArchivingAnswer, ArchivingReport, ArchivingRequest,
+    BackupTarget, Base, Command, NoteArchive, ShardArchiving, execute_request, execute_response,
 };
 use cirrus_proto::v1::NodeDetails;
 use cirrus_proto::{Advice, CATALOG_SHARD, Failure, Reason, time_with_ms};
@@ -57,7 +57,10 @@ pub(crate) struct Archiver {
 impl Archiver {
     /// Returns the archive, after checking that this node sees it.
     pub(crate) async fn checked(&self) -> Result<Archive, Failure> {
-        let archive = self.archive.get_or_try_init(|| self.stores.open(&self.url)).await?;
+        let archive = self
+            .archive
+            .get_or_try_init(|| self.stores.open(&self.url))
+            .await?;
         archive.check_is(self.archive_id).await?;
         Ok(archive.clone())
     }
@@ -83,18 +86,36 @@ impl Archiver {
 
     /// Returns what keeps the archive from having the present.
     pub(super) fn problems(&self) -> BTreeSet<String> {
-        let Restorable { until_ms, interruption } = self.restorable.lock().clone();
-        let after = if until_ms == 0 { String::new() } else { format!(" after {}", time_with_ms(until_ms)) };
-        let interruption =
-            interruption.map(|why| format!("nothing{after} can be restored until the next backup is complete: {why}"));
-        self.problems.lock().values().cloned().chain(interruption).collect()
+        let Restorable {
+            until_ms,
+            interruption,
+        } = self.restorable.lock().clone();
+        let after = if until_ms == 0 {
+            String::new()
+        } else {
+            format!(" after {}", time_with_ms(until_ms))
+        };
+        let interruption = interruption.map(|why| {
+            format!("nothing{after} can be restored until the next backup is complete: {why}")
+        });
+        self.problems
+            .lock()
+            .values()
+            .cloned()
+            .chain(interruption)
+            .collect()
     }
 
     /// Returns how far a shard's log is archived, and its newest base.
-    pub(super) async fn notes(&self, shard: &Shard) -> Result<(Option<ArchivedLogProgress>, Option<Base>), Failure> {
+    pub(super) async fn notes(
+        &self,
+        shard: &Shard,
+    ) -> Result<(Option<ArchivedLogProgress>, Option<Base>), Failure> {
         let (state, archive_id) = (shard.state().clone(), self.archive_id);
         let reading = threads::spawn_blocking(move || {
-            let log = archiving::logs(&StateView(&state))?.into_iter().find(|log| log.archive_id == archive_id);
+            let log = archiving::logs(&StateView(&state))?
+                .into_iter()
+                .find(|log| log.archive_id == archive_id);
             Ok((log, archiving::base(&StateView(&state), archive_id)?))
         });
         reading.await.map_err(Failure::internal)?
@@ -102,12 +123,20 @@ impl Archiver {
 }
 
 pub(super) fn is_problem(failure: &Failure) -> bool {
-    failure.reason == Reason::ArchiveUnavailable || matches!(failure.advice(), Advice::Report | Advice::FixRequest)
+    failure.reason == Reason::ArchiveUnavailable
+        || matches!(failure.advice(), Advice::Report | Advice::FixRequest)
 }
 
-pub(super) async fn note(shard: &Shard, archive_id: u64, note: Option<Note>) -> Result<(), Failure> {
+pub(super) async fn note(
+    shard: &Shard,
+    archive_id: u64,
+    note: Option<Note>,
+) -> Result<(), Failure> {
     let command = Command::own(Kind::NoteArchive(NoteArchive { archive_id, note }));
-    shard.execute(command, Instant::now() + REQUEST_TIMEOUT).await.map(drop)
+    shard
+        .execute(command, Instant::now() + REQUEST_TIMEOUT)
+        .await
+        .map(drop)
 }
 
 /// What the nodes report about one URL.
@@ -160,23 +189,47 @@ impl Archivers {
                 return Some((node.node_id, self.describe_archiving(request)));
             }
             let kind = execute_request::Kind::Archiving(request);
-            match self.peers.ask(&(&node).into(), CATALOG_SHARD, kind, deadline).await {
+            match self
+                .peers
+                .ask(&(&node).into(), CATALOG_SHARD, kind, deadline)
+                .await
+            {
                 Ok(Some(execute_response::Kind::Archiving(answer))) => Some((node.node_id, answer)),
                 _ => None,
             }
         };
-        let answers =
-            futures::future::join_all(self.cluster.members().into_values().map(ask).collect::<Vec<_>>()).await;
+        let answers = futures::future::join_all(
+            self.cluster
+                .members()
+                .into_values()
+                .map(ask)
+                .collect::<Vec<_>>(),
+        )
+        .await;
         for (node_id, answer) in answers.into_iter().flatten() {
-            for report in answer.reports.into_iter().filter(|report| report.archive_id == archive_id) {
-                all.problems.extend(report.problems.iter().map(|problem| format!("node {node_id}: {problem}")));
+            for report in answer
+                .reports
+                .into_iter()
+                .filter(|report| report.archive_id == archive_id)
+            {
+                all.problems.extend(
+                    report
+                        .problems
+                        .iter()
+                        .map(|problem| format!("node {node_id}: {problem}")),
+                );
                 // If a deposed leader still reports, either of the two may be the one that has noticed a loss.
                 let until = Some(report.restorable_until_ms).filter(|until_ms| *until_ms > 0);
                 all.restorable_until_ms = all.restorable_until_ms.into_iter().chain(until).min();
                 for shard in report.shards {
                     let known = all
                         .shards
-                        .entry(shard.backup.as_ref().map_or(0, |backup| end_of(backup).shard_id))
+                        .entry(
+                            shard
+                                .backup
+                                .as_ref()
+                                .map_or(0, |backup| end_of(backup).shard_id),
+                        )
                         .or_default();
                     // A deposed leader may still report.
                     if known.backup.as_ref().map(until_ms) <= shard.backup.as_ref().map(until_ms) {
@@ -199,20 +252,36 @@ impl Archivers {
             restorable: Mutex::default(),
             problems: Mutex::default(),
         };
-        self.archivers.lock().entry((target.archive_id, target.url.clone())).or_insert_with(|| Arc::new(new())).clone()
+        self.archivers
+            .lock()
+            .entry((target.archive_id, target.url.clone()))
+            .or_insert_with(|| Arc::new(new()))
+            .clone()
     }
 
     /// Returns an archiver's entry in the current catalog.
     pub(super) fn target_of(&self, archiver: &Archiver) -> Option<BackupTarget> {
-        self.cluster.backups().targets.iter().find(|target| target.archive_id == archiver.archive_id).cloned()
+        self.cluster
+            .backups()
+            .targets
+            .iter()
+            .find(|target| target.archive_id == archiver.archive_id)
+            .cloned()
     }
 
     pub(super) fn led_shards(&self) -> BTreeMap<u32, Arc<Shard>> {
-        self.replication.shards().into_iter().filter(|(_, shard)| shard.leads()).collect()
+        self.replication
+            .shards()
+            .into_iter()
+            .filter(|(_, shard)| shard.leads())
+            .collect()
     }
 
     /// Describes the progress of the shards that this node leads.
-    pub fn describe_archiving(&self, ArchivingRequest { is_completing }: ArchivingRequest) -> ArchivingAnswer {
+    pub fn describe_archiving(
+        &self,
+        ArchivingRequest { is_completing }: ArchivingRequest,
+    ) -> ArchivingAnswer {
         let (archivers, led) = (self.archivers.lock().clone(), self.led_shards());
         let report = |archiver: Arc<Archiver>| {
             let mut shards = archiver.shards.lock().clone();
@@ -221,7 +290,10 @@ impl Archivers {
                 .values_mut()
                 .flat_map(|shard| &mut shard.backup)
                 .for_each(|backup| drop(backup.base.take_if(|_| !is_completing)));
-            archiver.awaited.lock().extend(shards.keys().filter(|_| is_completing));
+            archiver
+                .awaited
+                .lock()
+                .extend(shards.keys().filter(|_| is_completing));
             let restorable_until_ms = archiver.restorable.lock().until_ms;
             ArchivingReport {
                 archive_id: archiver.archive_id,
@@ -230,19 +302,28 @@ impl Archivers {
                 restorable_until_ms,
             }
         };
-        ArchivingAnswer { reports: archivers.into_values().map(report).collect() }
+        ArchivingAnswer {
+            reports: archivers.into_values().map(report).collect(),
+        }
     }
 }
 
 impl HealthSource for Archivers {
     fn describe(&self, details: &mut NodeDetails) {
-        details.backup_problems =
-            self.archivers.lock().values().filter_map(|archiver| archiver.problems().pop_first()).collect();
+        details.backup_problems = self
+            .archivers
+            .lock()
+            .values()
+            .filter_map(|archiver| archiver.problems().pop_first())
+            .collect();
     }
 }
 
 impl ArchiveProbe for Archivers {
-    fn end<'p>(&'p self, target: &'p BackupTarget) -> BoxFuture<'p, Result<Option<ArchiveEnd>, Failure>> {
+    fn end<'p>(
+        &'p self,
+        target: &'p BackupTarget,
+    ) -> BoxFuture<'p, Result<Option<ArchiveEnd>, Failure>> {
         Box::pin(async move { self.archiver(target).checked().await?.end().await })
     }
 }

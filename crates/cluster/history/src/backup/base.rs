@@ -22,7 +22,10 @@ use super::archiver::{Archiver, Archivers, note};
 /// Returns the base if the archived log continues it. It does not after a gap, nor if the shard has inherited the base in a split.
 pub(super) fn continued_by(base: Option<Base>, log: &ArchivedLogProgress) -> Option<Base> {
     let shard_id = log.end.unwrap_or_default().shard_id;
-    base.filter(|base| base.start.is_some_and(|start| start.shard_id == shard_id && start.index >= log.unbroken_after))
+    base.filter(|base| {
+        base.start
+            .is_some_and(|start| start.shard_id == shard_id && start.index >= log.unbroken_after)
+    })
 }
 
 pub(super) fn is_complete(base: &Base) -> bool {
@@ -50,40 +53,65 @@ pub(super) struct BaseCopy {
 }
 
 impl BaseCopy {
-    pub(super) fn new(cluster: &Arc<ClusterView>, archivers: &Arc<Archivers>, archiver: &Arc<Archiver>) -> Self {
-        BaseCopy { cluster: cluster.clone(), archivers: archivers.clone(), archiver: archiver.clone() }
+    pub(super) fn new(
+        cluster: &Arc<ClusterView>,
+        archivers: &Arc<Archivers>,
+        archiver: &Arc<Archiver>,
+    ) -> Self {
+        BaseCopy {
+            cluster: cluster.clone(),
+            archivers: archivers.clone(),
+            archiver: archiver.clone(),
+        }
     }
 
     async fn copy(&self, target: &BackupTarget, shard: &Arc<Shard>) -> Result<(), Failure> {
         let archiver = &self.archiver;
         let (log, base) = archiver.notes(shard).await?;
         // The log must be kept and archived from before the first chunk on.
-        let Some(log) = log.filter(|log| log.end.is_some_and(|end| end.shard_id == shard.id())) else { return Ok(()) };
+        let Some(log) = log.filter(|log| log.end.is_some_and(|end| end.shard_id == shard.id()))
+        else {
+            return Ok(());
+        };
         let mut base = match continued_by(base, &log) {
             Some(base) if serves(&base, &log, target) => return Ok(()),
             Some(base) if base.backup_number == target.last_number => base,
             _ => Base {
                 backup_number: target.last_number,
                 start: Some(self.cluster.with_slots(shard.position())),
-                next_table: tables::backed_up().next().unwrap_or(Table::Unspecified).into(),
+                next_table: tables::backed_up()
+                    .next()
+                    .unwrap_or(Table::Unspecified)
+                    .into(),
                 log_bytes_before: log.bytes,
                 ..Base::default()
             },
         };
         while !is_complete(&base) {
             let (began, table) = (Instant::now(), base.next_table());
-            let request = ReadState { table: table.into(), start: base.next_key.clone(), ..ReadState::default() };
+            let request = ReadState {
+                table: table.into(),
+                start: base.next_key.clone(),
+                ..ReadState::default()
+            };
             let (mut page, read_bytes) = read_page(shard.clone(), request).await?;
             base.last_index = base.last_index.max(page.index);
             let next_key = page.next_key.take();
             if !page.pairs.is_empty() {
-                let chunk = archiver.checked().await?.write_chunk(&base, table, page).await?;
+                let chunk = archiver
+                    .checked()
+                    .await?
+                    .write_chunk(&base, table, page)
+                    .await?;
                 metrics::counter!("cirrus_archive_bytes_total").increment(chunk.bytes);
                 base.chunks.push(chunk);
             }
             if next_key.is_none() {
                 base.set_next_table(
-                    tables::backed_up().skip_while(|earlier| *earlier != table).nth(1).unwrap_or(Table::Unspecified),
+                    tables::backed_up()
+                        .skip_while(|earlier| *earlier != table)
+                        .nth(1)
+                        .unwrap_or(Table::Unspecified),
                 );
             }
             // The end of a small table is not worth a log entry.
@@ -92,11 +120,17 @@ impl BaseCopy {
             if is_noted {
                 note(shard, archiver.archive_id, Some(Note::Base(base.clone()))).await?;
             }
-            archiver.shards.lock().entry(shard.id()).and_modify(|report| report.copied_bytes = bytes_of(&base));
+            archiver
+                .shards
+                .lock()
+                .entry(shard.id())
+                .and_modify(|report| report.copied_bytes = bytes_of(&base));
             archiver.note_outcome(Self::NAME, Ok(()));
             let bytes_per_second = self.cluster.layout().setting(&BACKUP_MIB_PER_SECOND) << 20;
-            tokio::time::sleep_until(began + Duration::from_secs_f64(read_bytes as f64 / bytes_per_second as f64))
-                .await;
+            tokio::time::sleep_until(
+                began + Duration::from_secs_f64(read_bytes as f64 / bytes_per_second as f64),
+            )
+            .await;
         }
         archiver.awaited.lock().insert(shard.id());
         Ok(())
@@ -108,7 +142,11 @@ impl Task for BaseCopy {
     const CADENCE: Cadence = Cadence::every_ms(100).backoff_ms(600);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let Some(target) = self.archivers.target_of(&self.archiver).filter(|target| target.running.is_some()) else {
+        let Some(target) = self
+            .archivers
+            .target_of(&self.archiver)
+            .filter(|target| target.running.is_some())
+        else {
             return Ok(Next::Period);
         };
         let mut outcome = Ok(());
@@ -127,6 +165,7 @@ impl Task for BaseCopy {
     }
 
     fn report(&mut self, failure: Option<&Failure>, _: bool) {
-        self.archiver.note_outcome(Self::NAME, failure.cloned().map_or(Ok(()), Err));
+        self.archiver
+            .note_outcome(Self::NAME, failure.cloned().map_or(Ok(()), Err));
     }
 }

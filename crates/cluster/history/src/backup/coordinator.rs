@@ -30,7 +30,8 @@ impl Reports {
             .map(|shard| shard.backup.clone().filter(|_| shard.ready_for == number))
             .collect::<Option<_>>()?;
         let ranges = parts.iter().filter_map(|part| end_of(part).slots).collect();
-        (self.shards.contains_key(&CATALOG_SHARD) && ShardMap::of_ranges(ranges).is_some()).then_some(parts)
+        (self.shards.contains_key(&CATALOG_SHARD) && ShardMap::of_ranges(ranges).is_some())
+            .then_some(parts)
     }
 }
 
@@ -67,34 +68,68 @@ impl Coordinator {
 
     async fn coordinate(&mut self, target: &BackupTarget) -> Result<(), Failure> {
         let number = target.last_number;
-        let mut reports = self.archivers.archiving_reports(target.archive_id, false).await;
+        let mut reports = self
+            .archivers
+            .archiving_reports(target.archive_id, false)
+            .await;
         let mut complete = None;
         if target.running.is_some() && reports.parts_of(number).is_some() {
-            reports = self.archivers.archiving_reports(target.archive_id, true).await;
+            reports = self
+                .archivers
+                .archiving_reports(target.archive_id, true)
+                .await;
             complete = reports.parts_of(number).and_then(|parts| {
-                let cut = self.cut.take().filter(|cut| cut.fits(number, &parts, self.cluster.now_ms()));
-                self.cut.insert(cut.unwrap_or_else(|| Cut::new(number, &parts, self.cluster.now_ms()))).manifest(parts)
+                let cut = self
+                    .cut
+                    .take()
+                    .filter(|cut| cut.fits(number, &parts, self.cluster.now_ms()));
+                self.cut
+                    .insert(cut.unwrap_or_else(|| Cut::new(number, &parts, self.cluster.now_ms())))
+                    .manifest(parts)
             });
         }
         let interval = Duration::from_millis(self.cluster.layout().setting(&ARCHIVE_INTERVAL_MS));
-        let age_max = if complete.is_some() { Duration::ZERO } else { interval };
-        let Some(catalog) = self.archivers.led_shards().remove(&CATALOG_SHARD) else {
-            return Err(Failure::new(Reason::NotLeader, "this node no longer leads the catalog"));
+        let age_max = if complete.is_some() {
+            Duration::ZERO
+        } else {
+            interval
         };
-        self.coverage.record(&self.archiver, &reports.shards, age_max, &self.cluster, &catalog).await?;
+        let Some(catalog) = self.archivers.led_shards().remove(&CATALOG_SHARD) else {
+            return Err(Failure::new(
+                Reason::NotLeader,
+                "this node no longer leads the catalog",
+            ));
+        };
+        self.coverage
+            .record(
+                &self.archiver,
+                &reports.shards,
+                age_max,
+                &self.cluster,
+                &catalog,
+            )
+            .await?;
         if let Some(manifest) = complete {
             return self.complete(target, manifest).await;
         }
         self.coverage.audit_if_due(&self.archiver).await?;
         let every_ms = target.schedule.map_or(0, |schedule| schedule.every_ms);
-        let is_scheduled = every_ms > 0 && self.cluster.now_ms() >= target.last_begun_at_ms.saturating_add(every_ms);
+        let is_scheduled = every_ms > 0
+            && self.cluster.now_ms() >= target.last_begun_at_ms.saturating_add(every_ms);
         // Until a new shard has a copy, a restore reaches it through its parent's log. So one backup after several splits is enough.
-        let lacks_base =
-            reports.shards.values().any(|shard| shard.needs_base) && self.cluster.layout().planned_splits.is_empty();
+        let lacks_base = reports.shards.values().any(|shard| shard.needs_base)
+            && self.cluster.layout().planned_splits.is_empty();
         let remedy = self.coverage.remedy();
         if target.running.is_none() && (is_scheduled || lacks_base || remedy.is_some()) {
             let full = remedy.is_some_and(|remedy| remedy.full);
-            self.begin_next(target, RunningBackup { full, automatic: !is_scheduled }).await?;
+            self.begin_next(
+                target,
+                RunningBackup {
+                    full,
+                    automatic: !is_scheduled,
+                },
+            )
+            .await?;
         }
         Ok(())
     }
@@ -112,9 +147,17 @@ impl Coordinator {
             .await
     }
 
-    async fn complete(&mut self, target: &BackupTarget, mut manifest: Manifest) -> Result<(), Failure> {
+    async fn complete(
+        &mut self,
+        target: &BackupTarget,
+        mut manifest: Manifest,
+    ) -> Result<(), Failure> {
         let archive = self.archiver.checked().await?;
-        let (archive_id, number, running) = (target.archive_id, target.last_number, target.running.unwrap_or_default());
+        let (archive_id, number, running) = (
+            target.archive_id,
+            target.last_number,
+            target.running.unwrap_or_default(),
+        );
         let numbers = archive.backup_numbers().await?;
         let earlier = match numbers.into_iter().rfind(|earlier| *earlier < number) {
             // The earlier manifest only serves a figure for people, so damage to it must not stop new backups.
@@ -122,11 +165,23 @@ impl Coordinator {
             None => Manifest::default(),
         };
         manifest.automatic = running.automatic;
-        manifest.new_bytes = manifest.shards.iter().map(|shard| new_bytes(shard, number, &earlier)).sum();
+        manifest.new_bytes = manifest
+            .shards
+            .iter()
+            .map(|shard| new_bytes(shard, number, &earlier))
+            .sum();
         match archive.write_manifest(&mut manifest).await {
             Err(failure) if failure.reason == Reason::ArchiveDamaged => {
                 tracing::warn!(%failure, "a file that the backup needs was deleted, so all data is copied again");
-                return self.begin_next(target, RunningBackup { full: true, ..running }).await;
+                return self
+                    .begin_next(
+                        target,
+                        RunningBackup {
+                            full: true,
+                            ..running
+                        },
+                    )
+                    .await;
             }
             other => other?,
         }
@@ -135,19 +190,28 @@ impl Coordinator {
         self.backups
             .change_backups(Instant::now() + REQUEST_TIMEOUT, move |backups, events| {
                 let is_it = |target: &&mut BackupTarget| {
-                    (target.archive_id, target.last_number) == (archive_id, number) && target.running.is_some()
+                    (target.archive_id, target.last_number) == (archive_id, number)
+                        && target.running.is_some()
                 };
-                let Some(target) = backups.targets.iter_mut().find(is_it) else { return Ok(()) };
+                let Some(target) = backups.targets.iter_mut().find(is_it) else {
+                    return Ok(());
+                };
                 (target.running, target.last_completed_at_ms) = (None, at_ms);
-                backups.targets.retain(|target| target.is_archive || target.running.is_some());
+                backups
+                    .targets
+                    .retain(|target| target.is_archive || target.running.is_some());
                 backups.recent.push(summary.clone());
-                backups.recent.drain(..backups.recent.len().saturating_sub(RECENT_KEPT));
+                backups
+                    .recent
+                    .drain(..backups.recent.len().saturating_sub(RECENT_KEPT));
                 events.push(format!("backup {number} to {} is complete", summary.url));
                 Ok(())
             })
             .await?;
         let pruning = async {
-            let Some(keep) = target.schedule.and_then(|schedule| schedule.keep) else { return Ok(()) };
+            let Some(keep) = target.schedule.and_then(|schedule| schedule.keep) else {
+                return Ok(());
+            };
             let pruned = archive.prune(keep, false).await?;
             tracing::info!(backups = ?pruned.backups, files = pruned.files, "pruned the archive");
             Ok(())
@@ -172,7 +236,9 @@ impl Task for Coordinator {
         };
         if target.running.is_some() || Instant::now() >= self.due_at {
             self.due_at = Instant::now()
-                + QUIET_INTERVAL.min(Duration::from_millis(self.cluster.layout().setting(&ARCHIVE_INTERVAL_MS)));
+                + QUIET_INTERVAL.min(Duration::from_millis(
+                    self.cluster.layout().setting(&ARCHIVE_INTERVAL_MS),
+                ));
             let outcome = self.coordinate(&target).await;
             self.archiver.note_outcome(Self::NAME, outcome);
         }
@@ -187,6 +253,9 @@ fn new_bytes(shard: &ShardBackup, number: u64, earlier: &Manifest) -> u64 {
     if base.backup_number == number {
         return base::bytes_of(base) + log_bytes(shard).saturating_sub(base.log_bytes_before);
     }
-    let before = earlier.shards.iter().find(|before| end_of(before).shard_id == end_of(shard).shard_id);
+    let before = earlier
+        .shards
+        .iter()
+        .find(|before| end_of(before).shard_id == end_of(shard).shard_id);
     log_bytes(shard).saturating_sub(before.map_or(base.log_bytes_before, log_bytes))
 }

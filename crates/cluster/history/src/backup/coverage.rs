@@ -54,9 +54,12 @@ impl Coverage {
     ) -> Result<(), Failure> {
         let is_current = |(end, written): &(ArchiveEnd, Instant)| {
             let is_known = |(shard_id, shard): (&u32, &ShardEnd)| {
-                end.shards.get(shard_id).is_some_and(|known| known.index == shard.index)
+                end.shards
+                    .get(shard_id)
+                    .is_some_and(|known| known.index == shard.index)
             };
-            written.elapsed() < age_max && advanced(end.clone(), reports).shards.iter().all(is_known)
+            written.elapsed() < age_max
+                && advanced(end.clone(), reports).shards.iter().all(is_known)
         };
         if self.end.as_ref().is_some_and(is_current) {
             return Ok(());
@@ -70,7 +73,9 @@ impl Coverage {
         // they may be its successor's progress.
         let plausible = without_future(combined.clone(), cluster.now_ms());
         if plausible != combined {
-            catalog.read_barrier(Instant::now() + REQUEST_TIMEOUT).await?;
+            catalog
+                .read_barrier(Instant::now() + REQUEST_TIMEOUT)
+                .await?;
             self.audits_at = None;
         }
         let end = advanced(plausible, reports);
@@ -85,7 +90,10 @@ impl Coverage {
         }
 
         self.conflicts = 0;
-        if self.audits_at.is_some() && self.remedy.is_none() && end.reached_ms() >= self.restorable_from_ms {
+        if self.audits_at.is_some()
+            && self.remedy.is_none()
+            && end.reached_ms() >= self.restorable_from_ms
+        {
             archiver.restorable.lock().until_ms = end.reached_ms();
         }
         self.end = Some((end, Instant::now()));
@@ -93,7 +101,11 @@ impl Coverage {
     }
 
     pub(super) async fn audit_if_due(&mut self, archiver: &Archiver) -> Result<(), Failure> {
-        if self.audits_at.is_some_and(|at| Instant::now() < at) { Ok(()) } else { self.audit(archiver).await }
+        if self.audits_at.is_some_and(|at| Instant::now() < at) {
+            Ok(())
+        } else {
+            self.audit(archiver).await
+        }
     }
 
     pub(super) async fn audit(&mut self, archiver: &Archiver) -> Result<(), Failure> {
@@ -105,16 +117,30 @@ impl Coverage {
         };
         let found = archive.restorable(newest.as_slice()).await?;
         let full = newest.is_none() || !found.damage.is_empty();
-        self.remedy = (full || found.interruption.is_some()).then_some(RunningBackup { full, automatic: true });
+        self.remedy = (full || found.interruption.is_some()).then_some(RunningBackup {
+            full,
+            automatic: true,
+        });
         let until_ms = found.spans.last().map_or(0, |span| span.until_ms);
-        if let Some(problem) = found.interruption.as_ref().filter(|_| archiver.restorable.lock().interruption.is_none())
+        if let Some(problem) = found
+            .interruption
+            .as_ref()
+            .filter(|_| archiver.restorable.lock().interruption.is_none())
         {
-            tracing::warn!(url = archive.url(), problem, "the present cannot be restored until the next backup");
+            tracing::warn!(
+                url = archive.url(),
+                problem,
+                "the present cannot be restored until the next backup"
+            );
         }
-        *archiver.restorable.lock() = Restorable { until_ms, interruption: found.interruption };
+        *archiver.restorable.lock() = Restorable {
+            until_ms,
+            interruption: found.interruption,
+        };
         self.restorable_from_ms = newest.as_ref().map_or(0, usable_from_ms);
         let shard_count = newest.map_or(0, |newest| newest.shards.len() as u32);
-        self.audits_at = Some(Instant::now() + AUDIT_INTERVAL + AUDIT_INTERVAL_PER_SHARD * shard_count);
+        self.audits_at =
+            Some(Instant::now() + AUDIT_INTERVAL + AUDIT_INTERVAL_PER_SHARD * shard_count);
         Ok(())
     }
 }
@@ -122,52 +148,109 @@ impl Coverage {
 /// Returns the failure for the last of `count` conflicts in a row. Either way, the next round tries again.
 fn conflict(url: &str, count: u32) -> Failure {
     if count <= EXPECTED_CONFLICTS_MAX {
-        return Failure::new(Reason::NotLeader, format!("another leader has written {url}/END"));
+        return Failure::new(
+            Reason::NotLeader,
+            format!("another leader has written {url}/END"),
+        );
     }
-    let text = format!("{url}/END: {count} conditional writes in a row were refused (docs/backups.md)");
+    let text =
+        format!("{url}/END: {count} conditional writes in a row were refused (docs/backups.md)");
     Failure::new(Reason::ArchiveUnavailable, text)
 }
 
 fn later(one: ShardEnd, other: ShardEnd) -> ShardEnd {
     let further = if one.index > other.index { one } else { other };
-    ShardEnd { until_ms: one.until_ms.max(other.until_ms), ..further }
+    ShardEnd {
+        until_ms: one.until_ms.max(other.until_ms),
+        ..further
+    }
 }
 
 /// Returns everything that either of two versions of the file says.
 fn merged(mut end: ArchiveEnd, known: Option<&ArchiveEnd>) -> ArchiveEnd {
-    let Some(known) = known.filter(|known| **known != end) else { return end };
+    let Some(known) = known.filter(|known| **known != end) else {
+        return end;
+    };
     for (shard_id, shard) in &known.shards {
-        end.shards.entry(*shard_id).and_modify(|stored| *stored = later(*stored, *shard)).or_insert(*shard);
+        end.shards
+            .entry(*shard_id)
+            .and_modify(|stored| *stored = later(*stored, *shard))
+            .or_insert(*shard);
     }
-    let lost: Vec<ArchiveGap> = known.gaps.iter().filter(|gap| !end.gaps.contains(gap)).copied().collect();
+    let lost: Vec<ArchiveGap> = known
+        .gaps
+        .iter()
+        .filter(|gap| !end.gaps.contains(gap))
+        .copied()
+        .collect();
     end.gaps.extend(lost);
-    ArchiveEnd { until_ms: end.until_ms.max(known.until_ms), ..end }
+    ArchiveEnd {
+        until_ms: end.until_ms.max(known.until_ms),
+        ..end
+    }
 }
 
 /// Forgets the times from a clock that was ahead. Otherwise, the archive would claim to reach into the future until that has come.
 fn without_future(mut end: ArchiveEnd, now_ms: u64) -> ArchiveEnd {
-    let times = end.shards.values_mut().map(|shard| &mut shard.until_ms).chain([&mut end.until_ms]);
-    times.filter(|time_ms| **time_ms > now_ms + AHEAD_MS_MAX).for_each(|time_ms| *time_ms = 0);
+    let times = end
+        .shards
+        .values_mut()
+        .map(|shard| &mut shard.until_ms)
+        .chain([&mut end.until_ms]);
+    times
+        .filter(|time_ms| **time_ms > now_ms + AHEAD_MS_MAX)
+        .for_each(|time_ms| *time_ms = 0);
     end
 }
 
 /// Adds what the shards' leaders report.
 fn advanced(mut end: ArchiveEnd, reports: &BTreeMap<u32, ShardArchiving>) -> ArchiveEnd {
     for (shard_id, report) in reports {
-        let log = report.backup.as_ref().and_then(|backup| backup.log).unwrap_or_default();
+        let log = report
+            .backup
+            .as_ref()
+            .and_then(|backup| backup.log)
+            .unwrap_or_default();
         // A new shard may have purged the beginning of its log. If not, this gap lies before the split, where no reader comes.
-        let unknown = (end.until_ms > 0).then(|| ShardEnd { until_ms: end.until_ms, ..ShardEnd::default() });
-        let before = end.shards.get(shard_id).copied().or(unknown).filter(|known| known.index < log.unbroken_after);
-        end.gaps.extend(before.map(|_| ArchiveGap { shard_id: *shard_id, before, last_index: log.unbroken_after }));
-        let (shard, last) = (end.shards.entry(*shard_id).or_default(), log.end.unwrap_or_default());
-        *shard = later(*shard, ShardEnd { index: last.index, until_ms: log.until_ms, slots: last.slots });
+        let unknown = (end.until_ms > 0).then(|| ShardEnd {
+            until_ms: end.until_ms,
+            ..ShardEnd::default()
+        });
+        let before = end
+            .shards
+            .get(shard_id)
+            .copied()
+            .or(unknown)
+            .filter(|known| known.index < log.unbroken_after);
+        end.gaps.extend(before.map(|_| ArchiveGap {
+            shard_id: *shard_id,
+            before,
+            last_index: log.unbroken_after,
+        }));
+        let (shard, last) = (
+            end.shards.entry(*shard_id).or_default(),
+            log.end.unwrap_or_default(),
+        );
+        *shard = later(
+            *shard,
+            ShardEnd {
+                index: last.index,
+                until_ms: log.until_ms,
+                slots: last.slots,
+            },
+        );
     }
     end.gaps.drain(..end.gaps.len().saturating_sub(GAPS_KEPT));
     let mut ends: Vec<(&u32, &ShardEnd)> = end.shards.iter().collect();
     ends.sort_unstable_by_key(|(shard_id, _)| **shard_id);
     let ranges = ends.iter().filter_map(|(_, shard)| shard.slots).collect();
     if end.shards.contains_key(&CATALOG_SHARD) && ShardMap::of_ranges(ranges).is_some() {
-        end.until_ms = end.until_ms.max(ends.iter().map(|(_, shard)| shard.until_ms).min().unwrap_or(0));
+        end.until_ms = end.until_ms.max(
+            ends.iter()
+                .map(|(_, shard)| shard.until_ms)
+                .min()
+                .unwrap_or(0),
+        );
     }
     end
 }
@@ -184,12 +267,29 @@ mod tests {
     /// Returns the reports of the catalog, and of data shards with their slots and the beginnings of their logs.
     fn reports(until_ms: u64, shards: &[(SlotRange, u64)]) -> BTreeMap<u32, ShardArchiving> {
         let report = |(slots, unbroken_after)| {
-            let end = Some(LogCursor { index: until_ms, slots, ..Default::default() });
-            let log = Some(ArchivedLogProgress { end, unbroken_after, until_ms, ..Default::default() });
-            ShardArchiving { backup: Some(ShardBackup { log, ..Default::default() }), ..Default::default() }
+            let end = Some(LogCursor {
+                index: until_ms,
+                slots,
+                ..Default::default()
+            });
+            let log = Some(ArchivedLogProgress {
+                end,
+                unbroken_after,
+                until_ms,
+                ..Default::default()
+            });
+            ShardArchiving {
+                backup: Some(ShardBackup {
+                    log,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }
         };
         let data = shards.iter().map(|(slots, after)| (Some(*slots), *after));
-        (0..).zip([(None, 0)].into_iter().chain(data).map(report)).collect()
+        (0..)
+            .zip([(None, 0)].into_iter().chain(data).map(report))
+            .collect()
     }
 
     #[test]
@@ -200,13 +300,26 @@ mod tests {
         assert_eq!(end.reached_ms(), 10);
         // The split was entry 15, but the new shard's log begins later.
         let end = advanced(end, &reports(30, &[(lower, 0), (upper, 18)]));
-        assert_eq!((end.reached_ms(), end.before_gap(2, 15).unwrap().until_ms), (30, 10));
+        assert_eq!(
+            (end.reached_ms(), end.before_gap(2, 15).unwrap().until_ms),
+            (30, 10)
+        );
         assert_eq!(end.before_gap(2, 18), None);
     }
 
     #[test]
     fn a_clock_that_was_ahead_leaves_no_trace() {
-        let end = advanced(ArchiveEnd::default(), &reports(86_400_000, &[(SlotRange::ALL, 0)]));
-        assert_eq!(advanced(without_future(end, 30), &reports(20, &[(SlotRange::ALL, 0)])).reached_ms(), 20);
+        let end = advanced(
+            ArchiveEnd::default(),
+            &reports(86_400_000, &[(SlotRange::ALL, 0)]),
+        );
+        assert_eq!(
+            advanced(
+                without_future(end, 30),
+                &reports(20, &[(SlotRange::ALL, 0)])
+            )
+            .reached_ms(),
+            20
+        );
     }
 }

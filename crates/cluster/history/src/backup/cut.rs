@@ -26,17 +26,28 @@ pub(super) fn until_ms(part: &ShardBackup) -> u64 {
 
 impl Cut {
     pub(super) fn new(number: u64, parts: &[ShardBackup], now_ms: u64) -> Cut {
-        let times = parts.iter().flat_map(|part| [until_ms(part), end_of(part).clock_ms]);
+        let times = parts
+            .iter()
+            .flat_map(|part| [until_ms(part), end_of(part).clock_ms]);
         // Even the shard with the latest clock is archived once more. It may have committed what another shard's base already shows.
-        let at_ms = times.filter(|time_ms| *time_ms <= now_ms + AHEAD_MS_MAX).max().unwrap_or(now_ms) + 1;
-        Cut { number, at_ms, included: parts.iter().map(end_of).collect() }
+        let at_ms = times
+            .filter(|time_ms| *time_ms <= now_ms + AHEAD_MS_MAX)
+            .max()
+            .unwrap_or(now_ms)
+            + 1;
+        Cut {
+            number,
+            at_ms,
+            included: parts.iter().map(end_of).collect(),
+        }
     }
 
     /// Whether these later parts can still show the moment. They cannot if a shard was split or copied again since.
     pub(super) fn fits(&self, number: u64, parts: &[ShardBackup], now_ms: u64) -> bool {
         let continues = |(part, included): (&ShardBackup, &LogCursor)| {
             let copied_until = part.base.as_ref().map_or(u64::MAX, |base| base.last_index);
-            end_of(part).slots == included.slots && (copied_until..=end_of(part).index).contains(&included.index)
+            end_of(part).slots == included.slots
+                && (copied_until..=end_of(part).index).contains(&included.index)
         };
         (number, parts.len()) == (self.number, self.included.len())
             && self.at_ms <= now_ms + AHEAD_MS_MAX + 1
@@ -50,9 +61,18 @@ impl Cut {
         }
         for (part, included) in shards.iter_mut().zip(&self.included) {
             // If the shard's clock is far ahead, the times of its changes do not tell which of them came before the moment.
-            part.included = Some(if included.clock_ms > self.at_ms { end_of(part) } else { *included });
+            part.included = Some(if included.clock_ms > self.at_ms {
+                end_of(part)
+            } else {
+                *included
+            });
         }
-        Some(Manifest { number: self.number, at_ms: self.at_ms, shards, ..Manifest::default() })
+        Some(Manifest {
+            number: self.number,
+            at_ms: self.at_ms,
+            shards,
+            ..Manifest::default()
+        })
     }
 }
 
@@ -66,9 +86,24 @@ mod tests {
 
     /// Returns the part of a shard that was copied up to entry 5.
     fn part(index: u64, clock_ms: u64, until_ms: u64) -> ShardBackup {
-        let end = Some(LogCursor { index, clock_ms, ..Default::default() });
-        let log = Some(ArchivedLogProgress { end, until_ms, ..Default::default() });
-        ShardBackup { base: Some(Base { last_index: 5, ..Default::default() }), log, included: None }
+        let end = Some(LogCursor {
+            index,
+            clock_ms,
+            ..Default::default()
+        });
+        let log = Some(ArchivedLogProgress {
+            end,
+            until_ms,
+            ..Default::default()
+        });
+        ShardBackup {
+            base: Some(Base {
+                last_index: 5,
+                ..Default::default()
+            }),
+            log,
+            included: None,
+        }
     }
 
     #[test]
@@ -77,15 +112,27 @@ mod tests {
         let cut = Cut::new(1, &first, 2500);
         assert_eq!(cut.manifest(first), None);
         let later = vec![part(9, 2550, 2600), part(8, 2400, 2600)];
-        assert!(cut.fits(1, &later, 2700) && !cut.fits(2, &later, 2700) && !cut.fits(1, &later[..1], 2700));
+        assert!(
+            cut.fits(1, &later, 2700)
+                && !cut.fits(2, &later, 2700)
+                && !cut.fits(1, &later[..1], 2700)
+        );
         let manifest = cut.manifest(later).unwrap();
-        assert_eq!((manifest.at_ms, manifest.shards[0].included.unwrap().index), (2401, 6));
+        assert_eq!(
+            (manifest.at_ms, manifest.shards[0].included.unwrap().index),
+            (2401, 6)
+        );
     }
 
     #[test]
     fn a_shard_whose_clock_is_a_day_ahead_neither_delays_the_backup_nor_loses_changes() {
         let cut = Cut::new(1, &[part(6, 86_400_000, 1000), part(8, 900, 2000)], 2100);
-        let manifest = cut.manifest(vec![part(9, 86_400_500, 2200), part(8, 900, 2200)]).unwrap();
-        assert_eq!((manifest.at_ms, manifest.shards[0].included.unwrap().index), (2001, 9));
+        let manifest = cut
+            .manifest(vec![part(9, 86_400_500, 2200), part(8, 900, 2200)])
+            .unwrap();
+        assert_eq!(
+            (manifest.at_ms, manifest.shards[0].included.unwrap().index),
+            (2001, 9)
+        );
     }
 }

@@ -88,14 +88,32 @@ impl Task for LogArchiving {
 
     async fn run(&mut self) -> Result<Next, Failure> {
         let (archiver, states) = (&self.archiver, &mut self.states);
-        let (layout, backups, shards) = (self.cluster.layout(), self.cluster.backups(), self.archivers.led_shards());
-        let Some(target) = backups.targets.iter().find(|target| target.archive_id == archiver.archive_id) else {
+        let (layout, backups, shards) = (
+            self.cluster.layout(),
+            self.cluster.backups(),
+            self.archivers.led_shards(),
+        );
+        let Some(target) = backups
+            .targets
+            .iter()
+            .find(|target| target.archive_id == archiver.archive_id)
+        else {
             return Ok(Next::Period);
         };
-        states.retain(|shard_id, progress| shards.get(shard_id).is_some_and(|shard| shard.term() == progress.term));
-        archiver.shards.lock().retain(|shard_id, _| states.contains_key(shard_id));
+        states.retain(|shard_id, progress| {
+            shards
+                .get(shard_id)
+                .is_some_and(|shard| shard.term() == progress.term)
+        });
+        archiver
+            .shards
+            .lock()
+            .retain(|shard_id, _| states.contains_key(shard_id));
         for (shard_id, shard) in &shards {
-            states.entry(*shard_id).or_insert_with(|| ShardProgress { term: shard.term(), ..ShardProgress::default() });
+            states.entry(*shard_id).or_insert_with(|| ShardProgress {
+                term: shard.term(),
+                ..ShardProgress::default()
+            });
         }
         let round = Round {
             cluster: &self.cluster,
@@ -106,22 +124,33 @@ impl Task for LogArchiving {
             backups_version: backups.version,
             archive: OnceCell::new(),
         };
-        let (awaited, now) = (std::mem::take(&mut *archiver.awaited.lock()), Instant::now());
+        let (awaited, now) = (
+            std::mem::take(&mut *archiver.awaited.lock()),
+            Instant::now(),
+        );
         let mut due = Vec::new();
         for (shard, progress) in shards.values().zip(states.values_mut()) {
             if progress.due_at.is_none_or(|at| at <= now)
                 || progress.backup_number != target.last_number
                 || awaited.contains(&shard.id())
             {
-                (progress.due_at, progress.backup_number) =
-                    (Some(now + Duration::from_millis(layout.setting(&ARCHIVE_INTERVAL_MS))), target.last_number);
+                (progress.due_at, progress.backup_number) = (
+                    Some(now + Duration::from_millis(layout.setting(&ARCHIVE_INTERVAL_MS))),
+                    target.last_number,
+                );
                 due.push(round.serve(shard, progress));
             }
         }
         let has_worked = !due.is_empty() || shards.is_empty();
-        let outcomes: Vec<Result<(), Failure>> =
-            futures::stream::iter(due).buffer_unordered(SHARDS_AT_ONCE).collect().await;
-        match outcomes.into_iter().filter_map(Result::err).max_by_key(is_problem) {
+        let outcomes: Vec<Result<(), Failure>> = futures::stream::iter(due)
+            .buffer_unordered(SHARDS_AT_ONCE)
+            .collect()
+            .await;
+        match outcomes
+            .into_iter()
+            .filter_map(Result::err)
+            .max_by_key(is_problem)
+        {
             Some(failure) => archiver.note_outcome(Self::NAME, Err(failure)),
             // A shard that has failed is due again soon, so a round without it proves nothing.
             None if has_worked && states.values().all(|progress| !progress.has_failed) => {
@@ -146,23 +175,42 @@ impl Round<'_> {
     }
 
     async fn archive(&self) -> Result<Archive, Failure> {
-        self.archive.get_or_init(|| self.archiver.checked()).await.clone()
+        self.archive
+            .get_or_init(|| self.archiver.checked())
+            .await
+            .clone()
     }
 
     /// Archives all changes that the shard has acknowledged, and reports that.
     async fn catch_up(&self, shard: &Shard, progress: &mut ShardProgress) -> Result<(), Failure> {
         let until_ms = self.cluster.now_ms();
-        let last_index = self.reader.own_log_end(shard, Instant::now() + REQUEST_TIMEOUT).await?.index;
+        let last_index = self
+            .reader
+            .own_log_end(shard, Instant::now() + REQUEST_TIMEOUT)
+            .await?
+            .index;
         let (log, base) = self.archiver.notes(shard).await?;
         let mut log = match log {
             Some(log) if log.end.is_some_and(|end| end.shard_id == shard.id()) => log,
             // The shard was split off, and its log continues its parent's.
-            Some(parents) => self.begin_at(shard, shard.first_position().await?, 0, parents.until_ms).await?,
+            Some(parents) => {
+                self.begin_at(shard, shard.first_position().await?, 0, parents.until_ms)
+                    .await?
+            }
             None => self.begin(shard, 0).await?,
         };
-        let first_report =
-            ShardArchiving { backup: Some(ShardBackup { log: Some(log), ..Default::default() }), ..Default::default() };
-        self.archiver.shards.lock().entry(shard.id()).or_insert(first_report);
+        let first_report = ShardArchiving {
+            backup: Some(ShardBackup {
+                log: Some(log),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        self.archiver
+            .shards
+            .lock()
+            .entry(shard.id())
+            .or_insert(first_report);
         let base_index = base.as_ref().map_or(0, |base| base.last_index);
         while let Some(mut cursor) = log.end.filter(|end| end.index < last_index) {
             let segment = match self.gather(&cursor, last_index).await {
@@ -177,22 +225,45 @@ impl Round<'_> {
             let is_idle = segment.entries.is_empty()
                 && segment.last_index <= cursor.index + IDLE_ENTRIES_MAX
                 && base_index <= cursor.index;
-            let found = if progress.has_listed { None } else { self.unnoted(shard, &cursor, progress).await? };
+            let found = if progress.has_listed {
+                None
+            } else {
+                self.unnoted(shard, &cursor, progress).await?
+            };
             if is_idle && found.is_none() {
                 break;
             }
             let archive = self.archive().await?;
             let (is_written, segment) = (found.is_some(), found.unwrap_or(segment));
-            segment.entries.iter().for_each(|entry| _ = cursor.pass(entry));
+            segment
+                .entries
+                .iter()
+                .for_each(|entry| _ = cursor.pass(entry));
             cursor.finish(&segment);
-            let written = if is_written { None } else { Some(archive.write_segment(segment).await?) };
+            let written = if is_written {
+                None
+            } else {
+                Some(archive.write_segment(segment).await?)
+            };
             let bytes = written.map_or(0, |written| written.bytes);
             metrics::counter!("cirrus_archive_bytes_total").increment(bytes);
-            let until_ms = if cursor.index >= last_index { until_ms } else { log.until_ms };
-            log = ArchivedLogProgress { end: Some(cursor), bytes: log.bytes + bytes, until_ms, ..log };
+            let until_ms = if cursor.index >= last_index {
+                until_ms
+            } else {
+                log.until_ms
+            };
+            log = ArchivedLogProgress {
+                end: Some(cursor),
+                bytes: log.bytes + bytes,
+                until_ms,
+                ..log
+            };
             note(shard, log.archive_id, Some(Note::Log(log))).await?;
             let Some(written) = written else { continue };
-            match archive.merge_small(&mut progress.small_segments, written).await {
+            match archive
+                .merge_small(&mut progress.small_segments, written)
+                .await
+            {
                 // No restore gets past that file, so the log is as broken as by a gap.
                 Err(failure) if failure.reason == Reason::ArchiveDamaged => {
                     tracing::error!(%failure, "the archive has a damaged file; a new backup follows");
@@ -211,8 +282,10 @@ impl Round<'_> {
     async fn begin(&self, shard: &Shard, bytes: u64) -> Result<ArchivedLogProgress, Failure> {
         let until_ms = self.cluster.now_ms();
         // This takes two notes. The first one makes all replicas stop purging, so they keep what follows the second position.
-        self.begin_at(shard, shard.position(), bytes, until_ms).await?;
-        self.begin_at(shard, shard.position(), bytes, until_ms).await
+        self.begin_at(shard, shard.position(), bytes, until_ms)
+            .await?;
+        self.begin_at(shard, shard.position(), bytes, until_ms)
+            .await
     }
 
     async fn begin_at(
@@ -222,8 +295,11 @@ impl Round<'_> {
         bytes: u64,
         until_ms: u64,
     ) -> Result<ArchivedLogProgress, Failure> {
-        let (archive_id, start, backups_version) =
-            (self.target.archive_id, self.cluster.with_slots(start), self.backups_version);
+        let (archive_id, start, backups_version) = (
+            self.target.archive_id,
+            self.cluster.with_slots(start),
+            self.backups_version,
+        );
         let log = ArchivedLogProgress {
             archive_id,
             end: Some(start),
@@ -232,7 +308,9 @@ impl Round<'_> {
             until_ms,
             backups_version,
         };
-        note(shard, archive_id, Some(Note::Log(log))).await.map(|()| log)
+        note(shard, archive_id, Some(Note::Log(log)))
+            .await
+            .map(|()| log)
     }
 
     /// Returns the entries after a cursor, up to `last_index` or the size of a segment.
@@ -259,20 +337,32 @@ impl Round<'_> {
     ) -> Result<Option<LogSegment>, Failure> {
         let archive = self.archive().await?;
         let segments = archive.segments(cursor.shard_id).await?;
-        let Some(archived) = segments.last().filter(|last| last.last_index > cursor.index) else {
-            (progress.has_listed, progress.small_segments) = (true, cirrus_archive::small_end(&segments));
+        let Some(archived) = segments
+            .last()
+            .filter(|last| last.last_index > cursor.index)
+        else {
+            (progress.has_listed, progress.small_segments) =
+                (true, cirrus_archive::small_end(&segments));
             return Ok(None);
         };
         // If the nodes were started from old copies of their directories, the archive has other entries under the same indexes.
-        if archived.last_index <= self.reader.own_log_end(shard, Instant::now() + REQUEST_TIMEOUT).await?.index
-            && segments.iter().any(|segment| (segment.after_index..segment.last_index).contains(&cursor.index))
+        if archived.last_index
+            <= self
+                .reader
+                .own_log_end(shard, Instant::now() + REQUEST_TIMEOUT)
+                .await?
+                .index
+            && segments
+                .iter()
+                .any(|segment| (segment.after_index..segment.last_index).contains(&cursor.index))
             && let Some(found) = ArchivedLog::new(archive).read(cursor, 0).await?
             && self.is_in_log(cursor, &found).await?
         {
             return Ok(Some(found));
         }
         let text = format!(
-            "{} has changes that shard {} never had. Were old data directories put back? Use `cirrus backup stop`, and back up to a new place",
+            "{} has changes that shard {} never had. Were old data directories put back? Use \
+             `cirrus backup stop`, and back up to a new place",
             self.target.url, cursor.shard_id
         );
         Err(Failure::new(Reason::ChangeRefused, text))
@@ -286,22 +376,42 @@ impl Round<'_> {
             next.finish(&part);
             own.append(part);
         }
-        Ok(own.entries.iter().take_while(|entry| entry.index <= segment.last_index).eq(&segment.entries))
+        Ok(own
+            .entries
+            .iter()
+            .take_while(|entry| entry.index <= segment.last_index)
+            .eq(&segment.entries))
     }
 
     fn report(&self, shard: &Shard, log: ArchivedLogProgress, base: Option<Base>) {
         let (target, base) = (self.target, base::continued_by(base, &log));
         let is_archived = |base: &&Base| log.end.is_some_and(|end| base.last_index <= end.index);
-        let serves = base.as_ref().is_some_and(|base| base::serves(base, &log, target));
-        let copied_bytes =
-            base.as_ref().filter(|base| base.backup_number == target.last_number).map_or(0, base::bytes_of);
-        let sizes = if !serves && target.running.is_some() { shard.state().statistics() } else { Default::default() };
+        let serves = base
+            .as_ref()
+            .is_some_and(|base| base::serves(base, &log, target));
+        let copied_bytes = base
+            .as_ref()
+            .filter(|base| base.backup_number == target.last_number)
+            .map_or(0, base::bytes_of);
+        let sizes = if !serves && target.running.is_some() {
+            shard.state().statistics()
+        } else {
+            Default::default()
+        };
         let report = ShardArchiving {
-            ready_for: if serves && base.as_ref().filter(is_archived).is_some() { target.last_number } else { 0 },
+            ready_for: if serves && base.as_ref().filter(is_archived).is_some() {
+                target.last_number
+            } else {
+                0
+            },
             needs_base: !base.as_ref().is_some_and(base::is_complete),
             copied_bytes,
             total_bytes: copied_bytes.max(sizes.disk_bytes + sizes.memory_bytes),
-            backup: Some(ShardBackup { base, log: Some(log), included: None }),
+            backup: Some(ShardBackup {
+                base,
+                log: Some(log),
+                included: None,
+            }),
         };
         self.archiver.shards.lock().insert(shard.id(), report);
     }

@@ -76,9 +76,18 @@ impl BackupSupervisor {
     }
 
     fn start_tasks(&self, target: &BackupTarget) -> Tasks {
-        let BackupSupervisor { cluster, router, reader, archivers, backups, .. } = self;
+        let BackupSupervisor {
+            cluster,
+            router,
+            reader,
+            archivers,
+            backups,
+            ..
+        } = self;
         let (tasks, archiver) = (Tasks::default(), archivers.archiver(target));
-        tasks.start(LogArchiving::new(cluster, router, reader, archivers, &archiver));
+        tasks.start(LogArchiving::new(
+            cluster, router, reader, archivers, &archiver,
+        ));
         tasks.start(BaseCopy::new(cluster, archivers, &archiver));
         tasks.start(Coordinator::new(cluster, archivers, &archiver, backups));
         tasks
@@ -87,12 +96,16 @@ impl BackupSupervisor {
     /// Lets a shard purge its log again after the cluster has stopped writing to a URL.
     async fn forget_unused(&self, shard: &Shard) -> Result<(), Failure> {
         let (state, backups) = (shard.state().clone(), self.cluster.backups());
-        for log in
-            threads::spawn_blocking(move || archiving::logs(&StateView(&state))).await.map_err(Failure::internal)??
+        for log in threads::spawn_blocking(move || archiving::logs(&StateView(&state)))
+            .await
+            .map_err(Failure::internal)??
         {
             // This node's record may be older than the one that began the archive.
             if backups.version > log.backups_version
-                && !backups.targets.iter().any(|target| target.archive_id == log.archive_id)
+                && !backups
+                    .targets
+                    .iter()
+                    .any(|target| target.archive_id == log.archive_id)
             {
                 note(shard, log.archive_id, None).await?;
             }
@@ -101,12 +114,17 @@ impl BackupSupervisor {
     }
 
     fn record_metrics(&self, archive: Option<&BackupTarget>) {
-        let seconds_since =
-            |at_ms: Option<u64>| at_ms.map_or(0, |at_ms| self.cluster.now_ms().saturating_sub(at_ms)) as f64 / 1000.0;
+        let seconds_since = |at_ms: Option<u64>| {
+            at_ms.map_or(0, |at_ms| self.cluster.now_ms().saturating_sub(at_ms)) as f64 / 1000.0
+        };
         let until_ms = archive.and_then(|target| {
             let archiver = self.archivers.archiver(target);
             // The shards may go on archiving while nothing new becomes restorable. Only the catalog's leader knows that.
-            let restorable_ms = archiver.restorable.lock().until_ms.max(target.last_completed_at_ms);
+            let restorable_ms = archiver
+                .restorable
+                .lock()
+                .until_ms
+                .max(target.last_completed_at_ms);
             let has_problem = self.cluster.leads_catalog() && !archiver.problems().is_empty();
             let interrupted = (has_problem && restorable_ms > 0).then_some(restorable_ms);
             let shards = archiver.shards.lock();
@@ -118,9 +136,13 @@ impl BackupSupervisor {
                 .min()
         });
         let backed_up_ms = archive.map(|target| {
-            Some(target.last_completed_at_ms).filter(|at_ms| *at_ms > 0).unwrap_or(target.last_begun_at_ms)
+            Some(target.last_completed_at_ms)
+                .filter(|at_ms| *at_ms > 0)
+                .unwrap_or(target.last_begun_at_ms)
         });
-        let every_ms = archive.and_then(|target| target.schedule).map_or(0, |schedule| schedule.every_ms);
+        let every_ms = archive
+            .and_then(|target| target.schedule)
+            .map_or(0, |schedule| schedule.every_ms);
         metrics::gauge!("cirrus_archive_lag_seconds").set(seconds_since(until_ms));
         metrics::gauge!("cirrus_backup_age_seconds").set(seconds_since(backed_up_ms));
         metrics::gauge!("cirrus_backup_interval_seconds").set(every_ms as f64 / 1000.0);
@@ -134,7 +156,8 @@ impl Task for BackupSupervisor {
     async fn run(&mut self) -> Result<Next, Failure> {
         let backups = self.cluster.backups();
         let key = |target: &BackupTarget| (target.archive_id, target.url.clone());
-        let is_named = |named: &(u64, String)| backups.targets.iter().any(|target| key(target) == *named);
+        let is_named =
+            |named: &(u64, String)| backups.targets.iter().any(|target| key(target) == *named);
         if !self.running.keys().all(is_named) {
             self.forgets_at = Instant::now() + RETRY_PAUSE;
         }
@@ -179,7 +202,10 @@ fn describe_metrics() {
         Unit::Bytes,
         "Size of the chunks and segments that this node has written"
     );
-    metrics::describe_counter!("cirrus_archive_failures_total", "Failed attempts to write a backup or the archive");
+    metrics::describe_counter!(
+        "cirrus_archive_failures_total",
+        "Failed attempts to write a backup or the archive"
+    );
     metrics::describe_counter!(
         "cirrus_archive_gaps_total",
         "Times that a shard purged entries which the archive lacked"

@@ -6,11 +6,14 @@ use std::time::Duration;
 use cirrus_archive::{Stores, normal_url};
 use cirrus_control_plane::Surveyor;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{ArchiveMarker, BackupTarget, ChangeBackups, Command, RunningBackup, StoredBackups};
+use cirrus_proto::internal::v1::{
+    ArchiveMarker, BackupTarget, ChangeBackups, Command, RunningBackup, StoredBackups,
+};
 use cirrus_proto::v1::retention::Rule;
 use cirrus_proto::v1::{
-    BackupTargetStatus, CreateBackupRequest, CreateBackupResponse, GetBackupStatusRequest, GetBackupStatusResponse,
-    ScheduleBackupsRequest, ScheduleBackupsResponse, StopBackupsRequest, StopBackupsResponse,
+    BackupTargetStatus, CreateBackupRequest, CreateBackupResponse, GetBackupStatusRequest,
+    GetBackupStatusResponse, ScheduleBackupsRequest, ScheduleBackupsResponse, StopBackupsRequest,
+    StopBackupsResponse,
 };
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason, feature_level};
 use cirrus_routing::{ClusterView, Router};
@@ -30,22 +33,40 @@ fn refused(text: impl Into<String>) -> Failure {
 }
 
 /// Makes the target's next backup the running one, and returns the event.
-pub(super) fn begin_backup(target: &mut BackupTarget, running: RunningBackup, now_ms: u64) -> String {
+pub(super) fn begin_backup(
+    target: &mut BackupTarget,
+    running: RunningBackup,
+    now_ms: u64,
+) -> String {
     (target.last_number, target.last_begun_at_ms, target.running) =
         (target.last_number.saturating_add(1), now_ms, Some(running));
-    let why = if running.automatic { ", after a split, a gap or lost files" } else { "" };
-    format!("backup {} to {} has begun{why}", target.last_number, target.url)
+    let why = if running.automatic {
+        ", after a split, a gap or lost files"
+    } else {
+        ""
+    };
+    format!(
+        "backup {} to {} has begun{why}",
+        target.last_number, target.url
+    )
 }
 
 /// Returns whether a URL is or becomes the archive. Refuses a second single backup.
 fn is_archive(backups: &StoredBackups, url: &str, once: bool) -> Result<bool, Failure> {
-    if backups.archive().map_or(!once, |archive| archive.url == url) {
+    if backups
+        .archive()
+        .map_or(!once, |archive| archive.url == url)
+    {
         return Ok(true);
     }
-    match backups.targets.iter().find(|target| !target.is_archive && target.url != url) {
-        Some(BackupTarget { url, .. }) => {
-            Err(refused(format!("a backup to {url} is running: wait, or use `cirrus backup stop {url}`")))
-        }
+    match backups
+        .targets
+        .iter()
+        .find(|target| !target.is_archive && target.url != url)
+    {
+        Some(BackupTarget { url, .. }) => Err(refused(format!(
+            "a backup to {url} is running: wait, or use `cirrus backup stop {url}`"
+        ))),
         None => Ok(false),
     }
 }
@@ -96,13 +117,19 @@ impl Backups {
         self.cluster.check_not_restoring(None)?;
         is_archive(&self.cluster.backups(), &url, once)?;
         let silent = |_| Failure::new(Reason::ArchiveUnavailable, format!("{url} does not answer"));
-        let (archive_id, last_number) =
-            tokio::time::timeout_at(deadline, self.claim(&url, full)).await.map_err(silent)??;
+        let (archive_id, last_number) = tokio::time::timeout_at(deadline, self.claim(&url, full))
+            .await
+            .map_err(silent)??;
         let now_ms = self.cluster.now_ms();
         self.change_backups(deadline, move |backups, events| {
             let is_archive = is_archive(backups, &url, once)?;
-            let StoredBackups { targets, recent, .. } = backups;
-            if let Some(other) = targets.iter().find(|target| target.archive_id == archive_id && target.url != url) {
+            let StoredBackups {
+                targets, recent, ..
+            } = backups;
+            if let Some(other) = targets
+                .iter()
+                .find(|target| target.archive_id == archive_id && target.url != url)
+            {
                 return Err(refused(format!(
                     "{url} is a copy of {}, or the same place, and the cluster writes there",
                     other.url
@@ -118,16 +145,42 @@ impl Backups {
                 known
             } else {
                 recent.retain(|backup| backup.url != url || backup.number <= last_number);
-                BackupTarget { schedule: known.schedule, ..Default::default() }
+                BackupTarget {
+                    schedule: known.schedule,
+                    ..Default::default()
+                }
             };
-            let mut target = BackupTarget { archive_id, url: url.clone(), is_archive, ..known };
+            let mut target = BackupTarget {
+                archive_id,
+                url: url.clone(),
+                is_archive,
+                ..known
+            };
             // An automatic backup gives way. It may lack the latest writes, and pruning does not count it.
-            let was_running = target.running.is_some_and(|running| !running.automatic && (running.full || !full));
-            target.last_number = if was_running { target.last_number } else { target.last_number.max(last_number) };
-            let event =
-                (!was_running).then(|| begin_backup(&mut target, RunningBackup { full, automatic: false }, now_ms));
-            let response =
-                CreateBackupResponse { url: url.clone(), number: target.last_number, was_running, is_archive };
+            let was_running = target
+                .running
+                .is_some_and(|running| !running.automatic && (running.full || !full));
+            target.last_number = if was_running {
+                target.last_number
+            } else {
+                target.last_number.max(last_number)
+            };
+            let event = (!was_running).then(|| {
+                begin_backup(
+                    &mut target,
+                    RunningBackup {
+                        full,
+                        automatic: false,
+                    },
+                    now_ms,
+                )
+            });
+            let response = CreateBackupResponse {
+                url: url.clone(),
+                number: target.last_number,
+                was_running,
+                is_archive,
+            };
             targets.push(target);
             events.extend(event);
             Ok(response)
@@ -144,12 +197,19 @@ impl Backups {
         loop {
             let survey = self.surveyor.catch_up(deadline).await?;
             self.cluster.check_feature_level(feature_level::LAYOUT)?;
-            let (mut backups, mut events) = (StoredBackups::clone(&self.cluster.backups()), Vec::new());
+            let (mut backups, mut events) =
+                (StoredBackups::clone(&self.cluster.backups()), Vec::new());
             // Store even a record that has not changed. Only the catalog's leader can confirm that it is the current one.
             let failure = match change(&mut backups, &mut events) {
                 Ok(answer) => {
-                    let command = Kind::ChangeBackups(ChangeBackups { backups: Some(backups), events: events.clone() });
-                    let Err(failure) = self.router.command(CATALOG_SHARD, Command::own(command), deadline, true).await
+                    let command = Kind::ChangeBackups(ChangeBackups {
+                        backups: Some(backups),
+                        events: events.clone(),
+                    });
+                    let Err(failure) = self
+                        .router
+                        .command(CATALOG_SHARD, Command::own(command), deadline, true)
+                        .await
                     else {
                         events.iter().for_each(|event| tracing::info!("{event}"));
                         return Ok(answer);
@@ -168,8 +228,10 @@ impl Backups {
     /// Makes a place this cluster's, unless it is already. Returns the archive's id, and the number of its last backup.
     async fn claim(&self, url: &str, may_be_emptied: bool) -> Result<(u64, u64), Failure> {
         let archive = self.stores.open(url).await?;
-        let (cluster_id, (history_id, recoveries)) =
-            (self.cluster.require_info()?.cluster_id.clone(), self.cluster.history_id_and_recoveries()?);
+        let (cluster_id, (history_id, recoveries)) = (
+            self.cluster.require_info()?.cluster_id.clone(),
+            self.cluster.history_id_and_recoveries()?,
+        );
         // Reading a place that hangs blocks a thread, even after the request has ended. So the task keeps its permit until then.
         let (permit, read) = (self.claims.clone().acquire_owned().await, archive.clone());
         let marker = tokio::spawn(async move { (read.marker().await, permit).0 });
@@ -181,12 +243,25 @@ impl Backups {
             Some(found) if found.recoveries < recoveries => Err(refused(format!(
                 "{url} has this cluster's history from before its recovery: choose an empty place"
             ))),
-            Some(found) if (found.history_id, found.recoveries) != (history_id, recoveries) => Err(refused(format!(
-                "{url} has the history of another cluster with the same id and certificates: choose an empty place"
-            ))),
-            Some(found) => Ok((found.archive_id, archive.backup_numbers().await?.last().copied().unwrap_or(0))),
+            Some(found) if (found.history_id, found.recoveries) != (history_id, recoveries) => {
+                Err(refused(format!(
+                    "{url} has the history of another cluster with the same id and certificates: \
+                     choose an empty place"
+                )))
+            }
+            Some(found) => Ok((
+                found.archive_id,
+                archive.backup_numbers().await?.last().copied().unwrap_or(0),
+            )),
             // Most likely, a share is not mounted, and the backup would go to the node's own disk.
-            None if !may_be_emptied && self.cluster.backups().targets.iter().any(|target| target.url == url) => {
+            None if !may_be_emptied
+                && self
+                    .cluster
+                    .backups()
+                    .targets
+                    .iter()
+                    .any(|target| target.url == url) =>
+            {
                 Err(archive.not_found())
             }
             None => {
@@ -198,7 +273,10 @@ impl Backups {
                     origin,
                     history_id,
                 };
-                archive.begin(&marker).await.map(|()| (marker.archive_id, 0))
+                archive
+                    .begin(&marker)
+                    .await
+                    .map(|()| (marker.archive_id, 0))
             }
         }
     }
@@ -216,11 +294,21 @@ impl Backups {
         let backups = StoredBackups::clone(&self.cluster.backups());
         let mut targets = Vec::new();
         for target in backups.targets {
-            let reports = self.archivers.archiving_reports(target.archive_id, false).await;
-            let (shards, running) = (reports.shards.values(), target.running.map_or(0, |_| target.last_number));
+            let reports = self
+                .archivers
+                .archiving_reports(target.archive_id, false)
+                .await;
+            let (shards, running) = (
+                reports.shards.values(),
+                target.running.map_or(0, |_| target.last_number),
+            );
             targets.push(BackupTargetStatus {
                 running,
-                copied_bytes: shards.clone().filter(|_| running != 0).map(|shard| shard.copied_bytes).sum(),
+                copied_bytes: shards
+                    .clone()
+                    .filter(|_| running != 0)
+                    .map(|shard| shard.copied_bytes)
+                    .sum(),
                 total_bytes: shards
                     .filter(|_| running != 0)
                     .map(|shard| shard.total_bytes.max(shard.copied_bytes))
@@ -232,7 +320,11 @@ impl Backups {
                 problems: reports.problems,
             });
         }
-        Ok(GetBackupStatusResponse { targets, recent: backups.recent, origin: self.cluster.layout().origin().cloned() })
+        Ok(GetBackupStatusResponse {
+            targets,
+            recent: backups.recent,
+            origin: self.cluster.layout().origin().cloned(),
+        })
     }
 
     /// Sets the schedule of the cluster's archive.
@@ -248,18 +340,30 @@ impl Backups {
         if (1..EVERY_MS_MIN).contains(&schedule.every_ms) {
             return Err(Failure::invalid_field(
                 "every_ms",
-                format!("must be 0 or at least {EVERY_MS_MIN}, not {}", schedule.every_ms),
+                format!(
+                    "must be 0 or at least {EVERY_MS_MIN}, not {}",
+                    schedule.every_ms
+                ),
             ));
         }
-        if schedule.keep.is_some_and(|keep| keep.rule == Some(Rule::Backups(0))) {
-            return Err(Failure::invalid_field("keep", "must be at least 1 backup, not 0"));
+        if schedule
+            .keep
+            .is_some_and(|keep| keep.rule == Some(Rule::Backups(0)))
+        {
+            return Err(Failure::invalid_field(
+                "keep",
+                "must be at least 1 backup, not 0",
+            ));
         }
         self.change_backups(deadline, move |backups, events| {
             let archive = backups.targets.iter_mut().find(|target| target.is_archive);
-            let archive =
-                archive.ok_or_else(|| refused("the cluster has no archive: `cirrus backup create URL` begins one"))?;
+            let archive = archive.ok_or_else(|| {
+                refused("the cluster has no archive: `cirrus backup create URL` begins one")
+            })?;
             let has_changed = archive.schedule.replace(schedule) != Some(schedule);
-            events.extend(has_changed.then(|| "an operator has changed the schedule of backups".to_owned()));
+            events.extend(
+                has_changed.then(|| "an operator has changed the schedule of backups".to_owned()),
+            );
             Ok(ScheduleBackupsResponse {})
         })
         .await
@@ -274,14 +378,24 @@ impl Backups {
         request: StopBackupsRequest,
         deadline: Instant,
     ) -> Result<StopBackupsResponse, Failure> {
-        let url = (!request.url.is_empty()).then(|| normal_url(&request.url)).transpose()?;
+        let url = (!request.url.is_empty())
+            .then(|| normal_url(&request.url))
+            .transpose()?;
         self.change_backups(deadline, move |backups, events| {
             let targets = &mut backups.targets;
-            let position =
-                targets.iter().position(|target| url.as_ref().map_or(target.is_archive, |url| *url == target.url));
+            let position = targets.iter().position(|target| {
+                url.as_ref()
+                    .map_or(target.is_archive, |url| *url == target.url)
+            });
             let stopped = position.map(|position| targets.remove(position).url);
-            events.extend(stopped.as_ref().map(|url| format!("the cluster no longer writes to {url}")));
-            Ok(StopBackupsResponse { url: stopped.unwrap_or_default() })
+            events.extend(
+                stopped
+                    .as_ref()
+                    .map(|url| format!("the cluster no longer writes to {url}")),
+            );
+            Ok(StopBackupsResponse {
+                url: stopped.unwrap_or_default(),
+            })
         })
         .await
     }

@@ -28,9 +28,16 @@ pub(super) fn is_transient(failure: &Failure) -> bool {
 }
 
 /// Returns a failure to read a shard, unless it is worth another attempt.
-pub(super) fn tolerate(failure: Failure, failing_since: &mut Option<Instant>) -> Result<(), Failure> {
+pub(super) fn tolerate(
+    failure: Failure,
+    failing_since: &mut Option<Instant>,
+) -> Result<(), Failure> {
     let is_recent = failing_since.get_or_insert_with(Instant::now).elapsed() <= FAILING_MAX;
-    if is_transient(&failure) && is_recent { Ok(()) } else { Err(failure) }
+    if is_transient(&failure) && is_recent {
+        Ok(())
+    } else {
+        Err(failure)
+    }
 }
 
 pub(super) struct Feeds {
@@ -41,12 +48,20 @@ pub(super) struct Feeds {
 
 impl Feeds {
     pub(super) fn new(reader: &Arc<ReplicaReader>) -> Feeds {
-        Feeds { reader: reader.clone(), running: Mutex::default() }
+        Feeds {
+            reader: reader.clone(),
+            running: Mutex::default(),
+        }
     }
 
     /// Subscribes to a shard's feed, which begins at the cursor if it does not run yet. The cursor must be a replica's own position,
     /// never a client's: a forged one would decide what all later subscribers see. `branch` is the present one.
-    pub(super) fn subscribe(&self, branch: &str, cursor: &LogCursor, interest: &Interest) -> Option<Subscriber> {
+    pub(super) fn subscribe(
+        &self,
+        branch: &str,
+        cursor: &LogCursor,
+        interest: &Interest,
+    ) -> Option<Subscriber> {
         let mut running = self.running.lock();
         if let Some((its_branch, feed)) = running.get(&cursor.shard_id)
             && let Some(feed) = feed.upgrade()
@@ -60,13 +75,23 @@ impl Feeds {
         let cursor = *cursor;
         let feed = ShardFeed::new(cursor);
         running.insert(cursor.shard_id, (branch.to_owned(), Arc::downgrade(&feed)));
-        tokio::spawn(Source { reader: self.reader.clone(), cursor, tail: None }.feed(Arc::downgrade(&feed)));
+        tokio::spawn(
+            Source {
+                reader: self.reader.clone(),
+                cursor,
+                tail: None,
+            }
+            .feed(Arc::downgrade(&feed)),
+        );
         feed.subscribe(interest.clone())
     }
 }
 
 pub(super) fn recovered() -> Failure {
-    Failure::new(Reason::HistoryPurged, "the cluster was recovered, and may have lost changes that were sent")
+    Failure::new(
+        Reason::HistoryPurged,
+        "the cluster was recovered, and may have lost changes that were sent",
+    )
 }
 
 /// Where a feed's entries come from: from this node's replica as it applies them, or else from the log of another one.
@@ -99,7 +124,11 @@ impl Source {
 
     /// Returns the next entries, or none after a while.
     async fn next(&mut self) -> Result<LogSegment, Failure> {
-        let Source { reader, cursor, tail } = self;
+        let Source {
+            reader,
+            cursor,
+            tail,
+        } = self;
         if let Some(mut open) = tail.take().or_else(|| reader.tail_log(cursor.shard_id)) {
             match tokio::time::timeout(SILENCE_MAX, open.next(cursor)).await {
                 Ok(Ok(Some(segment))) => {

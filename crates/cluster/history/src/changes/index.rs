@@ -33,7 +33,11 @@ pub(super) struct SubscriberIndex {
     databases: BTreeMap<DatabaseId, Ids>,
 }
 
-fn update<K: Ord + Clone>(groups: &mut BTreeMap<K, Ids>, key: &K, change: impl FnOnce(&mut Ids) -> bool) {
+fn update<K: Ord + Clone>(
+    groups: &mut BTreeMap<K, Ids>,
+    key: &K,
+    change: impl FnOnce(&mut Ids) -> bool,
+) {
     let ids = groups.entry(key.clone()).or_default();
     if change(ids) && ids.is_empty() {
         groups.remove(key);
@@ -69,7 +73,10 @@ impl SubscriberIndex {
     }
 
     /// Returns each subscriber once whose interest the proposal touches.
-    pub(super) fn concerned_by<'i>(&'i self, proposal: &Proposal) -> impl Iterator<Item = u64> + use<'i> {
+    pub(super) fn concerned_by<'i>(
+        &'i self,
+        proposal: &Proposal,
+    ) -> impl Iterator<Item = u64> + use<'i> {
         // A subscriber is in one group only, so its first id names a group.
         let mut groups = BTreeMap::new();
         let mut add = |ids: &'i Ids| _ = groups.insert(ids.first(), ids);
@@ -78,11 +85,20 @@ impl SubscriberIndex {
             match tables::user_data(effect.table()) {
                 Some(UserData::Keys) => {
                     self.prefixes_of(&effect.key).for_each(&mut add);
-                    self.users.get(routing_key(&effect.key)).into_iter().for_each(&mut add);
+                    self.users
+                        .get(routing_key(&effect.key))
+                        .into_iter()
+                        .for_each(&mut add);
                 }
                 Some(UserData::Databases) => {
-                    let Some(id) = cirrus_sql::database_of_entry(&effect.key) else { continue };
-                    self.users.get(&id.user).into_iter().chain(self.databases.get(&id)).for_each(&mut add);
+                    let Some(id) = cirrus_sql::database_of_entry(&effect.key) else {
+                        continue;
+                    };
+                    self.users
+                        .get(&id.user)
+                        .into_iter()
+                        .chain(self.databases.get(&id))
+                        .for_each(&mut add);
                 }
                 None => {}
             }
@@ -92,7 +108,9 @@ impl SubscriberIndex {
 
     /// Returns the subscribers of the key's prefixes.
     fn prefixes_of<'i>(&'i self, key: &[u8]) -> impl Iterator<Item = &'i Ids> {
-        self.prefixes.range(..=key.len()).filter_map(|(length, of_length)| of_length.get(&key[..*length]))
+        self.prefixes
+            .range(..=key.len())
+            .filter_map(|(length, of_length)| of_length.get(&key[..*length]))
     }
 }
 
@@ -106,15 +124,26 @@ mod tests {
     /// Returns all words of up to four of these letters.
     fn words() -> Vec<Bytes> {
         let of_length = |length| {
-            (0..3_u32.pow(length))
-                .map(move |n| (0..length).map(|at| b"ab}"[(n / 3_u32.pow(at) % 3) as usize]).collect())
+            (0..3_u32.pow(length)).map(move |n| {
+                (0..length)
+                    .map(|at| b"ab}"[(n / 3_u32.pow(at) % 3) as usize])
+                    .collect()
+            })
         };
         (1..=4).flat_map(of_length).collect()
     }
 
     fn concerned(index: &SubscriberIndex, table: Table, keys: &[Bytes]) -> Vec<u64> {
-        let effects = keys.iter().map(|key| effect::put(table, key.clone(), Bytes::new())).collect();
-        let mut ids: Vec<u64> = index.concerned_by(&Proposal { effects, ..Proposal::default() }).collect();
+        let effects = keys
+            .iter()
+            .map(|key| effect::put(table, key.clone(), Bytes::new()))
+            .collect();
+        let mut ids: Vec<u64> = index
+            .concerned_by(&Proposal {
+                effects,
+                ..Proposal::default()
+            })
+            .collect();
         ids.sort_unstable();
         ids
     }
@@ -123,11 +152,15 @@ mod tests {
     fn a_key_concerns_exactly_the_subscribers_of_its_prefixes_once() {
         for step in 1..8 {
             let (mut index, prefixes) = (SubscriberIndex::default(), words());
-            (0..).zip(&prefixes).for_each(|(id, prefix)| index.insert(&Interest::Prefix(prefix.clone()), id));
+            (0..)
+                .zip(&prefixes)
+                .for_each(|(id, prefix)| index.insert(&Interest::Prefix(prefix.clone()), id));
             let left = (0..).zip(&prefixes).filter(|(id, _)| id % step != 0);
             left.for_each(|(id, prefix)| index.remove(&Interest::Prefix(prefix.clone()), id));
             for key in words() {
-                let wanted = (0..).zip(&prefixes).filter(|(id, prefix)| id % step == 0 && key.starts_with(prefix));
+                let wanted = (0..)
+                    .zip(&prefixes)
+                    .filter(|(id, prefix)| id % step == 0 && key.starts_with(prefix));
                 let wanted: Vec<u64> = wanted.map(|(id, _)| id).collect();
                 assert_eq!(concerned(&index, Table::Data, &[key.clone(), key]), wanted);
             }
@@ -141,24 +174,45 @@ mod tests {
     #[test]
     fn prefixes_that_nearly_match_a_key_cause_a_bounded_number_of_lookups() {
         let (mut index, key) = (SubscriberIndex::default(), Bytes::from("a".repeat(3000)));
-        (0..3000).for_each(|id| index.insert(&Interest::Prefix(format!("{}0", "a".repeat(id)).into()), id as u64));
+        (0..3000).for_each(|id| {
+            index.insert(
+                &Interest::Prefix(format!("{}0", "a".repeat(id)).into()),
+                id as u64,
+            )
+        });
         index.insert(&Interest::Prefix(key.clone()), 3000);
         assert_eq!(index.prefixes.len(), INDEXED_BYTES_MAX);
-        assert_eq!(concerned(&index, Table::Data, &[key]), Vec::from_iter(INDEXED_BYTES_MAX as u64..=3000));
+        assert_eq!(
+            concerned(&index, Table::Data, &[key]),
+            Vec::from_iter(INDEXED_BYTES_MAX as u64..=3000)
+        );
     }
 
     #[test]
     fn a_user_is_concerned_by_keys_and_databases() {
-        let (mut index, database) = (SubscriberIndex::default(), |user, name| DatabaseId::new(0, user, name));
+        let (mut index, database) = (SubscriberIndex::default(), |user, name| {
+            DatabaseId::new(0, user, name)
+        });
         index.insert(&Interest::User("ada".into()), 1);
         index.insert(&Interest::Database(database("ada", "notes")), 2);
         index.insert(&Interest::Everything, 3);
         let of_database = |user, name| {
-            concerned(&index, Table::Sql, &[cirrus_kv::tables::database_keys::entry_key(&database(user, name)).into()])
+            concerned(
+                &index,
+                Table::Sql,
+                &[cirrus_kv::tables::database_keys::entry_key(&database(user, name)).into()],
+            )
         };
-        assert_eq!(concerned(&index, Table::Data, &["cart{ada}".into()]), [1, 3]);
         assert_eq!(
-            [of_database("ada", "notes"), of_database("ada", "mail"), of_database("bob", "notes")],
+            concerned(&index, Table::Data, &["cart{ada}".into()]),
+            [1, 3]
+        );
+        assert_eq!(
+            [
+                of_database("ada", "notes"),
+                of_database("ada", "mail"),
+                of_database("bob", "notes")
+            ],
             [vec![1, 2, 3], vec![1, 3], vec![3]]
         );
     }

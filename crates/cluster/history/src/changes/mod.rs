@@ -46,7 +46,9 @@ impl ChangeFeed {
         reader: &Arc<ReplicaReader>,
         archivers: &Arc<Archivers>,
     ) -> Arc<Self> {
-        Arc::new(ChangeFeed { sources: Sources::new(keys, cluster, reader, archivers) })
+        Arc::new(ChangeFeed {
+            sources: Sources::new(keys, cluster, reader, archivers),
+        })
     }
 
     /// Begins a stream of changes. Without `has_databases`, it has only the changes of keys. If the request is for one user, `holder_of`
@@ -62,14 +64,21 @@ impl ChangeFeed {
         holder_of: Option<&[u8]>,
         has_room: HasRoom,
     ) -> Result<Subscription, Failure> {
-        let Sources { keys, cluster, reader, .. } = &*self.sources;
+        let Sources {
+            keys,
+            cluster,
+            reader,
+            ..
+        } = &*self.sources;
         cluster.check_has_history()?;
         let holder = match holder_of {
             Some(user) => keys.ring()?.and_then(|ring| ring.generation_of(user)),
             None => None,
         };
-        let (filter, branch) =
-            (Filter::new(&request, has_databases, holder, cluster.sql_limits())?, self.sources.branch()?);
+        let (filter, branch) = (
+            Filter::new(&request, has_databases, holder, cluster.sql_limits())?,
+            self.sources.branch()?,
+        );
         let slot = filter.slot();
         let is_wanted = move |slots: SlotRange| slot.is_none_or(|slot| slots.covers(slot));
         if request.until_now {
@@ -78,14 +87,31 @@ impl ChangeFeed {
         let beginning = match request.start {
             Some(Start::Position(text)) if !text.is_empty() => {
                 let position = position::decode(&text, &branch, slot.unwrap_or(SlotRange::ALL))?;
-                Beginning { cursors: position.cursors, since_ms: position.since_ms, ..Beginning::default() }
+                Beginning {
+                    cursors: position.cursors,
+                    since_ms: position.since_ms,
+                    ..Beginning::default()
+                }
             }
             Some(Start::SinceMs(since_ms)) => {
                 let (cursors, complete_from_ms) = self.cursors_before(since_ms, is_wanted).await?;
-                let begins_at_ms = if complete_from_ms > since_ms { complete_from_ms } else { 0 };
-                Beginning { cursors, since_ms, begins_at_ms, is_now: false }
+                let begins_at_ms = if complete_from_ms > since_ms {
+                    complete_from_ms
+                } else {
+                    0
+                };
+                Beginning {
+                    cursors,
+                    since_ms,
+                    begins_at_ms,
+                    is_now: false,
+                }
             }
-            _ => Beginning { cursors: reader.log_ends(is_wanted).await?, is_now: true, ..Beginning::default() },
+            _ => Beginning {
+                cursors: reader.log_ends(is_wanted).await?,
+                is_now: true,
+                ..Beginning::default()
+            },
         };
         Ok(Subscription::new(
             &self.sources,
@@ -103,10 +129,20 @@ impl ChangeFeed {
         since_ms: u64,
         is_wanted: impl Fn(SlotRange) -> bool + Copy,
     ) -> Result<(Vec<LogCursor>, u64), Failure> {
-        let Sources { cluster, reader, archivers, .. } = &*self.sources;
+        let Sources {
+            cluster,
+            reader,
+            archivers,
+            ..
+        } = &*self.sources;
         let manifest = match cluster.backups().archive() {
             Some(target) => {
-                archivers.archiver(target).checked().await?.nearest_manifest(since_ms.saturating_sub(1)).await?
+                archivers
+                    .archiver(target)
+                    .checked()
+                    .await?
+                    .nearest_manifest(since_ms.saturating_sub(1))
+                    .await?
             }
             None => None,
         };
@@ -116,8 +152,15 @@ impl ChangeFeed {
                     .shards
                     .iter()
                     .map(included_by)
-                    .map(|end| LogCursor { clock_ms: end.clock_ms.max(manifest.at_ms), ..end });
-                (ends.filter(|end| end.slots.is_some_and(is_wanted)).collect(), manifest.at_ms < since_ms)
+                    .map(|end| LogCursor {
+                        clock_ms: end.clock_ms.max(manifest.at_ms),
+                        ..end
+                    });
+                (
+                    ends.filter(|end| end.slots.is_some_and(is_wanted))
+                        .collect(),
+                    manifest.at_ms < since_ms,
+                )
             }
             None => (reader.log_ends(is_wanted).await?, false),
         };
@@ -125,13 +168,23 @@ impl ChangeFeed {
             return Ok((cursors, since_ms));
         }
         for cursor in &mut cursors {
-            let first =
-                reader.ask_replicas(cursor.shard_id, Kind::LogStart(Blank {})).await?.position.unwrap_or_default();
+            let first = reader
+                .ask_replicas(cursor.shard_id, Kind::LogStart(Blank {}))
+                .await?
+                .position
+                .unwrap_or_default();
             if first.index <= cursor.index {
-                *cursor = LogCursor { slots: cursor.slots, ..first };
+                *cursor = LogCursor {
+                    slots: cursor.slots,
+                    ..first
+                };
             }
         }
-        let complete_from_ms = cursors.iter().map(|cursor| cursor.clock_ms).max().unwrap_or(0);
+        let complete_from_ms = cursors
+            .iter()
+            .map(|cursor| cursor.clock_ms)
+            .max()
+            .unwrap_or(0);
         Ok((cursors, complete_from_ms))
     }
 }

@@ -11,40 +11,71 @@ use prost::Message as _;
 /// Enough for the maximum number of shards.
 const TEXT_BYTES_MAX: usize = 64 * 1024;
 
-pub(super) fn encode(branch: &str, cursors: impl Iterator<Item = LogCursor>, since_ms: u64) -> String {
+pub(super) fn encode(
+    branch: &str,
+    cursors: impl Iterator<Item = LogCursor>,
+    since_ms: u64,
+) -> String {
     let cursors = cursors.collect();
-    BASE64_URL_SAFE_NO_PAD.encode(FollowPosition { branch: branch.to_owned(), cursors, since_ms }.encode_to_vec())
+    BASE64_URL_SAFE_NO_PAD.encode(
+        FollowPosition {
+            branch: branch.to_owned(),
+            cursors,
+            since_ms,
+        }
+        .encode_to_vec(),
+    )
 }
 
 /// Reads a position of this branch. Its cursors must cover `needed` without overlapping, or changes would be lost or doubled.
-pub(super) fn decode(text: &str, branch: &str, needed: SlotRange) -> Result<FollowPosition, Failure> {
+pub(super) fn decode(
+    text: &str,
+    branch: &str,
+    needed: SlotRange,
+) -> Result<FollowPosition, Failure> {
     let invalid = |problem: &str| Failure::invalid_field("position", problem);
     if text.len() > TEXT_BYTES_MAX {
-        return Err(invalid(&format!("has {} bytes, the limit is {TEXT_BYTES_MAX}", text.len())));
+        return Err(invalid(&format!(
+            "has {} bytes, the limit is {TEXT_BYTES_MAX}",
+            text.len()
+        )));
     }
     let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok();
-    let position =
-        bytes.and_then(|bytes| FollowPosition::decode(&bytes[..]).ok()).filter(|position| !position.branch.is_empty());
-    let mut position = position.ok_or_else(|| invalid("is none that a stream of changes has sent"))?;
+    let position = bytes
+        .and_then(|bytes| FollowPosition::decode(&bytes[..]).ok())
+        .filter(|position| !position.branch.is_empty());
+    let mut position =
+        position.ok_or_else(|| invalid("is none that a stream of changes has sent"))?;
     if position.branch != branch {
-        let text = "the position belongs to another cluster, or to the time before a restore or a recovery";
+        let text = "the position belongs to another cluster, or to the time before a restore or a \
+                    recovery";
         return Err(Failure::new(Reason::HistoryPurged, text));
     }
     position.cursors.iter().try_for_each(check_cursor)?;
     let slots = |cursor: &LogCursor| cursor.slots.unwrap_or_default();
-    position
-        .cursors
-        .retain(|cursor| cursor.slots.is_some_and(|slots| slots.first <= needed.last && needed.first <= slots.last));
+    position.cursors.retain(|cursor| {
+        cursor
+            .slots
+            .is_some_and(|slots| slots.first <= needed.last && needed.first <= slots.last)
+    });
     position.cursors.sort_by_key(|cursor| slots(cursor).first);
-    let is_unbroken = position.cursors.windows(2).all(|pair| slots(&pair[0]).last + 1 == slots(&pair[1]).first);
+    let is_unbroken = position
+        .cursors
+        .windows(2)
+        .all(|pair| slots(&pair[0]).last + 1 == slots(&pair[1]).first);
     let ends = position.cursors.first().zip(position.cursors.last());
-    match ends
-        .is_some_and(|(first, last)| SlotRange { first: slots(first).first, last: slots(last).last }.covers(needed))
-        && is_unbroken
+    match ends.is_some_and(|(first, last)| {
+        SlotRange {
+            first: slots(first).first,
+            last: slots(last).last,
+        }
+        .covers(needed)
+    }) && is_unbroken
     {
         true => Ok(position),
         false => Err(invalid(
-            "comes from a stream with another prefix or user, which did not follow all shards that this one needs",
+            "comes from a stream with another prefix or user, which did not follow all shards \
+             that this one needs",
         )),
     }
 }
@@ -53,7 +84,11 @@ pub(super) fn decode(text: &str, branch: &str, needed: SlotRange) -> Result<Foll
 #[doc(hidden)]
 pub fn fuzz_position(bytes: &[u8]) {
     let branch = FollowPosition::decode(bytes).unwrap_or_default().branch;
-    drop(decode(&BASE64_URL_SAFE_NO_PAD.encode(bytes), &branch, SlotRange::ALL));
+    drop(decode(
+        &BASE64_URL_SAFE_NO_PAD.encode(bytes),
+        &branch,
+        SlotRange::ALL,
+    ));
 }
 
 #[cfg(test)]
@@ -64,18 +99,54 @@ mod tests {
 
     #[test]
     fn a_position_only_serves_its_own_branch_and_slots() {
-        let cursor =
-            |shard_id| LogCursor { shard_id, slots: Some(SlotRange::at_founding(shard_id, 3)), ..Default::default() };
+        let cursor = |shard_id| LogCursor {
+            shard_id,
+            slots: Some(SlotRange::at_founding(shard_id, 3)),
+            ..Default::default()
+        };
         let text = |shard_ids: &[u32]| encode("a", shard_ids.iter().copied().map(cursor), 0);
-        assert_eq!(decode(&text(&[3, 1, 2]), "a", SlotRange::ALL).unwrap().cursors.len(), 3);
-        assert_eq!(decode(&text(&[1, 2, 3]), "a", SlotRange { first: 9, last: 9 }).unwrap().cursors, [cursor(1)]);
-        assert_eq!(decode(&text(&[1, 2, 3]), "b", SlotRange::ALL).unwrap_err().reason, Reason::HistoryPurged);
-        let endless =
-            encode("a", [LogCursor { index: u64::MAX, slots: Some(SlotRange::ALL), ..cursor(1) }].into_iter(), 0);
-        for wrong in
-            [text(&[1, 3]), text(&[1, 2]), text(&[1, 2, 2, 3]), text(&[]), endless, "?".to_owned(), "A".repeat(70_000)]
-        {
-            assert_eq!(decode(&wrong, "a", SlotRange::ALL).unwrap_err().reason, Reason::InvalidField);
+        assert_eq!(
+            decode(&text(&[3, 1, 2]), "a", SlotRange::ALL)
+                .unwrap()
+                .cursors
+                .len(),
+            3
+        );
+        assert_eq!(
+            decode(&text(&[1, 2, 3]), "a", SlotRange { first: 9, last: 9 })
+                .unwrap()
+                .cursors,
+            [cursor(1)]
+        );
+        assert_eq!(
+            decode(&text(&[1, 2, 3]), "b", SlotRange::ALL)
+                .unwrap_err()
+                .reason,
+            Reason::HistoryPurged
+        );
+        let endless = encode(
+            "a",
+            [LogCursor {
+                index: u64::MAX,
+                slots: Some(SlotRange::ALL),
+                ..cursor(1)
+            }]
+            .into_iter(),
+            0,
+        );
+        for wrong in [
+            text(&[1, 3]),
+            text(&[1, 2]),
+            text(&[1, 2, 2, 3]),
+            text(&[]),
+            endless,
+            "?".to_owned(),
+            "A".repeat(70_000),
+        ] {
+            assert_eq!(
+                decode(&wrong, "a", SlotRange::ALL).unwrap_err().reason,
+                Reason::InvalidField
+            );
         }
     }
 }

@@ -75,17 +75,34 @@ impl ShardFeed {
         state.failure.is_none().then(|| {
             state.last_id += 1;
             state.index.insert(&interest, state.last_id);
-            let inbox = Inbox { after_index: state.position.index, pending: VecDeque::new(), waker: None };
+            let inbox = Inbox {
+                after_index: state.position.index,
+                pending: VecDeque::new(),
+                waker: None,
+            };
             state.inboxes.insert(state.last_id, inbox);
-            Subscriber { feed: self.clone(), id: state.last_id, interest }
+            Subscriber {
+                feed: self.clone(),
+                id: state.last_id,
+                interest,
+            }
         })
     }
 
     /// Adds the entries that follow the last ones, and wakes the subscribers that they concern.
     pub(super) fn publish(&self, mut segment: LogSegment) {
-        let State { position, kept, kept_bytes, index, inboxes, .. } = &mut *self.0.lock();
+        let State {
+            position,
+            kept,
+            kept_bytes,
+            index,
+            inboxes,
+            ..
+        } = &mut *self.0.lock();
         for entry in std::mem::take(&mut segment.entries) {
-            let Some(proposal) = &entry.proposal else { continue };
+            let Some(proposal) = &entry.proposal else {
+                continue;
+            };
             // Everybody must learn of a split, in order to follow the new shard.
             let concerned: Vec<u64> = match proposal.new_shard_head {
                 Some(_) => inboxes.keys().copied().collect(),
@@ -95,7 +112,9 @@ impl ShardFeed {
                 continue;
             }
             for id in concerned {
-                inboxes.entry(id).and_modify(|inbox| inbox.push(entry.index));
+                inboxes
+                    .entry(id)
+                    .and_modify(|inbox| inbox.push(entry.index));
             }
             while let Some(oldest) = kept.pop_front_if(|_| *kept_bytes > KEPT_BYTES_MAX) {
                 *kept_bytes -= memory_bytes(&oldest);
@@ -114,7 +133,11 @@ impl ShardFeed {
     pub(super) fn fail(&self, failure: Failure) {
         let mut state = self.0.lock();
         state.failure.get_or_insert(failure);
-        state.inboxes.values_mut().filter_map(|inbox| inbox.waker.take()).for_each(Waker::wake);
+        state
+            .inboxes
+            .values_mut()
+            .filter_map(|inbox| inbox.waker.take())
+            .for_each(Waker::wake);
     }
 }
 
@@ -132,8 +155,14 @@ impl Inbox {
 impl State {
     /// Returns a subscriber's inbox without the entries up to `index`. Returns `None` if it lacks some of the later ones.
     fn inbox_after(&mut self, id: u64, index: u64) -> Option<&mut Inbox> {
-        let (inbox, oldest) = (self.inboxes.get_mut(&id)?, self.kept.front().map_or(0, |oldest| oldest.index));
-        while let Some(gone) = inbox.pending.pop_front_if(|pending| *pending <= index || *pending < oldest) {
+        let (inbox, oldest) = (
+            self.inboxes.get_mut(&id)?,
+            self.kept.front().map_or(0, |oldest| oldest.index),
+        );
+        while let Some(gone) = inbox
+            .pending
+            .pop_front_if(|pending| *pending <= index || *pending < oldest)
+        {
             inbox.after_index = gone;
         }
         (inbox.after_index <= index).then_some(inbox)
@@ -143,7 +172,11 @@ impl State {
 impl Subscriber {
     /// Whether the feed has everything after a cursor that concerns the subscriber.
     pub(super) fn covers(&self, cursor: &LogCursor) -> bool {
-        self.feed.0.lock().inbox_after(self.id, cursor.index).is_some()
+        self.feed
+            .0
+            .lock()
+            .inbox_after(self.id, cursor.index)
+            .is_some()
     }
 
     /// Waits until there is more to do than to move a cursor.
@@ -169,10 +202,18 @@ impl Subscriber {
     pub(super) fn entries_after(&self, cursor: &LogCursor) -> Result<Option<Entries>, Failure> {
         let mut state = self.feed.0.lock();
         state.failure.clone().map_or(Ok(()), Err)?;
-        let Some(pending) = state.inbox_after(self.id, cursor.index).map(|inbox| inbox.pending.clone()) else {
+        let Some(pending) = state
+            .inbox_after(self.id, cursor.index)
+            .map(|inbox| inbox.pending.clone())
+        else {
             return Ok(None);
         };
-        let find = |index| state.kept.get(state.kept.partition_point(|entry| entry.index < index)).cloned();
+        let find = |index| {
+            state
+                .kept
+                .get(state.kept.partition_point(|entry| entry.index < index))
+                .cloned()
+        };
         Ok(Some(Entries {
             end: LogSegment::empty_at(&state.position),
             entries: pending.into_iter().filter_map(find).collect(),
@@ -182,7 +223,10 @@ impl Subscriber {
     /// Moves a cursor past the entries that do not concern the subscriber, if no others wait.
     pub(super) fn skip(&self, cursor: &mut LogCursor) {
         let mut state = self.feed.0.lock();
-        if state.inbox_after(self.id, cursor.index).is_some_and(|inbox| inbox.pending.is_empty()) {
+        if state
+            .inbox_after(self.id, cursor.index)
+            .is_some_and(|inbox| inbox.pending.is_empty())
+        {
             cursor.finish(&LogSegment::empty_at(&state.position));
         }
     }
@@ -207,37 +251,78 @@ mod tests {
     use super::*;
 
     fn at(index: u64) -> LogCursor {
-        LogCursor { index, ..LogCursor::default() }
+        LogCursor {
+            index,
+            ..LogCursor::default()
+        }
     }
 
     fn publish(feed: &ShardFeed, index: u64, proposal: Proposal) {
-        let entries = vec![LoggedProposal { index, proposal: Some(proposal) }];
-        feed.publish(LogSegment { entries, ..LogSegment::empty_at(&at(index)) });
+        let entries = vec![LoggedProposal {
+            index,
+            proposal: Some(proposal),
+        }];
+        feed.publish(LogSegment {
+            entries,
+            ..LogSegment::empty_at(&at(index))
+        });
     }
 
     fn put(key: &'static str, value_bytes: usize) -> Proposal {
         Proposal {
-            effects: vec![effect::put(Table::Data, key.into(), vec![0; value_bytes].into())],
+            effects: vec![effect::put(
+                Table::Data,
+                key.into(),
+                vec![0; value_bytes].into(),
+            )],
             ..Proposal::default()
         }
     }
 
     fn pending(subscriber: &Subscriber, after_index: u64) -> Option<Vec<u64>> {
-        Some(subscriber.entries_after(&at(after_index)).unwrap()?.entries.iter().map(|entry| entry.index).collect())
+        Some(
+            subscriber
+                .entries_after(&at(after_index))
+                .unwrap()?
+                .entries
+                .iter()
+                .map(|entry| entry.index)
+                .collect(),
+        )
     }
 
     #[test]
     fn only_a_split_wakes_a_subscriber_whose_keys_nobody_writes() {
         let feed = ShardFeed::new(at(10));
-        let [idle, busy] = ["idle", "busy"].map(|prefix| feed.subscribe(Interest::Prefix(prefix.into())).unwrap());
-        (11..=13).for_each(|index| publish(&feed, index, put(if index == 12 { "other" } else { "busy" }, 1)));
-        assert!(idle.wait(&at(10)).now_or_never().is_none() && busy.wait(&at(10)).now_or_never().is_some());
+        let [idle, busy] =
+            ["idle", "busy"].map(|prefix| feed.subscribe(Interest::Prefix(prefix.into())).unwrap());
+        (11..=13).for_each(|index| {
+            publish(
+                &feed,
+                index,
+                put(if index == 12 { "other" } else { "busy" }, 1),
+            )
+        });
+        assert!(
+            idle.wait(&at(10)).now_or_never().is_none()
+                && busy.wait(&at(10)).now_or_never().is_some()
+        );
         let mut cursors = [at(10); 2];
         idle.skip(&mut cursors[0]);
         busy.skip(&mut cursors[1]);
         assert_eq!(cursors.map(|cursor| cursor.index), [13, 10]);
-        assert_eq!((pending(&busy, 9), pending(&busy, 10)), (None, Some(vec![11, 13])));
-        publish(&feed, 14, Proposal { new_shard_head: Some(Effect::default()), ..Proposal::default() });
+        assert_eq!(
+            (pending(&busy, 9), pending(&busy, 10)),
+            (None, Some(vec![11, 13]))
+        );
+        publish(
+            &feed,
+            14,
+            Proposal {
+                new_shard_head: Some(Effect::default()),
+                ..Proposal::default()
+            },
+        );
         assert_eq!(pending(&idle, 13), Some(vec![14]));
     }
 
@@ -254,7 +339,11 @@ mod tests {
             let mut cursor = at(0);
             slow.skip(&mut cursor);
             assert_eq!((pending(&slow, 0), cursor.index), (None, 0));
-            assert_eq!(pending(&slow, count - 2), Some(vec![count - 1, count]), "it can return");
+            assert_eq!(
+                pending(&slow, count - 2),
+                Some(vec![count - 1, count]),
+                "it can return"
+            );
         }
     }
 }

@@ -71,7 +71,15 @@ impl Sources {
         );
         let (cluster, reader, archivers) = (cluster.clone(), reader.clone(), archivers.clone());
         let (unsent, subscriptions) = Default::default();
-        Arc::new(Sources { keys, cluster, feeds: Feeds::new(&reader), reader, archivers, unsent, subscriptions })
+        Arc::new(Sources {
+            keys,
+            cluster,
+            feeds: Feeds::new(&reader),
+            reader,
+            archivers,
+            unsent,
+            subscriptions,
+        })
     }
 
     /// Names the history in which this cluster's log indexes have their meaning.
@@ -152,7 +160,11 @@ impl Subscription {
             filter,
             branch,
             since_ms: beginning.since_ms,
-            batch_size: if batch_size == 0 { BATCH_CHANGES_MAX } else { BATCH_CHANGES_MAX.min(batch_size as usize) },
+            batch_size: if batch_size == 0 {
+                BATCH_CHANGES_MAX
+            } else {
+                BATCH_CHANGES_MAX.min(batch_size as usize)
+            },
             until_now,
             has_room,
             begins_at_ms: Some(beginning.begins_at_ms),
@@ -163,7 +175,10 @@ impl Subscription {
             reader: LogReader::new(&sources.cluster, &sources.reader, &sources.archivers),
             unpaid: Duration::ZERO,
         };
-        beginning.cursors.into_iter().for_each(|cursor| subscription.add(cursor, beginning.is_now));
+        beginning
+            .cursors
+            .into_iter()
+            .for_each(|cursor| subscription.add(cursor, beginning.is_now));
         subscription
     }
 
@@ -184,10 +199,16 @@ impl Subscription {
     /// HISTORY_PURGED, ARCHIVE_DAMAGED; NO_LEADER or ARCHIVE_UNAVAILABLE if that lasts.
     pub async fn next(&mut self) -> Result<Option<FollowResponse>, Failure> {
         if let Some(begins_at_ms) = self.begins_at_ms.take() {
-            return Ok(Some(FollowResponse { begins_at_ms, ..self.message(Vec::new())? }));
+            return Ok(Some(FollowResponse {
+                begins_at_ms,
+                ..self.message(Vec::new())?
+            }));
         }
         // Streams that were opened together must not report together.
-        let reports_at = Instant::now() + self.progress_interval().mul_f32(rand::random_range(0.75..=1.0));
+        let reports_at = Instant::now()
+            + self
+                .progress_interval()
+                .mul_f32(rand::random_range(0.75..=1.0));
         let mut changes = Vec::new();
         let unpaid_max = self.unpaid + UNPAID_MAX;
         while changes.is_empty() && Instant::now() < reports_at && self.unpaid < unpaid_max {
@@ -206,22 +227,36 @@ impl Subscription {
             let entries = match tokio::time::timeout_at(reports_at, self.waiting.next()).await {
                 Ok(Some((shard_id, Ready::Feed))) => self.read_feed(shard_id)?,
                 // Boxed, since each idle stream would otherwise keep the memory for this future.
-                Ok(Some((shard_id, Ready::Log(applied)))) => Box::pin(self.read_log(shard_id, applied)).await?,
+                Ok(Some((shard_id, Ready::Log(applied)))) => {
+                    Box::pin(self.read_log(shard_id, applied)).await?
+                }
                 Ok(None) => return Ok(None),
                 Err(_) => break,
             };
-            changes = entries.map(|entries| self.take_changes(entries, None)).transpose()?.unwrap_or_default();
+            changes = entries
+                .map(|entries| self.take_changes(entries, None))
+                .transpose()?
+                .unwrap_or_default();
         }
         self.message(changes).map(Some)
     }
 
     fn check_branch(&self) -> Result<(), Failure> {
-        if self.sources.branch()? == self.branch { Ok(()) } else { Err(recovered()) }
+        if self.sources.branch()? == self.branch {
+            Ok(())
+        } else {
+            Err(recovered())
+        }
     }
 
     fn message(&mut self, changes: Vec<Change>) -> Result<FollowResponse, Failure> {
-        for Followed { cursor, subscriber, .. } in self.shards.values_mut() {
-            subscriber.iter().for_each(|subscriber| subscriber.skip(cursor));
+        for Followed {
+            cursor, subscriber, ..
+        } in self.shards.values_mut()
+        {
+            subscriber
+                .iter()
+                .for_each(|subscriber| subscriber.skip(cursor));
         }
         self.check_branch()?;
         let cursors = self.shards.values().map(|followed| followed.cursor);
@@ -237,45 +272,88 @@ impl Subscription {
             return;
         }
         let subscriber = is_at_end.then(|| self.subscribe(&cursor)).flatten();
-        self.shards.insert(cursor.shard_id, Followed { cursor, subscriber, ..Followed::default() });
+        self.shards.insert(
+            cursor.shard_id,
+            Followed {
+                cursor,
+                subscriber,
+                ..Followed::default()
+            },
+        );
         self.wait_for(cursor.shard_id, Duration::ZERO);
     }
 
     fn subscribe(&self, cursor: &LogCursor) -> Option<Subscriber> {
-        (!self.until_now).then(|| self.sources.feeds.subscribe(&self.branch, cursor, &self.filter.interest()))?
+        (!self.until_now).then(|| {
+            self.sources
+                .feeds
+                .subscribe(&self.branch, cursor, &self.filter.interest())
+        })?
     }
 
     /// Waits for a shard's next entries, unless the stream needs no more of them.
     fn wait_for(&mut self, shard_id: u32, pause: Duration) {
-        let Some(Followed { cursor, subscriber, last_index, .. }) = self.shards.get(&shard_id) else { return };
+        let Some(Followed {
+            cursor,
+            subscriber,
+            last_index,
+            ..
+        }) = self.shards.get(&shard_id)
+        else {
+            return;
+        };
         if last_index.is_some_and(|last| last <= cursor.index) {
             return;
         }
         let ready = match subscriber {
-            Some(subscriber) if subscriber.covers(cursor) => {
-                subscriber.wait(cursor).map(move |()| (shard_id, Ready::Feed)).boxed()
-            }
+            Some(subscriber) if subscriber.covers(cursor) => subscriber
+                .wait(cursor)
+                .map(move |()| (shard_id, Ready::Feed))
+                .boxed(),
             _ => {
                 // The first read needs no new entry. It checks that the cursor fits the log, which a feed cannot.
                 let index = cursor.index + u64::from(subscriber.is_some() || last_index.is_some());
-                let (reader, cursor, needs_end) =
-                    (self.sources.reader.clone(), *cursor, self.until_now && last_index.is_none());
+                let (reader, cursor, needs_end) = (
+                    self.sources.reader.clone(),
+                    *cursor,
+                    self.until_now && last_index.is_none(),
+                );
                 Box::pin(async move {
                     // A stream that ends by itself needs no feed, and so no position to begin one.
-                    let own = LogCursor { index, ..LogCursor::default() };
-                    let applied = if needs_end { Ok(own) } else { reader.await_log(&cursor, index).await };
-                    let reached = applied.map(|applied| (applied.index >= index).then_some(applied));
+                    let own = LogCursor {
+                        index,
+                        ..LogCursor::default()
+                    };
+                    let applied = if needs_end {
+                        Ok(own)
+                    } else {
+                        reader.await_log(&cursor, index).await
+                    };
+                    let reached =
+                        applied.map(|applied| (applied.index >= index).then_some(applied));
                     (shard_id, Ready::Log(reached.map_err(Box::new)))
                 })
             }
         };
-        self.waiting.push(if pause.is_zero() { ready } else { tokio::time::sleep(pause).then(|()| ready).boxed() });
+        self.waiting.push(if pause.is_zero() {
+            ready
+        } else {
+            tokio::time::sleep(pause).then(|()| ready).boxed()
+        });
     }
 
     /// Returns a shard's next entries, or else waits for the shard again.
     fn read_feed(&mut self, shard_id: u32) -> Result<Option<Entries>, Failure> {
-        let Some(Followed { cursor, subscriber, .. }) = self.shards.get_mut(&shard_id) else { return Ok(None) };
-        match subscriber.as_ref().map(|subscriber| subscriber.entries_after(cursor)) {
+        let Some(Followed {
+            cursor, subscriber, ..
+        }) = self.shards.get_mut(&shard_id)
+        else {
+            return Ok(None);
+        };
+        match subscriber
+            .as_ref()
+            .map(|subscriber| subscriber.entries_after(cursor))
+        {
             Some(Ok(Some(entries))) => return Ok(Some(entries)),
             // The feed has tried for long enough.
             Some(Err(failure)) if is_transient(&failure) => return Err(failure),
@@ -293,14 +371,22 @@ impl Subscription {
         shard_id: u32,
         applied: Result<Option<LogCursor>, Box<Failure>>,
     ) -> Result<Option<Entries>, Failure> {
-        let Some(followed) = self.shards.get_mut(&shard_id) else { return Ok(None) };
+        let Some(followed) = self.shards.get_mut(&shard_id) else {
+            return Ok(None);
+        };
         let read = async {
             if self.until_now && followed.last_index.is_none() {
-                followed.last_index = Some(self.sources.reader.log_end_after(&followed.cursor).await?);
+                followed.last_index =
+                    Some(self.sources.reader.log_end_after(&followed.cursor).await?);
             }
-            let Some(applied) = applied.map_err(|failure| *failure)? else { return Ok(None) };
+            let Some(applied) = applied.map_err(|failure| *failure)? else {
+                return Ok(None);
+            };
             metrics::counter!("cirrus_watcher_log_reads_total").increment(1);
-            Ok(Some((self.reader.read(&followed.cursor, self.since_ms).await?, applied)))
+            Ok(Some((
+                self.reader.read(&followed.cursor, self.since_ms).await?,
+                applied,
+            )))
         };
         let read = match read.await {
             Ok(read) => {
@@ -315,20 +401,29 @@ impl Subscription {
             return Ok(None);
         };
         self.check_branch()?;
-        self.unpaid +=
-            Duration::from_nanos(READ_BYTE_NS * segment.entries.iter().map(memory_bytes).sum::<usize>() as u64);
+        self.unpaid += Duration::from_nanos(
+            READ_BYTE_NS * segment.entries.iter().map(memory_bytes).sum::<usize>() as u64,
+        );
         if segment.last_index >= applied.index && !has_subscriber {
             let subscriber = self.subscribe(&applied);
-            self.shards.entry(shard_id).and_modify(|followed| followed.subscriber = subscriber);
+            self.shards
+                .entry(shard_id)
+                .and_modify(|followed| followed.subscriber = subscriber);
         }
         Ok(Some(segment.into()))
     }
 
     /// Takes the next changes from entries that were read, and moves their shard's cursor past them. `size` is theirs, if it is known.
-    fn take_changes(&mut self, mut unsent: Entries, size: Option<usize>) -> Result<Vec<Change>, Failure> {
+    fn take_changes(
+        &mut self,
+        mut unsent: Entries,
+        size: Option<usize>,
+    ) -> Result<Vec<Change>, Failure> {
         let (mut changes, mut bytes, has_room) = (Vec::new(), 0, (self.has_room)());
         let shard_id = unsent.end.shard_id;
-        let Some(mut cursor) = self.shards.get(&shard_id).map(|followed| followed.cursor) else { return Ok(changes) };
+        let Some(mut cursor) = self.shards.get(&shard_id).map(|followed| followed.cursor) else {
+            return Ok(changes);
+        };
         let slot = self.filter.slot();
         let is_wanted = |cursor: &LogCursor| slot.is_none_or(|slot| cursor.follows(slot));
         'entries: while let Some(entry) = unsent.entries.front().filter(|_| is_wanted(&cursor)) {
@@ -336,11 +431,22 @@ impl Subscription {
                 unsent.entries.pop_front();
                 continue;
             }
-            let read = if entry.index == cursor.index + 1 { cursor.commands_read } else { 0 };
-            for command in entry.commands(shard_id).skip(read as usize).filter(|command| command.at_ms >= self.since_ms)
+            let read = if entry.index == cursor.index + 1 {
+                cursor.commands_read
+            } else {
+                0
+            };
+            for command in entry
+                .commands(shard_id)
+                .skip(read as usize)
+                .filter(|command| command.at_ms >= self.since_ms)
             {
                 let is_full = changes.len() == self.batch_size || bytes >= BATCH_BYTES;
-                let change = if is_full { None } else { self.filter.change(&command, &cursor, &self.sources.keys)? };
+                let change = if is_full {
+                    None
+                } else {
+                    self.filter.change(&command, &cursor, &self.sources.keys)?
+                };
                 bytes += change.as_ref().map_or(0, Change::encoded_len);
                 if is_full || !has_room && bytes > SMALL_BATCH_BYTES {
                     self.needs_room = changes.is_empty();
@@ -361,11 +467,14 @@ impl Subscription {
         if unsent.entries.is_empty() {
             cursor.finish(&unsent.end);
         }
-        self.shards.entry(shard_id).and_modify(|followed| followed.cursor = cursor);
+        self.shards
+            .entry(shard_id)
+            .and_modify(|followed| followed.cursor = cursor);
         if unsent.entries.is_empty() {
             self.wait_for(shard_id, READ_PAUSE);
         } else {
-            let size = size.unwrap_or_else(|| unsent.entries.iter().map(|entry| memory_bytes(entry)).sum());
+            let size = size
+                .unwrap_or_else(|| unsent.entries.iter().map(|entry| memory_bytes(entry)).sum());
             self.sending = Some((shard_id, self.sources.unsent.keep(unsent, size)));
         }
         Ok(changes)

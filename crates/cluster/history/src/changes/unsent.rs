@@ -21,16 +21,26 @@ pub(super) struct Entries {
 
 impl From<LogSegment> for Entries {
     fn from(mut end: LogSegment) -> Entries {
-        Entries { entries: std::mem::take(&mut end.entries).into_iter().map(Arc::new).collect(), end }
+        Entries {
+            entries: std::mem::take(&mut end.entries)
+                .into_iter()
+                .map(Arc::new)
+                .collect(),
+            end,
+        }
     }
 }
 
 /// Estimates the memory that an entry takes.
 pub(super) fn memory_bytes(entry: &LoggedProposal) -> usize {
-    let of_effect =
-        |one: &Effect| size_of::<Effect>() + one.key.len() + effect::value_after(one).map_or(0, |value| value.len());
+    let of_effect = |one: &Effect| {
+        size_of::<Effect>()
+            + one.key.len()
+            + effect::value_after(one).map_or(0, |value| value.len())
+    };
     let parts = entry.proposal.iter().map(|proposal| {
-        proposal.effects.iter().map(of_effect).sum::<usize>() + proposal.commands.len() * size_of::<CommandRecord>()
+        proposal.effects.iter().map(of_effect).sum::<usize>()
+            + proposal.commands.len() * size_of::<CommandRecord>()
     });
     size_of::<LoggedProposal>() + parts.sum::<usize>()
 }
@@ -64,7 +74,10 @@ impl Unsent {
         kept.last_number += 1;
         kept.bytes += bytes;
         kept.by_number.insert(kept.last_number, (entries, bytes));
-        Ticket { unsent: self.clone(), number: kept.last_number }
+        Ticket {
+            unsent: self.clone(),
+            number: kept.last_number,
+        }
     }
 }
 
@@ -72,7 +85,9 @@ impl Ticket {
     /// Returns the entries and their size, unless they were pushed out.
     pub(super) fn redeem(&self) -> Option<(Entries, usize)> {
         let kept = &mut *self.unsent.0.lock();
-        kept.by_number.remove(&self.number).inspect(|(_, bytes)| kept.bytes -= bytes)
+        kept.by_number
+            .remove(&self.number)
+            .inspect(|(_, bytes)| kept.bytes -= bytes)
     }
 }
 

@@ -38,18 +38,35 @@ struct Owner {
 
 /// Decodes a stored value, unless it had expired at that time.
 pub(crate) fn live_value(stored: Option<&Bytes>, now_ms: u64) -> Result<Option<Value>, Failure> {
-    let Some(stored) = stored else { return Ok(None) };
+    let Some(stored) = stored else {
+        return Ok(None);
+    };
     let value = restoring::value_of(&effect::put(Table::Data, Bytes::new(), stored.clone()))?;
     Ok(value.filter(|value| value.expires_at_ms == 0 || value.expires_at_ms > now_ms))
 }
 
 /// Applies a copy of an effect, which keeps no large buffer alive. `bytes` counts what is held.
-pub(crate) fn keep(view: &mut MemoryView, effect: &Effect, bytes: &mut usize, limit: usize) -> Result<(), Failure> {
-    let (table, key, value) = (effect.table(), Bytes::copy_from_slice(&effect.key), effect::value_after(effect));
-    let size = |value: Option<&Bytes>| value.map_or(0, |value| key.len() + value.len() + PAIR_BYTES);
+pub(crate) fn keep(
+    view: &mut MemoryView,
+    effect: &Effect,
+    bytes: &mut usize,
+    limit: usize,
+) -> Result<(), Failure> {
+    let (table, key, value) = (
+        effect.table(),
+        Bytes::copy_from_slice(&effect.key),
+        effect::value_after(effect),
+    );
+    let size =
+        |value: Option<&Bytes>| value.map_or(0, |value| key.len() + value.len() + PAIR_BYTES);
     *bytes = bytes.saturating_sub(size(view.table(table).get(&key))) + size(value);
     if *bytes > limit {
-        return Err(Failure::too_large(Reason::ResultTooLarge, "the data that is rebuilt at once", *bytes, limit));
+        return Err(Failure::too_large(
+            Reason::ResultTooLarge,
+            "the data that is rebuilt at once",
+            *bytes,
+            limit,
+        ));
     }
     view.apply(&[match value {
         Some(value) => effect::put(table, key, Bytes::copy_from_slice(value)),
@@ -60,15 +77,44 @@ pub(crate) fn keep(view: &mut MemoryView, effect: &Effect, bytes: &mut usize, li
 
 impl Excerpt {
     /// Creates an excerpt of some keys of one owner.
-    pub(crate) fn of_one(owner: &[u8], slot: SlotRange, moment: Moment, only: (Table, Vec<Vec<u8>>)) -> Excerpt {
-        let owners = [(Bytes::copy_from_slice(owner), Owner { slot, moment, data: MemoryView::new() })].into();
-        Excerpt { only: Some(only), with_pages: true, owners, bytes: 0, published: HashSet::new() }
+    pub(crate) fn of_one(
+        owner: &[u8],
+        slot: SlotRange,
+        moment: Moment,
+        only: (Table, Vec<Vec<u8>>),
+    ) -> Excerpt {
+        let owners = [(
+            Bytes::copy_from_slice(owner),
+            Owner {
+                slot,
+                moment,
+                data: MemoryView::new(),
+            },
+        )]
+        .into();
+        Excerpt {
+            only: Some(only),
+            with_pages: true,
+            owners,
+            bytes: 0,
+            published: HashSet::new(),
+        }
     }
 
-    pub(crate) fn of_users(users: impl IntoIterator<Item = (Bytes, Moment)>, with_pages: bool) -> Excerpt {
+    pub(crate) fn of_users(
+        users: impl IntoIterator<Item = (Bytes, Moment)>,
+        with_pages: bool,
+    ) -> Excerpt {
         let owner = |(user, moment): (Bytes, Moment)| {
             let slot = SlotRange::of_user(&user);
-            (user, Owner { slot, moment, data: MemoryView::new() })
+            (
+                user,
+                Owner {
+                    slot,
+                    moment,
+                    data: MemoryView::new(),
+                },
+            )
         };
         Excerpt {
             only: None,
@@ -80,12 +126,18 @@ impl Excerpt {
     }
 
     pub(crate) fn data(&self, owner: &[u8]) -> Result<&MemoryView, Failure> {
-        self.owners.get(owner).map(|owner| &owner.data).ok_or_else(|| Failure::internal("an excerpt lacks its owner"))
+        self.owners
+            .get(owner)
+            .map(|owner| &owner.data)
+            .ok_or_else(|| Failure::internal("an excerpt lacks its owner"))
     }
 
     /// Returns the owners in these slots.
     pub(crate) fn owners_in(&self, slots: Option<SlotRange>) -> Vec<Bytes> {
-        let owners = self.owners.iter().filter(|(_, owner)| slots.is_some_and(|slots| slots.covers(owner.slot)));
+        let owners = self
+            .owners
+            .iter()
+            .filter(|(_, owner)| slots.is_some_and(|slots| slots.covers(owner.slot)));
         owners.map(|(name, _)| name.clone()).collect()
     }
 
@@ -96,21 +148,38 @@ impl Excerpt {
 
     /// Whether a transaction that has committed by the excerpt's moments may still have to apply its writes to an owner.
     pub(crate) fn awaits_release(&self, ledger: &Ledger, cursor: &LogCursor) -> bool {
-        ledger.locks_on(|slot| cursor.follows(slot) && self.has_owner_in(slot), self.latest_ms()).next().is_some()
+        ledger
+            .locks_on(
+                |slot| cursor.follows(slot) && self.has_owner_in(slot),
+                self.latest_ms(),
+            )
+            .next()
+            .is_some()
     }
 
     pub(crate) fn earliest_ms(&self) -> u64 {
-        self.owners.values().map(|owner| owner.moment.at_ms).min().unwrap_or(0)
+        self.owners
+            .values()
+            .map(|owner| owner.moment.at_ms)
+            .min()
+            .unwrap_or(0)
     }
 
     pub(crate) fn latest_ms(&self) -> u64 {
-        self.owners.values().map(|owner| owner.moment.at_ms).max().unwrap_or(0)
+        self.owners
+            .values()
+            .map(|owner| owner.moment.at_ms)
+            .max()
+            .unwrap_or(0)
     }
 
     pub(crate) fn may_need(&self, chunk: &Chunk) -> bool {
         match &self.only {
             Some((table, prefixes)) => {
-                chunk.table() == *table && prefixes.iter().any(|prefix| Archive::may_have_prefix(chunk, prefix))
+                chunk.table() == *table
+                    && prefixes
+                        .iter()
+                        .any(|prefix| Archive::may_have_prefix(chunk, prefix))
             }
             None => tables::user_data(chunk.table()).is_some(),
         }
@@ -118,7 +187,10 @@ impl Excerpt {
 
     /// Whether a command is after the moments of all owners.
     pub(crate) fn ends_before(&self, command: &LoggedCommand<'_>) -> bool {
-        !self.owners.values().any(|owner| owner.moment.includes(command))
+        !self
+            .owners
+            .values()
+            .any(|owner| owner.moment.includes(command))
     }
 
     /// Applies the pairs of a copy of the state, or the effects of a command.
@@ -129,13 +201,18 @@ impl Excerpt {
         cursor: &LogCursor,
         (keys, limits): (&Keys, &cirrus_proto::limits::SqlLimits),
     ) -> Result<(), Failure> {
-        let record = command.map(|command| command.record).filter(|record| record.cause() == Cause::Restore);
+        let record = command
+            .map(|command| command.record)
+            .filter(|record| record.cause() == Cause::Restore);
         self.published.extend(
-            record.filter(|record| self.owners.contains_key(&record.routing_key)).map(|record| record.sequence),
+            record
+                .filter(|record| self.owners.contains_key(&record.routing_key))
+                .map(|record| record.sequence),
         );
         for effect in effects {
             let is_named = |(table, prefixes): &(Table, Vec<Vec<u8>>)| {
-                effect.table() == *table && prefixes.iter().any(|prefix| effect.key.starts_with(prefix))
+                effect.table() == *table
+                    && prefixes.iter().any(|prefix| effect.key.starts_with(prefix))
             };
             if self.only.as_ref().is_none_or(is_named)
                 // Neither a read of the past nor the restore of a user concerns timers.

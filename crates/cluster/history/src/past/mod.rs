@@ -12,7 +12,8 @@ use cirrus_proto::internal::v1::history_request::Kind;
 use cirrus_proto::internal::v1::{LogCursor, ReadState, Table};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
-    HistoryGetRequest, HistoryGetResponse, HistoryQueryRequest, HistoryQueryResponse, Moment, SlotRange,
+    HistoryGetRequest, HistoryGetResponse, HistoryQueryRequest, HistoryQueryResponse, Moment,
+    SlotRange,
 };
 use cirrus_proto::{Failure, Reason, time_with_ms};
 use cirrus_routing::{ClusterView, ReplicaReader};
@@ -46,21 +47,41 @@ impl Past {
         reader: &Arc<ReplicaReader>,
         archivers: &Arc<Archivers>,
     ) -> Arc<Self> {
-        Arc::new(Past { keys, cluster: cluster.clone(), reader: reader.clone(), archivers: archivers.clone() })
+        Arc::new(Past {
+            keys,
+            cluster: cluster.clone(),
+            reader: reader.clone(),
+            archivers: archivers.clone(),
+        })
     }
 
     /// Returns a key's value at a past moment.
     ///
     /// # Errors
     /// INVALID_FIELD, HISTORY_PURGED, ARCHIVE_UNAVAILABLE, ARCHIVE_DAMAGED, NO_LEADER, DEADLINE_EXCEEDED.
-    pub async fn get_past(&self, request: HistoryGetRequest) -> Result<HistoryGetResponse, Failure> {
+    pub async fn get_past(
+        &self,
+        request: HistoryGetRequest,
+    ) -> Result<HistoryGetResponse, Failure> {
         let (key, moment) = (request.key, self.checked_moment(request.moment)?);
         check_key(&key, &self.cluster.limits())?;
-        let mut excerpt =
-            Excerpt::of_one(routing_key(&key), SlotRange::of_key(&key), moment, (Table::Data, vec![key.to_vec()]));
+        let mut excerpt = Excerpt::of_one(
+            routing_key(&key),
+            SlotRange::of_key(&key),
+            moment,
+            (Table::Data, vec![key.to_vec()]),
+        );
         self.read_past(&mut excerpt).await?;
-        let live = live_value(excerpt.data(routing_key(&key))?.get(Table::Data, &key)?.as_ref(), moment.at_ms)?;
-        Ok(HistoryGetResponse { pair: live.map(|value| pair_of(key, value)) })
+        let live = live_value(
+            excerpt
+                .data(routing_key(&key))?
+                .get(Table::Data, &key)?
+                .as_ref(),
+            moment.at_ms,
+        )?;
+        Ok(HistoryGetResponse {
+            pair: live.map(|value| pair_of(key, value)),
+        })
     }
 
     /// Reads a database as it was at a past moment, with the schema that it had then. Returns a function that runs the query on it, and
@@ -71,28 +92,45 @@ impl Past {
     pub async fn prepare_query(
         &self,
         request: HistoryQueryRequest,
-    ) -> Result<impl FnOnce() -> Result<HistoryQueryResponse, Failure> + Send + use<>, Failure> {
-        let (id, moment) =
-            (database_id(named_database(request.database.as_ref())?), self.checked_moment(request.moment)?);
+    ) -> Result<impl FnOnce() -> Result<HistoryQueryResponse, Failure> + Send + use<>, Failure>
+    {
+        let (id, moment) = (
+            database_id(named_database(request.database.as_ref())?),
+            self.checked_moment(request.moment)?,
+        );
         id.check(self.cluster.sql_limits())?;
         cirrus_kv::statements(&request.statements, &self.cluster.limits())?;
-        let (statements, limits) = (statements(&request.statements, false)?, *self.cluster.sql_limits());
+        let (statements, limits) = (
+            statements(&request.statements, false)?,
+            *self.cluster.sql_limits(),
+        );
         let only = (Table::Sql, cirrus_sql::prefixes_of(&id).into());
         let mut excerpt = Excerpt::of_one(&id.user, SlotRange::of_user(&id.user), moment, only);
         self.read_past(&mut excerpt).await?;
         Ok(move || {
-            let found =
-                Databases::new(limits)?.query(excerpt.data(&id.user)?, moment.at_ms, Request::new(&id, &statements))?;
-            Ok(HistoryQueryResponse { results: results(found) })
+            let found = Databases::new(limits)?.query(
+                excerpt.data(&id.user)?,
+                moment.at_ms,
+                Request::new(&id, &statements),
+            )?;
+            Ok(HistoryQueryResponse {
+                results: results(found),
+            })
         })
     }
 
     /// Refuses a moment in the future, which is most likely a time in the wrong zone.
     pub(crate) fn checked_moment(&self, moment: Option<Moment>) -> Result<Moment, Failure> {
-        let (moment, now_ms) =
-            (moment.ok_or_else(|| Failure::invalid_field("moment", "must be set"))?, self.cluster.now_ms());
+        let (moment, now_ms) = (
+            moment.ok_or_else(|| Failure::invalid_field("moment", "must be set"))?,
+            self.cluster.now_ms(),
+        );
         if moment.at_ms > now_ms + FUTURE_MS_MAX {
-            let problem = format!("{} is in the future: it is {}", time_with_ms(moment.at_ms), time_with_ms(now_ms));
+            let problem = format!(
+                "{} is in the future: it is {}",
+                time_with_ms(moment.at_ms),
+                time_with_ms(now_ms)
+            );
             return Err(Failure::invalid_field("moment", problem));
         }
         Ok(moment)
@@ -101,9 +139,16 @@ impl Past {
     /// Returns the cluster's archive.
     pub(crate) async fn archive(&self) -> Result<Archive, Failure> {
         self.cluster.check_has_history()?;
-        let no_archive =
-            || Failure::new(Reason::HistoryPurged, "the cluster has no archive: `cirrus backup create URL` begins one");
-        self.archivers.archiver(self.cluster.backups().archive().ok_or_else(no_archive)?).checked().await
+        let no_archive = || {
+            Failure::new(
+                Reason::HistoryPurged,
+                "the cluster has no archive: `cirrus backup create URL` begins one",
+            )
+        };
+        self.archivers
+            .archiver(self.cluster.backups().archive().ok_or_else(no_archive)?)
+            .checked()
+            .await
     }
 
     pub(crate) fn log_reader(&self) -> LogReader {
@@ -122,7 +167,8 @@ impl Past {
     /// Fills an excerpt from the last backup before its moments.
     pub(crate) async fn read_past(&self, excerpt: &mut Excerpt) -> Result<(), Failure> {
         let archive = self.archive().await?;
-        self.await_releases(|slots| excerpt.has_owner_in(slots), excerpt.latest_ms()).await?;
+        self.await_releases(|slots| excerpt.has_owner_in(slots), excerpt.latest_ms())
+            .await?;
         for shard in archive.manifest_until(excerpt.earliest_ms()).await?.shards {
             let (base, start) = base_of(&shard);
             if excerpt.owners_in(start.slots).is_empty() {
@@ -133,7 +179,11 @@ impl Past {
             let mut ledger = Ledger::default();
             for chunk in &base.chunks {
                 let is_needed = excerpt.may_need(chunk) || Ledger::may_have_locks(chunk);
-                let pairs = if is_needed { archive.read_chunk(&base, chunk).await? } else { continue };
+                let pairs = if is_needed {
+                    archive.read_chunk(&base, chunk).await?
+                } else {
+                    continue;
+                };
                 ledger.apply(&pairs)?;
                 for pairs in pairs.chunks(PAIRS_PER_YIELD) {
                     excerpt.apply(pairs, None, &start, (&self.keys, self.cluster.sql_limits()))?;
@@ -146,9 +196,16 @@ impl Past {
     }
 
     /// Fills an excerpt of whole users, whose moments must lie after everything. Returns the cursors from which [`Self::replay`] goes on.
-    pub(crate) async fn read_present(&self, excerpt: &mut Excerpt) -> Result<Vec<LogCursor>, Failure> {
-        self.await_releases(|slots| excerpt.has_owner_in(slots), u64::MAX).await?;
-        let starts = self.reader.log_ends(|slots| excerpt.has_owner_in(slots)).await?;
+    pub(crate) async fn read_present(
+        &self,
+        excerpt: &mut Excerpt,
+    ) -> Result<Vec<LogCursor>, Failure> {
+        self.await_releases(|slots| excerpt.has_owner_in(slots), u64::MAX)
+            .await?;
+        let starts = self
+            .reader
+            .log_ends(|slots| excerpt.has_owner_in(slots))
+            .await?;
         for (start, table) in starts
             .iter()
             .flat_map(|start| cirrus_kv::tables::with_user_data().map(move |table| (*start, table)))
@@ -157,8 +214,16 @@ impl Past {
             let (users, with_pages) = (excerpt.owners_in(start.slots), excerpt.with_pages);
             let mut next_key = Some(bytes::Bytes::new());
             while let Some(key) = next_key {
-                let request = ReadState { table: table.into(), start: key, users: users.clone(), with_pages };
-                let answer = self.reader.ask_leader(start.shard_id, Kind::ReadState(request)).await?;
+                let request = ReadState {
+                    table: table.into(),
+                    start: key,
+                    users: users.clone(),
+                    with_pages,
+                };
+                let answer = self
+                    .reader
+                    .ask_leader(start.shard_id, Kind::ReadState(request))
+                    .await?;
                 if answer.position.and_then(|position| position.slots) != start.slots {
                     return Err(Failure::new(
                         Reason::NotReady,
@@ -166,7 +231,12 @@ impl Past {
                     ));
                 }
                 let page = answer.page.unwrap_or_default();
-                excerpt.apply(&page.pairs, None, &start, (&self.keys, self.cluster.sql_limits()))?;
+                excerpt.apply(
+                    &page.pairs,
+                    None,
+                    &start,
+                    (&self.keys, self.cluster.sql_limits()),
+                )?;
                 next_key = page.next_key;
             }
         }
@@ -175,11 +245,18 @@ impl Past {
 
     /// Whether a cursor is at a gap in the archive that began after a time.
     async fn is_gap_after(&self, at_ms: u64, cursor: &LogCursor) -> Result<bool, Failure> {
-        let Some(archiver) = self.cluster.backups().archive().map(|target| self.archivers.archiver(target)) else {
+        let Some(archiver) = self
+            .cluster
+            .backups()
+            .archive()
+            .map(|target| self.archivers.archiver(target))
+        else {
             return Ok(false);
         };
         let end = archiver.checked().await?.end().await?.unwrap_or_default();
-        Ok(end.before_gap(cursor.shard_id, cursor.index).is_some_and(|before| at_ms <= before.until_ms))
+        Ok(end
+            .before_gap(cursor.shard_id, cursor.index)
+            .is_some_and(|before| at_ms <= before.until_ms))
     }
 
     /// Applies the log after these cursors, through splits, up to all acknowledged changes. Returns the new cursors.
@@ -188,7 +265,14 @@ impl Past {
         excerpt: &mut Excerpt,
         cursors: Vec<LogCursor>,
     ) -> Result<Vec<LogCursor>, Failure> {
-        self.replay_with(excerpt, cursors.into_iter().map(|cursor| (cursor, Ledger::default())).collect()).await
+        self.replay_with(
+            excerpt,
+            cursors
+                .into_iter()
+                .map(|cursor| (cursor, Ledger::default()))
+                .collect(),
+        )
+        .await
     }
 
     /// Like [`Self::replay`], but stops after the excerpt's moments, once the owners' locks from before them are released. Each cursor
@@ -217,7 +301,9 @@ impl Past {
                 };
                 for entry in &segment.entries {
                     for command in entry.commands(cursor.shard_id) {
-                        if excerpt.ends_before(&command) && !excerpt.awaits_release(&ledger, &cursor) {
+                        if excerpt.ends_before(&command)
+                            && !excerpt.awaits_release(&ledger, &cursor)
+                        {
                             break 'shard;
                         }
                         ledger.apply(command.effects)?;

@@ -18,7 +18,11 @@ use crate::transactions::ledger::Ledger;
 
 /// Returns the first address after a cursor.
 pub(super) fn next_address(cursor: &LogCursor) -> ChangeAddress {
-    ChangeAddress { shard_id: cursor.shard_id, index: cursor.index + 1, number: 0 }
+    ChangeAddress {
+        shard_id: cursor.shard_id,
+        index: cursor.index + 1,
+        number: 0,
+    }
 }
 
 /// For each shard, the index and the number of the first command that is left out. Of other shards, everything is left out.
@@ -27,11 +31,14 @@ pub(super) struct Ends(BTreeMap<u32, (u64, u32)>);
 
 impl Ends {
     pub(super) fn include(&self, address: ChangeAddress) -> bool {
-        self.0.get(&address.shard_id).is_some_and(|end| (address.index, address.number) < *end)
+        self.0
+            .get(&address.shard_id)
+            .is_some_and(|end| (address.index, address.number) < *end)
     }
 
     pub(super) fn set_before(&mut self, address: ChangeAddress) {
-        self.0.insert(address.shard_id, (address.index, address.number));
+        self.0
+            .insert(address.shard_id, (address.index, address.number));
     }
 }
 
@@ -65,22 +72,43 @@ impl Cut {
     /// Returns the cut that is nearest to the wanted one. It adds the causes that are available, and leaves out the effects of the others.
     pub(super) fn new(wanted: &Ends, mut available: Ends, dependencies: &[Dependency]) -> Cut {
         until_stable(dependencies, |dependency| {
-            let (effect, _) = dependency.effect.filter(|_| dependency.is_broken_by(&available))?;
+            let (effect, _) = dependency
+                .effect
+                .filter(|_| dependency.is_broken_by(&available))?;
             available.set_before(effect);
             Some(())
         });
-        let within = |(shard_id, end): (&u32, &(u64, u32))| Some((*shard_id, *end.min(available.0.get(shard_id)?)));
+        let within = |(shard_id, end): (&u32, &(u64, u32))| {
+            Some((*shard_id, *end.min(available.0.get(shard_id)?)))
+        };
         let mut ends = Ends(wanted.0.iter().filter_map(within).collect());
         until_stable(dependencies, |dependency| {
-            let cause = dependency.cause.filter(|cause| dependency.is_broken_by(&ends) && available.include(*cause))?;
-            ends.set_before(ChangeAddress { number: cause.number + 1, ..cause });
+            let cause = dependency
+                .cause
+                .filter(|cause| dependency.is_broken_by(&ends) && available.include(*cause))?;
+            ends.set_before(ChangeAddress {
+                number: cause.number + 1,
+                ..cause
+            });
             Some(())
         });
-        let effects = dependencies.iter().filter_map(|dependency| dependency.effect);
-        let left_out = effects.filter(|(effect, _)| wanted.include(*effect) && !ends.include(*effect));
-        let complete_until_ms = left_out.map(|(_, at_ms)| at_ms.saturating_sub(1)).min().unwrap_or(u64::MAX);
-        let broken = dependencies.iter().filter(|dependency| dependency.is_broken_by(&ends));
-        Cut { torn: broken.map(|dependency| dependency.transaction_id).collect(), complete_until_ms, ends }
+        let effects = dependencies
+            .iter()
+            .filter_map(|dependency| dependency.effect);
+        let left_out =
+            effects.filter(|(effect, _)| wanted.include(*effect) && !ends.include(*effect));
+        let complete_until_ms = left_out
+            .map(|(_, at_ms)| at_ms.saturating_sub(1))
+            .min()
+            .unwrap_or(u64::MAX);
+        let broken = dependencies
+            .iter()
+            .filter(|dependency| dependency.is_broken_by(&ends));
+        Cut {
+            torn: broken.map(|dependency| dependency.transaction_id).collect(),
+            complete_until_ms,
+            ends,
+        }
     }
 }
 
@@ -91,14 +119,25 @@ fn until_stable(dependencies: &[Dependency], mut mend: impl FnMut(&Dependency) -
 
 /// Returns the writes of committed transactions that their shards have not applied at the cut, with their slots. They are still sealed.
 /// A shard has not applied them if it holds a lock with one of the record's tokens. All other locks belong to no commit, and just vanish.
-pub(super) fn unreleased_writes<'l>(shards: &[(SlotRange, &'l Ledger)]) -> Vec<(SlotRange, &'l Effect)> {
+pub(super) fn unreleased_writes<'l>(
+    shards: &[(SlotRange, &'l Ledger)],
+) -> Vec<(SlotRange, &'l Effect)> {
     let mut writes = Vec::new();
     for (slots, ledger) in shards {
         let held: BTreeSet<_> = ledger.locks().collect();
-        for commit in shards.iter().flat_map(|(slots, ledger)| ledger.own_commits(Some(*slots))) {
-            if commit.receipts.iter().any(|receipt| held.contains(&(commit.transaction_id, receipt.token))) {
-                let with_slots =
-                    commit.writes.iter().filter_map(|write| Some((slot_of(write.table(), &write.key)?, write)));
+        for commit in shards
+            .iter()
+            .flat_map(|(slots, ledger)| ledger.own_commits(Some(*slots)))
+        {
+            if commit
+                .receipts
+                .iter()
+                .any(|receipt| held.contains(&(commit.transaction_id, receipt.token)))
+            {
+                let with_slots = commit
+                    .writes
+                    .iter()
+                    .filter_map(|write| Some((slot_of(write.table(), &write.key)?, write)));
                 writes.extend(with_slots.filter(|(slot, _)| slots.covers(*slot)));
             }
         }
@@ -112,7 +151,11 @@ mod tests {
     use crate::transactions::examples::{BOB, commit, lock, write};
 
     fn at(shard_id: u32, index: u64) -> ChangeAddress {
-        ChangeAddress { shard_id, index, number: 0 }
+        ChangeAddress {
+            shard_id,
+            index,
+            number: 0,
+        }
     }
 
     fn ends<const SHARDS: usize>(indexes: [u64; SHARDS]) -> Ends {
@@ -120,28 +163,53 @@ mod tests {
     }
 
     fn needs(effect: ChangeAddress, cause: Option<ChangeAddress>) -> Dependency {
-        Dependency { transaction_id: 7, effect: Some((effect, 10 * effect.index)), cause }
+        Dependency {
+            transaction_id: 7,
+            effect: Some((effect, 10 * effect.index)),
+            cause,
+        }
     }
 
     #[test]
     fn causes_are_added_and_so_are_theirs() {
-        let dependencies = [needs(at(2, 5), Some(at(3, 7))), needs(at(1, 2), Some(at(2, 6)))];
+        let dependencies = [
+            needs(at(2, 5), Some(at(3, 7))),
+            needs(at(1, 2), Some(at(2, 6))),
+        ];
         let cut = Cut::new(&ends([3, 3, 3]), ends([9, 9, 9]), &dependencies);
-        assert_eq!(cut.ends, Ends([(1, (3, 0)), (2, (6, 1)), (3, (7, 1))].into()));
+        assert_eq!(
+            cut.ends,
+            Ends([(1, (3, 0)), (2, (6, 1)), (3, (7, 1))].into())
+        );
         assert_eq!((cut.complete_until_ms, cut.torn.len()), (u64::MAX, 0));
     }
 
     #[test]
     fn what_follows_from_a_missing_cause_is_left_out() {
-        let dependencies = [needs(at(2, 5), Some(at(1, 7))), needs(at(1, 6), None), needs(at(3, 2), Some(at(2, 4)))];
+        let dependencies = [
+            needs(at(2, 5), Some(at(1, 7))),
+            needs(at(1, 6), None),
+            needs(at(3, 2), Some(at(2, 4))),
+        ];
         let cut = Cut::new(&ends([9, 9, 9]), ends([9, 9, 9]), &dependencies);
-        assert_eq!((cut.ends, cut.complete_until_ms, cut.torn.len()), (ends([6, 5, 9]), 49, 0));
+        assert_eq!(
+            (cut.ends, cut.complete_until_ms, cut.torn.len()),
+            (ends([6, 5, 9]), 49, 0)
+        );
     }
 
     #[test]
     fn a_loaded_step_without_its_cause_is_reported() {
-        let loaded = |transaction_id, cause| Dependency { transaction_id, effect: None, cause };
-        let cut = Cut::new(&ends([3]), ends([9]), &[loaded(1, None), loaded(2, Some(at(1, 5)))]);
+        let loaded = |transaction_id, cause| Dependency {
+            transaction_id,
+            effect: None,
+            cause,
+        };
+        let cut = Cut::new(
+            &ends([3]),
+            ends([9]),
+            &[loaded(1, None), loaded(2, Some(at(1, 5)))],
+        );
         assert!(cut.ends.include(at(1, 5)));
         assert_eq!(cut.torn, [1].into());
     }
@@ -153,8 +221,14 @@ mod tests {
     }
 
     fn unreleased(shards: &[(u32, u32, &Ledger)]) -> Vec<Effect> {
-        let shards: Vec<_> = shards.iter().map(|&(first, last, ledger)| (SlotRange { first, last }, ledger)).collect();
-        unreleased_writes(&shards).into_iter().map(|(_, write)| write.clone()).collect()
+        let shards: Vec<_> = shards
+            .iter()
+            .map(|&(first, last, ledger)| (SlotRange { first, last }, ledger))
+            .collect();
+        unreleased_writes(&shards)
+            .into_iter()
+            .map(|(_, write)| write.clone())
+            .collect()
     }
 
     #[test]
@@ -162,19 +236,40 @@ mod tests {
         let (home, none) = (ledger(&[commit(7, 70, 1, 2)]), Ledger::default());
         let with = |home, other: &Ledger| unreleased(&[(0, 8191, home), (8192, 16383, other)]);
         assert_eq!(with(&home, &ledger(&[lock(7, 70, 1)])), [write(BOB, 7)]);
-        assert_eq!(with(&home, &ledger(&[lock(7, 71, 1)])), [], "a late copy of the Lock");
+        assert_eq!(
+            with(&home, &ledger(&[lock(7, 71, 1)])),
+            [],
+            "a late copy of the Lock"
+        );
         assert_eq!(with(&home, &none), [], "released");
         assert_eq!(with(&none, &ledger(&[lock(7, 70, 1)])), [], "not committed");
     }
 
     #[test]
     fn after_splits_only_the_halves_with_the_slots_count() {
-        let (home, locked, none) = (ledger(&[commit(7, 70, 1, 2)]), ledger(&[lock(7, 70, 1)]), Ledger::default());
+        let (home, locked, none) = (
+            ledger(&[commit(7, 70, 1, 2)]),
+            ledger(&[lock(7, 70, 1)]),
+            Ledger::default(),
+        );
         let with = |[a, b, c, d]: [&Ledger; 4]| {
-            unreleased(&[(0, 4095, a), (4096, 8191, b), (8192, 12287, c), (12288, 16383, d)])
+            unreleased(&[
+                (0, 4095, a),
+                (4096, 8191, b),
+                (8192, 12287, c),
+                (12288, 16383, d),
+            ])
         };
         assert_eq!(with([&home, &home, &locked, &locked]), [write(BOB, 7)]);
-        assert_eq!(with([&home, &home, &locked, &none]), [], "bob's half has released");
-        assert_eq!(with([&none, &home, &locked, &locked]), [], "an inherited record");
+        assert_eq!(
+            with([&home, &home, &locked, &none]),
+            [],
+            "bob's half has released"
+        );
+        assert_eq!(
+            with([&none, &home, &locked, &locked]),
+            [],
+            "an inherited record"
+        );
     }
 }

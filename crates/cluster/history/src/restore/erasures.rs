@@ -12,7 +12,12 @@ pub(super) async fn latest_erasures(archive: &Archive) -> Result<StoredEncryptio
     for manifest in archive.manifests().await?.0.iter().rev() {
         match read_from(archive, manifest, &mut latest).await {
             Ok(()) => break,
-            Err(failure) if matches!(failure.reason, Reason::ArchiveDamaged | Reason::HistoryPurged) => {
+            Err(failure)
+                if matches!(
+                    failure.reason,
+                    Reason::ArchiveDamaged | Reason::HistoryPurged
+                ) =>
+            {
                 tracing::warn!(%failure, "may miss erasures in the archive: make sure that the key ring is the latest");
             }
             Err(failure) => return Err(failure),
@@ -22,18 +27,34 @@ pub(super) async fn latest_erasures(archive: &Archive) -> Result<StoredEncryptio
 }
 
 /// Reads the catalog's base in a backup, and its log from there to the end of the archive. After a failure, `latest` keeps what was found.
-async fn read_from(archive: &Archive, manifest: &Manifest, latest: &mut StoredEncryption) -> Result<(), Failure> {
-    let Some((base, mut cursor)) =
-        manifest.shards.iter().map(base_of).find(|(_, start)| start.shard_id == CATALOG_SHARD)
+async fn read_from(
+    archive: &Archive,
+    manifest: &Manifest,
+    latest: &mut StoredEncryption,
+) -> Result<(), Failure> {
+    let Some((base, mut cursor)) = manifest
+        .shards
+        .iter()
+        .map(base_of)
+        .find(|(_, start)| start.shard_id == CATALOG_SHARD)
     else {
         return Ok(());
     };
     let key = SecurityRecord::Encryption.key();
     let mut note = |effects: &[Effect]| {
-        for effect in effects.iter().filter(|effect| effect.table() == Table::Catalog && effect.key == key) {
-            let Some(Change::Put(stored)) = &effect.change else { continue };
-            let record = StoredEncryption::decode(stored.clone())
-                .map_err(|error| Failure::new(Reason::ArchiveDamaged, format!("the record of erasures: {error}")))?;
+        for effect in effects
+            .iter()
+            .filter(|effect| effect.table() == Table::Catalog && effect.key == key)
+        {
+            let Some(Change::Put(stored)) = &effect.change else {
+                continue;
+            };
+            let record = StoredEncryption::decode(stored.clone()).map_err(|error| {
+                Failure::new(
+                    Reason::ArchiveDamaged,
+                    format!("the record of erasures: {error}"),
+                )
+            })?;
             if record.version > latest.version {
                 *latest = record;
             }
@@ -47,7 +68,11 @@ async fn read_from(archive: &Archive, manifest: &Manifest, latest: &mut StoredEn
     }
     let mut log = ArchivedLog::new(archive.clone());
     while let Some(segment) = log.read(&cursor, 0).await? {
-        for proposal in segment.entries.iter().filter_map(|entry| entry.proposal.as_ref()) {
+        for proposal in segment
+            .entries
+            .iter()
+            .filter_map(|entry| entry.proposal.as_ref())
+        {
             note(&proposal.effects)?;
         }
         cursor.finish(&segment);

@@ -36,7 +36,14 @@ pub(super) struct Loader<'n> {
 impl<'n> Loader<'n> {
     pub(super) fn new(router: &'n Router, restore_token: u64) -> Result<Self, Failure> {
         let client_id = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
-        Ok(Loader { router, restore_token, map: router.shard_map()?, client_id, sequence: 0, waiting: BTreeMap::new() })
+        Ok(Loader {
+            router,
+            restore_token,
+            map: router.shard_map()?,
+            client_id,
+            sequence: 0,
+            waiting: BTreeMap::new(),
+        })
     }
 
     pub(super) async fn push(&mut self, shard_id: u32, effect: Effect) -> Result<(), Failure> {
@@ -62,16 +69,41 @@ impl<'n> Loader<'n> {
         let (effects, _) = self.waiting.remove(&shard_id).unwrap_or_default();
         self.sequence += 1;
         let (client_id, sequence) = (self.client_id.clone(), self.sequence);
-        let request_id = Some(RequestId { client_id, sequence, acknowledged_below: sequence, sent_at_ms: 0 });
-        Ok(self.execute(shard_id, Load { effects, revision, request_id, ..Load::default() }).await?.applied_index)
+        let request_id = Some(RequestId {
+            client_id,
+            sequence,
+            acknowledged_below: sequence,
+            sent_at_ms: 0,
+        });
+        Ok(self
+            .execute(
+                shard_id,
+                Load {
+                    effects,
+                    revision,
+                    request_id,
+                    ..Load::default()
+                },
+            )
+            .await?
+            .applied_index)
     }
 
     /// Removes everything that a restore has loaded.
     pub(super) async fn clear(&self) -> Result<(), Failure> {
         for shard_id in 0..=self.map.shard_count() {
             loop {
-                let cleared = self.execute(shard_id, Load { clear: true, ..Load::default() }).await?;
-                if !matches!(cleared.reply.kind, Some(reply::Kind::Sweep(outcome)) if outcome.more) {
+                let cleared = self
+                    .execute(
+                        shard_id,
+                        Load {
+                            clear: true,
+                            ..Load::default()
+                        },
+                    )
+                    .await?;
+                if !matches!(cleared.reply.kind, Some(reply::Kind::Sweep(outcome)) if outcome.more)
+                {
                     break;
                 }
             }
@@ -80,10 +112,26 @@ impl<'n> Loader<'n> {
     }
 
     async fn execute(&self, shard_id: u32, load: Load) -> Result<Executed, Failure> {
-        let load = Load { restore_token: self.restore_token, slots: self.map.slots_of(shard_id), ..load };
-        let (command, gives_up) = (Command::own(Kind::Load(load)), Instant::now() + RETRIES_TIMEOUT);
+        let load = Load {
+            restore_token: self.restore_token,
+            slots: self.map.slots_of(shard_id),
+            ..load
+        };
+        let (command, gives_up) = (
+            Command::own(Kind::Load(load)),
+            Instant::now() + RETRIES_TIMEOUT,
+        );
         loop {
-            match self.router.command(shard_id, command.clone(), Instant::now() + REQUEST_TIMEOUT, true).await {
+            match self
+                .router
+                .command(
+                    shard_id,
+                    command.clone(),
+                    Instant::now() + REQUEST_TIMEOUT,
+                    true,
+                )
+                .await
+            {
                 Ok(executed) => return Ok(executed.value),
                 Err(failure)
                     if matches!(failure.advice(), Advice::FixRequest | Advice::Report)

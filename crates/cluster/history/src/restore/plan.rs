@@ -27,12 +27,18 @@ enum Stop {
 }
 
 impl RestorePlan {
-    pub(super) async fn new(stores: &Stores, request: &RestoreRequest) -> Result<RestorePlan, Failure> {
+    pub(super) async fn new(
+        stores: &Stores,
+        request: &RestoreRequest,
+    ) -> Result<RestorePlan, Failure> {
         let archive = stores.open(&request.url).await?;
         let cluster_id = archive.required_marker().await?.cluster_id;
         let (number, numbers) = (request.backup_number, archive.backup_numbers().await?);
         if number != 0 && !numbers.contains(&number) {
-            return Err(Failure::invalid_field("backup_number", format!("{} has no backup {number}", archive.url())));
+            return Err(Failure::invalid_field(
+                "backup_number",
+                format!("{} has no backup {number}", archive.url()),
+            ));
         }
         let stop = match &request.until {
             Some(Until::AtMs(at_ms)) => Stop::At(Moment::at(*at_ms)),
@@ -40,20 +46,36 @@ impl RestorePlan {
             None if number == 0 => Stop::AtArchiveEnd,
             None => Stop::AtBackup,
         };
-        let latest_ms = if let Stop::At(moment) = stop { moment.at_ms } else { u64::MAX };
-        let manifest =
-            if number == 0 { archive.manifest_until(latest_ms).await? } else { archive.manifest(number).await? };
+        let latest_ms = if let Stop::At(moment) = stop {
+            moment.at_ms
+        } else {
+            u64::MAX
+        };
+        let manifest = if number == 0 {
+            archive.manifest_until(latest_ms).await?
+        } else {
+            archive.manifest(number).await?
+        };
         if manifest.at_ms > latest_ms {
-            let problem = format!("backup {number} is of {}, which is after that moment", time_with_ms(manifest.at_ms));
+            let problem = format!(
+                "backup {number} is of {}, which is after that moment",
+                time_with_ms(manifest.at_ms)
+            );
             return Err(Failure::invalid_field("backup_number", problem));
         }
         // A backup has all that its own moment needs. Those of earlier programs did not, and have no `included`.
         let is_complete = manifest.shards.iter().all(|shard| shard.included.is_some());
         let stop = match stop {
-            Stop::At(moment) if moment == Moment::at(manifest.at_ms) && is_complete => Stop::AtBackup,
+            Stop::At(moment) if moment == Moment::at(manifest.at_ms) && is_complete => {
+                Stop::AtBackup
+            }
             other => other,
         };
-        let end = if let Stop::AtBackup = stop { ArchiveEnd::default() } else { archive.required_end().await? };
+        let end = if let Stop::AtBackup = stop {
+            ArchiveEnd::default()
+        } else {
+            archive.required_end().await?
+        };
         let until_ms = end.reached_ms().max(manifest.at_ms);
         if matches!(stop, Stop::At(Moment { at_ms, before: None }) if at_ms > until_ms) {
             return Err(not_reached(&archive, until_ms));
@@ -66,16 +88,31 @@ impl RestorePlan {
             at_ms: until_ms.min(latest_ms),
             ..Origin::default()
         };
-        Ok(RestorePlan { archive, manifest, origin, end, stop })
+        Ok(RestorePlan {
+            archive,
+            manifest,
+            origin,
+            end,
+            stop,
+        })
     }
 
     fn backup_end(&self, shard_id: u32) -> u64 {
-        self.manifest.shards.iter().map(end_of).find(|end| end.shard_id == shard_id).map_or(0, |end| end.index)
+        self.manifest
+            .shards
+            .iter()
+            .map(end_of)
+            .find(|end| end.shard_id == shard_id)
+            .map_or(0, |end| end.index)
     }
 
     /// Returns the place in a shard's log up to which the backup cannot leave anything out. A shard that was split off later has none.
     pub(super) fn backed_up(&self, shard_id: u32) -> Option<LogCursor> {
-        self.manifest.shards.iter().map(included_by).find(|included| included.shard_id == shard_id)
+        self.manifest
+            .shards
+            .iter()
+            .map(included_by)
+            .find(|included| included.shard_id == shard_id)
     }
 
     /// Returns the time up to which every shard's changes are restored, wherever the transactions make the cut lie.
@@ -84,8 +121,13 @@ impl RestorePlan {
     }
 
     /// Returns a test for the commands of one shard, with their times, that are before the wanted moment and not after `latest_ms`.
-    pub(super) fn includes(&self, shard_id: u32, latest_ms: u64) -> impl Fn(ChangeAddress, u64) -> bool + use<> {
-        let (stop, backup_ms, backup_end) = (self.stop, self.manifest.at_ms, self.backup_end(shard_id));
+    pub(super) fn includes(
+        &self,
+        shard_id: u32,
+        latest_ms: u64,
+    ) -> impl Fn(ChangeAddress, u64) -> bool + use<> {
+        let (stop, backup_ms, backup_end) =
+            (self.stop, self.manifest.at_ms, self.backup_end(shard_id));
         let backed_up = self.backed_up(shard_id);
         move |address, at_ms| match stop {
             _ if backed_up.is_some_and(|included| address.index <= included.index) => true,
@@ -100,20 +142,32 @@ impl RestorePlan {
     pub(super) fn forbids(&self, address: ChangeAddress) -> bool {
         match self.stop {
             Stop::AtBackup => address.index > self.backup_end(address.shard_id),
-            Stop::At(Moment { before: Some(before), .. }) => {
-                before.shard_id == address.shard_id && (before.index, before.number) <= (address.index, address.number)
+            Stop::At(Moment {
+                before: Some(before),
+                ..
+            }) => {
+                before.shard_id == address.shard_id
+                    && (before.index, before.number) <= (address.index, address.number)
             }
             Stop::At(_) | Stop::AtArchiveEnd => false,
         }
     }
 
     /// Returns the next entries after a cursor; `None` if the log ends there, and has all that the wanted moment needs.
-    pub(super) async fn read(&self, log: &mut ArchivedLog, cursor: &LogCursor) -> Result<Option<LogSegment>, Failure> {
+    pub(super) async fn read(
+        &self,
+        log: &mut ArchivedLog,
+        cursor: &LogCursor,
+    ) -> Result<Option<LogSegment>, Failure> {
         if self.ends_at(cursor) {
             return Ok(None);
         }
         match log.read(cursor, 0).await {
-            Ok(None) | Err(Failure { reason: Reason::HistoryPurged, .. }) if self.ends_before_gap(cursor) => Ok(None),
+            Ok(None)
+            | Err(Failure {
+                reason: Reason::HistoryPurged,
+                ..
+            }) if self.ends_before_gap(cursor) => Ok(None),
             Ok(None) => self.check_last(cursor).map(|()| None),
             other => other.map_err(with_remedy),
         }
@@ -132,22 +186,38 @@ impl RestorePlan {
 
     /// Checks that nothing is missing if a shard's segments end at this cursor.
     fn check_last(&self, cursor: &LogCursor) -> Result<(), Failure> {
-        let (shard_id, end) = (cursor.shard_id, self.end.shards.get(&cursor.shard_id).copied().unwrap_or_default());
+        let (shard_id, end) = (
+            cursor.shard_id,
+            self.end
+                .shards
+                .get(&cursor.shard_id)
+                .copied()
+                .unwrap_or_default(),
+        );
         if let Some(before) = self.end.before_gap(shard_id, cursor.index) {
             let (url, time) = (self.archive.url(), time_with_ms(before.until_ms));
             return Err(Failure::new(
                 Reason::HistoryPurged,
-                format!("{url} has a gap after {time}. Choose an earlier time, or a backup by its number"),
+                format!(
+                    "{url} has a gap after {time}. Choose an earlier time, or a backup by its \
+                     number"
+                ),
             ));
         }
         if cursor.index < end.index.max(self.backup_end(shard_id)) {
-            let text =
-                format!("{} lacks the file with entry {} of shard {shard_id}", self.archive.url(), cursor.index + 1);
+            let text = format!(
+                "{} lacks the file with entry {} of shard {shard_id}",
+                self.archive.url(),
+                cursor.index + 1
+            );
             return Err(Failure::new(Reason::ArchiveDamaged, text));
         }
         let until_ms = end.until_ms.max(cursor.clock_ms).max(self.manifest.at_ms);
         match self.stop {
-            Stop::At(Moment { at_ms, before: None }) if at_ms > until_ms => Err(not_reached(&self.archive, until_ms)),
+            Stop::At(Moment {
+                at_ms,
+                before: None,
+            }) if at_ms > until_ms => Err(not_reached(&self.archive, until_ms)),
             _ => Ok(()),
         }
     }
@@ -159,12 +229,16 @@ fn with_remedy(failure: Failure) -> Failure {
     } else {
         ""
     };
-    Failure { message: format!("{}{remedy}", failure.message), ..failure }
+    Failure {
+        message: format!("{}{remedy}", failure.message),
+        ..failure
+    }
 }
 
 fn not_reached(archive: &Archive, until_ms: u64) -> Failure {
     let text = format!(
-        "{} is only complete up to {}. Choose an earlier time, or none to restore everything that is there",
+        "{} is only complete up to {}. Choose an earlier time, or none to restore everything that \
+         is there",
         archive.url(),
         time_with_ms(until_ms)
     );
@@ -175,12 +249,21 @@ fn not_reached(archive: &Archive, until_ms: u64) -> Failure {
 async fn moment_before(archive: &Archive, id: &RequestId) -> Result<Moment, Failure> {
     cirrus_kv::sessions::check_request_id(id)?;
     let mut searched: Vec<LogCursor> = Vec::new();
-    for manifest in archive.manifests().await?.0.into_iter().rev().collect::<Vec<_>>() {
+    for manifest in archive
+        .manifests()
+        .await?
+        .0
+        .into_iter()
+        .rev()
+        .collect::<Vec<_>>()
+    {
         let starts: Vec<LogCursor> = manifest.shards.iter().map(included_by).collect();
         let (mut cursors, mut log) = (starts.clone(), ArchivedLog::new(archive.clone()));
         while let Some(mut cursor) = cursors.pop() {
-            let last_index =
-                searched.iter().find(|start| start.shard_id == cursor.shard_id).map_or(u64::MAX, |start| start.index);
+            let last_index = searched
+                .iter()
+                .find(|start| start.shard_id == cursor.shard_id)
+                .map_or(u64::MAX, |start| start.index);
             while cursor.index < last_index {
                 let segment = match log.read(&cursor, 0).await {
                     Ok(Some(segment)) => segment,
@@ -203,6 +286,9 @@ async fn moment_before(archive: &Archive, id: &RequestId) -> Result<Moment, Fail
         }
         searched = starts;
     }
-    let text = format!("{} has no change by this request after its oldest backup", archive.url());
+    let text = format!(
+        "{} has no change by this request after its oldest backup",
+        archive.url()
+    );
     Err(Failure::new(Reason::HistoryPurged, text))
 }

@@ -22,12 +22,23 @@ pub(super) async fn count_and_pause(
         let mut next_key = Some(Bytes::from_static(&[RECORDS]));
         while let Some(start) = next_key.filter(|key| key.starts_with(&[RECORDS])) {
             let page = reader
-                .read_state(shard_id, ReadState { table: Table::Sql.into(), start, ..ReadState::default() })
+                .read_state(
+                    shard_id,
+                    ReadState {
+                        table: Table::Sql.into(),
+                        start,
+                        ..ReadState::default()
+                    },
+                )
                 .await?;
             for pair in &page.pairs {
-                let Some(id) = id_of_record(&pair.key) else { continue };
+                let Some(id) = id_of_record(&pair.key) else {
+                    continue;
+                };
                 let opened = keys.open_effect(pair)?;
-                let Some(record) = effect::value_after(&opened) else { continue };
+                let Some(record) = effect::value_after(&opened) else {
+                    continue;
+                };
                 count += 1;
                 if pauses {
                     for effect in timers::pause(&id, record)? {

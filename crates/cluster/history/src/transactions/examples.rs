@@ -7,8 +7,8 @@ use cirrus_kv::effect;
 use cirrus_kv::transactions::{commits, locks};
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::{
-    CommandRecord, Effect, LockReceipt, LogCursor, LoggedProposal, Proposal, StoredCommit, StoredLock, StoredLocks,
-    Table,
+    CommandRecord, Effect, LockReceipt, LogCursor, LoggedProposal, Proposal, StoredCommit,
+    StoredLock, StoredLocks, Table,
 };
 use cirrus_proto::v1::{Cause, SlotRange};
 use prost::Message as _;
@@ -20,7 +20,11 @@ pub(crate) const BOB: &str = "a";
 
 /// Returns the cursor before a shard's log.
 pub(crate) fn cursor(shard_id: u32) -> LogCursor {
-    LogCursor { shard_id, slots: Some(SlotRange::at_founding(shard_id, 2)), ..LogCursor::default() }
+    LogCursor {
+        shard_id,
+        slots: Some(SlotRange::at_founding(shard_id, 2)),
+        ..LogCursor::default()
+    }
 }
 
 /// Returns a write whose value is the transaction's id.
@@ -30,8 +34,18 @@ pub(crate) fn write(user: &'static str, transaction_id: u64) -> Effect {
 
 /// Returns the effect that locks bob.
 pub(crate) fn lock(transaction_id: u64, token: u64, locked_at_ms: u64) -> Effect {
-    let lock = StoredLock { transaction_id, token, locked_at_ms, users: vec![BOB.into()], ..StoredLock::default() };
-    effect::put(Table::Meta, bucket(), StoredLocks { locks: vec![lock] }.encode_to_vec().into())
+    let lock = StoredLock {
+        transaction_id,
+        token,
+        locked_at_ms,
+        users: vec![BOB.into()],
+        ..StoredLock::default()
+    };
+    effect::put(
+        Table::Meta,
+        bucket(),
+        StoredLocks { locks: vec![lock] }.encode_to_vec().into(),
+    )
 }
 
 fn bucket() -> Bytes {
@@ -39,10 +53,26 @@ fn bucket() -> Bytes {
 }
 
 /// Returns the effect that stores a commit record with a write to bob.
-pub(crate) fn commit(transaction_id: u64, token: u64, locked_at_ms: u64, committed_at_ms: u64) -> Effect {
-    let receipts = vec![LockReceipt { slots: cursor(2).slots, token, buckets: 1, locked_at_ms }];
+pub(crate) fn commit(
+    transaction_id: u64,
+    token: u64,
+    locked_at_ms: u64,
+    committed_at_ms: u64,
+) -> Effect {
+    let receipts = vec![LockReceipt {
+        slots: cursor(2).slots,
+        token,
+        buckets: 1,
+        locked_at_ms,
+    }];
     let writes = vec![write(BOB, transaction_id)];
-    let commit = StoredCommit { transaction_id, committed_at_ms, receipts, writes, ..StoredCommit::default() };
+    let commit = StoredCommit {
+        transaction_id,
+        committed_at_ms,
+        receipts,
+        writes,
+        ..StoredCommit::default()
+    };
     let key = [commits::PREFIX, &transaction_id.to_be_bytes()].concat();
     effect::put(Table::Meta, key.into(), commit.encode_to_vec().into())
 }
@@ -52,26 +82,72 @@ pub(crate) fn commit(transaction_id: u64, token: u64, locked_at_ms: u64, committ
 pub(crate) struct Logs(BTreeMap<u32, Vec<LoggedProposal>>);
 
 impl Logs {
-    pub(crate) fn push(&mut self, shard_id: u32, clock_ms: u64, record: CommandRecord, effects: Vec<Effect>) {
+    pub(crate) fn push(
+        &mut self,
+        shard_id: u32,
+        clock_ms: u64,
+        record: CommandRecord,
+        effects: Vec<Effect>,
+    ) {
         let (log, effect_count) = (self.0.entry(shard_id).or_default(), effects.len() as u32);
-        let commands = vec![CommandRecord { effect_count, cause: Cause::Transact.into(), ..record }];
-        let proposal = Some(Proposal { clock_ms, commands, effects, ..Proposal::default() });
-        log.push(LoggedProposal { index: log.len() as u64 + 1, proposal });
+        let commands = vec![CommandRecord {
+            effect_count,
+            cause: Cause::Transact.into(),
+            ..record
+        }];
+        let proposal = Some(Proposal {
+            clock_ms,
+            commands,
+            effects,
+            ..Proposal::default()
+        });
+        log.push(LoggedProposal {
+            index: log.len() as u64 + 1,
+            proposal,
+        });
     }
 
     /// Adds a transaction that writes to both users, with the times of its lock, commit, release and forget.
-    pub(crate) fn transfer(&mut self, id: u64, [lock_ms, commit_ms, release_ms, forget_ms]: [u64; 4]) {
-        let origin = CommandRecord { transaction_id: id, routing_key: ADA.into(), ..CommandRecord::default() };
-        let (token, released) = (id + 1000, CommandRecord { committed_at_ms: commit_ms, ..origin.clone() });
+    pub(crate) fn transfer(
+        &mut self,
+        id: u64,
+        [lock_ms, commit_ms, release_ms, forget_ms]: [u64; 4],
+    ) {
+        let origin = CommandRecord {
+            transaction_id: id,
+            routing_key: ADA.into(),
+            ..CommandRecord::default()
+        };
+        let (token, released) = (
+            id + 1000,
+            CommandRecord {
+                committed_at_ms: commit_ms,
+                ..origin.clone()
+            },
+        );
         let commit = commit(id, token, lock_ms, commit_ms);
         let forget = effect::delete(Table::Meta, commit.key.clone());
-        self.push(2, lock_ms, CommandRecord::default(), vec![lock(id, token, lock_ms)]);
+        self.push(
+            2,
+            lock_ms,
+            CommandRecord::default(),
+            vec![lock(id, token, lock_ms)],
+        );
         self.push(1, commit_ms, origin, vec![write(ADA, id), commit]);
-        self.push(2, release_ms, released, vec![write(BOB, id), effect::delete(Table::Meta, bucket())]);
+        self.push(
+            2,
+            release_ms,
+            released,
+            vec![write(BOB, id), effect::delete(Table::Meta, bucket())],
+        );
         self.push(1, forget_ms, CommandRecord::default(), vec![forget]);
     }
 
     pub(crate) fn commands(&self, shard_id: u32) -> impl Iterator<Item = LoggedCommand<'_>> {
-        self.0.get(&shard_id).into_iter().flatten().flat_map(move |entry| entry.commands(shard_id))
+        self.0
+            .get(&shard_id)
+            .into_iter()
+            .flatten()
+            .flat_map(move |entry| entry.commands(shard_id))
     }
 }

@@ -32,11 +32,18 @@ fn copied_value(effect: &Effect) -> Option<Bytes> {
 
 /// Returns the commit record that an effect stores, if it stores one.
 pub(crate) fn commit_stored_by(effect: &Effect) -> Result<Option<StoredCommit>, Failure> {
-    has_prefix(effect, commits::PREFIX).then(|| copied_value(effect)).flatten().map(commits::decode).transpose()
+    has_prefix(effect, commits::PREFIX)
+        .then(|| copied_value(effect))
+        .flatten()
+        .map(commits::decode)
+        .transpose()
 }
 
 pub(crate) fn one_slot(slot: u32) -> SlotRange {
-    SlotRange { first: slot, last: slot }
+    SlotRange {
+        first: slot,
+        last: slot,
+    }
 }
 
 impl Ledger {
@@ -49,7 +56,10 @@ impl Ledger {
         for effect in effects {
             let key = || Bytes::copy_from_slice(&effect.key);
             if has_prefix(effect, locks::PREFIX) {
-                self.buckets.insert(key(), locks::decode(copied_value(effect).unwrap_or_default())?);
+                self.buckets.insert(
+                    key(),
+                    locks::decode(copied_value(effect).unwrap_or_default())?,
+                );
             } else if let Some(commit) = commit_stored_by(effect)? {
                 self.commits.insert(key(), commit);
             } else if has_prefix(effect, commits::PREFIX) {
@@ -61,7 +71,10 @@ impl Ledger {
 
     /// Returns the locks. One may come several times.
     pub(crate) fn locks(&self) -> impl Iterator<Item = LockId> {
-        self.buckets.values().flatten().map(|lock| (lock.transaction_id, lock.token))
+        self.buckets
+            .values()
+            .flatten()
+            .map(|lock| (lock.transaction_id, lock.token))
     }
 
     /// Returns the locks that were taken up to a time on users in the wanted slots. Nobody writes under a lock on a range alone.
@@ -71,20 +84,39 @@ impl Ledger {
         until_ms: u64,
     ) -> impl Iterator<Item = LockId> {
         let counts = move |lock: &&StoredLock| {
-            lock.locked_at_ms <= until_ms && lock.users.iter().any(|user| is_wanted(SlotRange::of_key(user)))
+            lock.locked_at_ms <= until_ms
+                && lock
+                    .users
+                    .iter()
+                    .any(|user| is_wanted(SlotRange::of_key(user)))
         };
-        self.buckets.values().flatten().filter(counts).map(|lock| (lock.transaction_id, lock.token))
+        self.buckets
+            .values()
+            .flatten()
+            .filter(counts)
+            .map(|lock| (lock.transaction_id, lock.token))
     }
 
     /// Returns the commit records of a shard with these slots. The copies that it has inherited in a split do not count.
-    pub(crate) fn own_commits(&self, slots: Option<SlotRange>) -> impl Iterator<Item = &StoredCommit> {
-        self.commits.values().filter(move |commit| is_own(commit, slots))
+    pub(crate) fn own_commits(
+        &self,
+        slots: Option<SlotRange>,
+    ) -> impl Iterator<Item = &StoredCommit> {
+        self.commits
+            .values()
+            .filter(move |commit| is_own(commit, slots))
     }
 
     /// Returns the one of these records that an effect would delete.
-    pub(crate) fn forgotten_by(&self, effect: &Effect, slots: Option<SlotRange>) -> Option<&StoredCommit> {
+    pub(crate) fn forgotten_by(
+        &self,
+        effect: &Effect,
+        slots: Option<SlotRange>,
+    ) -> Option<&StoredCommit> {
         let deletes = has_prefix(effect, commits::PREFIX) && effect::value_after(effect).is_none();
-        self.commits.get(&effect.key).filter(|commit| deletes && is_own(commit, slots))
+        self.commits
+            .get(&effect.key)
+            .filter(|commit| deletes && is_own(commit, slots))
     }
 }
 

@@ -27,10 +27,14 @@ pub(crate) fn users_of(effects: &[Effect]) -> BTreeSet<Bytes> {
 
 /// Like [`users_of`], but also those whose timers or messages they change. A delivery may change nothing else in its sender's shard.
 pub(crate) fn users_with_timers_of(effects: &[Effect]) -> BTreeSet<Bytes> {
-    owners_of(effects, |effect| is_timer_entry(effect.table(), &effect.key))
+    owners_of(effects, |effect| {
+        is_timer_entry(effect.table(), &effect.key)
+    })
 }
 
 fn owners_of(effects: &[Effect], counts_too: fn(&Effect) -> bool) -> BTreeSet<Bytes> {
-    let owners = effects.iter().filter_map(|effect| owner_of(effect.table(), &effect.key, counts_too(effect)));
+    let owners = effects
+        .iter()
+        .filter_map(|effect| owner_of(effect.table(), &effect.key, counts_too(effect)));
     owners.map(|owner| Bytes::copy_from_slice(&owner)).collect()
 }

@@ -25,7 +25,10 @@ pub(crate) async fn await_releases(
     is_wanted: impl Fn(SlotRange) -> bool,
     until_ms: u64,
 ) -> Result<(), Failure> {
-    if cluster.check_feature_level(feature_level::TRANSACTIONS).is_err() {
+    if cluster
+        .check_feature_level(feature_level::TRANSACTIONS)
+        .is_err()
+    {
         return Ok(());
     }
     let (deadline, mut pause) = (Instant::now() + REQUEST_TIMEOUT, FIRST_PAUSE);
@@ -33,14 +36,28 @@ pub(crate) async fn await_releases(
     loop {
         // The shards are looked up each time, since a split takes locks along.
         let ends = reader.log_ends(&is_wanted).await?;
-        let reading: Vec<_> = ends.iter().map(|end| read_locks(reader, end.shard_id)).collect();
+        let reading: Vec<_> = ends
+            .iter()
+            .map(|end| read_locks(reader, end.shard_id))
+            .collect();
         let ledgers = futures::future::try_join_all(reading).await?;
-        let mut held: BTreeSet<_> = ledgers.iter().flat_map(|ledger| ledger.locks_on(&is_wanted, until_ms)).collect();
-        held.retain(|lock| awaited.as_ref().is_none_or(|awaited| awaited.contains(lock)));
-        let Some((transaction_id, _)) = awaited.insert(held).first().copied() else { return Ok(()) };
+        let mut held: BTreeSet<_> = ledgers
+            .iter()
+            .flat_map(|ledger| ledger.locks_on(&is_wanted, until_ms))
+            .collect();
+        held.retain(|lock| {
+            awaited
+                .as_ref()
+                .is_none_or(|awaited| awaited.contains(lock))
+        });
+        let Some((transaction_id, _)) = awaited.insert(held).first().copied() else {
+            return Ok(());
+        };
         if Instant::now() >= deadline {
-            let text =
-                format!("transaction {} still holds a lock: see `cirrus status`", transaction_text(transaction_id));
+            let text = format!(
+                "transaction {} still holds a lock: see `cirrus status`",
+                transaction_text(transaction_id)
+            );
             return Err(Failure::new(Reason::DeadlineExceeded, text));
         }
         tokio::time::sleep(pause).await;
@@ -51,7 +68,11 @@ pub(crate) async fn await_releases(
 async fn read_locks(reader: &ReplicaReader, shard_id: u32) -> Result<Ledger, Failure> {
     let (mut ledger, mut next_key) = (Ledger::default(), Some(Bytes::from_static(locks::PREFIX)));
     while let Some(start) = next_key.filter(|key| key.starts_with(locks::PREFIX)) {
-        let request = ReadState { table: Table::Meta.into(), start, ..ReadState::default() };
+        let request = ReadState {
+            table: Table::Meta.into(),
+            start,
+            ..ReadState::default()
+        };
         let page = reader.read_state(shard_id, request).await?;
         ledger.apply(&page.pairs)?;
         next_key = page.next_key;

@@ -21,7 +21,9 @@ use cirrus_platform::threads;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::restore_user::Step;
 use cirrus_proto::internal::v1::{Command, LogCursor, RestoreUser};
-use cirrus_proto::v1::{Moment, Partners, RestoreUsersRequest, RestoreUsersResponse, UserDifference, UserToRestore};
+use cirrus_proto::v1::{
+    Moment, Partners, RestoreUsersRequest, RestoreUsersResponse, UserDifference, UserToRestore,
+};
 use cirrus_proto::{Advice, Failure, Reason};
 use cirrus_quarantine::Quarantine;
 use cirrus_routing::{ClusterView, REQUEST_TIMEOUT, Router};
@@ -41,7 +43,10 @@ const PARTNERS_SHOWN: usize = 1000;
 /// How long to keep trying for one user, from the first failed attempt on.
 const RETRIES_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-const PRESENT: Moment = Moment { at_ms: u64::MAX, before: None };
+const PRESENT: Moment = Moment {
+    at_ms: u64::MAX,
+    before: None,
+};
 
 /// The present data of the users who are changed.
 struct Present {
@@ -57,7 +62,11 @@ struct Staged {
 }
 
 fn target(user: &UserToRestore) -> &Bytes {
-    if user.as_user.is_empty() { &user.user } else { &user.as_user }
+    if user.as_user.is_empty() {
+        &user.user
+    } else {
+        &user.as_user
+    }
 }
 
 /// Serves the requests that restore or copy users.
@@ -78,7 +87,13 @@ impl UserRestore {
         past: &Arc<Past>,
         quarantine: Arc<Quarantine>,
     ) -> Arc<Self> {
-        Arc::new(UserRestore { keys, cluster: cluster.clone(), router: router.clone(), past: past.clone(), quarantine })
+        Arc::new(UserRestore {
+            keys,
+            cluster: cluster.clone(),
+            router: router.clone(),
+            past: past.clone(),
+            quarantine,
+        })
     }
 
     /// Restores users one after the other, and sends each one's difference when it is done. Dropping the future leaves no user half done.
@@ -93,14 +108,23 @@ impl UserRestore {
         self.cluster.check_has_history()?;
         let (mut groups, key_ring) = (self.checked_groups(&request.users)?, self.keys.ring()?);
         let send = async |response| {
-            let unread = |_| Failure::new(Reason::OutcomeUnknown, "the client does not read the answers");
+            let unread = |_| {
+                Failure::new(
+                    Reason::OutcomeUnknown,
+                    "the client does not read the answers",
+                )
+            };
             finished.send(response).await.map_err(unread)
         };
         if let Some(partners) = self.add_partners(&mut request).await? {
             if request.with_partners {
                 groups = self.checked_groups(&request.users)?;
             }
-            send(RestoreUsersResponse { partners: Some(partners), finished: None }).await?;
+            send(RestoreUsersResponse {
+                partners: Some(partners),
+                finished: None,
+            })
+            .await?;
         }
         while let Some(mut users) = groups.pop() {
             let (sources, mut present) = match self.read_users(&users, request.dry_run).await {
@@ -114,19 +138,32 @@ impl UserRestore {
             for user in &users {
                 let (name, data) = (target(user), sources.data(&user.user)?);
                 if *name != user.user && !has_data(data, self.cluster.now_ms()) {
-                    let text = format!("user {} has no keys and no databases at that moment", user.user.escape_ascii());
+                    let text = format!(
+                        "user {} has no keys and no databases at that moment",
+                        user.user.escape_ascii()
+                    );
                     return Err(Failure::new(Reason::ChangeRefused, text));
                 }
                 let own_moment = user.moment.filter(|_| *name == user.user);
-                let wanted =
-                    Wanted::new(name.clone(), data.clone(), own_moment, *name == user.user || request.replace)?;
+                let wanted = Wanted::new(
+                    name.clone(),
+                    data.clone(),
+                    own_moment,
+                    *name == user.user || request.replace,
+                )?;
                 wanted.check_may_replace(present.excerpt.data(name)?, self.cluster.now_ms())?;
-                let erasures = key_ring.as_ref().map_or(0, |ring| ring.generation(ring.leaf(name)));
+                let erasures = key_ring
+                    .as_ref()
+                    .map_or(0, |ring| ring.generation(ring.leaf(name)));
                 let difference = match request.dry_run {
                     true => self.describe_restore(wanted, &present).await?,
                     false => self.restore_user(&wanted, erasures, &mut present).await?,
                 };
-                send(RestoreUsersResponse { finished: Some(difference), partners: None }).await?;
+                send(RestoreUsersResponse {
+                    finished: Some(difference),
+                    partners: None,
+                })
+                .await?;
             }
         }
         Ok(())
@@ -134,38 +171,77 @@ impl UserRestore {
 
     /// Finds the partners of the users who return to their own past; `None` if there are no such users. If the request asks for that, adds
     /// them to its users.
-    async fn add_partners(&self, request: &mut RestoreUsersRequest) -> Result<Option<Partners>, Failure> {
-        let own = request.users.iter().filter(|user| *target(user) == user.user);
-        let mut moments: BTreeMap<Bytes, Moment> =
-            own.filter_map(|user| Some((user.user.clone(), user.moment?))).collect();
+    async fn add_partners(
+        &self,
+        request: &mut RestoreUsersRequest,
+    ) -> Result<Option<Partners>, Failure> {
+        let own = request
+            .users
+            .iter()
+            .filter(|user| *target(user) == user.user);
+        let mut moments: BTreeMap<Bytes, Moment> = own
+            .filter_map(|user| Some((user.user.clone(), user.moment?)))
+            .collect();
         let is_transitive = request.with_partners;
         if is_transitive && moments.len() < request.users.len() {
-            return Err(Failure::invalid_field("with_partners", "cannot be combined with as_user"));
+            return Err(Failure::invalid_field(
+                "with_partners",
+                "cannot be combined with as_user",
+            ));
         }
         if moments.is_empty() {
             return Ok(None);
         }
-        let mut users = match shared_commands(&self.past, &self.keys, &moments, is_transitive).await {
+        let mut users = match shared_commands(&self.past, &self.keys, &moments, is_transitive).await
+        {
             Ok(shared) => find_partners(&moments, &shared, is_transitive),
             Err(failure) if is_transitive => return Err(failure),
             // One user can be restored while other shards are down, or the log has a gap after the moment.
-            Err(failure) => return Ok(Some(Partners { problem: failure.message, ..Partners::default() })),
+            Err(failure) => {
+                return Ok(Some(Partners {
+                    problem: failure.message,
+                    ..Partners::default()
+                }));
+            }
         };
         if is_transitive {
-            moments.extend(users.iter().filter_map(|partner| Some((partner.user.clone(), partner.moment?))));
+            moments.extend(
+                users
+                    .iter()
+                    .filter_map(|partner| Some((partner.user.clone(), partner.moment?))),
+            );
             if moments.len() > USERS_MAX {
-                let problem = format!("would restore {} users, the limit is {USERS_MAX}", moments.len());
+                let problem = format!(
+                    "would restore {} users, the limit is {USERS_MAX}",
+                    moments.len()
+                );
                 return Err(Failure::invalid_field("with_partners", problem));
             }
             // A partner's moment may be earlier than all that were asked for. That must not fail after the first users are done.
-            let earliest_ms = moments.values().map(|moment| moment.at_ms).min().unwrap_or(u64::MAX);
-            self.past.archive().await?.manifest_until(earliest_ms).await?;
-            let to_restore = |(user, moment)| UserToRestore { user, moment: Some(moment), as_user: Bytes::new() };
+            let earliest_ms = moments
+                .values()
+                .map(|moment| moment.at_ms)
+                .min()
+                .unwrap_or(u64::MAX);
+            self.past
+                .archive()
+                .await?
+                .manifest_until(earliest_ms)
+                .await?;
+            let to_restore = |(user, moment)| UserToRestore {
+                user,
+                moment: Some(moment),
+                as_user: Bytes::new(),
+            };
             request.users = moments.into_iter().map(to_restore).collect();
         }
         let count = users.len() as u64;
         users.truncate(PARTNERS_SHOWN);
-        Ok(Some(Partners { count, users, problem: String::new() }))
+        Ok(Some(Partners {
+            count,
+            users,
+            problem: String::new(),
+        }))
     }
 
     /// Returns the wanted and the present data of a group.
@@ -174,21 +250,35 @@ impl UserRestore {
         users: &[UserToRestore],
         with_present_pages: bool,
     ) -> Result<(Excerpt, Present), Failure> {
-        let moments = users.iter().map(|user| (user.user.clone(), user.moment.unwrap_or(PRESENT)));
+        let moments = users
+            .iter()
+            .map(|user| (user.user.clone(), user.moment.unwrap_or(PRESENT)));
         let mut sources = Excerpt::of_users(moments.collect::<Vec<_>>(), true);
         match users[0].moment {
             Some(_) => self.past.read_past(&mut sources).await?,
             None => drop(self.past.read_present(&mut sources).await?),
         }
-        let targets: Vec<_> = users.iter().map(|user| (target(user).clone(), PRESENT)).collect();
+        let targets: Vec<_> = users
+            .iter()
+            .map(|user| (target(user).clone(), PRESENT))
+            .collect();
         let mut excerpt = Excerpt::of_users(targets, with_present_pages);
-        Ok((sources, Present { cursors: self.past.read_present(&mut excerpt).await?, excerpt }))
+        Ok((
+            sources,
+            Present {
+                cursors: self.past.read_present(&mut excerpt).await?,
+                excerpt,
+            },
+        ))
     }
 
     /// Checks the users, and groups those that need the same scans.
     fn checked_groups(&self, users: &[UserToRestore]) -> Result<Vec<Vec<UserToRestore>>, Failure> {
         if !(1..=USERS_MAX).contains(&users.len()) {
-            return Err(Failure::invalid_field("users", format!("must be 1 to {USERS_MAX}, not {}", users.len())));
+            return Err(Failure::invalid_field(
+                "users",
+                format!("must be 1 to {USERS_MAX}, not {}", users.len()),
+            ));
         }
         let (mut groups, mut named) = (BTreeMap::<_, Vec<_>>::new(), HashSet::new());
         for user in users {
@@ -197,11 +287,17 @@ impl UserRestore {
                 if name.contains(&b'}') {
                     return Err(Failure::invalid_field(
                         "users",
-                        format!("{} has a }}, which no hash tag can have", name.escape_ascii()),
+                        format!(
+                            "{} has a }}, which no hash tag can have",
+                            name.escape_ascii()
+                        ),
                     ));
                 }
                 if !named.insert(name) {
-                    return Err(Failure::invalid_field("users", format!("name {} twice", name.escape_ascii())));
+                    return Err(Failure::invalid_field(
+                        "users",
+                        format!("name {} twice", name.escape_ascii()),
+                    ));
                 }
             }
             if user.moment.is_some() || *target(user) == user.user {
@@ -217,9 +313,16 @@ impl UserRestore {
         Ok(groups.into_values().rev().collect())
     }
 
-    async fn describe_restore(&self, wanted: Wanted, present: &Present) -> Result<UserDifference, Failure> {
-        let (present, now_ms, limits) =
-            (present.excerpt.data(&wanted.user)?.clone(), self.cluster.now_ms(), *self.cluster.sql_limits());
+    async fn describe_restore(
+        &self,
+        wanted: Wanted,
+        present: &Present,
+    ) -> Result<UserDifference, Failure> {
+        let (present, now_ms, limits) = (
+            present.excerpt.data(&wanted.user)?.clone(),
+            self.cluster.now_ms(),
+            *self.cluster.sql_limits(),
+        );
         let quarantine = self.quarantine.clone();
         let comparing = threads::spawn_blocking(move || {
             let (mut difference, _) = wanted.compare(&present, now_ms)?;
@@ -235,19 +338,26 @@ impl UserRestore {
         erasures: u32,
         present: &mut Present,
     ) -> Result<UserDifference, Failure> {
-        let (difference, _) = wanted.compare(present.excerpt.data(&wanted.user)?, self.cluster.now_ms())?;
+        let (difference, _) =
+            wanted.compare(present.excerpt.data(&wanted.user)?, self.cluster.now_ms())?;
         let (mut tokens, mut staged, mut gives_up) = (vec![new_token()], Staged::default(), None);
         let mut may_have_happened = false;
         loop {
-            let Err(failure) = self.attempt_restore(wanted, erasures, present, &tokens, &mut staged).await else {
+            let Err(failure) = self
+                .attempt_restore(wanted, erasures, present, &tokens, &mut staged)
+                .await
+            else {
                 return Ok(difference);
             };
             may_have_happened |= failure.reason == Reason::OutcomeUnknown;
-            let has_time = Instant::now() < *gives_up.get_or_insert_with(|| Instant::now() + RETRIES_TIMEOUT);
+            let has_time =
+                Instant::now() < *gives_up.get_or_insert_with(|| Instant::now() + RETRIES_TIMEOUT);
             match (failure.reason, failure.advice()) {
                 (Reason::ConditionFailed, _) if has_time => {}
                 // A late copy of a command must not touch the pages of the next attempt, so these get another token.
-                (_, Advice::Retry | Advice::RetryElsewhere | Advice::OutcomeUnknown) if has_time => {
+                (_, Advice::Retry | Advice::RetryElsewhere | Advice::OutcomeUnknown)
+                    if has_time =>
+                {
                     tokens.insert(0, new_token());
                     staged = Staged::default();
                     tokio::time::sleep(RETRY_PAUSE).await;
@@ -258,9 +368,17 @@ impl UserRestore {
                     } else {
                         ""
                     };
-                    let message = format!("user {}: {}{hint}", wanted.user.escape_ascii(), failure.message);
+                    let message = format!(
+                        "user {}: {}{hint}",
+                        wanted.user.escape_ascii(),
+                        failure.message
+                    );
                     return Err(Failure {
-                        reason: if may_have_happened { Reason::OutcomeUnknown } else { reason },
+                        reason: if may_have_happened {
+                            Reason::OutcomeUnknown
+                        } else {
+                            reason
+                        },
                         message,
                         ..failure
                     });
@@ -288,7 +406,12 @@ impl UserRestore {
                 moment,
             }));
             self.router
-                .command(self.router.shard_of_user(user)?, command, Instant::now() + REQUEST_TIMEOUT, true)
+                .command(
+                    self.router.shard_of_user(user)?,
+                    command,
+                    Instant::now() + REQUEST_TIMEOUT,
+                    true,
+                )
                 .await
                 .map(drop)
         };
@@ -299,18 +422,31 @@ impl UserRestore {
                 }
             }
         }
-        for part in wanted.collection_parts(present.excerpt.data(user)?, token, &mut staged.page_sets)? {
+        for part in
+            wanted.collection_parts(present.excerpt.data(user)?, token, &mut staged.page_sets)?
+        {
             take(Step::StageCollections(part)).await?;
         }
         let creations_only = wanted.sends_all_keys() && wanted.may_replace;
         take(Step::GuardCreationsOnly(creations_only)).await?;
         // If this fails halfway, the next attempt applies some entries again, which leads to the same data.
-        present.cursors = self.past.replay(&mut present.excerpt, present.cursors.clone()).await?;
+        present.cursors = self
+            .past
+            .replay(&mut present.excerpt, present.cursors.clone())
+            .await?;
         // If only the reply was lost, publishing again would undo what clients have written since.
-        if tokens.iter().any(|token| present.excerpt.published.contains(token)) {
+        if tokens
+            .iter()
+            .any(|token| present.excerpt.published.contains(token))
+        {
             return Ok(());
         }
         wanted.check_may_replace(present.excerpt.data(user)?, self.cluster.now_ms())?;
-        take(Step::Publish(wanted.compare(present.excerpt.data(user)?, self.cluster.now_ms())?.1)).await
+        take(Step::Publish(
+            wanted
+                .compare(present.excerpt.data(user)?, self.cluster.now_ms())?
+                .1,
+        ))
+        .await
     }
 }

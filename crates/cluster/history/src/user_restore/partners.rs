@@ -17,7 +17,9 @@ pub(super) struct Part {
 impl Part {
     /// Whether the user goes back to before this part.
     pub(super) fn is_undone(&self, moments: &BTreeMap<Bytes, Moment>) -> bool {
-        moments.get(&self.user).is_some_and(|moment| self.is_after(moment))
+        moments
+            .get(&self.user)
+            .is_some_and(|moment| self.is_after(moment))
     }
 
     fn is_after(&self, moment: &Moment) -> bool {
@@ -41,21 +43,47 @@ pub(super) fn find_partners(
     let mut kept: BTreeMap<&Bytes, Vec<(&Part, usize)>> = BTreeMap::new();
     let mut open = Vec::new();
     for (number, parts) in transactions.iter().enumerate() {
-        open.extend(parts.iter().any(|part| part.is_undone(moments)).then_some(number));
+        open.extend(
+            parts
+                .iter()
+                .any(|part| part.is_undone(moments))
+                .then_some(number),
+        );
         parts
             .iter()
             .filter(|part| !part.is_undone(moments))
             .for_each(|part| kept.entry(&part.user).or_default().push((part, number)));
     }
-    kept.values_mut().for_each(|parts| parts.sort_by_key(|(part, _)| part.place()));
-    let (mut undone, mut found) = (BTreeSet::from_iter(open.clone()), BTreeMap::<&Bytes, (&Part, u64)>::new());
+    kept.values_mut()
+        .for_each(|parts| parts.sort_by_key(|(part, _)| part.place()));
+    let (mut undone, mut found) = (
+        BTreeSet::from_iter(open.clone()),
+        BTreeMap::<&Bytes, (&Part, u64)>::new(),
+    );
     while let Some(number) = open.pop() {
-        for part in transactions[number].iter().filter(|part| !part.is_undone(moments)) {
+        for part in transactions[number]
+            .iter()
+            .filter(|part| !part.is_undone(moments))
+        {
             let (first, count) = found.entry(&part.user).or_insert((part, 0));
-            (*first, *count) = (if part.place() < first.place() { part } else { *first }, *count + 1);
-            let Some(parts) = kept.get_mut(&part.user).filter(|_| is_transitive) else { continue };
-            let later = parts.drain(parts.partition_point(|(earlier, _)| earlier.place() < part.place())..);
-            open.extend(later.map(|(_, number)| number).filter(|number| undone.insert(*number)));
+            (*first, *count) = (
+                if part.place() < first.place() {
+                    part
+                } else {
+                    *first
+                },
+                *count + 1,
+            );
+            let Some(parts) = kept.get_mut(&part.user).filter(|_| is_transitive) else {
+                continue;
+            };
+            let later =
+                parts.drain(parts.partition_point(|(earlier, _)| earlier.place() < part.place())..);
+            open.extend(
+                later
+                    .map(|(_, number)| number)
+                    .filter(|number| undone.insert(*number)),
+            );
         }
     }
     let partner = |(first, transaction_count): (&Part, u64)| Partner {
@@ -73,8 +101,17 @@ mod tests {
     /// The first user's shard commits at this time, and the other one applies its part 5 ms later. An entry's index is its time.
     fn transfer(from: &'static str, to: &'static str, committed_at_ms: u64) -> Vec<Part> {
         let part = |user: &'static str, at_ms| {
-            let address = ChangeAddress { shard_id: user.as_bytes()[0].into(), index: at_ms, number: 0 };
-            Part { user: user.into(), address, at_ms, committed_at_ms }
+            let address = ChangeAddress {
+                shard_id: user.as_bytes()[0].into(),
+                index: at_ms,
+                number: 0,
+            };
+            Part {
+                user: user.into(),
+                address,
+                at_ms,
+                committed_at_ms,
+            }
         };
         vec![part(from, committed_at_ms), part(to, committed_at_ms + 5)]
     }
@@ -89,23 +126,45 @@ mod tests {
             transfer("eve", "fay", 50),
             transfer("dan", "gus", 60),
         ];
-        let moments = moments.iter().map(|(user, at_ms)| (Bytes::from(*user), Moment::at(*at_ms))).collect();
+        let moments = moments
+            .iter()
+            .map(|(user, at_ms)| (Bytes::from(*user), Moment::at(*at_ms)))
+            .collect();
         let text = |one: Partner| {
-            format!("{} {} {}", one.user.escape_ascii(), one.transaction_count, one.moment.unwrap().at_ms + 1)
+            format!(
+                "{} {} {}",
+                one.user.escape_ascii(),
+                one.transaction_count,
+                one.moment.unwrap().at_ms + 1
+            )
         };
-        find_partners(&moments, &transactions, is_transitive).into_iter().map(text).collect()
+        find_partners(&moments, &transactions, is_transitive)
+            .into_iter()
+            .map(text)
+            .collect()
     }
 
     #[test]
     fn partners_are_those_who_keep_a_part_of_an_undone_transaction() {
         assert_eq!(partners(&[("ada", 15)], false), ["bob 2 25"]);
-        assert_eq!(partners(&[("ada", 42)], false), [""; 0], "her last part counts from its commit on");
-        assert_eq!(partners(&[("ada", 15), ("bob", 35)], false), ["bob 1 25"], "named, but with a later moment");
+        assert_eq!(
+            partners(&[("ada", 42)], false),
+            [""; 0],
+            "her last part counts from its commit on"
+        );
+        assert_eq!(
+            partners(&[("ada", 15), ("bob", 35)], false),
+            ["bob 1 25"],
+            "named, but with a later moment"
+        );
     }
 
     #[test]
     fn taking_partners_along_undoes_their_later_transactions_and_no_earlier_ones() {
-        assert_eq!(partners(&[("ada", 15)], true), ["bob 3 25", "eve 2 35", "fay 1 55"]);
+        assert_eq!(
+            partners(&[("ada", 15)], true),
+            ["bob 3 25", "eve 2 35", "fay 1 55"]
+        );
         assert_eq!(partners(&[("ada", 35)], true), ["bob 1 40"]);
     }
 }

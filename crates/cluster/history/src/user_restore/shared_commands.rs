@@ -35,17 +35,34 @@ pub(super) async fn shared_commands(
     moments: &BTreeMap<Bytes, Moment>,
     is_transitive: bool,
 ) -> Result<Vec<Vec<Part>>, Failure> {
-    let slots: BTreeSet<u32> = moments.keys().map(|user| SlotRange::of_user(user).first).collect();
+    let slots: BTreeSet<u32> = moments
+        .keys()
+        .map(|user| SlotRange::of_user(user).first)
+        .collect();
     let has_user = |range: SlotRange| slots.range(range.first..=range.last).next().is_some();
-    let earliest_ms = moments.values().map(|moment| moment.at_ms).min().unwrap_or(u64::MAX);
+    let earliest_ms = moments
+        .values()
+        .map(|moment| moment.at_ms)
+        .min()
+        .unwrap_or(u64::MAX);
     let is_undone = |parts: &[Part]| parts.iter().any(|part| part.is_undone(moments));
-    let own = read(past, keys, earliest_ms, has_user, |_, parts| is_undone(parts)).await?;
+    let own = read(past, keys, earliest_ms, has_user, |_, parts| {
+        is_undone(parts)
+    })
+    .await?;
     let first_ms = own.all().flatten().map(|part| part.committed_at_ms).min();
-    let Some(first_ms) = first_ms.filter(|_| is_transitive || !own.across.is_empty()) else { return Ok(own.within) };
-    let is_needed =
-        |transaction_id, parts: &[Part]| is_transitive || own.across.contains_key(&transaction_id) || is_undone(parts);
+    let Some(first_ms) = first_ms.filter(|_| is_transitive || !own.across.is_empty()) else {
+        return Ok(own.within);
+    };
+    let is_needed = |transaction_id, parts: &[Part]| {
+        is_transitive || own.across.contains_key(&transaction_id) || is_undone(parts)
+    };
     let all = read(past, keys, first_ms.saturating_sub(1), |_| true, is_needed).await?;
-    Ok(all.within.into_iter().chain(all.across.into_values()).collect())
+    Ok(all
+        .within
+        .into_iter()
+        .chain(all.across.into_values())
+        .collect())
 }
 
 #[derive(Default)]
@@ -67,7 +84,12 @@ impl Transactions {
         self.bytes += bytes;
         if self.bytes > BYTES_MAX {
             let what = "the list of the transactions since that moment";
-            return Err(Failure::too_large(Reason::ResultTooLarge, what, self.bytes, BYTES_MAX));
+            return Err(Failure::too_large(
+                Reason::ResultTooLarge,
+                what,
+                self.bytes,
+                BYTES_MAX,
+            ));
         }
         Ok(())
     }
@@ -80,18 +102,34 @@ impl Transactions {
         since_ms: u64,
     ) -> Result<Vec<Part>, Failure> {
         let mut deleted = Vec::new();
-        for effect in command.effects.iter().filter(|effect| is_timer_entry(effect.table(), &effect.key)) {
-            let Some(id) = id_of_record(&effect.key).filter(|id| !id.receiver.is_empty()) else { continue };
+        for effect in command
+            .effects
+            .iter()
+            .filter(|effect| is_timer_entry(effect.table(), &effect.key))
+        {
+            let Some(id) = id_of_record(&effect.key).filter(|id| !id.receiver.is_empty()) else {
+                continue;
+            };
             let bytes = 2 * effect.key.len() + PART_BYTES;
             match value_after(&*keys.open_effect(effect)?) {
-                None => deleted.extend(self.sent.remove(&effect.key).inspect(|_| self.bytes -= bytes)),
+                None => deleted.extend(
+                    self.sent
+                        .remove(&effect.key)
+                        .inspect(|_| self.bytes -= bytes),
+                ),
                 // A record is written again after each failure, and when its turn has come.
                 Some(_) if self.sent.contains_key(&effect.key) => {}
                 Some(record)
-                    if StoredTimer::decode(&record[..]).map_err(Failure::internal)?.created_at_ms < since_ms => {}
+                    if StoredTimer::decode(&record[..])
+                        .map_err(Failure::internal)?
+                        .created_at_ms
+                        < since_ms => {}
                 Some(_) => {
                     self.hold(bytes)?;
-                    self.sent.insert(Bytes::copy_from_slice(&effect.key), part_of(command, id.user));
+                    self.sent.insert(
+                        Bytes::copy_from_slice(&effect.key),
+                        part_of(command, id.user),
+                    );
                 }
             }
         }
@@ -116,8 +154,19 @@ async fn read(
     is_wanted: impl Fn(SlotRange) -> bool,
     is_needed: impl Fn(u64, &[Part]) -> bool,
 ) -> Result<Transactions, Failure> {
-    let (since_ms, mut found) = (after_ms.saturating_sub(CLOCKS_APART_MS), Transactions::default());
-    let starts = past.archive().await?.manifest_until(after_ms).await?.shards.iter().map(included_by).collect();
+    let (since_ms, mut found) = (
+        after_ms.saturating_sub(CLOCKS_APART_MS),
+        Transactions::default(),
+    );
+    let starts = past
+        .archive()
+        .await?
+        .manifest_until(after_ms)
+        .await?
+        .shards
+        .iter()
+        .map(included_by)
+        .collect();
     past.await_releases(&is_wanted, u64::MAX).await?;
     let ring = keys.ring()?;
     let add = |command: &LoggedCommand<'_>, _: &LogCursor| {
@@ -127,7 +176,9 @@ async fn read(
         }
         let mut parts = found.follow_messages(command, keys, since_ms)?;
         parts.retain(|_| record.cause() == Cause::Message);
-        if !is_request(record.cause()) || (users.len() + parts.len() < 2 && record.transaction_id == 0) {
+        if !is_request(record.cause())
+            || (users.len() + parts.len() < 2 && record.transaction_id == 0)
+        {
             return Ok(());
         }
         // Whoever has the name of an erased user now has nothing to do with this.
@@ -136,20 +187,41 @@ async fn read(
             holder.is_none_or(|holder| record.generations.contains(&holder))
         });
         parts.extend(users.into_iter().map(|user| part_of(command, user)));
-        if is_needed(record.transaction_id, &parts) { found.add(record.transaction_id, parts) } else { Ok(()) }
+        if is_needed(record.transaction_id, &parts) {
+            found.add(record.transaction_id, parts)
+        } else {
+            Ok(())
+        }
     };
-    past.log_reader().visit(starts, since_ms, |cursor| cursor.slots.is_some_and(&is_wanted), add).await?;
+    past.log_reader()
+        .visit(
+            starts,
+            since_ms,
+            |cursor| cursor.slots.is_some_and(&is_wanted),
+            add,
+        )
+        .await?;
     Ok(found)
 }
 
 fn part_of(command: &LoggedCommand<'_>, user: Bytes) -> Part {
-    Part { user, address: command.address, at_ms: command.at_ms, committed_at_ms: command.committed_at_ms() }
+    Part {
+        user,
+        address: command.address,
+        at_ms: command.at_ms,
+        committed_at_ms: command.committed_at_ms(),
+    }
 }
 
 /// The cluster's own work changes many users at once, who have nothing to do with each other. An erasure counts as a `Delete`.
 fn is_request(cause: Cause) -> bool {
     !matches!(
         cause,
-        Cause::Unspecified | Cause::Delete | Cause::Expiry | Cause::Restore | Cause::SqlUpgrade | Cause::Maintenance
+        Cause::Unspecified
+            | Cause::Delete
+            | Cause::Expiry
+            | Cause::Restore
+            | Cause::SqlUpgrade
+            | Cause::Maintenance
     )
 }

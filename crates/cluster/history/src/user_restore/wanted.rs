@@ -8,7 +8,9 @@ use cirrus_kv::collections::staged_id;
 use cirrus_kv::tables::collection_keys::{PageSet, is_collection_entry};
 use cirrus_kv::{MemoryView, Value, View, effect, restoring};
 use cirrus_proto::internal::v1::StagedCollections;
-use cirrus_proto::internal::v1::{Effect, RestoredDatabase, RestoredUser, StagedPages, StoredDatabase, Table};
+use cirrus_proto::internal::v1::{
+    Effect, RestoredDatabase, RestoredUser, StagedPages, StoredDatabase, Table,
+};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::ValueType;
@@ -45,23 +47,39 @@ pub(super) struct Wanted {
 }
 
 fn entries(data: &MemoryView) -> Result<BTreeMap<DatabaseId, StoredDatabase>, Failure> {
-    let stored =
-        data.table(Table::Sql).iter().map_while(|(key, stored)| Some((cirrus_sql::database_of_entry(key)?, stored)));
-    stored.map(|(id, stored)| Ok((id, cirrus_sql::decode_entry(stored)?))).collect()
+    let stored = data
+        .table(Table::Sql)
+        .iter()
+        .map_while(|(key, stored)| Some((cirrus_sql::database_of_entry(key)?, stored)));
+    stored
+        .map(|(id, stored)| Ok((id, cirrus_sql::decode_entry(stored)?)))
+        .collect()
 }
 
 /// Replaces a key's routing key.
 fn renamed(key: &Bytes, user: &[u8]) -> Bytes {
     let tag = routing_key(key);
-    let start =
-        if tag.len() == key.len() { 0 } else { key.iter().position(|byte| *byte == b'{').map_or(0, |open| open + 1) };
-    [&key[..start], user, &key[start + tag.len()..]].concat().into()
+    let start = if tag.len() == key.len() {
+        0
+    } else {
+        key.iter()
+            .position(|byte| *byte == b'{')
+            .map_or(0, |open| open + 1)
+    };
+    [&key[..start], user, &key[start + tag.len()..]]
+        .concat()
+        .into()
 }
 
 /// Whether a user has a key or a database.
 pub(super) fn has_data(data: &MemoryView, now_ms: u64) -> bool {
-    data.table(Table::Sql).keys().any(|key| !is_collection_entry(Table::Sql, key))
-        || data.table(Table::Data).values().any(|stored| !matches!(live_value(Some(stored), now_ms), Ok(None)))
+    data.table(Table::Sql)
+        .keys()
+        .any(|key| !is_collection_entry(Table::Sql, key))
+        || data
+            .table(Table::Data)
+            .values()
+            .any(|stored| !matches!(live_value(Some(stored), now_ms), Ok(None)))
 }
 
 impl Wanted {
@@ -71,40 +89,89 @@ impl Wanted {
         own_moment: Option<Moment>,
         may_replace: bool,
     ) -> Result<Wanted, Failure> {
-        let keys =
-            source.table(Table::Data).iter().map(|(key, stored)| (renamed(key, &user), stored.clone())).collect();
-        let live = entries(&source)?.into_iter().filter(|(_, entry)| cirrus_sql::is_live(entry));
-        let databases =
-            live.map(|(id, entry)| (DatabaseId { user: user.clone(), ..id.clone() }, (id, entry))).collect();
-        Ok(Wanted { user, own_moment, may_replace, source, keys, databases })
+        let keys = source
+            .table(Table::Data)
+            .iter()
+            .map(|(key, stored)| (renamed(key, &user), stored.clone()))
+            .collect();
+        let live = entries(&source)?
+            .into_iter()
+            .filter(|(_, entry)| cirrus_sql::is_live(entry));
+        let databases = live
+            .map(|(id, entry)| {
+                (
+                    DatabaseId {
+                        user: user.clone(),
+                        ..id.clone()
+                    },
+                    (id, entry),
+                )
+            })
+            .collect();
+        Ok(Wanted {
+            user,
+            own_moment,
+            may_replace,
+            source,
+            keys,
+            databases,
+        })
     }
 
-    pub(super) fn check_may_replace(&self, present: &MemoryView, now_ms: u64) -> Result<(), Failure> {
+    pub(super) fn check_may_replace(
+        &self,
+        present: &MemoryView,
+        now_ms: u64,
+    ) -> Result<(), Failure> {
         if self.may_replace || !has_data(present, now_ms) {
             return Ok(());
         }
-        let text = format!("user {} has data: choose another name, or use --replace", self.user.escape_ascii());
+        let text = format!(
+            "user {} has data: choose another name, or use --replace",
+            self.user.escape_ascii()
+        );
         Err(Failure::new(Reason::ChangeRefused, text))
     }
 
     pub(super) fn sends_all_keys(&self) -> bool {
-        self.keys.iter().map(|(key, stored)| key.len() + stored.len() + KEY_BYTES).sum::<usize>() <= ALL_KEYS_BYTES_MAX
+        self.keys
+            .iter()
+            .map(|(key, stored)| key.len() + stored.len() + KEY_BYTES)
+            .sum::<usize>()
+            <= ALL_KEYS_BYTES_MAX
     }
 
     /// Returns the wanted databases that the user does not have with the same contents.
-    pub(super) fn missing_databases(&self, present: &MemoryView) -> Result<Vec<DatabaseId>, Failure> {
+    pub(super) fn missing_databases(
+        &self,
+        present: &MemoryView,
+    ) -> Result<Vec<DatabaseId>, Failure> {
         let present = entries(present)?;
         let differs = |(id, (_, entry)): &(&DatabaseId, &(DatabaseId, StoredDatabase))| {
-            !present.get(id).is_some_and(|present| has_contents_of(present, entry))
+            !present
+                .get(id)
+                .is_some_and(|present| has_contents_of(present, entry))
         };
-        Ok(self.databases.iter().filter(differs).map(|(id, _)| id.clone()).collect())
+        Ok(self
+            .databases
+            .iter()
+            .filter(differs)
+            .map(|(id, _)| id.clone())
+            .collect())
     }
 
     /// Returns a wanted database's pages, in parts.
     pub(super) fn parts(&self, id: &DatabaseId) -> Result<Vec<StagedPages>, Failure> {
-        let (source, entry) = self.databases.get(id).ok_or_else(|| Failure::internal("the database is not wanted"))?;
+        let (source, entry) = self
+            .databases
+            .get(id)
+            .ok_or_else(|| Failure::internal("the database is not wanted"))?;
         let prefix = cirrus_sql::page_prefix(source, entry.page_set);
-        let part = |first_page| StagedPages { database: Some(database_message(id)), first_page, pages: Vec::new() };
+        let part = |first_page| StagedPages {
+            database: Some(database_message(id)),
+            first_page,
+            pages: Vec::new(),
+        };
         let (mut parts, mut last, mut bytes) = (Vec::new(), part(1), 0);
         for number in 1..=entry.page_count {
             let lost = || {
@@ -113,7 +180,10 @@ impl Wanted {
                     format!("the history lacks page {number} of database {}", id.dbname),
                 )
             };
-            let page = self.source.get(Table::Sql, &cirrus_sql::page_key(&prefix, number))?.ok_or_else(lost)?;
+            let page = self
+                .source
+                .get(Table::Sql, &cirrus_sql::page_key(&prefix, number))?
+                .ok_or_else(lost)?;
             if bytes >= PART_BYTES {
                 parts.push(std::mem::replace(&mut last, part(number)));
                 bytes = 0;
@@ -135,23 +205,33 @@ impl Wanted {
     ) -> Result<Vec<StagedCollections>, Failure> {
         let (mut parts, mut last, mut bytes) = (Vec::new(), StagedCollections::default(), 0);
         for (old_key, stored) in self.source.table(Table::Data) {
-            let Some(value) = live_value(Some(stored), 0)?.filter(|value| value.page_set() != 0) else { continue };
+            let Some(value) = live_value(Some(stored), 0)?.filter(|value| value.page_set() != 0)
+            else {
+                continue;
+            };
             let key = renamed(old_key, &self.user);
             let now = live_value(present.table(Table::Data).get(&key), 0)?;
-            if now.is_some_and(|now| now.has_contents_of(&value)) || !staged.insert(value.page_set()) {
+            if now.is_some_and(|now| now.has_contents_of(&value))
+                || !staged.insert(value.page_set())
+            {
                 continue;
             }
             let from = PageSet::new(routing_key(old_key), value.page_set());
             let to = PageSet::new(&self.user, staged_id(from.id, token));
-            let pages = self.source.table(Table::Sql).range(from.page_key(1)..from.page_key(u64::MAX));
-            let pages = pages.filter_map(|(page_key, page)| Some((PageSet::parse(page_key)?.1?, page)));
+            let pages = self
+                .source
+                .table(Table::Sql)
+                .range(from.page_key(1)..from.page_key(u64::MAX));
+            let pages =
+                pages.filter_map(|(page_key, page)| Some((PageSet::parse(page_key)?.1?, page)));
             for (number, page) in [(0, &key)].into_iter().chain(pages) {
                 if bytes >= PART_BYTES {
                     parts.push(std::mem::take(&mut last));
                     bytes = 0;
                 }
                 bytes += page.len() + PAGE_KEY_BYTES;
-                last.pages.push(effect::put(Table::Sql, to.page_key(number), page.clone()));
+                last.pages
+                    .push(effect::put(Table::Sql, to.page_key(number), page.clone()));
             }
         }
         parts.extend(Some(last).filter(|last| !last.pages.is_empty()));
@@ -159,19 +239,39 @@ impl Wanted {
     }
 
     /// Returns the difference for people, and the command that removes it. Fails if the keys do not fit into one log entry.
-    pub(super) fn compare(&self, present: &MemoryView, now_ms: u64) -> Result<(UserDifference, RestoredUser), Failure> {
-        let (mut difference, mut restored) =
-            (UserDifference { user: self.user.clone(), ..Default::default() }, RestoredUser::default());
+    pub(super) fn compare(
+        &self,
+        present: &MemoryView,
+        now_ms: u64,
+    ) -> Result<(UserDifference, RestoredUser), Failure> {
+        let (mut difference, mut restored) = (
+            UserDifference {
+                user: self.user.clone(),
+                ..Default::default()
+            },
+            RestoredUser::default(),
+        );
         let (present_keys, sends_all) = (present.table(Table::Data), self.sends_all_keys());
-        for key in self.keys.keys().chain(present_keys.keys().filter(|key| !self.keys.contains_key(*key))) {
-            let (now, then) = (live_value(present_keys.get(key), now_ms)?, live_value(self.keys.get(key), now_ms)?);
+        for key in self.keys.keys().chain(
+            present_keys
+                .keys()
+                .filter(|key| !self.keys.contains_key(*key)),
+        ) {
+            let (now, then) = (
+                live_value(present_keys.get(key), now_ms)?,
+                live_value(self.keys.get(key), now_ms)?,
+            );
             let differs = now
                 .as_ref()
                 .zip(then.as_ref())
-                .map_or(now.is_some() != then.is_some(), |(now, then)| !now.has_contents_of(then));
+                .map_or(now.is_some() != then.is_some(), |(now, then)| {
+                    !now.has_contents_of(then)
+                });
             if differs && difference.keys.len() < KEYS_SHOWN {
                 let shown = |value: Value| match value.value_type() {
-                    ValueType::STRING => value.value.slice(..value.value.len().min(VALUE_BYTES_SHOWN)),
+                    ValueType::STRING => value
+                        .value
+                        .slice(..value.value.len().min(VALUE_BYTES_SHOWN)),
                     collection => format!("({})", collection.name()).into(),
                 };
                 difference.keys.push(KeyDifference {
@@ -181,21 +281,39 @@ impl Wanted {
                 });
             }
             difference.key_count += u64::from(differs);
-            restored.keys.extend((differs || sends_all).then(|| match self.keys.get(key) {
-                Some(stored) => effect::put(Table::Data, key.clone(), stored.clone()),
-                None => effect::delete(Table::Data, key.clone()),
-            }));
+            restored
+                .keys
+                .extend((differs || sends_all).then(|| match self.keys.get(key) {
+                    Some(stored) => effect::put(Table::Data, key.clone(), stored.clone()),
+                    None => effect::delete(Table::Data, key.clone()),
+                }));
         }
-        let size = |key: &Effect| key.key.len() + effect::value_after(key).map_or(0, Bytes::len) + KEY_BYTES;
-        let (bytes, limit) = (restored.keys.iter().map(size).sum(), restoring::USER_KEY_BYTES_MAX);
+        let size = |key: &Effect| {
+            key.key.len() + effect::value_after(key).map_or(0, Bytes::len) + KEY_BYTES
+        };
+        let (bytes, limit) = (
+            restored.keys.iter().map(size).sum(),
+            restoring::USER_KEY_BYTES_MAX,
+        );
         if bytes > limit {
             let field = format!("the difference in the keys of {}", self.user.escape_ascii());
-            return Err(Failure::too_large(Reason::WriteSetTooLarge, &field, bytes, limit));
+            return Err(Failure::too_large(
+                Reason::WriteSetTooLarge,
+                &field,
+                bytes,
+                limit,
+            ));
         }
         let (present, missing) = (entries(present)?, self.missing_databases(present)?);
-        for id in self.databases.keys().chain(present.keys().filter(|id| !self.databases.contains_key(*id))) {
-            let (database, entry) =
-                (Some(database_message(id)), self.databases.get(id).map(|(_, entry)| entry.clone()));
+        for id in self.databases.keys().chain(
+            present
+                .keys()
+                .filter(|id| !self.databases.contains_key(*id)),
+        ) {
+            let (database, entry) = (
+                Some(database_message(id)),
+                self.databases.get(id).map(|(_, entry)| entry.clone()),
+            );
             if entry.is_none() || missing.contains(id) {
                 let (is_present, is_restored) = (present.contains_key(id), entry.is_some());
                 difference.databases.push(DatabaseDifference {
@@ -205,7 +323,9 @@ impl Wanted {
                     ..Default::default()
                 });
             }
-            restored.databases.push(RestoredDatabase { database, entry });
+            restored
+                .databases
+                .push(RestoredDatabase { database, entry });
         }
         Ok((difference, restored))
     }
@@ -218,13 +338,25 @@ impl Wanted {
         limits: SqlLimits,
         quarantine: &Quarantine,
     ) {
-        let suspect = Suspect { code: Code::Sql(&[]), caller: None, user: &self.user };
+        let suspect = Suspect {
+            code: Code::Sql(&[]),
+            caller: None,
+            user: &self.user,
+        };
         for database in &mut difference.databases {
-            let id = cirrus_evaluator::databases::database_id(&database.database.clone().unwrap_or_default());
+            let id = cirrus_evaluator::databases::database_id(
+                &database.database.clone().unwrap_or_default(),
+            );
             let now = database.is_present.then_some((present as &dyn View, &id));
-            let then = self.databases.get(&id).map(|(source, _)| (&self.source as &dyn View, source));
+            let then = self
+                .databases
+                .get(&id)
+                .map(|(source, _)| (&self.source as &dyn View, source));
             let compare = || Databases::new(limits)?.compare(now, then);
-            match quarantine.run(&suspect, compare).and_then(|compared| compared) {
+            match quarantine
+                .run(&suspect, compare)
+                .and_then(|compared| compared)
+            {
                 Ok(tables) => database.tables = tables,
                 Err(failure) => database.problem = failure.message,
             }
@@ -238,7 +370,11 @@ mod tests {
 
     #[test]
     fn a_new_name_replaces_exactly_the_routing_key() {
-        for (key, expected) in [("ada", "bo"), ("{ada}.mail", "{bo}.mail"), ("ada:{ada}{ada}", "ada:{bo}{ada}")] {
+        for (key, expected) in [
+            ("ada", "bo"),
+            ("{ada}.mail", "{bo}.mail"),
+            ("ada:{ada}{ada}", "ada:{bo}{ada}"),
+        ] {
             assert_eq!(renamed(&key.into(), b"bo"), expected);
         }
     }

@@ -12,7 +12,9 @@ use cirrus_evaluator::last_of;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::FollowLocalLogsResponse;
 use cirrus_proto::v1::follow_logs_response::Event;
-use cirrus_proto::v1::{DroppedLogLines, FollowLogsRequest, FollowLogsResponse, FollowedNode, LogLine};
+use cirrus_proto::v1::{
+    DroppedLogLines, FollowLogsRequest, FollowLogsResponse, FollowedNode, LogLine,
+};
 use futures::stream::{BoxStream, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -59,19 +61,32 @@ impl Calls {
 
     /// Streams the log lines of calls on all nodes. Ends when the receiver is dropped or, if the request does not set `follow`, after all
     /// nodes have sent their kept lines.
-    pub fn follow_logs(self: &Arc<Self>, request: FollowLogsRequest) -> mpsc::Receiver<FollowLogsResponse> {
+    pub fn follow_logs(
+        self: &Arc<Self>,
+        request: FollowLogsRequest,
+    ) -> mpsc::Receiver<FollowLogsResponse> {
         let (events, receiver) = mpsc::channel(EVENTS_AHEAD);
         tokio::spawn(fan_in(self.clone(), request, events));
         receiver
     }
 
-    async fn follow_logs_of(&self, node_id: u64, request: &FollowLogsRequest) -> Result<Messages, Failure> {
+    async fn follow_logs_of(
+        &self,
+        node_id: u64,
+        request: &FollowLogsRequest,
+    ) -> Result<Messages, Failure> {
         if node_id == self.cluster.node_id() {
             return self.follow_local_logs(request);
         }
         match self.cluster.members().get(&node_id) {
-            Some(node) => self.peers.follow_local_logs(node.into(), request.clone()).await,
-            None => Err(Failure::internal(format!("node {node_id} is no longer in the cluster"))),
+            Some(node) => {
+                self.peers
+                    .follow_local_logs(node.into(), request.clone())
+                    .await
+            }
+            None => Err(Failure::internal(format!(
+                "node {node_id} is no longer in the cluster"
+            ))),
         }
     }
 }
@@ -84,19 +99,32 @@ struct Gathering {
     later: Vec<Event>,
 }
 
-async fn fan_in(calls: Arc<Calls>, request: FollowLogsRequest, events: mpsc::Sender<FollowLogsResponse>) {
+async fn fan_in(
+    calls: Arc<Calls>,
+    request: FollowLogsRequest,
+    events: mpsc::Sender<FollowLogsResponse>,
+) {
     let (sender, mut updates) = mpsc::channel(MESSAGES_AHEAD);
     let mut tasks = JoinSet::new();
     let mut known: BTreeSet<u64> = calls.cluster.members().into_keys().collect();
-    let follow = |node_id, request: FollowLogsRequest| follow_node(calls.clone(), node_id, request, sender.clone());
+    let follow = |node_id, request: FollowLogsRequest| {
+        follow_node(calls.clone(), node_id, request, sender.clone())
+    };
     for &node_id in &known {
         tasks.spawn(follow(node_id, request.clone()));
     }
     let until = Instant::now() + GATHER_TIMEOUT;
-    let mut gathering = Some(Gathering { until, missing: known.clone(), kept: Vec::new(), later: Vec::new() });
+    let mut gathering = Some(Gathering {
+        until,
+        missing: known.clone(),
+        kept: Vec::new(),
+        later: Vec::new(),
+    });
     let mut look = tokio::time::interval(RETRY_INTERVAL);
     loop {
-        let gathered_at = gathering.as_ref().map_or(until, |gathering| gathering.until);
+        let gathered_at = gathering
+            .as_ref()
+            .map_or(until, |gathering| gathering.until);
         let mut told = Vec::new();
         tokio::select! {
             () = events.closed() => return,
@@ -120,7 +148,9 @@ async fn fan_in(calls: Arc<Calls>, request: FollowLogsRequest, events: mpsc::Sen
             told = gathered.into_events(last_of(&request));
             if !request.follow {
                 // The stream ends here, so do not report that nodes are being followed.
-                told.retain(|event| !matches!(event, Event::Node(FollowedNode { followed: true, .. })));
+                told.retain(|event| {
+                    !matches!(event, Event::Node(FollowedNode { followed: true, .. }))
+                });
                 let _ = send(&events, told).await;
                 return;
             }
@@ -133,7 +163,10 @@ async fn fan_in(calls: Arc<Calls>, request: FollowLogsRequest, events: mpsc::Sen
 
 async fn send(events: &mpsc::Sender<FollowLogsResponse>, told: Vec<Event>) -> Result<(), ()> {
     for event in told {
-        events.send(FollowLogsResponse { event: Some(event) }).await.map_err(|_| ())?;
+        events
+            .send(FollowLogsResponse { event: Some(event) })
+            .await
+            .map_err(|_| ())?;
     }
     Ok(())
 }
@@ -141,11 +174,18 @@ async fn send(events: &mpsc::Sender<FollowLogsResponse>, told: Vec<Event>) -> Re
 fn push_events(node_id: u64, update: NodeUpdate, told: &mut Vec<Event>) {
     match update {
         NodeUpdate::Kept(lines) => told.extend(lines.into_iter().map(Event::Line)),
-        NodeUpdate::Began => told.push(Event::Node(FollowedNode { node_id, followed: true, problem: String::new() })),
+        NodeUpdate::Began => told.push(Event::Node(FollowedNode {
+            node_id,
+            followed: true,
+            problem: String::new(),
+        })),
         NodeUpdate::Written(FollowLocalLogsResponse { lines, dropped, .. }) => {
             told.extend(lines.into_iter().map(Event::Line));
             if dropped > 0 {
-                told.push(Event::Dropped(DroppedLogLines { node_id, lines: dropped }));
+                told.push(Event::Dropped(DroppedLogLines {
+                    node_id,
+                    lines: dropped,
+                }));
             }
         }
         NodeUpdate::Lost(failure) => told.push(lost(node_id, failure.to_string())),
@@ -153,7 +193,11 @@ fn push_events(node_id: u64, update: NodeUpdate, told: &mut Vec<Event>) {
 }
 
 fn lost(node_id: u64, problem: String) -> Event {
-    Event::Node(FollowedNode { node_id, followed: false, problem })
+    Event::Node(FollowedNode {
+        node_id,
+        followed: false,
+        problem,
+    })
 }
 
 impl Gathering {
@@ -164,7 +208,9 @@ impl Gathering {
                 self.missing.remove(&node_id);
                 push_events(node_id, update, &mut self.later);
             }
-            NodeUpdate::Kept(_) | NodeUpdate::Written(_) => push_events(node_id, update, &mut self.later),
+            NodeUpdate::Kept(_) | NodeUpdate::Written(_) => {
+                push_events(node_id, update, &mut self.later)
+            }
         }
     }
 
@@ -182,12 +228,19 @@ impl Gathering {
         // A stable sort preserves the order of each node's lines, and therefore also the order of each call's lines.
         kept.sort_by_key(|line| line.time_ms);
         let skipped = kept.len().saturating_sub(last);
-        kept.into_iter().skip(skipped).map(Event::Line).chain(self.later).collect()
+        kept.into_iter()
+            .skip(skipped)
+            .map(Event::Line)
+            .chain(self.later)
+            .collect()
     }
 }
 
 fn from_now_on(request: &FollowLogsRequest) -> FollowLogsRequest {
-    FollowLogsRequest { last: Some(0), ..request.clone() }
+    FollowLogsRequest {
+        last: Some(0),
+        ..request.clone()
+    }
 }
 
 /// Passes on the lines from one node. If the request sets `follow`, tries again after a failure.
@@ -205,7 +258,12 @@ async fn follow_node(
             Err(failure) => failure,
         };
         // Report a loss only once until the node is followed again.
-        if (began || !is_lost) && updates.send((node_id, NodeUpdate::Lost(failure))).await.is_err() {
+        if (began || !is_lost)
+            && updates
+                .send((node_id, NodeUpdate::Lost(failure)))
+                .await
+                .is_err()
+        {
             return;
         }
         if !request.follow {
@@ -229,17 +287,22 @@ async fn follow_once(
     began: &mut bool,
 ) -> Result<(), Failure> {
     let silent = |_| Failure::internal(format!("node {node_id} does not answer"));
-    let mut messages =
-        tokio::time::timeout(BEGIN_TIMEOUT, calls.follow_logs_of(node_id, request)).await.map_err(silent)??;
+    let mut messages = tokio::time::timeout(BEGIN_TIMEOUT, calls.follow_logs_of(node_id, request))
+        .await
+        .map_err(silent)??;
     loop {
         let message = match *began {
             true => messages.next().await,
-            false => tokio::time::timeout(BEGIN_TIMEOUT, messages.next()).await.map_err(silent)?,
+            false => tokio::time::timeout(BEGIN_TIMEOUT, messages.next())
+                .await
+                .map_err(silent)?,
         };
         let Some(message) = message else {
             return match request.follow {
                 false if *began => Ok(()),
-                _ => Err(Failure::internal(format!("node {node_id} ended the stream"))),
+                _ => Err(Failure::internal(format!(
+                    "node {node_id} ended the stream"
+                ))),
             };
         };
         let message = message?;
@@ -262,12 +325,22 @@ mod tests {
     use super::*;
 
     fn line(node_id: u64, time_ms: u64, text: &str) -> LogLine {
-        LogLine { node_id, time_ms, text: text.to_owned(), ..Default::default() }
+        LogLine {
+            node_id,
+            time_ms,
+            text: text.to_owned(),
+            ..Default::default()
+        }
     }
 
     fn gathering(nodes: &[u64]) -> Gathering {
         let missing = nodes.iter().copied().collect();
-        Gathering { until: Instant::now(), missing, kept: Vec::new(), later: Vec::new() }
+        Gathering {
+            until: Instant::now(),
+            missing,
+            kept: Vec::new(),
+            later: Vec::new(),
+        }
     }
 
     /// Returns the events as text.
@@ -275,8 +348,14 @@ mod tests {
         let text = |event| match event {
             Event::Line(line) => line.text,
             Event::Dropped(dropped) => format!("{} dropped {}", dropped.node_id, dropped.lines),
-            Event::Node(FollowedNode { node_id, followed: true, .. }) => format!("{node_id} followed"),
-            Event::Node(FollowedNode { node_id, problem, .. }) => format!("{node_id} lost: {problem}"),
+            Event::Node(FollowedNode {
+                node_id,
+                followed: true,
+                ..
+            }) => format!("{node_id} followed"),
+            Event::Node(FollowedNode {
+                node_id, problem, ..
+            }) => format!("{node_id} lost: {problem}"),
         };
         events.into_iter().map(text).collect()
     }
@@ -284,7 +363,10 @@ mod tests {
     #[test]
     fn kept_lines_of_all_nodes_come_first_and_by_time() {
         let mut gathering = gathering(&[1, 2, 3]);
-        gathering.take(1, NodeUpdate::Kept(vec![line(1, 10, "a"), line(1, 30, "c1"), line(1, 30, "c2")]));
+        gathering.take(
+            1,
+            NodeUpdate::Kept(vec![line(1, 10, "a"), line(1, 30, "c1"), line(1, 30, "c2")]),
+        );
         gathering.take(1, NodeUpdate::Began);
         gathering.take(
             1,

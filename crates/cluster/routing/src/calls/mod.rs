@@ -7,7 +7,9 @@ use std::sync::Arc;
 use cirrus_evaluator::{CallId, Evaluators};
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{ExecuteRequest, execute_request, execute_response};
-use cirrus_proto::v1::{KillCallRequest, KillCallResponse, ListRunningCallsRequest, ListRunningCallsResponse};
+use cirrus_proto::v1::{
+    KillCallRequest, KillCallResponse, ListRunningCallsRequest, ListRunningCallsResponse,
+};
 use tokio::time::Instant;
 
 use crate::peers::PeerClient;
@@ -41,7 +43,10 @@ impl Calls {
     /// Returns the calls running on this node, and its suspended procedures.
     pub fn local_running_calls(&self) -> ListRunningCallsResponse {
         // A node outside a cluster runs no calls.
-        let calls = self.router.shard_map().map(|map| self.evaluators.running(&map));
+        let calls = self
+            .router
+            .shard_map()
+            .map(|map| self.evaluators.running(&map));
         ListRunningCallsResponse {
             calls: calls.unwrap_or_default(),
             unreachable_node_ids: Vec::new(),
@@ -51,22 +56,38 @@ impl Calls {
 
     /// Returns the running calls, longest-running first, and the suspended procedures of all nodes that answer before the deadline.
     pub async fn list_running_calls(&self, deadline: Instant) -> ListRunningCallsResponse {
-        let asked = self.cluster.members().into_iter().map(|(id, node)| async move {
-            if id == self.cluster.node_id() {
-                return (id, Some(self.local_running_calls()));
-            }
-            let kind = Some(execute_request::Kind::ListRunningCalls(ListRunningCallsRequest {}));
-            match self.peers.execute(&(&node).into(), ExecuteRequest { shard_id: 0, kind }, deadline).await {
-                Ok(answer) => match answer.kind {
-                    Some(execute_response::Kind::ListRunningCalls(response)) => (id, Some(response)),
-                    _ => (id, None),
-                },
-                Err(failure) => {
-                    tracing::debug!(node = id, %failure, "does not say which calls it runs");
-                    (id, None)
+        let asked = self
+            .cluster
+            .members()
+            .into_iter()
+            .map(|(id, node)| async move {
+                if id == self.cluster.node_id() {
+                    return (id, Some(self.local_running_calls()));
                 }
-            }
-        });
+                let kind = Some(execute_request::Kind::ListRunningCalls(
+                    ListRunningCallsRequest {},
+                ));
+                match self
+                    .peers
+                    .execute(
+                        &(&node).into(),
+                        ExecuteRequest { shard_id: 0, kind },
+                        deadline,
+                    )
+                    .await
+                {
+                    Ok(answer) => match answer.kind {
+                        Some(execute_response::Kind::ListRunningCalls(response)) => {
+                            (id, Some(response))
+                        }
+                        _ => (id, None),
+                    },
+                    Err(failure) => {
+                        tracing::debug!(node = id, %failure, "does not say which calls it runs");
+                        (id, None)
+                    }
+                }
+            });
         let mut all = ListRunningCallsResponse::default();
         for (id, response) in futures::future::join_all(asked).await {
             match response {
@@ -77,7 +98,8 @@ impl Calls {
                 None => all.unreachable_node_ids.push(id),
             }
         }
-        all.calls.sort_by_key(|call| std::cmp::Reverse(call.running_us));
+        all.calls
+            .sort_by_key(|call| std::cmp::Reverse(call.running_us));
         // A stable sort keeps the entries for one procedure in the order of their nodes.
         all.suspended.sort_by(|a, b| a.procedure.cmp(&b.procedure));
         all
@@ -95,17 +117,28 @@ impl Calls {
     ) -> Result<KillCallResponse, Failure> {
         let id = CallId::parse(&request.call_id)?;
         if id.node_id() == self.cluster.node_id() {
-            return Ok(KillCallResponse { killed: self.evaluators.kill(&id) });
+            return Ok(KillCallResponse {
+                killed: self.evaluators.kill(&id),
+            });
         }
         let members = self.cluster.members();
         let Some(node) = members.get(&id.node_id()).filter(|_| may_forward) else {
-            return Err(Failure::invalid_field("call_id", format!("there is no node {}", id.node_id())));
+            return Err(Failure::invalid_field(
+                "call_id",
+                format!("there is no node {}", id.node_id()),
+            ));
         };
         let kind = Some(execute_request::Kind::KillCall(request));
-        let answer = self.peers.execute(&node.into(), ExecuteRequest { shard_id: 0, kind }, deadline).await?;
+        let answer = self
+            .peers
+            .execute(&node.into(), ExecuteRequest { shard_id: 0, kind }, deadline)
+            .await?;
         match answer.kind {
             Some(execute_response::Kind::KillCall(response)) => Ok(response),
-            other => Err(Failure::internal(format!("{} answered a kill with {other:?}", node.address))),
+            other => Err(Failure::internal(format!(
+                "{} answered a kill with {other:?}",
+                node.address
+            ))),
         }
     }
 }

@@ -39,25 +39,37 @@ pub struct Databases {
 impl Databases {
     /// Creates it from the parts that it uses.
     pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>) -> Arc<Self> {
-        Arc::new(Databases { cluster: cluster.clone(), router: router.clone() })
+        Arc::new(Databases {
+            cluster: cluster.clone(),
+            router: router.clone(),
+        })
     }
 
     /// Upgrades a database, unless it has its schema's version by now.
     pub async fn upgrade(&self, database: SqlDatabase, is_rollout: bool) -> Result<(), Failure> {
         let shard_id = self.router.shard_of_user(&database.user)?;
-        let upgrade = Kind::SqlUpgrade(pb::SqlUpgrade { database: Some(database), is_rollout });
+        let upgrade = Kind::SqlUpgrade(pb::SqlUpgrade {
+            database: Some(database),
+            is_rollout,
+        });
         match self
             .router
-            .command(shard_id, Command::own(upgrade), Instant::now() + UPGRADE_TIMEOUT, true)
+            .command(
+                shard_id,
+                Command::own(upgrade),
+                Instant::now() + UPGRADE_TIMEOUT,
+                true,
+            )
             .await?
             .value
             .reply
             .kind
         {
             Some(reply::Kind::SqlUpgrade(_)) => Ok(()),
-            Some(reply::Kind::Failure(failure)) => {
-                Err(Failure::new(Reason::parse(&failure.reason).unwrap_or(Reason::Internal), failure.message))
-            }
+            Some(reply::Kind::Failure(failure)) => Err(Failure::new(
+                Reason::parse(&failure.reason).unwrap_or(Reason::Internal),
+                failure.message,
+            )),
             other => Err(unexpected(other)),
         }
     }
@@ -75,15 +87,33 @@ impl Databases {
     ) -> Result<Routed<()>, Failure> {
         let database = cirrus_kv::named_database(request.database.as_ref())?.clone();
         let shard_id = self.router.shard_of_user(&database.user)?;
-        let first = Kind::SqlRemove(pb::SqlRemove { request: Some(request), unfinished_only: false, generation: 0 });
-        let (mut more, leader_address) =
-            self.removal_step(shard_id, Command::of(caller, first), deadline, may_forward).await?;
+        let first = Kind::SqlRemove(pb::SqlRemove {
+            request: Some(request),
+            unfinished_only: false,
+            generation: 0,
+        });
+        let (mut more, leader_address) = self
+            .removal_step(shard_id, Command::of(caller, first), deadline, may_forward)
+            .await?;
         while more {
-            let rest = SqlRemoveRequest { database: Some(database.clone()), request_id: None };
-            let rest = Kind::SqlRemove(pb::SqlRemove { request: Some(rest), unfinished_only: true, generation: 0 });
-            more = self.removal_step(shard_id, Command::own(rest), deadline, may_forward).await?.0;
+            let rest = SqlRemoveRequest {
+                database: Some(database.clone()),
+                request_id: None,
+            };
+            let rest = Kind::SqlRemove(pb::SqlRemove {
+                request: Some(rest),
+                unfinished_only: true,
+                generation: 0,
+            });
+            more = self
+                .removal_step(shard_id, Command::own(rest), deadline, may_forward)
+                .await?
+                .0;
         }
-        Ok(Routed { value: (), leader_address })
+        Ok(Routed {
+            value: (),
+            leader_address,
+        })
     }
 
     async fn removal_step(
@@ -93,7 +123,10 @@ impl Databases {
         deadline: Instant,
         may_forward: bool,
     ) -> Result<(bool, Option<String>), Failure> {
-        let routed = self.router.command(shard_id, command, deadline, may_forward).await?;
+        let routed = self
+            .router
+            .command(shard_id, command, deadline, may_forward)
+            .await?;
         match routed.value.reply.kind {
             Some(reply::Kind::SqlRemove(removed)) => Ok((removed.more, routed.leader_address)),
             other => Err(unexpected(other)),
@@ -120,24 +153,52 @@ impl Databases {
         let mut sequence = 0;
         let mut next_id = |sent_at_ms| {
             sequence += 1;
-            RequestId { client_id: client_id.clone(), sequence, acknowledged_below: sequence, sent_at_ms }
+            RequestId {
+                client_id: client_id.clone(),
+                sequence,
+                acknowledged_below: sequence,
+                sent_at_ms,
+            }
         };
         let part_bytes = IMPORT_PART_BYTES.min(self.cluster.limits().write_set_bytes / 2);
-        for part in import.parts(part_bytes).map(|part| ImportPart { migration, ..part }) {
+        for part in import
+            .parts(part_bytes)
+            .map(|part| ImportPart { migration, ..part })
+        {
             let (generation, is_first) = (part.token, part.first_page == 1);
             let mut request_id = next_id(self.cluster.now_ms());
-            let mut stored =
-                self.import_part(shard_id, (caller, &database), part.clone(), request_id.clone(), deadline).await;
+            let mut stored = self
+                .import_part(
+                    shard_id,
+                    (caller, &database),
+                    part.clone(),
+                    request_id.clone(),
+                    deadline,
+                )
+                .await;
             if let Some(clock_ms) = stored.as_ref().err().and_then(Failure::refused_by_clock_ms) {
                 // The shard's clock is far ahead of this node's. The part had no effect, so send it again with the shard's time.
                 request_id = next_id(clock_ms);
-                stored =
-                    self.import_part(shard_id, (caller, &database), part.clone(), request_id.clone(), deadline).await;
+                stored = self
+                    .import_part(
+                        shard_id,
+                        (caller, &database),
+                        part.clone(),
+                        request_id.clone(),
+                        deadline,
+                    )
+                    .await;
             }
             if is_first && let Some(abandoned) = stored.as_ref().err().and_then(abandoned) {
-                tracing::warn!(dbname = database.dbname, "an import or a removal was not finished; starting again");
-                self.undo_import(shard_id, database.clone(), abandoned).await;
-                stored = self.import_part(shard_id, (caller, &database), part, request_id, deadline).await;
+                tracing::warn!(
+                    dbname = database.dbname,
+                    "an import or a removal was not finished; starting again"
+                );
+                self.undo_import(shard_id, database.clone(), abandoned)
+                    .await;
+                stored = self
+                    .import_part(shard_id, (caller, &database), part, request_id, deadline)
+                    .await;
             }
             if let Err(failure) = stored {
                 // If the outcome is unknown, the import may have succeeded, so do not undo it.
@@ -172,17 +233,28 @@ impl Databases {
         let command = Command::of(caller, Kind::SqlImport(import));
         let mut unknown = None;
         loop {
-            match self.router.command(shard_id, command.clone(), deadline, true).await {
-                Ok(routed) if matches!(routed.value.reply.kind, Some(reply::Kind::Done(_))) => return Ok(()),
+            match self
+                .router
+                .command(shard_id, command.clone(), deadline, true)
+                .await
+            {
+                Ok(routed) if matches!(routed.value.reply.kind, Some(reply::Kind::Done(_))) => {
+                    return Ok(());
+                }
                 Ok(routed) => return Err(unexpected(routed.value.reply)),
                 // The request id makes it safe to send this again.
-                Err(failure) if failure.reason == Reason::OutcomeUnknown && Instant::now() < deadline => {
+                Err(failure)
+                    if failure.reason == Reason::OutcomeUnknown && Instant::now() < deadline =>
+                {
                     unknown = Some(failure);
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
                 // These failures only prove that the last attempt had no effect. If the outcome of an earlier one is unknown, report that
                 // instead.
-                Err(failure) if failure.advice() != Advice::FixRequest || failure.refused_by_clock_ms().is_some() => {
+                Err(failure)
+                    if failure.advice() != Advice::FixRequest
+                        || failure.refused_by_clock_ms().is_some() =>
+                {
                     return Err(unknown.unwrap_or(failure));
                 }
                 Err(failure) => return Err(failure),
@@ -193,9 +265,19 @@ impl Databases {
     async fn undo_import(&self, shard_id: u32, database: SqlDatabase, generation: u64) {
         let deadline = Instant::now() + UNDO_TIMEOUT;
         loop {
-            let request = SqlRemoveRequest { database: Some(database.clone()), request_id: None };
-            let undo = Kind::SqlRemove(pb::SqlRemove { request: Some(request), unfinished_only: true, generation });
-            match self.removal_step(shard_id, Command::own(undo), deadline, true).await {
+            let request = SqlRemoveRequest {
+                database: Some(database.clone()),
+                request_id: None,
+            };
+            let undo = Kind::SqlRemove(pb::SqlRemove {
+                request: Some(request),
+                unfinished_only: true,
+                generation,
+            });
+            match self
+                .removal_step(shard_id, Command::own(undo), deadline, true)
+                .await
+            {
                 Ok((true, _)) => {}
                 Ok((false, _)) => return,
                 Err(failure) => {
@@ -221,16 +303,29 @@ impl Databases {
         let is_here = |shard: &Shard| may_read(shard, consistency);
         loop {
             let shard_id = self.router.shard_of_user(user)?;
-            let route = self.router.route(shard_id, deadline, may_forward, is_here).await?;
-            let Route::Here(shard) = &route else { return Ok(route) };
+            let route = self
+                .router
+                .route(shard_id, deadline, may_forward, is_here)
+                .await?;
+            let Route::Here(shard) = &route else {
+                return Ok(route);
+            };
             let mut waited = await_consistency(shard, consistency, deadline).await;
             if waited.is_ok() && consistency != ReadConsistency::Stale && shard.may_have_locks() {
-                waited =
-                    shard.await_unlocked(Footprint::of_key(&cirrus_proto::routing::key_of_user(user)), deadline).await;
+                waited = shard
+                    .await_unlocked(
+                        Footprint::of_key(&cirrus_proto::routing::key_of_user(user)),
+                        deadline,
+                    )
+                    .await;
             }
             match waited.and_then(|()| check_user(shard, user)) {
                 Ok(()) => return Ok(route),
-                Err(failure) => self.router.pause_before_retry(shard_id, failure, deadline, may_forward).await?,
+                Err(failure) => {
+                    self.router
+                        .pause_before_retry(shard_id, failure, deadline, may_forward)
+                        .await?
+                }
             }
         }
     }
@@ -239,7 +334,11 @@ impl Databases {
 /// If a database is busy only because the node that imported or removed it has failed, returns the unfinished database's generation.
 fn abandoned(failure: &Failure) -> Option<u64> {
     let number = |name| failure.metadata.get(name)?.parse::<u64>().ok();
-    let is_abandoned =
-        failure.reason == Reason::DatabaseBusy && number(IDLE_MS)? >= cirrus_proto::limits::IMPORT_ABANDONED_AFTER_MS;
-    if is_abandoned { number(GENERATION) } else { None }
+    let is_abandoned = failure.reason == Reason::DatabaseBusy
+        && number(IDLE_MS)? >= cirrus_proto::limits::IMPORT_ABANDONED_AFTER_MS;
+    if is_abandoned {
+        number(GENERATION)
+    } else {
+        None
+    }
 }

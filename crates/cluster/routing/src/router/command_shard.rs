@@ -20,12 +20,25 @@ pub fn shard_of_command(command: &Command, map: &ShardMap) -> Result<u32, Failur
         },
     };
     let shard_of_user = |user: &Bytes| map.shard_of(&key_of_user(user));
-    let shard_id = if is_user { shard_of_user(first) } else { map.shard_of(first) };
-    let other_keys = keys.map(|key| (key, false)).chain(databases.map(|database| (&database.user, true)));
+    let shard_id = if is_user {
+        shard_of_user(first)
+    } else {
+        map.shard_of(first)
+    };
+    let other_keys = keys
+        .map(|key| (key, false))
+        .chain(databases.map(|database| (&database.user, true)));
     for (other, other_is_user) in other_keys {
-        let other_id = if other_is_user { shard_of_user(other) } else { map.shard_of(other) };
+        let other_id = if other_is_user {
+            shard_of_user(other)
+        } else {
+            map.shard_of(other)
+        };
         if other_id != shard_id {
-            return Err(cross_shard((named(first, is_user), shard_id), (named(other, other_is_user), other_id)));
+            return Err(cross_shard(
+                (named(first, is_user), shard_id),
+                (named(other, other_is_user), other_id),
+            ));
         }
     }
     Ok(shard_id)
@@ -39,10 +52,14 @@ fn named(key_or_user: &[u8], is_user: bool) -> String {
     }
 }
 
-fn cross_shard((first_key, first_id): (String, u32), (other_key, other_id): (String, u32)) -> Failure {
+fn cross_shard(
+    (first_key, first_id): (String, u32),
+    (other_key, other_id): (String, u32),
+) -> Failure {
     let message = format!(
-        "keys \"{first_key}\" (shard {}) and \"{other_key}\" (shard {}) are in different shards; until the \
-         upgrade to version 0.3 is finished, keys of one atomic request need a common hash tag",
+        "keys \"{first_key}\" (shard {}) and \"{other_key}\" (shard {}) are in different shards; \
+         until the upgrade to version 0.3 is finished, keys of one atomic request need a common \
+         hash tag",
         first_id, other_id
     );
     Failure::new(Reason::CrossShard, message)
@@ -60,8 +77,8 @@ mod tests {
     use cirrus_proto::internal::v1::command::Kind;
     use cirrus_proto::routing::shard_of_key;
     use cirrus_proto::v1::{
-        BatchRequest, Compare, GetRequest, PutRequest, SqlDatabase, SqlExecuteRequest, TransactOperation,
-        TransactRequest, WriteOperation, transact_operation, write_operation,
+        BatchRequest, Compare, GetRequest, PutRequest, SqlDatabase, SqlExecuteRequest,
+        TransactOperation, TransactRequest, WriteOperation, transact_operation, write_operation,
     };
 
     use super::*;
@@ -72,35 +89,58 @@ mod tests {
 
     fn batch(keys: &[&'static str]) -> Kind {
         let operation = |key: &&'static str| {
-            let put = PutRequest { key: Bytes::from_static(key.as_bytes()), ..PutRequest::default() };
-            WriteOperation { operation: Some(write_operation::Operation::Put(put)) }
+            let put = PutRequest {
+                key: Bytes::from_static(key.as_bytes()),
+                ..PutRequest::default()
+            };
+            WriteOperation {
+                operation: Some(write_operation::Operation::Put(put)),
+            }
         };
-        Kind::Batch(BatchRequest { operations: keys.iter().map(operation).collect(), request_id: None })
+        Kind::Batch(BatchRequest {
+            operations: keys.iter().map(operation).collect(),
+            request_id: None,
+        })
     }
 
     #[test]
     fn a_tagged_batch_goes_to_the_shard_of_its_tag() {
-        assert_eq!(shard(batch(&["{u1}.a", "{u1}.b", "u1"])).unwrap(), shard_of_key(b"u1", 8));
+        assert_eq!(
+            shard(batch(&["{u1}.a", "{u1}.b", "u1"])).unwrap(),
+            shard_of_key(b"u1", 8)
+        );
     }
 
     #[test]
     fn keys_of_two_shards_are_refused_with_both_named() {
         let failure = shard(batch(&["foo", "bar"])).unwrap_err();
         assert_eq!(failure.reason, Reason::CrossShard);
-        assert_eq!((&*failure.metadata["key"], &*failure.metadata["other_key"]), ("foo", "bar"));
+        assert_eq!(
+            (&*failure.metadata["key"], &*failure.metadata["other_key"]),
+            ("foo", "bar")
+        );
         assert!(failure.message.contains("hash tag"), "{}", failure.message);
     }
 
     fn execute(user: &'static str) -> SqlExecuteRequest {
-        let database =
-            SqlDatabase { user: Bytes::from_static(user.as_bytes()), dbname: "d".to_owned(), ..SqlDatabase::default() };
-        SqlExecuteRequest { database: Some(database), ..SqlExecuteRequest::default() }
+        let database = SqlDatabase {
+            user: Bytes::from_static(user.as_bytes()),
+            dbname: "d".to_owned(),
+            ..SqlDatabase::default()
+        };
+        SqlExecuteRequest {
+            database: Some(database),
+            ..SqlExecuteRequest::default()
+        }
     }
 
     fn mixed(users: &[&'static str], keys: &[&'static str]) -> Kind {
-        let Kind::Batch(mut batch) = batch(keys) else { unreachable!("a batch") };
-        let sql =
-            |user: &&'static str| WriteOperation { operation: Some(write_operation::Operation::Sql(execute(user))) };
+        let Kind::Batch(mut batch) = batch(keys) else {
+            unreachable!("a batch")
+        };
+        let sql = |user: &&'static str| WriteOperation {
+            operation: Some(write_operation::Operation::Sql(execute(user))),
+        };
         batch.operations.extend(users.iter().map(sql));
         Kind::Batch(batch)
     }
@@ -108,35 +148,56 @@ mod tests {
     #[test]
     fn databases_lie_where_their_users_keys_lie() {
         for kind in [
-            Kind::SqlExecute(SqlExecute { request: Some(execute("u1")), ..SqlExecute::default() }),
+            Kind::SqlExecute(SqlExecute {
+                request: Some(execute("u1")),
+                ..SqlExecute::default()
+            }),
             mixed(&["u1"], &[]),
             mixed(&["u1", "u1"], &["{u1}.a", "u1"]),
         ] {
             assert_eq!(shard(kind).unwrap(), shard_of_key(b"u1", 8));
         }
         // The brace in the user's name ends the hash tag early, so that it is only "a".
-        assert_eq!(shard(mixed(&["a}b"], &["{a}"])).unwrap(), shard_of_key(b"a", 8));
-        for (users, keys, named) in
-            [(&["foo", "bar"][..], &[][..], ("{foo}", "{bar}")), (&["bar"][..], &["foo"][..], ("foo", "{bar}"))]
-        {
+        assert_eq!(
+            shard(mixed(&["a}b"], &["{a}"])).unwrap(),
+            shard_of_key(b"a", 8)
+        );
+        for (users, keys, named) in [
+            (&["foo", "bar"][..], &[][..], ("{foo}", "{bar}")),
+            (&["bar"][..], &["foo"][..], ("foo", "{bar}")),
+        ] {
             let failure = shard(mixed(users, keys)).unwrap_err();
             assert_eq!(failure.reason, Reason::CrossShard);
-            assert_eq!((&*failure.metadata["key"], &*failure.metadata["other_key"]), named);
+            assert_eq!(
+                (&*failure.metadata["key"], &*failure.metadata["other_key"]),
+                named
+            );
         }
     }
 
     #[test]
     fn a_transaction_compares_and_writes_in_one_shard() {
-        let get = GetRequest { key: Bytes::from_static(b"bar"), ..GetRequest::default() };
+        let get = GetRequest {
+            key: Bytes::from_static(b"bar"),
+            ..GetRequest::default()
+        };
         let transact = |compared: &'static [u8]| {
             Kind::Transact(TransactRequest {
-                compare: vec![Compare { key: Bytes::from_static(compared), ..Compare::default() }],
-                failure: vec![TransactOperation { operation: Some(transact_operation::Operation::Get(get.clone())) }],
+                compare: vec![Compare {
+                    key: Bytes::from_static(compared),
+                    ..Compare::default()
+                }],
+                failure: vec![TransactOperation {
+                    operation: Some(transact_operation::Operation::Get(get.clone())),
+                }],
                 ..TransactRequest::default()
             })
         };
         assert_eq!(shard(transact(b"{bar}1")).unwrap(), shard_of_key(b"bar", 8));
-        assert_eq!(shard(transact(b"foo")).unwrap_err().reason, Reason::CrossShard);
+        assert_eq!(
+            shard(transact(b"foo")).unwrap_err().reason,
+            Reason::CrossShard
+        );
     }
 
     #[test]

@@ -21,7 +21,11 @@ pub(super) struct LeaderHints(parking_lot::Mutex<HashMap<u32, (u64, Recipient)>>
 
 impl LeaderHints {
     fn of(&self, shard_id: u32, term: u64) -> Option<Recipient> {
-        self.0.lock().get(&shard_id).filter(|(learned_in, _)| *learned_in == term).map(|(_, leader)| leader.clone())
+        self.0
+            .lock()
+            .get(&shard_id)
+            .filter(|(learned_in, _)| *learned_in == term)
+            .map(|(_, leader)| leader.clone())
     }
 
     /// Stores a shard's leader, and the term that this node knows. `None` removes the stored leader, which was wrong.
@@ -47,7 +51,11 @@ impl Router {
         is_here: impl Fn(&Shard) -> bool,
     ) -> Result<Route, Failure> {
         loop {
-            if let Some(shard) = self.replication.shard(shard_id).filter(|shard| is_here(shard)) {
+            if let Some(shard) = self
+                .replication
+                .shard(shard_id)
+                .filter(|shard| is_here(shard))
+            {
                 return Ok(Route::Here(shard));
             }
             if !may_forward {
@@ -56,7 +64,8 @@ impl Router {
             if let Some(leader) = self.remote_leader(shard_id) {
                 return Ok(Route::Leader(leader));
             }
-            self.pause_before_retry(shard_id, self.elsewhere(shard_id), deadline, may_forward).await?;
+            self.pause_before_retry(shard_id, self.elsewhere(shard_id), deadline, may_forward)
+                .await?;
         }
     }
 
@@ -74,7 +83,10 @@ impl Router {
             };
             match ask(leader).await {
                 Ok(answer) => return Ok(answer),
-                Err(failure) => self.pause_before_retry(shard_id, failure, deadline, true).await?,
+                Err(failure) => {
+                    self.pause_before_retry(shard_id, failure, deadline, true)
+                        .await?
+                }
             }
         }
     }
@@ -92,8 +104,10 @@ impl Router {
             // Both reasons mean that the request had no effect, so a retry is safe.
             let leaderless = matches!(failure.reason, Reason::NotLeader | Reason::NoLeader);
             if leaderless {
-                let leader = Recipient::leader_in(&failure).filter(|leader| leader.node_id != self.cluster.node_id());
-                self.hints.learn(shard_id, self.leader_of(shard_id).term, leader);
+                let leader = Recipient::leader_in(&failure)
+                    .filter(|leader| leader.node_id != self.cluster.node_id());
+                self.hints
+                    .learn(shard_id, self.leader_of(shard_id).term, leader);
             }
             if !leaderless || !may_forward || Instant::now() + LEADER_POLL >= deadline {
                 return Err(failure);
@@ -116,23 +130,35 @@ impl Router {
 
     /// Returns the error for a shard that this node does not lead: NOT_LEADER with the leader's address, or NO_LEADER.
     pub fn elsewhere(&self, shard_id: u32) -> Failure {
-        self.leader_of(shard_id).redirect(shard_id, |node| self.replication.latest_address(node))
+        self.leader_of(shard_id)
+            .redirect(shard_id, |node| self.replication.latest_address(node))
     }
 
     /// Returns a shard's leader. A voter on this node knows it best, unless another node has reported a later term, or the voter
     /// does not hear from the leader because their link is broken.
     pub fn leader_of(&self, shard_id: u32) -> LeaderView {
         let shard = self.replication.shard(shard_id);
-        let own = shard.as_ref().map(|shard| shard.leader().borrow().clone()).unwrap_or_default();
+        let own = shard
+            .as_ref()
+            .map(|shard| shard.leader().borrow().clone())
+            .unwrap_or_default();
         let votes = own.is_here || shard.is_some_and(|shard| shard.is_established());
-        let is_unheard =
-            |term, node: &Node| own.leader.is_none() && term == own.term && self.replication.is_answering(node.node_id);
+        let is_unheard = |term, node: &Node| {
+            own.leader.is_none() && term == own.term && self.replication.is_answering(node.node_id)
+        };
         match self.replication.reported_leader(shard_id) {
             Some((term, node)) if term > own.term || !votes || is_unheard(term, &node) => {
-                LeaderView { term, leader: Some(node), ..LeaderView::default() }
+                LeaderView {
+                    term,
+                    leader: Some(node),
+                    ..LeaderView::default()
+                }
             }
             _ if votes => own,
-            _ => LeaderView { is_overdue: own.leader.is_none() && self.replication.is_long_unclaimed(shard_id), ..own },
+            _ => LeaderView {
+                is_overdue: own.leader.is_none() && self.replication.is_long_unclaimed(shard_id),
+                ..own
+            },
         }
     }
 
@@ -169,14 +195,24 @@ impl Router {
     /// Returns the failure if waiting for a leader is pointless.
     fn check_wait_for_leader(&self, shard_id: u32, failure: Failure) -> Result<(), Failure> {
         if self.is_stopping.load(Ordering::Relaxed) {
-            return Err(Failure::new(Reason::ShuttingDown, format!("the node is stopping; {}", failure.message)));
+            return Err(Failure::new(
+                Reason::ShuttingDown,
+                format!("the node is stopping; {}", failure.message),
+            ));
         }
         self.cluster.check_speaks_for_cluster()?;
         // The replicas of a node whose log has failed never learn of a new leader.
         if failure.reason == Reason::NoLeader && self.replication.disk().has_failed {
-            return Err(Failure { message: format!("the node's disk has failed; {}", failure.message), ..failure });
+            return Err(Failure {
+                message: format!("the node's disk has failed; {}", failure.message),
+                ..failure
+            });
         }
-        if self.awaits_leader(shard_id) { Ok(()) } else { Err(failure) }
+        if self.awaits_leader(shard_id) {
+            Ok(())
+        } else {
+            Err(failure)
+        }
     }
 
     /// Whether a shard without a leader may get one soon, because an election may be in progress.

@@ -22,11 +22,13 @@ use std::time::Duration;
 use cirrus_evaluator::{Claim, Evaluators, ReadOutcome, Running};
 use cirrus_kv::{slots_of_command, slots_of_query};
 use cirrus_proto::internal::v1::{
-    Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, Reply, command, execute_request,
-    execute_response, query, query_result, reply,
+    Caller, Command, ExecuteRequest, ExecuteResponse, Query, QueryResult, ReadCall, Reply, command,
+    execute_request, execute_response, query, query_result, reply,
 };
 use cirrus_proto::v1::{ReadConsistency, SqlRunRequest};
-use cirrus_proto::{CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Reason, ShardMap, feature_level};
+use cirrus_proto::{
+    CALLER_METADATA, CATALOG_SHARD, FORWARDED_METADATA, Failure, Reason, ShardMap, feature_level,
+};
 use cirrus_replication::{Executed, Node, PipelineId, Recipient, Replication, Shard, Submitted};
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
@@ -55,12 +57,18 @@ pub struct Routed<T> {
 impl<T> Routed<T> {
     /// Wraps an answer that any node can give, for example one that comes from the catalog or covers all shards.
     pub fn anywhere(value: T) -> Routed<T> {
-        Routed { value, leader_address: None }
+        Routed {
+            value,
+            leader_address: None,
+        }
     }
 
     /// Converts the result, and keeps the address.
     pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Routed<U> {
-        Routed { value: convert(self.value), leader_address: self.leader_address }
+        Routed {
+            value: convert(self.value),
+            leader_address: self.leader_address,
+        }
     }
 }
 
@@ -122,7 +130,9 @@ impl Router {
 
     /// Returns the local replica of a shard if it is the leader.
     fn local_leader(&self, shard_id: u32) -> Option<Arc<Shard>> {
-        self.replication.shard(shard_id).filter(|shard| shard.leads())
+        self.replication
+            .shard(shard_id)
+            .filter(|shard| shard.leads())
     }
 
     /// If this node leads the shard, queues a command there immediately, so that a pipeline's commands keep their order. Otherwise returns
@@ -138,12 +148,19 @@ impl Router {
         pipeline: PipelineId,
     ) -> Option<Result<Queued, Failure>> {
         let shard = self.local_leader(shard_id)?;
-        let admitted =
-            self.cluster.check_not_restoring(Some(&command)).and_then(|()| self.evaluators.admit(&shard, &command));
+        let admitted = self
+            .cluster
+            .check_not_restoring(Some(&command))
+            .and_then(|()| self.evaluators.admit(&shard, &command));
         Some(admitted.and_then(|()| {
-            let running =
-                self.evaluators.shares().enter_now(Claim::of_command(&command), &self.evaluators.rights().policy())?;
-            Ok(Queued { submitted: shard.submit(command, deadline, Some(pipeline))?, running })
+            let running = self.evaluators.shares().enter_now(
+                Claim::of_command(&command),
+                &self.evaluators.rights().policy(),
+            )?;
+            Ok(Queued {
+                submitted: shard.submit(command, deadline, Some(pipeline))?,
+                running,
+            })
         }))
     }
 
@@ -173,17 +190,31 @@ impl Router {
     ) -> Result<Routed<Executed>, Failure> {
         let command = Arc::new(command);
         loop {
-            let attempt = match self.route(shard_id, deadline, may_forward, Shard::leads).await? {
-                Route::Here(shard) => self.admit_and_execute(&shard, command.clone(), deadline).await,
-                Route::Leader(leader) => self.forward_command(leader, shard_id, &command, deadline).await,
+            let attempt = match self
+                .route(shard_id, deadline, may_forward, Shard::leads)
+                .await?
+            {
+                Route::Here(shard) => {
+                    self.admit_and_execute(&shard, command.clone(), deadline)
+                        .await
+                }
+                Route::Leader(leader) => {
+                    self.forward_command(leader, shard_id, &command, deadline)
+                        .await
+                }
             };
             match attempt {
                 Ok(executed) => return Ok(executed),
                 Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
                     let first = slots_of_command(&command).next();
-                    shard_id = self.follow_split(shard_id, first, failure, deadline).await?;
+                    shard_id = self
+                        .follow_split(shard_id, first, failure, deadline)
+                        .await?;
                 }
-                Err(failure) => self.pause_before_retry(shard_id, failure, deadline, may_forward).await?,
+                Err(failure) => {
+                    self.pause_before_retry(shard_id, failure, deadline, may_forward)
+                        .await?
+                }
             }
         }
     }
@@ -201,25 +232,38 @@ impl Router {
         let (shares, policy) = (self.evaluators.shares(), self.evaluators.rights().policy());
         let running = match &command.kind {
             Some(command::Kind::SqlRun(request)) => {
-                return self.run_on_connection(shard, &command, request, deadline).await;
+                return self
+                    .run_on_connection(shard, &command, request, deadline)
+                    .await;
             }
             // An import that has begun must end before its deadline. Its sender pays afterwards.
             Some(command::Kind::SqlImport(part)) if part.first_page > 1 => None,
             // It has had its turn as a query. The debt from that run must not keep it from ever finishing.
             Some(command::Kind::ReadCall(_)) => None,
-            _ => Some(shares.enter(Claim::of_command(&command), &policy, deadline).await?),
+            _ => Some(
+                shares
+                    .enter(Claim::of_command(&command), &policy, deadline)
+                    .await?,
+            ),
         };
         if let Some(command::Kind::Redis(request)) = &command.kind
             && request.request_id.is_none()
-            && let Some(response) =
-                self.evaluators.read_for_redis(shard, (&command, request), self.cluster.limits(), deadline).await?
+            && let Some(response) = self
+                .evaluators
+                .read_for_redis(shard, (&command, request), self.cluster.limits(), deadline)
+                .await?
         {
             return Ok(Routed::anywhere(Executed {
-                reply: Reply { kind: Some(reply::Kind::Redis(response)) },
+                reply: Reply {
+                    kind: Some(reply::Kind::Redis(response)),
+                },
                 applied_index: 0,
             }));
         }
-        shard.execute_holding(command, deadline, running).await.map(Routed::anywhere)
+        shard
+            .execute_holding(command, deadline, running)
+            .await
+            .map(Routed::anywhere)
     }
 
     /// On the leader: runs a statement of a client's SQL connection, which sends commands of its own.
@@ -231,9 +275,16 @@ impl Router {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Routed<Executed>, Failure>> {
         Box::pin(async move {
-            let response = self.evaluators.sql_connections().run(shard, command, request, deadline).await?;
+            let response = self
+                .evaluators
+                .sql_connections()
+                .run(shard, command, request, deadline)
+                .await?;
             let kind = reply::Kind::SqlRun(Box::new(response));
-            Ok(Routed::anywhere(Executed { reply: Reply { kind: Some(kind) }, applied_index: 0 }))
+            Ok(Routed::anywhere(Executed {
+                reply: Reply { kind: Some(kind) },
+                applied_index: 0,
+            }))
         })
     }
 
@@ -246,12 +297,22 @@ impl Router {
     ) -> BoxFuture<'a, Result<Routed<Executed>, Failure>> {
         Box::pin(async move {
             let kind = Some(execute_request::Kind::Command(command.clone()));
-            let response = self.forward(&leader, ExecuteRequest { shard_id, kind }, deadline).await?;
+            let response = self
+                .forward(&leader, ExecuteRequest { shard_id, kind }, deadline)
+                .await?;
             let Some(execute_response::Kind::Reply(reply)) = response.kind else {
-                return Err(Failure::internal(format!("{leader} answered without a reply")));
+                return Err(Failure::internal(format!(
+                    "{leader} answered without a reply"
+                )));
             };
-            let executed = Executed { reply, applied_index: response.applied_index };
-            Ok(Routed { value: executed, leader_address: Some(leader.address.to_string()) })
+            let executed = Executed {
+                reply,
+                applied_index: response.applied_index,
+            };
+            Ok(Routed {
+                value: executed,
+                leader_address: Some(leader.address.to_string()),
+            })
         })
     }
 
@@ -288,17 +349,25 @@ impl Router {
                     Ok(ReadOutcome::Deferred) => break,
                     Err(failure) => Err(failure),
                 },
-                Route::Leader(leader) => self.forward_query(leader, shard_id, query, deadline).await,
+                Route::Leader(leader) => {
+                    self.forward_query(leader, shard_id, query, deadline).await
+                }
             };
             match attempt {
                 Ok(result) => return Ok(result),
                 Err(failure) if failure.shard_count_after_split().is_some() && may_forward => {
-                    shard_id = self.follow_split(shard_id, slots_of_query(query), failure, deadline).await?;
+                    shard_id = self
+                        .follow_split(shard_id, slots_of_query(query), failure, deadline)
+                        .await?;
                 }
-                Err(failure) => self.pause_before_retry(shard_id, failure, deadline, may_forward).await?,
+                Err(failure) => {
+                    self.pause_before_retry(shard_id, failure, deadline, may_forward)
+                        .await?
+                }
             }
         }
-        self.read_in_transaction(shard_id, query, deadline, may_forward).await
+        self.read_in_transaction(shard_id, query, deadline, may_forward)
+            .await
     }
 
     /// Runs a read-only call that has met a lock or needs other shards on its home shard's leader.
@@ -311,7 +380,10 @@ impl Router {
     ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
         Box::pin(async move {
             let level = self.replication.feature_level();
-            let Some(query::Kind::Call(request)) = query.kind.as_ref().filter(|_| level >= feature_level::TRANSACTIONS)
+            let Some(query::Kind::Call(request)) = query
+                .kind
+                .as_ref()
+                .filter(|_| level >= feature_level::TRANSACTIONS)
             else {
                 return Err(if level < feature_level::LAYOUT {
                     Failure::unknown_feature_level()
@@ -323,20 +395,32 @@ impl Router {
                 request: Some(request.clone()),
                 reports_reads: query.reports_reads,
             }));
-            let command = Command { kind, caller: query.caller.clone() };
-            let Routed { value, leader_address } = match self.command(shard_id, command, deadline, may_forward).await {
+            let command = Command {
+                kind,
+                caller: query.caller.clone(),
+            };
+            let Routed {
+                value,
+                leader_address,
+            } = match self.command(shard_id, command, deadline, may_forward).await {
                 // A read changes nothing, so it can simply be retried.
-                Err(failure) if failure.reason == Reason::OutcomeUnknown => {
-                    Err(Failure { reason: Reason::NoLeader, ..failure })
-                }
+                Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(Failure {
+                    reason: Reason::NoLeader,
+                    ..failure
+                }),
                 other => other,
             }?;
             let kind = match value.reply.kind {
                 Some(reply::Kind::Call(response)) => query_result::Kind::Call(response),
-                Some(reply::Kind::CallWithReads(answer)) => query_result::Kind::CallWithReads(answer),
+                Some(reply::Kind::CallWithReads(answer)) => {
+                    query_result::Kind::CallWithReads(answer)
+                }
                 other => return Err(unexpected(other)),
             };
-            Ok(Routed { value: QueryResult { kind: Some(kind) }, leader_address })
+            Ok(Routed {
+                value: QueryResult { kind: Some(kind) },
+                leader_address,
+            })
         })
     }
 
@@ -349,26 +433,39 @@ impl Router {
     ) -> BoxFuture<'a, Result<Routed<QueryResult>, Failure>> {
         Box::pin(async move {
             let kind = Some(execute_request::Kind::Query(query.clone()));
-            let answer = self.forward(&leader, ExecuteRequest { shard_id, kind }, deadline).await;
+            let answer = self
+                .forward(&leader, ExecuteRequest { shard_id, kind }, deadline)
+                .await;
             let response = answer.map_err(|failure| match failure.reason {
                 // A read changes nothing, so after a broken connection it can simply be retried.
-                Reason::OutcomeUnknown => Failure { reason: Reason::NoLeader, ..failure },
+                Reason::OutcomeUnknown => Failure {
+                    reason: Reason::NoLeader,
+                    ..failure
+                },
                 _ => failure,
             })?;
             let Some(execute_response::Kind::Result(value)) = response.kind else {
-                return Err(Failure::internal(format!("{leader} answered without a result")));
+                return Err(Failure::internal(format!(
+                    "{leader} answered without a result"
+                )));
             };
-            Ok(Routed { value, leader_address: Some(leader.address.to_string()) })
+            Ok(Routed {
+                value,
+                leader_address: Some(leader.address.to_string()),
+            })
         })
     }
 
     /// Wraps a caller's public request for another node of this cluster, marked so that it is not forwarded again.
     pub fn forwarded<T>(&self, caller: &Caller, message: T) -> tonic::Request<T> {
         let mut request = crate::peers::request(message);
-        request.metadata_mut().insert(FORWARDED_METADATA, MetadataValue::from_static("1"));
         request
             .metadata_mut()
-            .insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&prost::Message::encode_to_vec(caller)));
+            .insert(FORWARDED_METADATA, MetadataValue::from_static("1"));
+        request.metadata_mut().insert_bin(
+            CALLER_METADATA,
+            MetadataValue::from_bytes(&prost::Message::encode_to_vec(caller)),
+        );
         request
     }
 
@@ -405,7 +502,9 @@ impl Router {
 
 /// Whether this node's replica of the shard may serve a read with that consistency. A data shard's learner may still be empty.
 pub(crate) fn may_read(shard: &Shard, consistency: ReadConsistency) -> bool {
-    shard.leads() || consistency == ReadConsistency::Stale && (shard.id() == CATALOG_SHARD || shard.is_established())
+    shard.leads()
+        || consistency == ReadConsistency::Stale
+            && (shard.id() == CATALOG_SHARD || shard.is_established())
 }
 
 /// Creates the failure that reports a shard's unexpected answer.

@@ -5,11 +5,13 @@ use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::write_operation::Operation;
 use cirrus_proto::v1::{
-    BatchRequest, BatchResponse, Cause, PutRequest, RequestId, SqlExecuteRequest, SqlExecuteResponse, WriteResult,
-    write_result,
+    BatchRequest, BatchResponse, Cause, PutRequest, RequestId, SqlExecuteRequest,
+    SqlExecuteResponse, WriteResult, write_result,
 };
 
-use super::description::{Cost, Description, MayRead, Properties, Require, Shards, Space, has_request_id};
+use super::description::{
+    Cost, Description, MayRead, Properties, Require, Shards, Space, has_request_id,
+};
 use super::scope::Scope;
 use super::{single_key, sql};
 use crate::Transaction;
@@ -19,7 +21,9 @@ impl Description for BatchRequest {
     has_request_id!(Batch);
 
     fn redact(&self, reply: &mut reply::Kind, may_read: MayRead<'_>) {
-        let reply::Kind::Batch(response) = reply else { return };
+        let reply::Kind::Batch(response) = reply else {
+            return;
+        };
         for (one, result) in self.operations.iter().zip(&mut response.results) {
             if let (Some(Operation::Delete(delete)), Some(write_result::Result::Delete(response))) =
                 (&one.operation, &mut result.result)
@@ -30,9 +34,25 @@ impl Description for BatchRequest {
     }
 
     fn properties(&self) -> Properties {
-        let cost = if has_sql(self) { Cost::Sql } else { Cost::Values(self.operations.len()) };
-        let only_deletes = self.operations.iter().all(|one| matches!(one.operation, Some(Operation::Delete(_))));
-        Properties::new(Cause::Batch, Shards::Data, cost, if only_deletes { Space::NotNeeded } else { Space::Needed })
+        let cost = if has_sql(self) {
+            Cost::Sql
+        } else {
+            Cost::Values(self.operations.len())
+        };
+        let only_deletes = self
+            .operations
+            .iter()
+            .all(|one| matches!(one.operation, Some(Operation::Delete(_))));
+        Properties::new(
+            Cause::Batch,
+            Shards::Data,
+            cost,
+            if only_deletes {
+                Space::NotNeeded
+            } else {
+                Space::Needed
+            },
+        )
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -41,7 +61,10 @@ impl Description for BatchRequest {
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
         if self.operations.is_empty() {
-            return Err(Failure::invalid_field("operations", "a batch needs at least one"));
+            return Err(Failure::invalid_field(
+                "operations",
+                "a batch needs at least one",
+            ));
         }
         check_count(self.operations.len(), limits)?;
         let mut write_bytes = 0;
@@ -53,12 +76,15 @@ impl Description for BatchRequest {
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        self.operations.iter().flat_map(|one| &one.operation).try_for_each(|operation| match operation {
-            Operation::Put(put) => put.rights(require),
-            Operation::Delete(delete) => delete.rights(require),
-            Operation::Increment(increment) => increment.rights(require),
-            Operation::Sql(request) => sql::require_execute(request, false, require),
-        })
+        self.operations
+            .iter()
+            .flat_map(|one| &one.operation)
+            .try_for_each(|operation| match operation {
+                Operation::Put(put) => put.rights(require),
+                Operation::Delete(delete) => delete.rights(require),
+                Operation::Increment(increment) => increment.rights(require),
+                Operation::Sql(request) => sql::require_execute(request, false, require),
+            })
     }
 }
 
@@ -67,7 +93,9 @@ fn check_operation(operation: Option<&Operation>, limits: &Limits) -> Result<usi
     match operation {
         Some(Operation::Put(put)) => check_nested(put, limits).map(|()| bytes_at_least(put)),
         Some(Operation::Delete(delete)) => check_nested(delete, limits).map(|()| 0),
-        Some(Operation::Increment(increment)) => check_nested(increment, limits).map(|()| increment.key.len()),
+        Some(Operation::Increment(increment)) => {
+            check_nested(increment, limits).map(|()| increment.key.len())
+        }
         // The size of its writes is checked when the statements run.
         Some(Operation::Sql(request)) => {
             no_request_id(request.request_id.as_ref())?;
@@ -85,13 +113,20 @@ pub(super) fn check_nested(operation: &impl Description, limits: &Limits) -> Res
 
 /// Returns the minimum number of bytes that a put writes. A conditional one may write nothing.
 pub(super) fn bytes_at_least(put: &PutRequest) -> usize {
-    if put.condition.is_some() { 0 } else { put.key.len() + put.value.len() }
+    if put.condition.is_some() {
+        0
+    } else {
+        put.key.len() + put.value.len()
+    }
 }
 
 fn no_request_id(id: Option<&RequestId>) -> Result<(), Failure> {
     match id {
         None => Ok(()),
-        Some(_) => Err(Failure::invalid_field("request_id", "belongs to the whole request, not to one operation")),
+        Some(_) => Err(Failure::invalid_field(
+            "request_id",
+            "belongs to the whole request, not to one operation",
+        )),
     }
 }
 
@@ -103,11 +138,15 @@ pub(super) fn check_count(count: usize, limits: &Limits) -> Result<(), Failure> 
 }
 
 /// A function that runs an SQL operation of a batch. The caller provides it, since the engine does not contain SQLite.
-pub type RunSql<'a> = dyn FnMut(&SqlExecuteRequest, &mut Transaction<'_>) -> Result<SqlExecuteResponse, Failure> + 'a;
+pub type RunSql<'a> =
+    dyn FnMut(&SqlExecuteRequest, &mut Transaction<'_>) -> Result<SqlExecuteResponse, Failure> + 'a;
 
 /// Whether a batch contains an SQL operation. If so, use [`evaluate_batch`], since [`evaluate`](crate::evaluate) does not support SQL.
 pub fn has_sql(request: &BatchRequest) -> bool {
-    request.operations.iter().any(|operation| matches!(operation.operation, Some(Operation::Sql(_))))
+    request
+        .operations
+        .iter()
+        .any(|operation| matches!(operation.operation, Some(Operation::Sql(_))))
 }
 
 /// Runs the operations of a batch in order, and calls `sql` for each SQL operation. Stops at the first operation that fails or whose
@@ -136,20 +175,27 @@ pub fn evaluate_batch(
                 }
                 write_result::Result::Delete(response)
             }
-            Some(Operation::Increment(increment)) => {
-                write_result::Result::Increment(single_key::increment(increment, tx).map_err(at_index)?)
+            Some(Operation::Increment(increment)) => write_result::Result::Increment(
+                single_key::increment(increment, tx).map_err(at_index)?,
+            ),
+            Some(Operation::Sql(statements)) => {
+                write_result::Result::Sql(sql(statements, tx).map_err(at_index)?)
             }
-            Some(Operation::Sql(statements)) => write_result::Result::Sql(sql(statements, tx).map_err(at_index)?),
             None => return Err(at_index(Failure::invalid_field("operation", "none is set"))),
         };
-        results.push(WriteResult { result: Some(result) });
+        results.push(WriteResult {
+            result: Some(result),
+        });
     }
     Ok(BatchResponse { results })
 }
 
 /// Adds the position of the failed operation to the message, and to the metadata as `operation`.
 pub(crate) fn at_operation(list: &str, index: usize, failure: Failure) -> Failure {
-    let field = failure.metadata.get("field").map(|field| format!("{list}[{index}].{field}"));
+    let field = failure
+        .metadata
+        .get("field")
+        .map(|field| format!("{list}[{index}].{field}"));
     let message = format!("{list}[{index}]: {}", failure.message);
     let failure = Failure { message, ..failure }.with("operation", index);
     match field {

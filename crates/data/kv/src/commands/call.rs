@@ -8,7 +8,9 @@ use cirrus_proto::value::VALUE_DEPTH_MAX;
 use prost::Message;
 
 use super::batch::at_operation;
-use super::description::{Cost, Description, Properties, Require, Right, Shards, Space, has_request_id};
+use super::description::{
+    Cost, Description, Properties, Require, Right, Shards, Space, has_request_id,
+};
 use super::scope::Scope;
 use crate::state::bounds::check_key;
 
@@ -40,25 +42,41 @@ impl Description for CallRequest {
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require(Right::Call { request: self, read_only: false })
+        require(Right::Call {
+            request: self,
+            read_only: false,
+        })
     }
 }
 
 fn check_arguments(request: &CallRequest, limits: &Limits) -> Result<(), Failure> {
     if !request.args.is_empty() && !request.values.is_empty() {
-        return Err(Failure::invalid_field("values", "arguments are given as `args` or as `values`, not as both"));
+        return Err(Failure::invalid_field(
+            "values",
+            "arguments are given as `args` or as `values`, not as both",
+        ));
     }
     let count = request.more_keys.len() + request.args.len() + request.values.len();
     if count > ARGUMENTS_MAX {
-        let problem = format!("{count} keys and arguments behind the first key, above the limit of {ARGUMENTS_MAX}");
-        return Err(Failure::invalid_field("args", problem).with("actual", count).with("limit", ARGUMENTS_MAX));
+        let problem = format!(
+            "{count} keys and arguments behind the first key, above the limit of {ARGUMENTS_MAX}"
+        );
+        return Err(Failure::invalid_field("args", problem)
+            .with("actual", count)
+            .with("limit", ARGUMENTS_MAX));
     }
     for (index, value) in request.values.iter().enumerate() {
         let field = format!("values[{index}]");
         match value.depth() {
-            None => return Err(Failure::invalid_field(&field, "has a value without a kind in it")),
+            None => {
+                return Err(Failure::invalid_field(
+                    &field,
+                    "has a value without a kind in it",
+                ));
+            }
             Some(depth) if depth > VALUE_DEPTH_MAX => {
-                let problem = format!("is nested {depth} deep, above the limit of {VALUE_DEPTH_MAX}");
+                let problem =
+                    format!("is nested {depth} deep, above the limit of {VALUE_DEPTH_MAX}");
                 return Err(Failure::invalid_field(&field, problem)
                     .with("actual", depth)
                     .with("limit", VALUE_DEPTH_MAX));
@@ -68,13 +86,19 @@ fn check_arguments(request: &CallRequest, limits: &Limits) -> Result<(), Failure
     }
     let (field, bytes) = match request.values.is_empty() {
         true => ("args", request.args.iter().map(Bytes::len).sum::<usize>()),
-        false => ("values", request.values.iter().map(Message::encoded_len).sum()),
+        false => (
+            "values",
+            request.values.iter().map(Message::encoded_len).sum(),
+        ),
     };
     let limit = limits.write_set_bytes;
     if bytes > limit {
-        return Err(Failure::invalid_field(field, format!("{bytes} bytes in all, above the limit of {limit}"))
-            .with("actual", bytes)
-            .with("limit", limit));
+        return Err(Failure::invalid_field(
+            field,
+            format!("{bytes} bytes in all, above the limit of {limit}"),
+        )
+        .with("actual", bytes)
+        .with("limit", limit));
     }
     Ok(())
 }
@@ -83,8 +107,9 @@ fn check_procedure(procedure: &str) -> Result<(), Failure> {
     let parts = procedure.split_once('.');
     match parts.is_some_and(|(library, function)| !library.is_empty() && !function.is_empty()) {
         true => Ok(()),
-        false => {
-            Err(Failure::invalid_field("procedure", "must be \"library.function\" or \"library@version.function\""))
-        }
+        false => Err(Failure::invalid_field(
+            "procedure",
+            "must be \"library.function\" or \"library@version.function\"",
+        )),
     }
 }

@@ -9,14 +9,17 @@ use cirrus_proto::Failure;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::check_name;
 use cirrus_proto::v1::{
-    ActivateLibraryRequest, Cause, DeleteLibraryRequest, DeleteScheduleRequest, LibraryPin, MissedTicks,
-    RollbackLibraryRequest, ScheduleProcedureRequest, SetLibraryLimitsRequest, SqlChangeRolloutRequest,
-    SqlPutSchemaRequest, SqlPutSphivedbSettingsRequest, UploadLibraryRequest,
+    ActivateLibraryRequest, Cause, DeleteLibraryRequest, DeleteScheduleRequest, LibraryPin,
+    MissedTicks, RollbackLibraryRequest, ScheduleProcedureRequest, SetLibraryLimitsRequest,
+    SqlChangeRolloutRequest, SqlPutSchemaRequest, SqlPutSphivedbSettingsRequest,
+    UploadLibraryRequest,
 };
 use prost::Message;
 
 use super::batch::at_operation;
-use super::description::{Cost, Description, INTERNAL, Properties, Require, Shards, Space, has_request_id};
+use super::description::{
+    Cost, Description, INTERNAL, Properties, Require, Shards, Space, has_request_id,
+};
 use super::scope::Scope;
 use crate::schedules;
 
@@ -94,7 +97,10 @@ fn rollback(request: &RollbackLibraryRequest) -> Result<(), Failure> {
 
 fn sphivedb_settings(request: &SqlPutSphivedbSettingsRequest) -> Result<(), Failure> {
     if request.first_dbfile > request.last_dbfile {
-        let problem = format!("{} is below first_dbfile, {}", request.last_dbfile, request.first_dbfile);
+        let problem = format!(
+            "{} is below first_dbfile, {}",
+            request.last_dbfile, request.first_dbfile
+        );
         return Err(Failure::invalid_field("last_dbfile", problem));
     }
     Ok(())
@@ -109,7 +115,9 @@ fn schema(request: &SqlPutSchemaRequest, limits: &Limits) -> Result<(), Failure>
     let (bytes, limit) = (request.encoded_len(), limits.write_set_bytes / 2);
     if bytes > limit {
         let problem = format!("the schema is {bytes} bytes in all, above the limit of {limit}");
-        return Err(Failure::invalid_field("ddl", problem).with("actual", bytes).with("limit", limit));
+        return Err(Failure::invalid_field("ddl", problem)
+            .with("actual", bytes)
+            .with("limit", limit));
     }
     Ok(())
 }
@@ -118,12 +126,35 @@ fn schedule(request: &ScheduleProcedureRequest, limits: &Limits) -> Result<(), F
     if !request.name.is_empty() {
         name(&request.name)?;
     }
-    let ScheduleProcedureRequest { procedure, more_keys, args, values, every_ms, missed_ticks, created_by, .. } =
-        request;
+    let ScheduleProcedureRequest {
+        procedure,
+        more_keys,
+        args,
+        values,
+        every_ms,
+        missed_ticks,
+        created_by,
+        ..
+    } = request;
     schedules::call(request).validate(limits)?;
-    within("procedure", procedure.len(), "bytes", SCHEDULE_PROCEDURE_BYTES_MAX)?;
-    within("args", more_keys.len() + args.len() + values.len(), "keys and arguments", SCHEDULE_ARGUMENTS_MAX)?;
-    let bytes = more_keys.iter().chain(args).map(Bytes::len).chain(values.iter().map(Message::encoded_len)).sum();
+    within(
+        "procedure",
+        procedure.len(),
+        "bytes",
+        SCHEDULE_PROCEDURE_BYTES_MAX,
+    )?;
+    within(
+        "args",
+        more_keys.len() + args.len() + values.len(),
+        "keys and arguments",
+        SCHEDULE_ARGUMENTS_MAX,
+    )?;
+    let bytes = more_keys
+        .iter()
+        .chain(args)
+        .map(Bytes::len)
+        .chain(values.iter().map(Message::encoded_len))
+        .sum();
     within("args", bytes, "bytes in all", SCHEDULE_ARGUMENT_BYTES_MAX)?;
     if !EVERY_MS.contains(every_ms) {
         let (least, most) = (EVERY_MS.start(), EVERY_MS.end());
@@ -131,7 +162,10 @@ fn schedule(request: &ScheduleProcedureRequest, limits: &Limits) -> Result<(), F
         return Err(Failure::invalid_field("every_ms", problem).with("actual", every_ms));
     }
     if MissedTicks::try_from(*missed_ticks).is_err() {
-        return Err(Failure::invalid_field("missed_ticks", format!("{missed_ticks} is no MissedTicks")));
+        return Err(Failure::invalid_field(
+            "missed_ticks",
+            format!("{missed_ticks} is no MissedTicks"),
+        ));
     }
     author("created_by", created_by)
 }
@@ -139,10 +173,16 @@ fn schedule(request: &ScheduleProcedureRequest, limits: &Limits) -> Result<(), F
 fn activate(request: &ActivateLibraryRequest) -> Result<(), Failure> {
     name(&request.name)?;
     if request.version == 0 {
-        return Err(Failure::invalid_field("version", "must be a version's number, from 1"));
+        return Err(Failure::invalid_field(
+            "version",
+            "must be a version's number, from 1",
+        ));
     }
     if request.canary_percent > 99 {
-        let problem = format!("must be 1 to 99, or 0 for all calls, not {}", request.canary_percent);
+        let problem = format!(
+            "must be 1 to 99, or 0 for all calls, not {}",
+            request.canary_percent
+        );
         return Err(Failure::invalid_field("canary_percent", problem));
     }
     author("activated_by", &request.activated_by)
@@ -151,12 +191,18 @@ fn activate(request: &ActivateLibraryRequest) -> Result<(), Failure> {
 fn pins(pins: &[LibraryPin]) -> Result<(), Failure> {
     if pins.len() > PINS_MAX {
         let problem = format!("{} pins, above the limit of {PINS_MAX}", pins.len());
-        return Err(Failure::invalid_field("pins", problem).with("actual", pins.len()).with("limit", PINS_MAX));
+        return Err(Failure::invalid_field("pins", problem)
+            .with("actual", pins.len())
+            .with("limit", PINS_MAX));
     }
     for (index, pin) in pins.iter().enumerate() {
         name(&pin.name).map_err(|failure| at_operation("pins", index, failure))?;
         if pin.version == 0 {
-            return Err(at_operation("pins", index, Failure::invalid_field("version", "must be a number from 1")));
+            return Err(at_operation(
+                "pins",
+                index,
+                Failure::invalid_field("version", "must be a number from 1"),
+            ));
         }
         if pins[..index].iter().any(|other| other.name == pin.name) {
             let problem = Failure::invalid_field("name", format!("{} is pinned twice", pin.name));
@@ -169,14 +215,20 @@ fn pins(pins: &[LibraryPin]) -> Result<(), Failure> {
 fn library_limits(request: &SetLibraryLimitsRequest) -> Result<(), Failure> {
     name(&request.name)?;
     if request.concurrency.is_none() && request.cpu_percent.is_none() {
-        return Err(Failure::invalid_field("concurrency", "it or cpu_percent must be set"));
+        return Err(Failure::invalid_field(
+            "concurrency",
+            "it or cpu_percent must be set",
+        ));
     }
-    for (field, value, most) in
-        [("concurrency", request.concurrency, CONCURRENCY_MAX), ("cpu_percent", request.cpu_percent, CPU_PERCENT_MAX)]
-    {
+    for (field, value, most) in [
+        ("concurrency", request.concurrency, CONCURRENCY_MAX),
+        ("cpu_percent", request.cpu_percent, CPU_PERCENT_MAX),
+    ] {
         if let Some(actual) = value.filter(|&value| value > most) {
             let problem = format!("must be 1 to {most}, or 0 for no limit, not {actual}");
-            return Err(Failure::invalid_field(field, problem).with("actual", actual).with("limit", most));
+            return Err(Failure::invalid_field(field, problem)
+                .with("actual", actual)
+                .with("limit", most));
         }
     }
     author("set_by", &request.set_by)
@@ -189,7 +241,9 @@ fn author(field: &'static str, author: &str) -> Result<(), Failure> {
 fn within(field: &'static str, actual: usize, unit: &str, limit: usize) -> Result<(), Failure> {
     if actual > limit {
         let problem = format!("is {actual} {unit}, above the limit of {limit}");
-        return Err(Failure::invalid_field(field, problem).with("actual", actual).with("limit", limit));
+        return Err(Failure::invalid_field(field, problem)
+            .with("actual", actual)
+            .with("limit", limit));
     }
     Ok(())
 }

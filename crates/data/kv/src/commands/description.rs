@@ -47,7 +47,10 @@ macro_rules! has_request_id {
         }
 
         fn without_request_id(&self) -> Option<cirrus_proto::internal::v1::command::Kind> {
-            Some(cirrus_proto::internal::v1::command::Kind::$variant(Self { request_id: None, ..self.clone() }))
+            Some(cirrus_proto::internal::v1::command::Kind::$variant(Self {
+                request_id: None,
+                ..self.clone()
+            }))
         }
     };
 }
@@ -83,25 +86,38 @@ impl Properties {
             space,
             is_leaders_own: false,
             runs_during_restore: false,
-            isolated: matches!(shards, Shards::Data) && !matches!(cause, Cause::Maintenance | Cause::Expiry),
+            isolated: matches!(shards, Shards::Data)
+                && !matches!(cause, Cause::Maintenance | Cause::Expiry),
             catalog_index: None,
         }
     }
 
     pub(super) const fn leaders_own(self) -> Self {
-        Properties { is_leaders_own: true, ..self }
+        Properties {
+            is_leaders_own: true,
+            ..self
+        }
     }
 
     pub(super) const fn not_isolated(self) -> Self {
-        Properties { isolated: false, ..self }
+        Properties {
+            isolated: false,
+            ..self
+        }
     }
 
     pub(super) const fn during_restore(self) -> Self {
-        Properties { runs_during_restore: true, ..self }
+        Properties {
+            runs_during_restore: true,
+            ..self
+        }
     }
 
     pub(super) const fn after_catalog(self, index: u64) -> Self {
-        Properties { catalog_index: Some(index), ..self }
+        Properties {
+            catalog_index: Some(index),
+            ..self
+        }
     }
 }
 

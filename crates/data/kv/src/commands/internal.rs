@@ -3,13 +3,16 @@
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
 use cirrus_proto::internal::v1::{
-    ChangeBackups, ChangeLayout, CreateCluster, Load, NoteArchive, RegisterNode, RemoveErased, ReplaceRecord,
-    RequireCatalog, RestoreUser, RunSchedule, SecurityRecord, SplitShard, SqlAdvanceRollout, SqlUpgrade, SweepExpired,
+    ChangeBackups, ChangeLayout, CreateCluster, Load, NoteArchive, RegisterNode, RemoveErased,
+    ReplaceRecord, RequireCatalog, RestoreUser, RunSchedule, SecurityRecord, SplitShard,
+    SqlAdvanceRollout, SqlUpgrade, SweepExpired,
 };
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{Cause, RequestId, SlotRange};
 
-use super::description::{Cost, Description, INTERNAL, Properties, Require, Shards, Space, has_request_id};
+use super::description::{
+    Cost, Description, INTERNAL, Properties, Require, Shards, Space, has_request_id,
+};
 use super::scope::Scope;
 use super::{definitions, sql};
 
@@ -57,14 +60,29 @@ pub(super) struct Missing;
 
 impl Internal for CreateCluster {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Maintenance, Shards::Catalog, Cost::Small, Space::Needed).leaders_own(), Scope::Shard)
+        (
+            Properties::new(
+                Cause::Maintenance,
+                Shards::Catalog,
+                Cost::Small,
+                Space::Needed,
+            )
+            .leaders_own(),
+            Scope::Shard,
+        )
     }
 }
 
 impl Internal for RegisterNode {
     fn summary(&self) -> (Properties, Scope<'_>) {
         (
-            Properties::new(Cause::Maintenance, Shards::Catalog, Cost::Small, Space::NotNeeded).during_restore(),
+            Properties::new(
+                Cause::Maintenance,
+                Shards::Catalog,
+                Cost::Small,
+                Space::NotNeeded,
+            )
+            .during_restore(),
             Scope::Shard,
         )
     }
@@ -73,7 +91,13 @@ impl Internal for RegisterNode {
 impl Internal for ChangeLayout {
     fn summary(&self) -> (Properties, Scope<'_>) {
         (
-            Properties::new(Cause::Maintenance, Shards::Catalog, Cost::Small, Space::NotNeeded).during_restore(),
+            Properties::new(
+                Cause::Maintenance,
+                Shards::Catalog,
+                Cost::Small,
+                Space::NotNeeded,
+            )
+            .during_restore(),
             Scope::Shard,
         )
     }
@@ -82,7 +106,13 @@ impl Internal for ChangeLayout {
 impl Internal for ChangeBackups {
     fn summary(&self) -> (Properties, Scope<'_>) {
         (
-            Properties::new(Cause::Maintenance, Shards::Catalog, Cost::Small, Space::NotNeeded).during_restore(),
+            Properties::new(
+                Cause::Maintenance,
+                Shards::Catalog,
+                Cost::Small,
+                Space::NotNeeded,
+            )
+            .during_restore(),
             Scope::Shard,
         )
     }
@@ -91,22 +121,42 @@ impl Internal for ChangeBackups {
 impl Internal for ReplaceRecord {
     fn summary(&self) -> (Properties, Scope<'_>) {
         // A restore needs the roles and the erasures.
-        let cause = if self.record() == SecurityRecord::Secrets { Cause::Maintenance } else { Cause::Definition };
-        (Properties::new(cause, Shards::Catalog, Cost::Long, Space::NotNeeded).during_restore(), Scope::Shard)
+        let cause = if self.record() == SecurityRecord::Secrets {
+            Cause::Maintenance
+        } else {
+            Cause::Definition
+        };
+        (
+            Properties::new(cause, Shards::Catalog, Cost::Long, Space::NotNeeded).during_restore(),
+            Scope::Shard,
+        )
     }
 }
 
 impl Internal for RequireCatalog {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        let properties = Properties::new(Cause::Maintenance, Shards::All, Cost::Small, Space::NotNeeded);
-        (properties.during_restore().after_catalog(self.catalog_index), Scope::Slots(self.slots))
+        let properties = Properties::new(
+            Cause::Maintenance,
+            Shards::All,
+            Cost::Small,
+            Space::NotNeeded,
+        );
+        (
+            properties
+                .during_restore()
+                .after_catalog(self.catalog_index),
+            Scope::Slots(self.slots),
+        )
     }
 }
 
 impl Internal for RunSchedule {
     fn summary(&self) -> (Properties, Scope<'_>) {
         let properties = Properties::new(Cause::Schedule, Shards::Data, Cost::Long, Space::Needed);
-        (properties.after_catalog(self.catalog_index), Scope::Slots(self.slots))
+        (
+            properties.after_catalog(self.catalog_index),
+            Scope::Slots(self.slots),
+        )
     }
 
     fn check(&self) -> Result<(), Failure> {
@@ -129,41 +179,88 @@ impl Internal for SqlUpgrade {
 
 impl Internal for SqlAdvanceRollout {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Definition, Shards::Catalog, Cost::Small, Space::NotNeeded), Scope::Shard)
+        (
+            Properties::new(
+                Cause::Definition,
+                Shards::Catalog,
+                Cost::Small,
+                Space::NotNeeded,
+            ),
+            Scope::Shard,
+        )
     }
 }
 
 impl Internal for SweepExpired {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Expiry, Shards::All, Cost::Small, Space::NotNeeded).leaders_own(), Scope::Shard)
+        (
+            Properties::new(Cause::Expiry, Shards::All, Cost::Small, Space::NotNeeded)
+                .leaders_own(),
+            Scope::Shard,
+        )
     }
 
     fn check(&self) -> Result<(), Failure> {
-        if self.limit == 0 { Err(Failure::invalid_field("limit", "must be at least 1")) } else { Ok(()) }
+        if self.limit == 0 {
+            Err(Failure::invalid_field("limit", "must be at least 1"))
+        } else {
+            Ok(())
+        }
     }
 }
 
 impl Internal for SweepPages {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Expiry, Shards::Data, Cost::Long, Space::NotNeeded).leaders_own(), Scope::Shard)
+        (
+            Properties::new(Cause::Expiry, Shards::Data, Cost::Long, Space::NotNeeded)
+                .leaders_own(),
+            Scope::Shard,
+        )
     }
 }
 
 impl Internal for SplitShard {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Maintenance, Shards::Data, Cost::Small, Space::NotNeeded).leaders_own(), Scope::Shard)
+        (
+            Properties::new(
+                Cause::Maintenance,
+                Shards::Data,
+                Cost::Small,
+                Space::NotNeeded,
+            )
+            .leaders_own(),
+            Scope::Shard,
+        )
     }
 }
 
 impl Internal for SweepLeftovers {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Maintenance, Shards::Data, Cost::Long, Space::NotNeeded).leaders_own(), Scope::Shard)
+        (
+            Properties::new(
+                Cause::Maintenance,
+                Shards::Data,
+                Cost::Long,
+                Space::NotNeeded,
+            )
+            .leaders_own(),
+            Scope::Shard,
+        )
     }
 }
 
 impl Internal for NoteArchive {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Maintenance, Shards::All, Cost::Small, Space::NotNeeded).leaders_own(), Scope::Shard)
+        (
+            Properties::new(
+                Cause::Maintenance,
+                Shards::All,
+                Cost::Small,
+                Space::NotNeeded,
+            )
+            .leaders_own(),
+            Scope::Shard,
+        )
     }
 }
 
@@ -178,13 +275,20 @@ impl Internal for RestoreUser {
 
 impl Internal for RemoveErased {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Delete, Shards::Data, Cost::Long, Space::NotNeeded).not_isolated(), Scope::Shard)
+        (
+            Properties::new(Cause::Delete, Shards::Data, Cost::Long, Space::NotNeeded)
+                .not_isolated(),
+            Scope::Shard,
+        )
     }
 }
 
 impl Internal for Missing {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Unspecified, Shards::All, Cost::Small, Space::Needed), Scope::Shard)
+        (
+            Properties::new(Cause::Unspecified, Shards::All, Cost::Small, Space::Needed),
+            Scope::Shard,
+        )
     }
 
     fn check(&self) -> Result<(), Failure> {
@@ -196,9 +300,19 @@ impl Description for Load {
     has_request_id!(Load);
 
     fn properties(&self) -> Properties {
-        let shards = if self.slots.is_some() { Shards::Data } else { Shards::Catalog };
-        let space = if self.clear { Space::NotNeeded } else { Space::Needed };
-        Properties::new(Cause::Restore, shards, Cost::Long, space).during_restore().not_isolated()
+        let shards = if self.slots.is_some() {
+            Shards::Data
+        } else {
+            Shards::Catalog
+        };
+        let space = if self.clear {
+            Space::NotNeeded
+        } else {
+            Space::Needed
+        };
+        Properties::new(Cause::Restore, shards, Cost::Long, space)
+            .during_restore()
+            .not_isolated()
     }
 
     fn scope(&self) -> Scope<'_> {

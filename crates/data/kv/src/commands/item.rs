@@ -21,7 +21,10 @@ impl Description for ChangeItem {
     }
 
     fn without_request_id(&self) -> Option<Kind> {
-        Some(Kind::ChangeItem(Box::new(ChangeItem { request_id: None, ..self.clone() })))
+        Some(Kind::ChangeItem(Box::new(ChangeItem {
+            request_id: None,
+            ..self.clone()
+        })))
     }
 
     fn properties(&self) -> Properties {
@@ -45,7 +48,11 @@ impl Description for ChangeItem {
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
         require(Right::WriteKey(&self.key))?;
-        if is_blind(self) { Ok(()) } else { require(Right::ReadKey(&self.key)) }
+        if is_blind(self) {
+            Ok(())
+        } else {
+            require(Right::ReadKey(&self.key))
+        }
     }
 }
 
@@ -54,9 +61,17 @@ fn is_blind(command: &ChangeItem) -> bool {
     command.mode() == Mode::Set && command.cas.is_none()
 }
 
-pub(crate) fn change(command: &ChangeItem, tx: &mut Transaction<'_>) -> Result<ItemOutcome, Failure> {
+pub(crate) fn change(
+    command: &ChangeItem,
+    tx: &mut Transaction<'_>,
+) -> Result<ItemOutcome, Failure> {
     let (mode, now_ms) = (command.mode(), tx.now_ms());
-    let only = |status: Status| Ok(ItemOutcome { status: status.into(), ..Default::default() });
+    let only = |status: Status| {
+        Ok(ItemOutcome {
+            status: status.into(),
+            ..Default::default()
+        })
+    };
     let new = |exptime| Value {
         value: command.value.clone(),
         flags: command.flags,
@@ -68,28 +83,65 @@ pub(crate) fn change(command: &ChangeItem, tx: &mut Transaction<'_>) -> Result<I
         Mode::Delete => tx.get_any(&command.key)?,
         _ => tx.get(&command.key)?,
     };
-    let Value { value, flags, expires_at_ms, .. } = match (mode, found, command.initial_exptime) {
+    let Value {
+        value,
+        flags,
+        expires_at_ms,
+        ..
+    } = match (mode, found, command.initial_exptime) {
         (Mode::Unspecified, ..) => return Err(Failure::invalid_field("mode", "must be set")),
         (Mode::Add, Some(_), _) => return only(Status::NotStored),
-        (_, Some(old), _) if command.cas.is_some_and(|cas| cas != old.version) => return only(Status::Exists),
-        (Mode::Set | Mode::Replace, None, _) if command.cas.is_some() => return only(Status::NotFound),
+        (_, Some(old), _) if command.cas.is_some_and(|cas| cas != old.version) => {
+            return only(Status::Exists);
+        }
+        (Mode::Set | Mode::Replace, None, _) if command.cas.is_some() => {
+            return only(Status::NotFound);
+        }
         (Mode::Set | Mode::Add, ..) | (Mode::Replace, Some(_), _) => new(0),
-        (Mode::Replace, None, _) | (Mode::Append | Mode::Prepend, None, None) => return only(Status::NotStored),
+        (Mode::Replace, None, _) | (Mode::Append | Mode::Prepend, None, None) => {
+            return only(Status::NotStored);
+        }
         (Mode::Delete | Mode::Touch, None, _) | (_, None, None) => return only(Status::NotFound),
         (_, None, Some(exptime)) => new(exptime),
-        (Mode::Delete, Some(old), _) => return tx.remove_value(command.key.clone(), &old).and(only(Status::Done)),
+        (Mode::Delete, Some(old), _) => {
+            return tx
+                .remove_value(command.key.clone(), &old)
+                .and(only(Status::Done));
+        }
         (Mode::Touch, Some(old), _) => old,
-        (Mode::Append, Some(old), _) => Value { value: [&old.value[..], &command.value].concat().into(), ..old },
-        (Mode::Prepend, Some(old), _) => Value { value: [&command.value[..], &old.value].concat().into(), ..old },
-        (Mode::Increment, Some(old), _) => counted(old, |number| number.wrapping_add(command.delta))?,
-        (Mode::Decrement, Some(old), _) => counted(old, |number| number.saturating_sub(command.delta))?,
+        (Mode::Append, Some(old), _) => Value {
+            value: [&old.value[..], &command.value].concat().into(),
+            ..old
+        },
+        (Mode::Prepend, Some(old), _) => Value {
+            value: [&command.value[..], &old.value].concat().into(),
+            ..old
+        },
+        (Mode::Increment, Some(old), _) => {
+            counted(old, |number| number.wrapping_add(command.delta))?
+        }
+        (Mode::Decrement, Some(old), _) => {
+            counted(old, |number| number.saturating_sub(command.delta))?
+        }
     };
-    let expires_at_ms = command.exptime.map_or(expires_at_ms, |exptime| expiry(exptime, now_ms));
+    let expires_at_ms = command
+        .exptime
+        .map_or(expires_at_ms, |exptime| expiry(exptime, now_ms));
     let version = tx.put(command.key.clone(), value.clone(), expires_at_ms, flags)?;
     let size_bytes = value.len() as u64;
-    let value =
-        if command.returns_value || matches!(mode, Mode::Increment | Mode::Decrement) { value } else { Bytes::new() };
-    Ok(ItemOutcome { status: Status::Done.into(), value, flags, version, expires_at_ms, size_bytes })
+    let value = if command.returns_value || matches!(mode, Mode::Increment | Mode::Decrement) {
+        value
+    } else {
+        Bytes::new()
+    };
+    Ok(ItemOutcome {
+        status: Status::Done.into(),
+        value,
+        flags,
+        version,
+        expires_at_ms,
+        size_bytes,
+    })
 }
 
 fn expiry(exptime: i64, now_ms: u64) -> u64 {
@@ -103,8 +155,17 @@ fn expiry(exptime: i64, now_ms: u64) -> u64 {
 }
 
 fn counted(old: Value, count: impl Fn(u64) -> u64) -> Result<Value, Failure> {
-    let number = str::from_utf8(old.value.trim_ascii()).ok().and_then(|text| text.parse().ok());
-    let number =
-        number.ok_or_else(|| Failure::new(Reason::NotANumber, "the value is not a decimal unsigned 64-bit number"))?;
-    Ok(Value { value: count(number).to_string().into(), ..old })
+    let number = str::from_utf8(old.value.trim_ascii())
+        .ok()
+        .and_then(|text| text.parse().ok());
+    let number = number.ok_or_else(|| {
+        Failure::new(
+            Reason::NotANumber,
+            "the value is not a decimal unsigned 64-bit number",
+        )
+    })?;
+    Ok(Value {
+        value: count(number).to_string().into(),
+        ..old
+    })
 }

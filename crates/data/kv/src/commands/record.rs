@@ -9,12 +9,23 @@ use super::{databases, describe, keys};
 
 /// Returns a command's record, without the procedure and the number of effects. It shares the command's memory.
 pub fn record_of(command: &Command) -> CommandRecord {
-    if let Some(Kind::Release(Release { origin: Some(origin), .. })) = &command.kind {
+    if let Some(Kind::Release(Release {
+        origin: Some(origin),
+        ..
+    })) = &command.kind
+    {
         return origin.clone();
     }
     let description = describe(command);
-    let mut record = CommandRecord { cause: description.properties().cause.into(), ..CommandRecord::default() };
-    if let Some(caller) = command.caller.as_ref().filter(|caller| !caller.is_anonymous()) {
+    let mut record = CommandRecord {
+        cause: description.properties().cause.into(),
+        ..CommandRecord::default()
+    };
+    if let Some(caller) = command
+        .caller
+        .as_ref()
+        .filter(|caller| !caller.is_anonymous())
+    {
         record.caller = caller.label();
     }
     if let Some(id) = description.request_id() {

@@ -28,7 +28,11 @@ impl Description for RedisExecuteRequest {
     }
 
     fn properties(&self) -> Properties {
-        let space = if self.needs_no_space { Space::NotNeeded } else { Space::Needed };
+        let space = if self.needs_no_space {
+            Space::NotNeeded
+        } else {
+            Space::Needed
+        };
         Properties::new(Cause::Redis, Shards::Data, Cost::Procedure, space)
     }
 
@@ -39,7 +43,10 @@ impl Description for RedisExecuteRequest {
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
         check_key(&self.key, limits)?;
         if self.within_user && !self.key.starts_with(&key_of_user(routing_key(&self.key))) {
-            return Err(Failure::invalid_field("key", "must begin with a hash tag, since within_user is set"));
+            return Err(Failure::invalid_field(
+                "key",
+                "must begin with a hash tag, since within_user is set",
+            ));
         }
         if self.units.is_empty() {
             return Err(Failure::invalid_field("units", "must not be empty"));
@@ -47,7 +54,12 @@ impl Description for RedisExecuteRequest {
         check_count(self.units.len().max(self.scripts.len()), limits)?;
         let (actual, limit) = (self.encoded_len(), 2 * limits.write_set_bytes);
         if actual > limit {
-            return Err(Failure::too_large(cirrus_proto::Reason::WriteSetTooLarge, "request", actual, limit));
+            return Err(Failure::too_large(
+                cirrus_proto::Reason::WriteSetTooLarge,
+                "request",
+                actual,
+                limit,
+            ));
         }
         Ok(())
     }

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::transact_operation::Operation;
-use cirrus_proto::v1::{SlotRange, SqlDatabase, TransactOperation, TransactRequest, WriteOperation, write_operation};
+use cirrus_proto::v1::{
+    SlotRange, SqlDatabase, TransactOperation, TransactRequest, WriteOperation, write_operation,
+};
 
 /// What a request names.
 #[derive(Clone, Copy, Debug)]
@@ -33,10 +35,21 @@ impl<'r> Scope<'r> {
             Scope::Database(_) | Scope::Slots(_) | Scope::Shard => (None, &[], &[], None),
         };
         let transact = transact.into_iter().flat_map(|transact| {
-            let operations = transact.success.iter().chain(&transact.failure).filter_map(transact_key);
-            transact.compare.iter().map(|compare| &compare.key).chain(operations)
+            let operations = transact
+                .success
+                .iter()
+                .chain(&transact.failure)
+                .filter_map(transact_key);
+            transact
+                .compare
+                .iter()
+                .map(|compare| &compare.key)
+                .chain(operations)
         });
-        key.into_iter().chain(more_keys).chain(writes.iter().filter_map(write_key)).chain(transact)
+        key.into_iter()
+            .chain(more_keys)
+            .chain(writes.iter().filter_map(write_key))
+            .chain(transact)
     }
 
     /// Returns the databases, in order.
@@ -47,22 +60,36 @@ impl<'r> Scope<'r> {
             Scope::Writes(writes) => (None, writes),
             Scope::Keys(..) | Scope::Transact(_) | Scope::Slots(_) | Scope::Shard => (None, &[]),
         };
-        one.into_iter().chain(writes.iter().filter_map(write_database))
+        one.into_iter()
+            .chain(writes.iter().filter_map(write_database))
     }
 
     /// Returns the slots that a shard must have: those of the keys, and then those of the databases.
     #[inline]
     pub fn slots(self) -> impl Iterator<Item = SlotRange> + 'r {
-        let stated = if let Scope::Slots(slots) = self { slots } else { None };
-        let of_users = self.databases().map(|database| SlotRange::of_user(&database.user));
-        self.keys().map(|key| SlotRange::of_key(key)).chain(of_users).chain(stated)
+        let stated = if let Scope::Slots(slots) = self {
+            slots
+        } else {
+            None
+        };
+        let of_users = self
+            .databases()
+            .map(|database| SlotRange::of_user(&database.user));
+        self.keys()
+            .map(|key| SlotRange::of_key(key))
+            .chain(of_users)
+            .chain(stated)
     }
 
     /// Returns the user of the first key or database, for whom the request counts; empty if there is neither.
     #[inline]
     pub fn user(self) -> &'r [u8] {
         let of_database = || self.databases().next().map(|database| &database.user[..]);
-        self.keys().next().map(|key| routing_key(key)).or_else(of_database).unwrap_or_default()
+        self.keys()
+            .next()
+            .map(|key| routing_key(key))
+            .or_else(of_database)
+            .unwrap_or_default()
     }
 
     /// Whether there may be more than one key or database.

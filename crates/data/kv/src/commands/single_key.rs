@@ -4,12 +4,14 @@ use cirrus_proto::internal::v1::reply;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::write_condition::Kind;
 use cirrus_proto::v1::{
-    Cause, DeleteRequest, DeleteResponse, GetResponse, IncrementRequest, IncrementResponse, PutRequest, PutResponse,
-    WriteCondition,
+    Cause, DeleteRequest, DeleteResponse, GetResponse, IncrementRequest, IncrementResponse,
+    PutRequest, PutResponse, WriteCondition,
 };
 use cirrus_proto::{Failure, Reason};
 
-use super::description::{Cost, Description, MayRead, Properties, Require, Right, Shards, Space, has_request_id};
+use super::description::{
+    Cost, Description, MayRead, Properties, Require, Right, Shards, Space, has_request_id,
+};
 use super::scope::Scope;
 use crate::state::bounds::{check_key, check_value};
 use crate::{Transaction, Value, parse_integer};
@@ -55,8 +57,13 @@ impl Description for DeleteRequest {
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
         check_key(&self.key, limits)?;
-        if let Some(Kind::IfAbsent(_)) = self.condition.as_ref().and_then(|condition| condition.kind) {
-            return Err(Failure::invalid_field("condition.if_absent", "a delete of an absent key does nothing"));
+        if let Some(Kind::IfAbsent(_)) =
+            self.condition.as_ref().and_then(|condition| condition.kind)
+        {
+            return Err(Failure::invalid_field(
+                "condition.if_absent",
+                "a delete of an absent key does nothing",
+            ));
         }
         check_condition(self.condition.as_ref())
     }
@@ -87,27 +94,40 @@ impl Description for IncrementRequest {
 }
 
 /// Whoever may not read the key learns only that it has no value now.
-pub(super) fn redact_delete(request: &DeleteRequest, response: &mut DeleteResponse, may_read: MayRead<'_>) {
+pub(super) fn redact_delete(
+    request: &DeleteRequest,
+    response: &mut DeleteResponse,
+    may_read: MayRead<'_>,
+) {
     if !may_read(&request.key) {
-        *response = DeleteResponse { deleted: true, version: 0 };
+        *response = DeleteResponse {
+            deleted: true,
+            version: 0,
+        };
     }
 }
 
 fn require_write(key: &[u8], also_reads: bool, require: Require<'_>) -> Result<(), Failure> {
     require(Right::WriteKey(key))?;
-    if also_reads { require(Right::ReadKey(key)) } else { Ok(()) }
+    if also_reads {
+        require(Right::ReadKey(key))
+    } else {
+        Ok(())
+    }
 }
 
 /// Refuses a flag that is set to false, since it is ambiguous: it could mean the opposite condition or no condition. A wrong guess could
 /// silently write the wrong thing.
 fn check_condition(condition: Option<&WriteCondition>) -> Result<(), Failure> {
     match condition.and_then(|condition| condition.kind) {
-        Some(Kind::IfAbsent(false)) => {
-            Err(Failure::invalid_field("condition.if_absent", "must be true where it is set"))
-        }
-        Some(Kind::IfPresent(false)) => {
-            Err(Failure::invalid_field("condition.if_present", "must be true where it is set"))
-        }
+        Some(Kind::IfAbsent(false)) => Err(Failure::invalid_field(
+            "condition.if_absent",
+            "must be true where it is set",
+        )),
+        Some(Kind::IfPresent(false)) => Err(Failure::invalid_field(
+            "condition.if_present",
+            "must be true where it is set",
+        )),
         _ => Ok(()),
     }
 }
@@ -128,20 +148,40 @@ pub(crate) fn put(request: &PutRequest, tx: &mut Transaction<'_>) -> Result<PutR
     let (key, value) = (request.key.clone(), request.value.clone());
     if request.condition.is_none() {
         let version = tx.put(key, value, expires_at_ms, request.flags)?;
-        return Ok(PutResponse { applied: true, version });
+        return Ok(PutResponse {
+            applied: true,
+            version,
+        });
     }
     let stored = tx.stored(&key)?;
     let found = live_version(stored.as_ref(), tx);
     if !holds(request.condition.as_ref(), found) {
-        return Ok(PutResponse { applied: false, version: found });
+        return Ok(PutResponse {
+            applied: false,
+            version: found,
+        });
     }
-    let version =
-        tx.put_over(stored.as_ref(), key, Value { value, expires_at_ms, flags: request.flags, ..Value::default() })?;
-    Ok(PutResponse { applied: true, version })
+    let version = tx.put_over(
+        stored.as_ref(),
+        key,
+        Value {
+            value,
+            expires_at_ms,
+            flags: request.flags,
+            ..Value::default()
+        },
+    )?;
+    Ok(PutResponse {
+        applied: true,
+        version,
+    })
 }
 
 /// Returns the response, and whether the condition held. Without a condition, the second value is true even if the key is missing.
-pub(crate) fn delete(request: &DeleteRequest, tx: &mut Transaction<'_>) -> Result<(DeleteResponse, bool), Failure> {
+pub(crate) fn delete(
+    request: &DeleteRequest,
+    tx: &mut Transaction<'_>,
+) -> Result<(DeleteResponse, bool), Failure> {
     let found = tx.get_any(&request.key)?;
     let version = found.as_ref().map_or(0, |value| value.version);
     let held = holds(request.condition.as_ref(), version);
@@ -155,7 +195,10 @@ pub(crate) fn delete(request: &DeleteRequest, tx: &mut Transaction<'_>) -> Resul
     Ok((DeleteResponse { deleted, version }, held))
 }
 
-pub(crate) fn increment(request: &IncrementRequest, tx: &mut Transaction<'_>) -> Result<IncrementResponse, Failure> {
+pub(crate) fn increment(
+    request: &IncrementRequest,
+    tx: &mut Transaction<'_>,
+) -> Result<IncrementResponse, Failure> {
     let stored = tx.stored(&request.key)?;
     let live = stored.as_ref().filter(|value| tx.is_live(value));
     let (number, expires_at_ms, flags) = match live {
@@ -169,33 +212,59 @@ pub(crate) fn increment(request: &IncrementRequest, tx: &mut Transaction<'_>) ->
     let sum = number.checked_add(request.delta).ok_or_else(|| {
         Failure::new(
             Reason::IntegerOverflow,
-            format!("{number} plus {} does not fit in a signed 64-bit number", request.delta),
+            format!(
+                "{number} plus {} does not fit in a signed 64-bit number",
+                request.delta
+            ),
         )
     })?;
     let text = sum.to_string().into();
     let version = tx.put_over(
         stored.as_ref(),
         request.key.clone(),
-        Value { value: text, expires_at_ms, flags, ..Value::default() },
+        Value {
+            value: text,
+            expires_at_ms,
+            flags,
+            ..Value::default()
+        },
     )?;
-    Ok(IncrementResponse { value: sum, version })
+    Ok(IncrementResponse {
+        value: sum,
+        version,
+    })
 }
 
 pub(crate) fn get_response(value: Option<Value>) -> GetResponse {
     match value {
         None => GetResponse::default(),
-        Some(Value { value, version, expires_at_ms, flags, .. }) => {
-            GetResponse { found: true, value, version, expires_at_ms, flags }
-        }
+        Some(Value {
+            value,
+            version,
+            expires_at_ms,
+            flags,
+            ..
+        }) => GetResponse {
+            found: true,
+            value,
+            version,
+            expires_at_ms,
+            flags,
+        },
     }
 }
 
 fn live_version(stored: Option<&Value>, tx: &Transaction<'_>) -> u64 {
-    stored.filter(|value| tx.is_live(value)).map_or(0, |value| value.version)
+    stored
+        .filter(|value| tx.is_live(value))
+        .map_or(0, |value| value.version)
 }
 
 /// Creates the error for a value that is not a number. The message leaves out the value, which may be long or secret. A client that needs
 /// it can read the key.
 fn not_a_number() -> Failure {
-    Failure::new(Reason::NotANumber, "the value is not a decimal signed 64-bit number")
+    Failure::new(
+        Reason::NotANumber,
+        "the value is not a decimal signed 64-bit number",
+    )
 }

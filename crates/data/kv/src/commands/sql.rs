@@ -2,13 +2,19 @@
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, SqlCommit, SqlExecute, SqlImport, SqlRemove, sql_commit};
+use cirrus_proto::internal::v1::{
+    Command, SqlCommit, SqlExecute, SqlImport, SqlRemove, sql_commit,
+};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::sql_run_request::Action;
-use cirrus_proto::v1::{Cause, RequestId, SqlCell, SqlDatabase, SqlExecuteRequest, SqlRunRequest, SqlStatement};
+use cirrus_proto::v1::{
+    Cause, RequestId, SqlCell, SqlDatabase, SqlExecuteRequest, SqlRunRequest, SqlStatement,
+};
 use prost::Message;
 
-use super::description::{Cost, Description, Properties, Require, Right, Shards, Space, has_request_id};
+use super::description::{
+    Cost, Description, Properties, Require, Right, Shards, Space, has_request_id,
+};
 use super::scope::Scope;
 use crate::state::bounds::check_write_set;
 
@@ -19,7 +25,9 @@ impl Description for SqlExecute {
 
     fn without_request_id(&self) -> Option<Kind> {
         let mut bare = self.clone();
-        bare.request.iter_mut().for_each(|request| request.request_id = None);
+        bare.request
+            .iter_mut()
+            .for_each(|request| request.request_id = None);
         Some(Kind::SqlExecute(bare))
     }
 
@@ -28,7 +36,11 @@ impl Description for SqlExecute {
     }
 
     fn scope(&self) -> Scope<'_> {
-        Scope::Database(self.request.as_ref().and_then(|request| request.database.as_ref()))
+        Scope::Database(
+            self.request
+                .as_ref()
+                .and_then(|request| request.database.as_ref()),
+        )
     }
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
@@ -47,7 +59,9 @@ impl Description for SqlRemove {
 
     fn without_request_id(&self) -> Option<Kind> {
         let mut bare = self.clone();
-        bare.request.iter_mut().for_each(|request| request.request_id = None);
+        bare.request
+            .iter_mut()
+            .for_each(|request| request.request_id = None);
         Some(Kind::SqlRemove(bare))
     }
 
@@ -56,7 +70,11 @@ impl Description for SqlRemove {
     }
 
     fn scope(&self) -> Scope<'_> {
-        Scope::Database(self.request.as_ref().and_then(|request| request.database.as_ref()))
+        Scope::Database(
+            self.request
+                .as_ref()
+                .and_then(|request| request.database.as_ref()),
+        )
     }
 
     fn validate(&self, _: &Limits) -> Result<(), Failure> {
@@ -101,7 +119,10 @@ impl Description for SqlRunRequest {
     }
 
     fn without_request_id(&self) -> Option<Kind> {
-        Some(Kind::SqlRun(Box::new(Self { request_id: None, ..self.clone() })))
+        Some(Kind::SqlRun(Box::new(Self {
+            request_id: None,
+            ..self.clone()
+        })))
     }
 
     fn properties(&self) -> Properties {
@@ -118,10 +139,15 @@ impl Description for SqlRunRequest {
             && connection.handle.len() != 16
             && (connection.transaction != 0 || !connection.handle.is_empty())
         {
-            return Err(Failure::invalid_field("connection", "is not one that a response gave"));
+            return Err(Failure::invalid_field(
+                "connection",
+                "is not one that a response gave",
+            ));
         }
         match &self.action {
-            Some(Action::Statement(statement)) => statements(std::slice::from_ref(statement), limits),
+            Some(Action::Statement(statement)) => {
+                statements(std::slice::from_ref(statement), limits)
+            }
             _ => Ok(()),
         }
     }
@@ -132,7 +158,11 @@ impl Description for SqlRunRequest {
         match &self.action {
             Some(Action::Statement(statement)) => {
                 require(Right::ReadDatabase(database))?;
-                require(Right::SendSql { database, statements: std::slice::from_ref(statement), are_scripts: false })
+                require(Right::SendSql {
+                    database,
+                    statements: std::slice::from_ref(statement),
+                    are_scripts: false,
+                })
             }
             Some(Action::Describe(_)) => require(Right::QueryDatabase(database)),
             Some(Action::Close(_)) | None => require(Right::ReadDatabase(database)),
@@ -147,14 +177,22 @@ impl Description for SqlCommit {
 
     /// A repeated request may write other pages, so the request id is bound to the request itself.
     fn without_request_id(&self) -> Option<Kind> {
-        let origin = Command::decode(self.origin.clone()).ok().and_then(|origin| origin.kind);
+        let origin = Command::decode(self.origin.clone())
+            .ok()
+            .and_then(|origin| origin.kind);
         origin.or_else(|| Some(Kind::SqlCommit(Box::default())))
     }
 
     fn properties(&self) -> Properties {
-        let cause = if self.is_upgrade { Cause::SqlUpgrade } else { Cause::Sql };
+        let cause = if self.is_upgrade {
+            Cause::SqlUpgrade
+        } else {
+            Cause::Sql
+        };
         let (cost, space) = match self.step {
-            Some(sql_commit::Step::Stage(_) | sql_commit::Step::Change(_)) => (Cost::Long, Space::Needed),
+            Some(sql_commit::Step::Stage(_) | sql_commit::Step::Change(_)) => {
+                (Cost::Long, Space::Needed)
+            }
             _ => (Cost::Small, Space::NotNeeded),
         };
         Properties::new(cause, Shards::Data, cost, space).leaders_own()
@@ -180,7 +218,11 @@ pub(super) fn require_execute(
 ) -> Result<(), Failure> {
     let database = request.database.as_ref();
     require_both(database, require)?;
-    require(Right::SendSql { database, statements: &request.statements, are_scripts })
+    require(Right::SendSql {
+        database,
+        statements: &request.statements,
+        are_scripts,
+    })
 }
 
 fn require_both(database: Option<&SqlDatabase>, require: Require<'_>) -> Result<(), Failure> {
@@ -201,10 +243,13 @@ pub(super) fn check_execute(request: &SqlExecuteRequest, limits: &Limits) -> Res
 pub fn named_database(database: Option<&SqlDatabase>) -> Result<&SqlDatabase, Failure> {
     match database {
         None => Err(Failure::invalid_field("database", "must be set")),
-        Some(database) if database.user.is_empty() => Err(Failure::invalid_field("database.user", "must not be empty")),
-        Some(database) if database.dbname.is_empty() => {
-            Err(Failure::invalid_field("database.dbname", "must not be empty"))
+        Some(database) if database.user.is_empty() => {
+            Err(Failure::invalid_field("database.user", "must not be empty"))
         }
+        Some(database) if database.dbname.is_empty() => Err(Failure::invalid_field(
+            "database.dbname",
+            "must not be empty",
+        )),
         Some(database) => Ok(database),
     }
 }
@@ -212,26 +257,43 @@ pub fn named_database(database: Option<&SqlDatabase>) -> Result<&SqlDatabase, Fa
 /// Checks the number and sizes of statements. SQL's own limits are checked when the statements run.
 pub fn statements(statements: &[SqlStatement], limits: &Limits) -> Result<(), Failure> {
     if statements.is_empty() {
-        return Err(Failure::invalid_field("statements", "a request needs at least one"));
+        return Err(Failure::invalid_field(
+            "statements",
+            "a request needs at least one",
+        ));
     }
     for (index, statement) in statements.iter().enumerate() {
-        let refused =
-            |field: &str, problem: &str| Failure::invalid_field(&format!("statements[{index}].{field}"), problem);
+        let refused = |field: &str, problem: &str| {
+            Failure::invalid_field(&format!("statements[{index}].{field}"), problem)
+        };
         if !statement.parameters.is_empty() && !statement.named_parameters.is_empty() {
-            return Err(refused("parameters", "are given by position or by name, not both"));
+            return Err(refused(
+                "parameters",
+                "are given by position or by name, not both",
+            ));
         }
         if statement.parameters.iter().any(|cell| cell.kind.is_none()) {
             return Err(refused("parameters", "has a cell without a kind"));
         }
-        let has_kind = |cell: &Option<SqlCell>| cell.as_ref().is_some_and(|cell| cell.kind.is_some());
-        if !statement.named_parameters.iter().all(|parameter| has_kind(&parameter.value)) {
+        let has_kind =
+            |cell: &Option<SqlCell>| cell.as_ref().is_some_and(|cell| cell.kind.is_some());
+        if !statement
+            .named_parameters
+            .iter()
+            .all(|parameter| has_kind(&parameter.value))
+        {
             return Err(refused("named_parameters", "has a cell without a kind"));
         }
     }
-    let (bytes, limit) = (statements.iter().map(Message::encoded_len).sum::<usize>(), limits.write_set_bytes);
+    let (bytes, limit) = (
+        statements.iter().map(Message::encoded_len).sum::<usize>(),
+        limits.write_set_bytes,
+    );
     if bytes > limit {
         let problem = format!("{bytes} bytes in all, above the limit of {limit}");
-        return Err(Failure::invalid_field("statements", problem).with("actual", bytes).with("limit", limit));
+        return Err(Failure::invalid_field("statements", problem)
+            .with("actual", bytes)
+            .with("limit", limit));
     }
     Ok(())
 }

@@ -14,24 +14,48 @@ pub(super) struct AdvanceTimers;
 impl Internal for RunTimer {
     fn summary(&self) -> (Properties, Scope<'_>) {
         let is_message = self.id.as_ref().is_some_and(|id| !id.receiver.is_empty());
-        let cause = if is_message { Cause::Message } else { Cause::Timer };
-        let scope = self.id.as_ref().map_or(Scope::Shard, |id| Scope::Keys(&id.user, &[]));
-        (Properties::new(cause, Shards::Data, Cost::Long, Space::Needed).leaders_own(), scope)
+        let cause = if is_message {
+            Cause::Message
+        } else {
+            Cause::Timer
+        };
+        let scope = self
+            .id
+            .as_ref()
+            .map_or(Scope::Shard, |id| Scope::Keys(&id.user, &[]));
+        (
+            Properties::new(cause, Shards::Data, Cost::Long, Space::Needed).leaders_own(),
+            scope,
+        )
     }
 }
 
 impl Internal for AdvanceTimers {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Maintenance, Shards::Data, Cost::Long, Space::NotNeeded).leaders_own(), Scope::Shard)
+        (
+            Properties::new(
+                Cause::Maintenance,
+                Shards::Data,
+                Cost::Long,
+                Space::NotNeeded,
+            )
+            .leaders_own(),
+            Scope::Shard,
+        )
     }
 }
 
 impl Internal for ChangeUserTimers {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (Properties::new(Cause::Timer, Shards::Data, Cost::Long, Space::NotNeeded), Scope::Keys(&self.user, &[]))
+        (
+            Properties::new(Cause::Timer, Shards::Data, Cost::Long, Space::NotNeeded),
+            Scope::Keys(&self.user, &[]),
+        )
     }
 
     fn check(&self) -> Result<(), Failure> {
-        self.request.as_ref().map_or(Ok(()), crate::timers::check_change)
+        self.request
+            .as_ref()
+            .map_or(Ok(()), crate::timers::check_change)
     }
 }

@@ -17,32 +17,55 @@ const fn properties(cost: Cost, space: Space) -> Properties {
 
 impl Internal for Lock {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        let space = if self.needs_space { Space::Needed } else { Space::NotNeeded };
-        (properties(Cost::Values(self.users.len().max(self.reads.len())), space), Scope::Slots(self.slots))
+        let space = if self.needs_space {
+            Space::Needed
+        } else {
+            Space::NotNeeded
+        };
+        (
+            properties(Cost::Values(self.users.len().max(self.reads.len())), space),
+            Scope::Slots(self.slots),
+        )
     }
 }
 
 impl Internal for Release {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (properties(Cost::Values(self.writes.len()), Space::NotNeeded).during_restore(), Scope::Slots(self.slots))
+        (
+            properties(Cost::Values(self.writes.len()), Space::NotNeeded).during_restore(),
+            Scope::Slots(self.slots),
+        )
     }
 }
 
 impl Internal for Resolve {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        let slot = SlotRange { first: self.home_slot, last: self.home_slot };
-        (properties(Cost::Small, Space::NotNeeded).during_restore(), Scope::Slots(Some(slot)))
+        let slot = SlotRange {
+            first: self.home_slot,
+            last: self.home_slot,
+        };
+        (
+            properties(Cost::Small, Space::NotNeeded).during_restore(),
+            Scope::Slots(Some(slot)),
+        )
     }
 }
 
 impl Internal for ForgetCommit {
     fn summary(&self) -> (Properties, Scope<'_>) {
-        (properties(Cost::Small, Space::NotNeeded).during_restore().leaders_own(), Scope::Shard)
+        (
+            properties(Cost::Small, Space::NotNeeded)
+                .during_restore()
+                .leaders_own(),
+            Scope::Shard,
+        )
     }
 }
 
 fn request_of(call: &ReadCall) -> Result<&CallRequest, Failure> {
-    call.request.as_ref().ok_or_else(|| Failure::invalid_field("request", "must be set"))
+    call.request
+        .as_ref()
+        .ok_or_else(|| Failure::invalid_field("request", "must be set"))
 }
 
 impl Description for ReadCall {
@@ -51,7 +74,9 @@ impl Description for ReadCall {
     }
 
     fn scope(&self) -> Scope<'_> {
-        self.request.as_ref().map_or(Scope::Shard, Description::scope)
+        self.request
+            .as_ref()
+            .map_or(Scope::Shard, Description::scope)
     }
 
     fn validate(&self, limits: &Limits) -> Result<(), Failure> {
@@ -59,7 +84,10 @@ impl Description for ReadCall {
     }
 
     fn rights(&self, require: Require<'_>) -> Result<(), Failure> {
-        require(Right::Call { request: request_of(self)?, read_only: true })
+        require(Right::Call {
+            request: request_of(self)?,
+            read_only: true,
+        })
     }
 
     fn request_id(&self) -> Option<&RequestId> {

@@ -50,27 +50,49 @@ struct Listed {
 }
 
 fn load(tx: &Transaction<'_>, user_hash: &[u8]) -> Result<Option<List>, Failure> {
-    tx.read(Table::Sessions, &layout::list_key(user_hash))?.map(decode).transpose()
+    tx.read(Table::Sessions, &layout::list_key(user_hash))?
+        .map(decode)
+        .transpose()
 }
 
 fn decode(stored: Bytes) -> Result<List, Failure> {
-    List::decode(stored).map_err(|error| Failure::internal(format!("a list of large replies: {error}")))
+    List::decode(stored)
+        .map_err(|error| Failure::internal(format!("a list of large replies: {error}")))
 }
 
 /// Returns the effects that give an empty shard the lists in these `TABLE_SESSIONS`.
 pub(super) fn merge(tables: &[&BTreeMap<Bytes, Bytes>]) -> Result<Vec<Effect>, Failure> {
     let (mut lists, prefix) = (BTreeMap::<&[u8], List>::new(), layout::list_key(&[]));
     for (key, stored) in tables.iter().copied().flatten() {
-        let Some(user_hash) = key.strip_prefix(&prefix[..]) else { continue };
-        let (List { minute, mut replies }, merged) = (decode(stored.clone())?, lists.entry(user_hash).or_default());
+        let Some(user_hash) = key.strip_prefix(&prefix[..]) else {
+            continue;
+        };
+        let (
+            List {
+                minute,
+                mut replies,
+            },
+            merged,
+        ) = (decode(stored.clone())?, lists.entry(user_hash).or_default());
         // Both halves of a split have the lists from before it.
         replies.retain(|listed| !merged.replies.contains(listed));
         merged.replies.append(&mut replies);
         merged.minute = merged.minute.max(minute);
     }
     let effects = lists.into_iter().flat_map(|(user_hash, list)| {
-        let index = effect::put(Table::Sessions, layout::idle_list_key(list.minute, user_hash), Bytes::new());
-        [index, effect::put(Table::Sessions, layout::list_key(user_hash), list.encode_to_vec().into())]
+        let index = effect::put(
+            Table::Sessions,
+            layout::idle_list_key(list.minute, user_hash),
+            Bytes::new(),
+        );
+        [
+            index,
+            effect::put(
+                Table::Sessions,
+                layout::list_key(user_hash),
+                list.encode_to_vec().into(),
+            ),
+        ]
     });
     Ok(effects.collect())
 }
@@ -90,13 +112,19 @@ pub(super) fn add(
         if let Some(list) = &earlier {
             remove(tx, layout::idle_list_key(list.minute, user_hash));
         }
-        tx.write_unlimited(Table::Sessions, layout::idle_list_key(minute, user_hash), Some(Bytes::new()));
+        tx.write_unlimited(
+            Table::Sessions,
+            layout::idle_list_key(minute, user_hash),
+            Some(Bytes::new()),
+        );
     }
     let mut replies = earlier.unwrap_or_default().replies;
     replies.retain(|listed| listed.key != key);
     let acknowledged = acknowledged.0..acknowledged.1;
     // The session removes only a few acknowledged replies at a time, and the others must not stay without being listed.
-    replies.extract_if(.., |listed| acknowledged.contains(&listed.key)).for_each(|listed| remove(tx, listed.key));
+    replies
+        .extract_if(.., |listed| acknowledged.contains(&listed.key))
+        .for_each(|listed| remove(tx, listed.key));
 
     let limit = FULL_REPLIES_MAX * tx.limits().call_reply_bytes as u64;
     let mut total = bytes as u64;
@@ -104,17 +132,35 @@ pub(super) fn add(
         total += listed.bytes;
         total <= limit
     };
-    let dropped = replies.len() - replies.iter().rev().take(REPLIES_MAX - 1).take_while(fits).count();
-    replies.drain(..dropped).for_each(|listed| remove(tx, listed.key));
-    replies.push(Listed { key, bytes: bytes as u64 });
+    let dropped = replies.len()
+        - replies
+            .iter()
+            .rev()
+            .take(REPLIES_MAX - 1)
+            .take_while(fits)
+            .count();
+    replies
+        .drain(..dropped)
+        .for_each(|listed| remove(tx, listed.key));
+    replies.push(Listed {
+        key,
+        bytes: bytes as u64,
+    });
     put(tx, layout::list_key(user_hash), &List { minute, replies });
     Ok(())
 }
 
 /// Removes the lists to which nothing was added since before a minute, with their replies, as far as the budget allows. Returns whether
 /// some are left.
-pub(super) fn sweep(tx: &mut Transaction<'_>, budget: &mut Budget, first_busy_minute: u64) -> Result<bool, Failure> {
-    let (start, end) = (layout::idle_list_key(0, &[]), layout::idle_list_key(first_busy_minute, &[]));
+pub(super) fn sweep(
+    tx: &mut Transaction<'_>,
+    budget: &mut Budget,
+    first_busy_minute: u64,
+) -> Result<bool, Failure> {
+    let (start, end) = (
+        layout::idle_list_key(0, &[]),
+        layout::idle_list_key(first_busy_minute, &[]),
+    );
     for index_key in first_keys(tx, Table::Sessions, &start, Some(&end), budget.candidates())? {
         if !budget.allows(tx) {
             return Ok(true);

@@ -51,7 +51,10 @@ pub(super) fn idle_key(minute: u64, client_id: &[u8]) -> Bytes {
 pub(super) fn decode_idle_key(key: &[u8]) -> Result<(u64, &[u8]), Failure> {
     match key.split_first_chunk::<9>() {
         Some(([IDLE, minute @ ..], client_id)) => Ok((u64::from_be_bytes(*minute), client_id)),
-        _ => Err(Failure::internal(format!("a session idle key of {} bytes does not decode", key.len()))),
+        _ => Err(Failure::internal(format!(
+            "a session idle key of {} bytes does not decode",
+            key.len()
+        ))),
     }
 }
 
@@ -61,7 +64,9 @@ pub(super) fn list_key(user_hash: &[u8]) -> Bytes {
 }
 
 pub(super) fn idle_list_key(minute: u64, user_hash: &[u8]) -> Bytes {
-    [&[IDLE_LIST][..], &minute.to_be_bytes(), user_hash].concat().into()
+    [&[IDLE_LIST][..], &minute.to_be_bytes(), user_hash]
+        .concat()
+        .into()
 }
 
 fn client_key(kind: u8, client_id: &[u8], more_bytes: usize) -> BytesMut {

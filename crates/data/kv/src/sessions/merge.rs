@@ -26,7 +26,10 @@ impl<'t> Merged<'t> {
         for sequence in &session.kept_sequences {
             let reply = reply_to(*sequence);
             // Requests to different shards may have had the same id, and only one reply fits under it.
-            self.replies.entry(*sequence).or_insert(reply).take_if(|earlier| Some(*earlier) != reply);
+            self.replies
+                .entry(*sequence)
+                .or_insert(reply)
+                .take_if(|earlier| Some(*earlier) != reply);
         }
     }
 }
@@ -42,29 +45,57 @@ pub fn merge<'t>(
     let mut sessions: BTreeMap<&[u8], Merged<'t>> = BTreeMap::new();
     let tables: Vec<_> = tables.into_iter().collect();
     for table in tables.iter() {
-        for (client_id, stored) in
-            table.iter().filter_map(|(key, stored)| Some((layout::client_of_session(key)?, stored)))
+        for (client_id, stored) in table
+            .iter()
+            .filter_map(|(key, stored)| Some((layout::client_of_session(key)?, stored)))
         {
-            let found =
-                StoredSession::decode(&stored[..]).map_err(|error| Failure::internal(format!("a session: {error}")))?;
+            let found = StoredSession::decode(&stored[..])
+                .map_err(|error| Failure::internal(format!("a session: {error}")))?;
             sessions
                 .entry(client_id)
                 .or_default()
-                .add(&found, |sequence| table.get(&layout::reply_key(client_id, sequence)));
+                .add(&found, |sequence| {
+                    table.get(&layout::reply_key(client_id, sequence))
+                });
             if become_anonymous && client_id.len() > CALLER_HASH_BYTES {
-                sessions.entry(&client_id[..client_id.len() - CALLER_HASH_BYTES]).or_default().add(&found, |_| None);
+                sessions
+                    .entry(&client_id[..client_id.len() - CALLER_HASH_BYTES])
+                    .or_default()
+                    .add(&found, |_| None);
             }
         }
     }
     let mut effects = large_replies::merge(&tables)?;
     let mut put = |key, value| effects.push(effect::put(Table::Sessions, key, value));
-    for (client_id, Merged { acknowledged_below, last_used_ms, replies }) in sessions {
+    for (
+        client_id,
+        Merged {
+            acknowledged_below,
+            last_used_ms,
+            replies,
+        },
+    ) in sessions
+    {
         let kept_sequences = replies.keys().copied().collect();
-        let session =
-            StoredSession { acknowledged_below, last_used_ms, kept_sequences, is_restored: true, ..Default::default() };
-        put(layout::session_key(client_id), session.encode_to_vec().into());
-        put(layout::idle_key(layout::minute(last_used_ms), client_id), Bytes::new());
-        for (sequence, reply) in replies.into_iter().filter_map(|(sequence, reply)| Some((sequence, reply?))) {
+        let session = StoredSession {
+            acknowledged_below,
+            last_used_ms,
+            kept_sequences,
+            is_restored: true,
+            ..Default::default()
+        };
+        put(
+            layout::session_key(client_id),
+            session.encode_to_vec().into(),
+        );
+        put(
+            layout::idle_key(layout::minute(last_used_ms), client_id),
+            Bytes::new(),
+        );
+        for (sequence, reply) in replies
+            .into_iter()
+            .filter_map(|(sequence, reply)| Some((sequence, reply?)))
+        {
             put(layout::reply_key(client_id, sequence), reply.clone());
         }
     }

@@ -90,7 +90,9 @@ pub fn request_id(command: &Command) -> Option<&RequestId> {
 /// the shard's clock. Fails with `REQUEST_ID_REUSED` if the id was used for a request with other contents, `SESSION_FULL` if the client
 /// leaves too many replies unacknowledged, and `INVALID_FIELD` if the id is malformed.
 pub fn admit(tx: &mut Transaction<'_>, command: &Command) -> Result<Admission, Failure> {
-    let Some(id) = request_id(command) else { return Ok(Admission::New) };
+    let Some(id) = request_id(command) else {
+        return Ok(Admission::New);
+    };
     check_request_id(id)?;
     let client_id = session_id(command, id);
     let session = match load(tx, &client_id)? {
@@ -103,30 +105,45 @@ pub fn admit(tx: &mut Transaction<'_>, command: &Command) -> Result<Admission, F
             return Err(expired(id, session));
         }
         if session.kept_sequences.binary_search(&id.sequence).is_ok() {
-            return repeat(tx, &client_id, id, &fingerprint).map(|reply| Admission::Repeat(Box::new(reply)));
+            return repeat(tx, &client_id, id, &fingerprint)
+                .map(|reply| Admission::Repeat(Box::new(reply)));
         }
         let acknowledged_below = session.acknowledged_below.max(id.acknowledged_below);
-        let acknowledged = session.kept_sequences.partition_point(|sequence| *sequence < acknowledged_below);
+        let acknowledged = session
+            .kept_sequences
+            .partition_point(|sequence| *sequence < acknowledged_below);
         let unacknowledged = session.kept_sequences.len() - acknowledged;
         if unacknowledged >= tx.limits().session_replies {
             return Err(full(unacknowledged, tx.limits().session_replies));
         }
     }
     check_sent_at(tx, id)?;
-    tx.set_admitted(Admitted { client_id, sequence: id.sequence, fingerprint, session });
+    tx.set_admitted(Admitted {
+        client_id,
+        sequence: id.sequence,
+        fingerprint,
+        session,
+    });
     Ok(Admission::New)
 }
 
 /// Stores the reply of a command that [`admit`] found to be new, in the transaction that evaluated it. Does nothing for a command without
 /// an id. The record does not count towards the write-set limit, so that a command with an id can write as much as one without.
 pub fn remember(tx: &mut Transaction<'_>, command: &Command, reply: &Reply) -> Result<(), Failure> {
-    let Some(id) = request_id(command) else { return Ok(()) };
+    let Some(id) = request_id(command) else {
+        return Ok(());
+    };
     let Some(admitted) = take_admitted(tx, id, command)? else {
-        return Err(Failure::internal("a reply is kept already under the request id"));
+        return Err(Failure::internal(
+            "a reply is kept already under the request id",
+        ));
     };
     let now_ms = tx.now_ms();
     let client_id = &admitted.client_id;
-    let last_used_minute = admitted.session.as_ref().map(|session| layout::minute(session.last_used_ms));
+    let last_used_minute = admitted
+        .session
+        .as_ref()
+        .map(|session| layout::minute(session.last_used_ms));
     let mut session = admitted.session.unwrap_or_default();
     session.acknowledged_below = session.acknowledged_below.max(id.acknowledged_below);
     session.last_used_ms = now_ms;
@@ -135,12 +152,17 @@ pub fn remember(tx: &mut Transaction<'_>, command: &Command, reply: &Reply) -> R
         session.kept_sequences.insert(position, id.sequence);
     }
 
-    let kept =
-        StoredReply { fingerprint: Bytes::copy_from_slice(&admitted.fingerprint), reply: reply.encode_to_vec().into() };
+    let kept = StoredReply {
+        fingerprint: Bytes::copy_from_slice(&admitted.fingerprint),
+        reply: reply.encode_to_vec().into(),
+    };
     put(tx, layout::reply_key(client_id, id.sequence), &kept);
     if kept.reply.len() >= large_replies::LARGE_FROM_BYTES {
         let key = |sequence| layout::reply_key(client_id, sequence);
-        let (user, acknowledged) = (describe(command).scope().user(), (key(0), key(session.acknowledged_below)));
+        let (user, acknowledged) = (
+            describe(command).scope().user(),
+            (key(0), key(session.acknowledged_below)),
+        );
         large_replies::add(tx, user, (key(id.sequence), kept.reply.len()), acknowledged)?;
     }
     put(tx, layout::session_key(client_id), &session);
@@ -149,7 +171,11 @@ pub fn remember(tx: &mut Transaction<'_>, command: &Command, reply: &Reply) -> R
         if let Some(last_used_minute) = last_used_minute {
             remove(tx, layout::idle_key(last_used_minute, client_id));
         }
-        tx.write_unlimited(Table::Sessions, layout::idle_key(minute, client_id), Some(Bytes::new()));
+        tx.write_unlimited(
+            Table::Sessions,
+            layout::idle_key(minute, client_id),
+            Some(Bytes::new()),
+        );
     }
     Ok(())
 }
@@ -160,13 +186,17 @@ pub(crate) fn sweep(tx: &mut Transaction<'_>, budget: &mut Budget) -> Result<boo
     let idle_ms = tx.limits().session_idle_ms;
     // Sessions that were last used before this minute are idle.
     let first_busy_minute = layout::minute(tx.now_ms().saturating_sub(idle_ms));
-    let (start, end) = (layout::idle_key(0, &[]), layout::idle_key(first_busy_minute, &[]));
+    let (start, end) = (
+        layout::idle_key(0, &[]),
+        layout::idle_key(first_busy_minute, &[]),
+    );
     for index_key in first_keys(tx, Table::Sessions, &start, Some(&end), budget.candidates())? {
         if !budget.allows(tx) {
             return Ok(true);
         }
         let (minute, client_id) = layout::decode_idle_key(&index_key)?;
-        let session = load(tx, client_id)?.filter(|session| layout::minute(session.last_used_ms) == minute);
+        let session =
+            load(tx, client_id)?.filter(|session| layout::minute(session.last_used_ms) == minute);
         if let Some(mut session) = session
             && !sweep_session(tx, budget, client_id, &mut session)
         {
@@ -182,15 +212,27 @@ pub(crate) fn sweep(tx: &mut Transaction<'_>, budget: &mut Budget) -> Result<boo
 /// Checks that the id is well formed. Fails with `INVALID_FIELD`.
 pub fn check_request_id(id: &RequestId) -> Result<(), Failure> {
     if id.client_id.is_empty() || id.client_id.len() > CLIENT_ID_BYTES_MAX {
-        let problem = format!("must be 1 to {CLIENT_ID_BYTES_MAX} bytes, is {}", id.client_id.len());
+        let problem = format!(
+            "must be 1 to {CLIENT_ID_BYTES_MAX} bytes, is {}",
+            id.client_id.len()
+        );
         return Err(Failure::invalid_field("request_id.client_id", problem));
     }
     if id.sequence == 0 {
-        return Err(Failure::invalid_field("request_id.sequence", "counts from 1"));
+        return Err(Failure::invalid_field(
+            "request_id.sequence",
+            "counts from 1",
+        ));
     }
     if id.acknowledged_below > id.sequence {
-        let problem = format!("{} is above the request's own sequence {}", id.acknowledged_below, id.sequence);
-        return Err(Failure::invalid_field("request_id.acknowledged_below", problem));
+        let problem = format!(
+            "{} is above the request's own sequence {}",
+            id.acknowledged_below, id.sequence
+        );
+        return Err(Failure::invalid_field(
+            "request_id.acknowledged_below",
+            problem,
+        ));
     }
     Ok(())
 }
@@ -206,14 +248,20 @@ fn check_sent_at(tx: &Transaction<'_>, id: &RequestId) -> Result<(), Failure> {
         return Ok(());
     }
     let message = format!(
-        "request_id.sent_at_ms is {sent_at_ms}, and the shard's clock shows {clock_ms}; a new request may be at most {behind_max_ms} ms \
-         behind this clock and {ahead_max_ms} ms ahead of it; an earlier attempt may have taken effect"
+        "request_id.sent_at_ms is {sent_at_ms}, and the shard's clock shows {clock_ms}; a new \
+         request may be at most {behind_max_ms} ms behind this clock and {ahead_max_ms} ms ahead \
+         of it; an earlier attempt may have taken effect"
     );
     Err(Failure::new(Reason::RequestIdExpired, message).with("clock_ms", clock_ms))
 }
 
 /// Removes the session's replies and then the session, as far as the budget allows. Returns whether all are gone.
-fn sweep_session(tx: &mut Transaction<'_>, budget: &mut Budget, client_id: &[u8], session: &mut StoredSession) -> bool {
+fn sweep_session(
+    tx: &mut Transaction<'_>,
+    budget: &mut Budget,
+    client_id: &[u8],
+    session: &mut StoredSession,
+) -> bool {
     let mut dropped = 0;
     for sequence in &session.kept_sequences {
         if !budget.allows(tx) {
@@ -234,16 +282,27 @@ fn sweep_session(tx: &mut Transaction<'_>, budget: &mut Budget, client_id: &[u8]
 
 fn drop_acknowledged(tx: &mut Transaction<'_>, client_id: &[u8], session: &mut StoredSession) {
     let acknowledged_below = session.acknowledged_below;
-    let acknowledged = session.kept_sequences.partition_point(|sequence| *sequence < acknowledged_below);
-    for sequence in session.kept_sequences.drain(..acknowledged.min(DROPS_PER_REQUEST)) {
+    let acknowledged = session
+        .kept_sequences
+        .partition_point(|sequence| *sequence < acknowledged_below);
+    for sequence in session
+        .kept_sequences
+        .drain(..acknowledged.min(DROPS_PER_REQUEST))
+    {
         remove(tx, layout::reply_key(client_id, sequence));
     }
 }
 
 /// Takes the result of [`admit`], so that the request is not hashed and looked up again. Calls `admit` again if that result came from
 /// another transaction. Returns `None` if the request is not new.
-fn take_admitted(tx: &mut Transaction<'_>, id: &RequestId, command: &Command) -> Result<Option<Admitted>, Failure> {
-    let same = |admitted: &Admitted| admitted.sequence == id.sequence && admitted.client_id.starts_with(&id.client_id);
+fn take_admitted(
+    tx: &mut Transaction<'_>,
+    id: &RequestId,
+    command: &Command,
+) -> Result<Option<Admitted>, Failure> {
+    let same = |admitted: &Admitted| {
+        admitted.sequence == id.sequence && admitted.client_id.starts_with(&id.client_id)
+    };
     if let Some(admitted) = tx.take_admitted().filter(same) {
         return Ok(Some(admitted));
     }
@@ -261,16 +320,27 @@ fn load(tx: &Transaction<'_>, client_id: &[u8]) -> Result<Option<StoredSession>,
 
 /// Returns the session with which a caller begins if a backup has an anonymous one for its client id: the restored cluster may need
 /// credentials that the former one did not. The replies stay with the anonymous session.
-fn from_before_credentials(tx: &Transaction<'_>, id: &RequestId) -> Result<Option<StoredSession>, Failure> {
+fn from_before_credentials(
+    tx: &Transaction<'_>,
+    id: &RequestId,
+) -> Result<Option<StoredSession>, Failure> {
     let restored = load(tx, &id.client_id)?.filter(|session| session.is_restored);
     // The copy has no entry in the idle index yet.
-    Ok(restored.map(|session| StoredSession { last_used_ms: 0, is_restored: false, ..session }))
+    Ok(restored.map(|session| StoredSession {
+        last_used_ms: 0,
+        is_restored: false,
+        ..session
+    }))
 }
 
 /// Returns the name of a client's session. Callers cannot reach each other's sessions, even if they know or guess the client id. Nor can
 /// tokens of one account that differ in their rights. A renewed token has the same rights, and so finds its predecessor's replies.
 fn session_id(command: &Command, id: &RequestId) -> Bytes {
-    let Some(caller) = command.caller.as_ref().filter(|caller| !caller.is_anonymous()) else {
+    let Some(caller) = command
+        .caller
+        .as_ref()
+        .filter(|caller| !caller.is_anonymous())
+    else {
         return id.client_id.clone();
     };
     let mut hash = Sha256::new().chain_update([caller.kind as u8, u8::from(caller.read_only)]);
@@ -290,13 +360,21 @@ fn session_id(command: &Command, id: &RequestId) -> Bytes {
         }
         hash.update(u16::MAX.to_be_bytes());
     }
-    [&id.client_id, &hash.finalize()[..CALLER_HASH_BYTES]].concat().into()
+    [&id.client_id, &hash.finalize()[..CALLER_HASH_BYTES]]
+        .concat()
+        .into()
 }
 
-fn repeat(tx: &Transaction<'_>, client_id: &[u8], id: &RequestId, fingerprint: &[u8; 32]) -> Result<Reply, Failure> {
+fn repeat(
+    tx: &Transaction<'_>,
+    client_id: &[u8],
+    id: &RequestId,
+    fingerprint: &[u8; 32],
+) -> Result<Reply, Failure> {
     let Some(stored) = tx.read(Table::Sessions, &layout::reply_key(client_id, id.sequence))? else {
         let text = format!(
-            "sequence {} took effect, but its reply was dropped: by an erasure or a restore, or because it was large",
+            "sequence {} took effect, but its reply was dropped: by an erasure or a restore, or \
+             because it was large",
             id.sequence
         );
         return Err(Failure::new(Reason::RequestIdExpired, text));
@@ -304,7 +382,10 @@ fn repeat(tx: &Transaction<'_>, client_id: &[u8], id: &RequestId, fingerprint: &
     let corrupt = |error| Failure::internal(format!("a kept reply: {error}"));
     let kept = StoredReply::decode(stored).map_err(corrupt)?;
     if kept.fingerprint != fingerprint[..] {
-        let message = format!("sequence {} was used before, for a request with other contents", id.sequence);
+        let message = format!(
+            "sequence {} was used before, for a request with other contents",
+            id.sequence
+        );
         return Err(Failure::new(Reason::RequestIdReused, message));
     }
     Reply::decode(kept.reply).map_err(corrupt)
@@ -321,17 +402,28 @@ fn remove(tx: &mut Transaction<'_>, key: Bytes) {
 /// Returns the SHA-256 of the command without its request id. Equal commands have equal bytes, since prost encodes fields in the order of
 /// their numbers. Map fields would have no fixed order, but no command with an id has any.
 fn fingerprint(command: &Command) -> [u8; 32] {
-    let bare = Command { kind: describe(command).without_request_id(), caller: None };
+    let bare = Command {
+        kind: describe(command).without_request_id(),
+        caller: None,
+    };
     Sha256::digest(bare.encode_to_vec()).into()
 }
 
 fn expired(id: &RequestId, session: &StoredSession) -> Failure {
     let below = session.acknowledged_below;
-    let message = format!("sequence {}: the replies of all below {below} were acknowledged and forgotten", id.sequence);
+    let message = format!(
+        "sequence {}: the replies of all below {below} were acknowledged and forgotten",
+        id.sequence
+    );
     Failure::new(Reason::RequestIdExpired, message).with("acknowledged_below", below)
 }
 
 fn full(unacknowledged: usize, limit: usize) -> Failure {
-    let message = format!("the client session keeps {unacknowledged} unacknowledged replies, and the limit is {limit}");
-    Failure::new(Reason::SessionFull, message).with("limit", limit).with("actual", unacknowledged)
+    let message = format!(
+        "the client session keeps {unacknowledged} unacknowledged replies, and the limit is \
+         {limit}"
+    );
+    Failure::new(Reason::SessionFull, message)
+        .with("limit", limit)
+        .with("actual", unacknowledged)
 }

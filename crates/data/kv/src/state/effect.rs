@@ -6,12 +6,20 @@ use cirrus_proto::internal::v1::{Effect, Table};
 
 /// Returns an effect that stores a value under a key.
 pub fn put(table: Table, key: Bytes, value: Bytes) -> Effect {
-    Effect { table: table.into(), key, change: Some(Change::Put(value)) }
+    Effect {
+        table: table.into(),
+        key,
+        change: Some(Change::Put(value)),
+    }
 }
 
 /// Returns an effect that removes a key.
 pub fn delete(table: Table, key: Bytes) -> Effect {
-    Effect { table: table.into(), key, change: Some(Change::Delete(true)) }
+    Effect {
+        table: table.into(),
+        key,
+        change: Some(Change::Delete(true)),
+    }
 }
 
 /// Returns the new value of the effect's key; `None` if the effect removes the key.

@@ -16,15 +16,41 @@ use crate::Value;
 
 /// Encodes a value. Copies it only once, into the buffer that is passed on to the log and the state.
 pub(crate) fn encode_value(value: Value) -> Bytes {
-    let Value { value, version, expires_at_ms, flags, collection } = value;
-    StoredValue { version, expires_at_ms, flags, value, collection }.encode_to_vec().into()
+    let Value {
+        value,
+        version,
+        expires_at_ms,
+        flags,
+        collection,
+    } = value;
+    StoredValue {
+        version,
+        expires_at_ms,
+        flags,
+        value,
+        collection,
+    }
+    .encode_to_vec()
+    .into()
 }
 
 /// Decodes a value. If `stored` is [`Bytes`], this copies nothing, since the value is a slice of it.
 pub(crate) fn decode_value(stored: impl bytes::Buf) -> Result<Value, Failure> {
-    let StoredValue { version, expires_at_ms, flags, value, collection } =
-        StoredValue::decode(stored).map_err(|error| Failure::internal(format!("a stored value: {error}")))?;
-    Ok(Value { value, version, expires_at_ms, flags, collection })
+    let StoredValue {
+        version,
+        expires_at_ms,
+        flags,
+        value,
+        collection,
+    } = StoredValue::decode(stored)
+        .map_err(|error| Failure::internal(format!("a stored value: {error}")))?;
+    Ok(Value {
+        value,
+        version,
+        expires_at_ms,
+        flags,
+        collection,
+    })
 }
 
 /// A `StoredValue` without the value itself. Decoding it skips the value's bytes instead of copying them.
@@ -48,7 +74,8 @@ pub(crate) struct CollectionHeader {
 }
 
 pub(crate) fn decode_header(stored: &[u8]) -> Result<ValueHeader, Failure> {
-    ValueHeader::decode(stored).map_err(|error| Failure::internal(format!("a stored value's header: {error}")))
+    ValueHeader::decode(stored)
+        .map_err(|error| Failure::internal(format!("a stored value's header: {error}")))
 }
 
 /// Whether a value with this expiry (0: never) has expired at `now_ms`.
@@ -67,7 +94,10 @@ pub(crate) fn expiry_key(expires_at_ms: u64, key: &[u8]) -> Bytes {
 pub(crate) fn decode_expiry_key(encoded: &[u8]) -> Result<(u64, &[u8]), Failure> {
     match encoded.split_first_chunk::<8>() {
         Some((expires_at_ms, key)) => Ok((u64::from_be_bytes(*expires_at_ms), key)),
-        None => Err(Failure::internal(format!("an expiry index key of {} bytes, below 8", encoded.len()))),
+        None => Err(Failure::internal(format!(
+            "an expiry index key of {} bytes, below 8",
+            encoded.len()
+        ))),
     }
 }
 
@@ -106,8 +136,13 @@ mod tests {
 
     #[test]
     fn a_decoded_value_shares_the_stored_buffer() {
-        let value =
-            Value { value: Bytes::from_static(b"shared"), version: 1, expires_at_ms: 0, flags: 0, collection: None };
+        let value = Value {
+            value: Bytes::from_static(b"shared"),
+            version: 1,
+            expires_at_ms: 0,
+            flags: 0,
+            collection: None,
+        };
         let encoded = encode_value(value);
         let decoded = decode_value(encoded.clone()).unwrap();
         assert!(encoded.as_ptr_range().contains(&decoded.value.as_ptr()));

@@ -17,7 +17,10 @@ pub struct ExpiryCheck {
 impl ExpiryCheck {
     /// Creates a check for this time, in Unix milliseconds.
     pub fn at(now_ms: u64) -> Self {
-        ExpiryCheck { now_ms, latest_ms: Cell::new(0) }
+        ExpiryCheck {
+            now_ms,
+            latest_ms: Cell::new(0),
+        }
     }
 
     /// Returns the latest expiry that has passed, among those that were checked; 0 if none has.

@@ -60,18 +60,20 @@ impl ShardHead {
 
     /// Loads the head from a shard's state. For a new shard, all its fields are 0.
     pub fn load(view: &dyn View) -> Result<ShardHead, Failure> {
-        view.get(Table::Meta, Self::KEY)?.map_or(Ok(ShardHead::default()), Self::decode)
+        view.get(Table::Meta, Self::KEY)?
+            .map_or(Ok(ShardHead::default()), Self::decode)
     }
 
     /// Returns the head that an effect stores, if it stores one.
     pub fn stored_by(effect: &Effect) -> Result<Option<ShardHead>, Failure> {
-        let stored = effect::value_after(effect).filter(|_| effect.table() == Table::Meta && effect.key == Self::KEY);
+        let stored = effect::value_after(effect)
+            .filter(|_| effect.table() == Table::Meta && effect.key == Self::KEY);
         stored.cloned().map(Self::decode).transpose()
     }
 
     fn decode(stored: Bytes) -> Result<ShardHead, Failure> {
-        let stored =
-            StoredHead::decode(stored).map_err(|error| Failure::internal(format!("the stored head: {error}")))?;
+        let stored = StoredHead::decode(stored)
+            .map_err(|error| Failure::internal(format!("the stored head: {error}")))?;
         Ok(ShardHead {
             clock_ms: stored.clock_ms,
             revision: stored.revision,
@@ -101,7 +103,11 @@ impl ShardHead {
             commit_records: self.commit_records,
             has_page_sets: self.has_page_sets,
         };
-        effect::put(Table::Meta, Bytes::from_static(Self::KEY), stored.encode_to_vec().into())
+        effect::put(
+            Table::Meta,
+            Bytes::from_static(Self::KEY),
+            stored.encode_to_vec().into(),
+        )
     }
 
     /// Whether a value may have pages or an entry in the expiry index, so that it must be read before it is replaced.
@@ -127,7 +133,13 @@ mod tests {
     fn a_stored_head_loads_as_it_was_and_a_new_shard_starts_at_zero() {
         let mut view = MemoryView::new();
         assert_eq!(ShardHead::load(&view).unwrap(), ShardHead::default());
-        let head = ShardHead { clock_ms: 5, revision: 6, catalog_index: 7, expiring_values: 8, ..ShardHead::default() };
+        let head = ShardHead {
+            clock_ms: 5,
+            revision: 6,
+            catalog_index: 7,
+            expiring_values: 8,
+            ..ShardHead::default()
+        };
         view.apply(&[head.effect()]);
         assert_eq!(ShardHead::load(&view).unwrap(), head);
     }

@@ -53,7 +53,13 @@ pub trait IsolatedView: View {
     fn get_if_known(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError>;
 
     /// Scans `TABLE_DATA`. A key that a split has given to another shard, and which does not exist there, is visited with an empty value.
-    fn scan_keys(&self, reach: Reach<'_>, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError>;
+    fn scan_keys(
+        &self,
+        reach: Reach<'_>,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError>;
 }
 
 /// A view whose scans of `TABLE_DATA` have a limited reach.
@@ -64,7 +70,13 @@ impl View for Within<'_> {
         self.0.get(table, key)
     }
 
-    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
         match table {
             Table::Data => self.0.scan_keys(self.1, start, end, visit),
             _ => self.0.scan(table, start, end, visit),

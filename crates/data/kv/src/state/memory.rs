@@ -47,7 +47,13 @@ impl View for MemoryView {
         Ok(self.tables[table].get(key).cloned())
     }
 
-    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
         if is_empty_range(start, end) {
             return Ok(());
         }

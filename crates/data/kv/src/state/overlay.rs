@@ -56,7 +56,10 @@ impl Overlay {
             return;
         }
         let continues = self.in_flight.back().is_some_and(|last| {
-            debug_assert!(last.proposal <= proposal, "proposals are pushed in growing order");
+            debug_assert!(
+                last.proposal <= proposal,
+                "proposals are pushed in growing order"
+            );
             last.proposal == proposal
         });
         let mut keys = match self.in_flight.pop_back_if(|_| continues) {
@@ -65,7 +68,10 @@ impl Overlay {
         };
         for pushed in effects {
             let table = pushed.table();
-            let newest = Newest { proposal, value: effect::value_after(pushed).cloned() };
+            let newest = Newest {
+                proposal,
+                value: effect::value_after(pushed).cloned(),
+            };
             self.bytes += pushed.key.len() + newest.held_bytes();
             let older = self.newest[table].insert(pushed.key.clone(), newest);
             if let Some(older) = &older {
@@ -81,7 +87,10 @@ impl Overlay {
     /// Drops the effects of this proposal and all earlier ones, except for keys that a later proposal changed again. Call this once the
     /// proposal has been applied to the underlying state.
     pub fn settle(&mut self, proposal: u64) {
-        while let Some(settled) = self.in_flight.pop_front_if(|first| first.proposal <= proposal) {
+        while let Some(settled) = self
+            .in_flight
+            .pop_front_if(|first| first.proposal <= proposal)
+        {
             for (table, key) in settled.keys {
                 let key_bytes = key.len();
                 if let Entry::Occupied(newest) = self.newest[table].entry(key)
@@ -110,7 +119,10 @@ impl Overlay {
 
     /// Returns a view of the state as it will be once everything in flight is applied.
     pub fn over<'a>(&'a self, base: &'a dyn View) -> Overlaid<'a> {
-        Overlaid { overlay: self, base }
+        Overlaid {
+            overlay: self,
+            base,
+        }
     }
 }
 
@@ -135,13 +147,23 @@ impl View for Overlaid<'_> {
         }
     }
 
-    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
         if is_empty_range(start, end) {
             return Ok(());
         }
-        let changes =
-            range(&self.overlay.newest[table], start, end).map(|(key, newest)| (&key[..], newest.value.as_deref()));
-        scan_merged(|visit| self.base.scan(table, start, end, visit), changes, visit)
+        let changes = range(&self.overlay.newest[table], start, end)
+            .map(|(key, newest)| (&key[..], newest.value.as_deref()));
+        scan_merged(
+            |visit| self.base.scan(table, start, end, visit),
+            changes,
+            visit,
+        )
     }
 
     fn scan_with_erased(
@@ -151,6 +173,8 @@ impl View for Overlaid<'_> {
         end: Option<&[u8]>,
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
-        self.overlay.over(&WithErased(self.base)).scan(table, start, end, visit)
+        self.overlay
+            .over(&WithErased(self.base))
+            .scan(table, start, end, visit)
     }
 }

@@ -33,15 +33,26 @@ pub fn above_lost_writes(known: u64, now_ms: u64) -> u64 {
 /// Returns the effect that makes later leaders count on from at least this revision. It is for a log entry that is written without a
 /// leader, and so without knowing the head that the entries before it store.
 pub fn floor_effect(revision: u64) -> Effect {
-    effect::put(Table::Meta, FLOOR_KEY, Bytes::copy_from_slice(&revision.to_be_bytes()))
+    effect::put(
+        Table::Meta,
+        FLOOR_KEY,
+        Bytes::copy_from_slice(&revision.to_be_bytes()),
+    )
 }
 
 /// Loads the head with which a leader begins.
 pub fn head_for_leader(view: &dyn View) -> Result<ShardHead, Failure> {
     let head = ShardHead::load(view)?;
-    let Some(stored) = view.get(Table::Meta, &FLOOR_KEY)? else { return Ok(head) };
-    let floor = stored[..].try_into().map_err(|_| Failure::internal("the stored floor of revisions is malformed"))?;
-    Ok(ShardHead { revision: head.revision.max(u64::from_be_bytes(floor)), ..head })
+    let Some(stored) = view.get(Table::Meta, &FLOOR_KEY)? else {
+        return Ok(head);
+    };
+    let floor = stored[..]
+        .try_into()
+        .map_err(|_| Failure::internal("the stored floor of revisions is malformed"))?;
+    Ok(ShardHead {
+        revision: head.revision.max(u64::from_be_bytes(floor)),
+        ..head
+    })
 }
 
 #[cfg(test)]
@@ -53,11 +64,17 @@ mod tests {
     #[test]
     fn each_new_history_begins_above_the_last_one_and_below_2_to_the_53() {
         let first = above_lost_writes(7, NOON_MS);
-        assert!(above_lost_writes(7, NOON_MS + 1000) > first + 999_999, "the same backup again, after a busy second");
+        assert!(
+            above_lost_writes(7, NOON_MS + 1000) > first + 999_999,
+            "the same backup again, after a busy second"
+        );
         for now_ms in [0, NOON_MS - 86_400_000, NOON_MS, u64::MAX] {
             let second = above_lost_writes(first, now_ms);
             let third = above_lost_writes(second, now_ms);
-            assert!(first + LEAP <= second && second + LEAP <= third && third < VERSIONS_END / 8 * 7, "at {now_ms}");
+            assert!(
+                first + LEAP <= second && second + LEAP <= third && third < VERSIONS_END / 8 * 7,
+                "at {now_ms}"
+            );
         }
         assert_ne!(above_lost_writes(first, 5), above_lost_writes(first, 6));
     }

@@ -87,7 +87,10 @@ impl<'v> Transaction<'v> {
 
     /// Like [`new`](Self::new), for a command that must respect locks, and may use other shards.
     pub fn isolated(isolation: &'v dyn IsolatedView, head: ShardHead, limits: &Limits) -> Self {
-        Transaction { isolation: Some(isolation), ..Transaction::new(isolation, head, limits) }
+        Transaction {
+            isolation: Some(isolation),
+            ..Transaction::new(isolation, head, limits)
+        }
     }
 
     /// Whether this run will be thrown away, since its command is deferred. It must leave no traces.
@@ -126,7 +129,8 @@ impl<'v> Transaction<'v> {
     }
 
     fn is_remote(&self, key: &[u8]) -> bool {
-        self.isolation.is_some_and(|isolation| isolation.is_remote(Table::Data, key))
+        self.isolation
+            .is_some_and(|isolation| isolation.is_remote(Table::Data, key))
     }
 
     /// Makes all further writes fail with `READ_ONLY`, or allows writes again.
@@ -187,9 +191,17 @@ impl<'v> Transaction<'v> {
             self.scheduling.request_own_thread();
             return Err(deferred());
         }
-        let limit = self.limits.write_set_bytes.saturating_mul(READ_PER_WRITTEN_BYTE);
+        let limit = self
+            .limits
+            .write_set_bytes
+            .saturating_mul(READ_PER_WRITTEN_BYTE);
         if actual > limit {
-            return Err(Failure::too_large(Reason::ResultTooLarge, "what the request reads", actual, limit));
+            return Err(Failure::too_large(
+                Reason::ResultTooLarge,
+                "what the request reads",
+                actual,
+                limit,
+            ));
         }
         Ok(())
     }
@@ -211,7 +223,10 @@ impl<'v> Transaction<'v> {
 
     /// Like [`Self::read`], but ignores the transaction's own writes. Another shard's entry that was never read counts as missing.
     pub fn read_before(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Failure> {
-        Ok(self.isolation.map_or_else(|| self.view.get(table, key), |isolation| isolation.get_if_known(table, key))?)
+        Ok(self.isolation.map_or_else(
+            || self.view.get(table, key),
+            |isolation| isolation.get_if_known(table, key),
+        )?)
     }
 
     /// Returns the value stored under a key in a table, exactly as it was written.
@@ -234,7 +249,13 @@ impl<'v> Transaction<'v> {
 
     /// Visits a table's pairs with `start <= key < end` in byte order, until `visit` returns `Break`. Without an `end`, visits all later
     /// keys.
-    pub fn scan_table(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), Failure> {
+    pub fn scan_table(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), Failure> {
         Ok(self.writes.scan_over(self.view, table, start, end, visit)?)
     }
 
@@ -250,15 +271,33 @@ impl<'v> Transaction<'v> {
 
     /// Stores a value and returns its version. If `expires_at_ms` is 0, the value never expires. Fails with `KEY_EMPTY`, `KEY_TOO_LARGE`,
     /// `VALUE_TOO_LARGE` or `WRITE_SET_TOO_LARGE`.
-    pub fn put(&mut self, key: Bytes, value: Bytes, expires_at_ms: u64, flags: u32) -> Result<u64, Failure> {
-        self.put_any(key, Value { value, expires_at_ms, flags, ..Value::default() })
+    pub fn put(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        expires_at_ms: u64,
+        flags: u32,
+    ) -> Result<u64, Failure> {
+        self.put_any(
+            key,
+            Value {
+                value,
+                expires_at_ms,
+                flags,
+                ..Value::default()
+            },
+        )
     }
 
     /// Like [`put`](Self::put), but also stores a collection. Ignores the value's own version.
     pub fn put_any(&mut self, key: Bytes, value: Value) -> Result<u64, Failure> {
         // Another shard knows what it has stored, but not what this transaction has written in between.
         let is_known = || !self.is_remote(&key) || self.writes.get(Table::Data, &key).is_some();
-        let replaced = if self.head.has_dependent_entries() && is_known() { self.stored(&key)? } else { None };
+        let replaced = if self.head.has_dependent_entries() && is_known() {
+            self.stored(&key)?
+        } else {
+            None
+        };
         self.put_over(replaced.as_ref(), key, value)
     }
 
@@ -295,37 +334,56 @@ impl<'v> Transaction<'v> {
         let mut failed = None;
         let within = self.isolation.map(|isolation| Within(isolation, reach));
         let view = within.as_ref().map_or(self.view, |within| within);
-        let own = self.head.own_slots.filter(|own| own.has_leftovers && within.is_none());
-        self.writes.scan_over(view, Table::Data, start, end, &mut |key, stored| {
-            if stored.is_empty() || own.is_some_and(|own| !own.range().has_key(key)) {
-                return visit(key, None);
-            }
-            let live = decode_header(stored).map(|header| !self.expiry.has_passed(header.expires_at_ms));
-            match live.and_then(|live| live.then(|| decode_value(stored)).transpose()) {
-                Ok(value) => visit(key, value),
-                Err(failure) => {
-                    failed = Some(failure);
-                    ControlFlow::Break(())
+        let own = self
+            .head
+            .own_slots
+            .filter(|own| own.has_leftovers && within.is_none());
+        self.writes
+            .scan_over(view, Table::Data, start, end, &mut |key, stored| {
+                if stored.is_empty() || own.is_some_and(|own| !own.range().has_key(key)) {
+                    return visit(key, None);
                 }
-            }
-        })?;
+                let live = decode_header(stored)
+                    .map(|header| !self.expiry.has_passed(header.expires_at_ms));
+                match live.and_then(|live| live.then(|| decode_value(stored)).transpose()) {
+                    Ok(value) => visit(key, value),
+                    Err(failure) => {
+                        failed = Some(failure);
+                        ControlFlow::Break(())
+                    }
+                }
+            })?;
         failed.map_or(Ok(()), Err)
     }
 
     /// Returns a point to which the transaction can be rolled back.
     pub fn savepoint(&self) -> Savepoint {
-        Savepoint { writes: self.writes.savepoint(), head: self.head }
+        Savepoint {
+            writes: self.writes.savepoint(),
+            head: self.head,
+        }
     }
 
     /// Returns the keys that were written after the savepoint, with their current values; `None` for removed ones.
-    pub fn values_written_after(&self, savepoint: Savepoint) -> Result<Vec<(Bytes, Option<Value>)>, Failure> {
+    pub fn values_written_after(
+        &self,
+        savepoint: Savepoint,
+    ) -> Result<Vec<(Bytes, Option<Value>)>, Failure> {
         let data = self.written_after(savepoint, Table::Data);
-        data.map(|(key, stored)| Ok((key.clone(), stored.cloned().map(decode_value).transpose()?))).collect()
+        data.map(|(key, stored)| Ok((key.clone(), stored.cloned().map(decode_value).transpose()?)))
+            .collect()
     }
 
     /// Returns a table's keys that were written after the savepoint, with their current values as stored; `None` for removed ones.
-    pub fn written_after(&self, savepoint: Savepoint, table: Table) -> impl Iterator<Item = (&Bytes, Option<&Bytes>)> {
-        let writes = self.writes.after(savepoint.writes).filter(move |(written, ..)| *written == table);
+    pub fn written_after(
+        &self,
+        savepoint: Savepoint,
+        table: Table,
+    ) -> impl Iterator<Item = (&Bytes, Option<&Bytes>)> {
+        let writes = self
+            .writes
+            .after(savepoint.writes)
+            .filter(move |(written, ..)| *written == table);
         writes.map(|(_, key, stored)| (key, stored))
     }
 
@@ -343,18 +401,30 @@ impl<'v> Transaction<'v> {
     /// Returns the expiry of a value that is written now with this time to live; 0 if it never expires. If the sum overflows, returns the
     /// largest possible time, so that the value practically never expires.
     pub(crate) fn expiry_after(&self, ttl_ms: u64) -> u64 {
-        if ttl_ms == 0 { 0 } else { self.head.clock_ms.saturating_add(ttl_ms) }
+        if ttl_ms == 0 {
+            0
+        } else {
+            self.head.clock_ms.saturating_add(ttl_ms)
+        }
     }
 
     /// Visits a table's pairs from `start` on, like [`View::scan_with_erased`].
-    pub(crate) fn scan_with_erased(&self, table: Table, start: &[u8], visit: Visit<'_>) -> Result<(), Failure> {
-        Ok(self.writes.scan_over(&WithErased(self.view), table, start, None, visit)?)
+    pub(crate) fn scan_with_erased(
+        &self,
+        table: Table,
+        start: &[u8],
+        visit: Visit<'_>,
+    ) -> Result<(), Failure> {
+        Ok(self
+            .writes
+            .scan_over(&WithErased(self.view), table, start, None, visit)?)
     }
 
     /// Returns the key's value even if it has expired.
     pub(crate) fn stored(&self, key: &[u8]) -> Result<Option<Value>, Failure> {
         let stored = self.read(Table::Data, key)?;
-        self.read_bytes.set(self.read_bytes.get() + stored.as_ref().map_or(0, Bytes::len));
+        self.read_bytes
+            .set(self.read_bytes.get() + stored.as_ref().map_or(0, Bytes::len));
         stored.map(decode_value).transpose()
     }
 
@@ -364,12 +434,25 @@ impl<'v> Transaction<'v> {
 
     /// Stores a value in place of `replaced`. The caller must pass the stored value even if it has expired, since its expiry index entry
     /// must be removed.
-    pub(crate) fn put_over(&mut self, replaced: Option<&Value>, key: Bytes, value: Value) -> Result<u64, Failure> {
+    pub(crate) fn put_over(
+        &mut self,
+        replaced: Option<&Value>,
+        key: Bytes,
+        value: Value,
+    ) -> Result<u64, Failure> {
         check_key(&key, &self.limits)?;
         check_value(&value.value, &self.limits)?;
         self.note_change(&key)?;
-        let (version, expires_at_ms, page_set) = (self.head.revision + 1, value.expires_at_ms, value.page_set());
-        self.write(Table::Data, key.clone(), encode_value(Value { version, ..value }))?;
+        let (version, expires_at_ms, page_set) = (
+            self.head.revision + 1,
+            value.expires_at_ms,
+            value.page_set(),
+        );
+        self.write(
+            Table::Data,
+            key.clone(),
+            encode_value(Value { version, ..value }),
+        )?;
         self.head.revision = version;
         self.move_dependent_entries(&key, replaced, expires_at_ms, page_set);
         Ok(version)
@@ -400,7 +483,10 @@ impl<'v> Transaction<'v> {
             self.head.next_timer_ms = due_at_ms;
         }
         let written = self.writes.write(table, key, value, usize::MAX);
-        debug_assert!(written.is_ok(), "no write set holds more than usize::MAX bytes");
+        debug_assert!(
+            written.is_ok(),
+            "no write set holds more than usize::MAX bytes"
+        );
     }
 
     /// Drops the [`Guard`](crate::Guard) if it covers a key that is about to change.
@@ -421,7 +507,11 @@ impl<'v> Transaction<'v> {
 
     /// Allows values and write sets of this size.
     pub(crate) fn raise_limits(&mut self, bytes: usize) {
-        self.limits = Limits { value_bytes: bytes, write_set_bytes: bytes, ..self.limits };
+        self.limits = Limits {
+            value_bytes: bytes,
+            write_set_bytes: bytes,
+            ..self.limits
+        };
     }
 
     pub(crate) fn head_mut(&mut self) -> &mut ShardHead {
@@ -447,7 +537,10 @@ impl<'v> Transaction<'v> {
     ) {
         self.move_expiry(key, old.map_or(0, |old| old.expires_at_ms), expires_at_ms);
         self.head.has_page_sets |= page_set != 0;
-        if let Some(unused) = old.map(Value::page_set).filter(|old| ![0, page_set].contains(old)) {
+        if let Some(unused) = old
+            .map(Value::page_set)
+            .filter(|old| ![0, page_set].contains(old))
+        {
             let record = PageSet::new(routing::routing_key(key), unused).record_key();
             self.write_unlimited(Table::Sql, record, Some(Bytes::from_static(&[0; 8])));
         }
@@ -469,9 +562,17 @@ impl<'v> Transaction<'v> {
         }
     }
 
-    fn write_within_limit(&mut self, table: Table, key: Bytes, value: Option<Bytes>) -> Result<(), Failure> {
+    fn write_within_limit(
+        &mut self,
+        table: Table,
+        key: Bytes,
+        value: Option<Bytes>,
+    ) -> Result<(), Failure> {
         if self.read_only {
-            return Err(Failure::new(Reason::ReadOnly, "a read-only procedure cannot write"));
+            return Err(Failure::new(
+                Reason::ReadOnly,
+                "a read-only procedure cannot write",
+            ));
         }
         if let Some(isolation) = self.isolation {
             isolation.check_write(table, &key)?;
@@ -479,6 +580,8 @@ impl<'v> Transaction<'v> {
         let limit = self.limits.write_set_bytes;
         self.writes
             .write(table, key, value, limit)
-            .map_err(|bytes| Failure::too_large(Reason::WriteSetTooLarge, "write set", bytes, limit))
+            .map_err(|bytes| {
+                Failure::too_large(Reason::WriteSetTooLarge, "write set", bytes, limit)
+            })
     }
 }

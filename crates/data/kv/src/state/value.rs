@@ -24,7 +24,10 @@ impl Value {
     /// Whether two values differ at most in their versions, and in where their pages are.
     pub fn has_contents_of(&self, other: &Value) -> bool {
         let contents = |of: &Value| {
-            let elements = of.collection.as_ref().map(|held| (held.value_type, held.root.clone(), held.stamp));
+            let elements = of
+                .collection
+                .as_ref()
+                .map(|held| (held.value_type, held.root.clone(), held.stamp));
             (of.value.clone(), of.expires_at_ms, of.flags, elements)
         };
         contents(self) == contents(other)
@@ -33,13 +36,17 @@ impl Value {
     /// Returns its type.
     #[inline]
     pub fn value_type(&self) -> ValueType {
-        self.collection.as_ref().map_or(ValueType::STRING, |collection| collection.value_type())
+        self.collection
+            .as_ref()
+            .map_or(ValueType::STRING, |collection| collection.value_type())
     }
 
     /// Returns the set of a collection's pages; 0 if it has none.
     #[inline]
     pub fn page_set(&self) -> u64 {
-        self.collection.as_ref().map_or(0, |collection| collection.page_set)
+        self.collection
+            .as_ref()
+            .map_or(0, |collection| collection.page_set)
     }
 
     /// Fails with `WRONG_TYPE` if this is a collection.

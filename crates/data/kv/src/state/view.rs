@@ -14,7 +14,13 @@ pub trait View {
 
     /// Visits pairs with `start <= key < end` in byte order, until `visit` returns `Break`. Without an `end`, visits all later keys. If
     /// `end` is not above `start`, the range is empty.
-    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError>;
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError>;
 
     /// Like [`View::scan`], but also visits the entries of erased users, which all other reads hide. The values may be encrypted.
     fn scan_with_erased(
@@ -36,7 +42,13 @@ impl View for WithErased<'_> {
         self.0.get(table, key)
     }
 
-    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
         self.0.scan_with_erased(table, start, end, visit)
     }
 }

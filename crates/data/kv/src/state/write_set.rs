@@ -52,7 +52,8 @@ fn value_bytes(value: &Option<Bytes>) -> usize {
 impl WriteSet {
     /// Returns the key's newest write, if there is one. `Some(None)` means that the key was removed.
     pub(crate) fn get(&self, table: Table, key: &[u8]) -> Option<Option<&Bytes>> {
-        self.find(table, key).map(|position| self.writes[position].value.as_ref())
+        self.find(table, key)
+            .map(|position| self.writes[position].value.as_ref())
     }
 
     /// Returns the total size of all keys and values, including superseded ones, in bytes.
@@ -62,7 +63,13 @@ impl WriteSet {
 
     /// Adds a write, unless it would make the set larger than `limit` bytes. In that case, changes nothing, and returns the size that the
     /// set would have had.
-    pub(crate) fn write(&mut self, table: Table, key: Bytes, value: Option<Bytes>, limit: usize) -> Result<(), usize> {
+    pub(crate) fn write(
+        &mut self,
+        table: Table,
+        key: Bytes,
+        value: Option<Bytes>,
+        limit: usize,
+    ) -> Result<(), usize> {
         let older = self.find(table, &key);
         match older {
             Some(position) if position >= self.protected.get() => {
@@ -83,7 +90,13 @@ impl WriteSet {
                     self.writes[position].superseded = true;
                 }
                 self.bytes = bytes;
-                self.writes.push(Write { table, key, value, supersedes: older, superseded: false });
+                self.writes.push(Write {
+                    table,
+                    key,
+                    value,
+                    supersedes: older,
+                    superseded: false,
+                });
                 self.index_last();
             }
         }
@@ -91,8 +104,15 @@ impl WriteSet {
     }
 
     /// Returns the newest write of each key that was written after a savepoint.
-    pub(crate) fn after(&self, savepoint: usize) -> impl Iterator<Item = (Table, &Bytes, Option<&Bytes>)> {
-        let writes = self.writes.iter().skip(savepoint).filter(|write| !write.superseded);
+    pub(crate) fn after(
+        &self,
+        savepoint: usize,
+    ) -> impl Iterator<Item = (Table, &Bytes, Option<&Bytes>)> {
+        let writes = self
+            .writes
+            .iter()
+            .skip(savepoint)
+            .filter(|write| !write.superseded);
         writes.map(|write| (write.table, &write.key, write.value.as_ref()))
     }
 
@@ -106,7 +126,9 @@ impl WriteSet {
     pub(crate) fn truncate(&mut self, savepoint: usize) {
         let indexed = self.is_indexed();
         while self.writes.len() > savepoint {
-            let Some(write) = self.writes.pop() else { break };
+            let Some(write) = self.writes.pop() else {
+                break;
+            };
             self.bytes -= write.bytes();
             if let Some(position) = write.supersedes {
                 self.writes[position].superseded = false;
@@ -149,7 +171,11 @@ impl WriteSet {
             .filter(|(key, _)| *key >= start && end.is_none_or(|end| *key < end))
             .collect();
         changes.sort_unstable_by_key(|(key, _)| *key);
-        scan_merged(|visit| base.scan(table, start, end, visit), changes.into_iter(), visit)
+        scan_merged(
+            |visit| base.scan(table, start, end, visit),
+            changes.into_iter(),
+            visit,
+        )
     }
 
     /// Returns the newest write of each key.
@@ -171,7 +197,9 @@ impl WriteSet {
         if self.is_indexed() {
             return self.newest[table].get(key).copied();
         }
-        self.writes.iter().rposition(|write| write.table == table && write.key == key)
+        self.writes
+            .iter()
+            .rposition(|write| write.table == table && write.key == key)
     }
 
     /// Adds the last write to the map. Fills the map if the list has just grown too long to search.
@@ -179,7 +207,11 @@ impl WriteSet {
         if !self.is_indexed() {
             return;
         }
-        let first = if self.writes.len() == LINEAR_WRITES + 1 { 0 } else { self.writes.len() - 1 };
+        let first = if self.writes.len() == LINEAR_WRITES + 1 {
+            0
+        } else {
+            self.writes.len() - 1
+        };
         for (position, write) in self.writes.iter().enumerate().skip(first) {
             self.newest[write.table].insert(write.key.clone(), position);
         }

@@ -37,14 +37,26 @@ pub struct PageSet<'u> {
 impl<'u> PageSet<'u> {
     /// Names a set.
     pub fn new(user: &'u [u8], id: u64) -> Self {
-        PageSet { user: user.into(), id }
+        PageSet {
+            user: user.into(),
+            id,
+        }
     }
 
     /// Returns the set of a record's key, or the set and the number of a page's.
     pub fn parse(key: &'u [u8]) -> Option<(Self, Option<u64>)> {
-        let (user, rest) = unescape_borrowed(key.get(1..).filter(|_| is_collection_entry(Table::Sql, key))?)?;
+        let (user, rest) = unescape_borrowed(
+            key.get(1..)
+                .filter(|_| is_collection_entry(Table::Sql, key))?,
+        )?;
         let (id, number) = rest.split_first_chunk()?;
-        Some((PageSet { user, id: u64::from_be_bytes(*id) }, number.try_into().ok().map(u64::from_be_bytes)))
+        Some((
+            PageSet {
+                user,
+                id: u64::from_be_bytes(*id),
+            },
+            number.try_into().ok().map(u64::from_be_bytes),
+        ))
     }
 
     /// Returns the key of a page.

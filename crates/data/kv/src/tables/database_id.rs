@@ -19,7 +19,11 @@ pub struct DatabaseId {
 impl DatabaseId {
     /// Creates the name of a database.
     pub fn new(dbfile: u32, user: impl Into<Bytes>, dbname: impl Into<String>) -> Self {
-        DatabaseId { dbfile, user: user.into(), dbname: dbname.into() }
+        DatabaseId {
+            dbfile,
+            user: user.into(),
+            dbname: dbname.into(),
+        }
     }
 
     /// Checks the lengths. Fails with `INVALID_FIELD`.
@@ -40,7 +44,9 @@ fn check_length(field: &str, actual: usize, limit: usize) -> Result<(), Failure>
     }
     if actual > limit {
         let problem = format!("is {actual} bytes, above the limit of {limit}");
-        return Err(Failure::invalid_field(field, problem).with("actual", actual).with("limit", limit));
+        return Err(Failure::invalid_field(field, problem)
+            .with("actual", actual)
+            .with("limit", limit));
     }
     Ok(())
 }
@@ -54,7 +60,11 @@ mod tests {
         let slot = |user: &'static str| DatabaseId::new(7, user, "addrbook").slot();
         assert_eq!(slot("alice"), routing::slot(b"alice"));
         assert_eq!(slot("alice"), routing::slot(b"{alice}.visits"));
-        assert_eq!(slot("a}b"), routing::slot(b"{a}b}.visits"), "whatever the braces in a user do to keys");
+        assert_eq!(
+            slot("a}b"),
+            routing::slot(b"{a}b}.visits"),
+            "whatever the braces in a user do to keys"
+        );
     }
 
     #[test]
@@ -67,7 +77,9 @@ mod tests {
             (&*"u".repeat(257), "d", "user"),
             ("u", &*"d".repeat(65), "dbname"),
         ] {
-            let failure = DatabaseId::new(0, user.to_owned(), dbname).check(&limits).unwrap_err();
+            let failure = DatabaseId::new(0, user.to_owned(), dbname)
+                .check(&limits)
+                .unwrap_err();
             assert_eq!(failure.metadata["field"], field, "{failure}");
         }
     }

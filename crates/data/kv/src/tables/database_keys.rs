@@ -41,7 +41,9 @@ pub fn page_prefix(id: &DatabaseId, set: u64) -> Vec<u8> {
 
 /// Returns the key of the record of a set that no database uses.
 pub fn set_record_key(id: &DatabaseId, set: u64) -> Bytes {
-    [&key(UNUSED_SETS, id)[..], &set.to_be_bytes()].concat().into()
+    [&key(UNUSED_SETS, id)[..], &set.to_be_bytes()]
+        .concat()
+        .into()
 }
 
 /// Returns the database and the set whose record has this key; `None` for other keys.
@@ -98,8 +100,11 @@ pub fn database_of_page(key: &[u8]) -> Option<DatabaseId> {
 pub(super) fn user_of_key(key: &[u8], with_pages: bool) -> Option<Cow<'_, [u8]>> {
     let (user, rest) = unescape_borrowed(key.get(5..)?)?;
     let (_, rest) = unescape_borrowed(rest).filter(|(dbname, _)| str::from_utf8(dbname).is_ok())?;
-    matches!((key[0], rest.len(), with_pages), (ENTRIES, 0, _) | (PAGES, 4, true) | (PAGES_OF_SETS, 12, true))
-        .then_some(user)
+    matches!(
+        (key[0], rest.len(), with_pages),
+        (ENTRIES, 0, _) | (PAGES, 4, true) | (PAGES_OF_SETS, 12, true)
+    )
+    .then_some(user)
 }
 
 /// Returns the slot of the database to which an entry or a page belongs.
@@ -113,7 +118,10 @@ fn parse(key: &[u8]) -> Option<(DatabaseId, &[u8])> {
     let (user, rest) = unescape(rest)?;
     let (dbname, rest) = unescape(rest)?;
     let dbname = String::from_utf8(dbname).ok()?;
-    Some((DatabaseId::new(u32::from_be_bytes(*dbfile), user, dbname), rest))
+    Some((
+        DatabaseId::new(u32::from_be_bytes(*dbfile), user, dbname),
+        rest,
+    ))
 }
 
 fn key(kind: u8, id: &DatabaseId) -> Vec<u8> {
@@ -173,8 +181,12 @@ mod tests {
     use super::*;
 
     fn any_id() -> impl Strategy<Value = DatabaseId> {
-        let user = proptest::collection::vec(prop_oneof![Just(0u8), Just(1), Just(0xff), any::<u8>()], 1..6);
-        (any::<u32>(), user, "[a-z\\x00]{1,4}").prop_map(|(dbfile, user, dbname)| DatabaseId::new(dbfile, user, dbname))
+        let user = proptest::collection::vec(
+            prop_oneof![Just(0u8), Just(1), Just(0xff), any::<u8>()],
+            1..6,
+        );
+        (any::<u32>(), user, "[a-z\\x00]{1,4}")
+            .prop_map(|(dbfile, user, dbname)| DatabaseId::new(dbfile, user, dbname))
     }
 
     proptest! {
@@ -206,7 +218,13 @@ mod tests {
 
     #[test]
     fn broken_keys_name_no_database() {
-        for broken in [&b""[..], &[1], &[1, 0, 0, 0, 0], &[1, 0, 0, 0, 0, 7, 0], &[2, 0, 0, 0, 0, 7, 0, 1, 7, 0, 1]] {
+        for broken in [
+            &b""[..],
+            &[1],
+            &[1, 0, 0, 0, 0],
+            &[1, 0, 0, 0, 0, 7, 0],
+            &[2, 0, 0, 0, 0, 7, 0, 1, 7, 0, 1],
+        ] {
             assert_eq!(database_of_entry(broken), None, "{broken:?}");
         }
     }
@@ -217,7 +235,13 @@ mod tests {
             let id = DatabaseId::new(1, user.to_vec(), "no\0tes");
             assert_eq!(user_of_key(&entry_key(&id), false).as_deref(), Some(user));
             for page in [0, 7].map(|set| page_key(&page_prefix(&id, set), 1)) {
-                assert_eq!((user_of_key(&page, true).as_deref(), user_of_key(&page, false)), (Some(user), None));
+                assert_eq!(
+                    (
+                        user_of_key(&page, true).as_deref(),
+                        user_of_key(&page, false)
+                    ),
+                    (Some(user), None)
+                );
             }
             assert_eq!(user_of_key(&set_record_key(&id, 7), true), None);
         }

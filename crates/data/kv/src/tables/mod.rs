@@ -135,7 +135,10 @@ tables! {
     },
 }
 
-const _: () = assert!(ALL.len() + 1 == TABLE_COUNT, "the maps of a transaction lack a table");
+const _: () = assert!(
+    ALL.len() + 1 == TABLE_COUNT,
+    "the maps of a transaction lack a table"
+);
 
 fn expiring_key(index_key: &[u8]) -> Option<&[u8]> {
     decode_expiry_key(index_key).ok().map(|(_, key)| key)
@@ -152,12 +155,23 @@ fn is_secret(key: &[u8]) -> bool {
 /// Whether an entry of the catalog belongs to a library, a schedule or a schema. A restore copies these entries. All others describe
 /// one cluster.
 pub fn is_definition(key: &[u8]) -> bool {
-    const PREFIXES: [&str; 6] = ["library", "deleted-library/", "schedule/", "last-schedule", "sql-", "sphivedb"];
-    PREFIXES.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+    const PREFIXES: [&str; 6] = [
+        "library",
+        "deleted-library/",
+        "schedule/",
+        "last-schedule",
+        "sql-",
+        "sphivedb",
+    ];
+    PREFIXES
+        .iter()
+        .any(|prefix| key.starts_with(prefix.as_bytes()))
 }
 
 fn all_where(holds: fn(TableDescription) -> bool) -> impl Iterator<Item = Table> + Clone {
-    ALL.iter().copied().filter(move |table| describe(*table).is_some_and(holds))
+    ALL.iter()
+        .copied()
+        .filter(move |table| describe(*table).is_some_and(holds))
 }
 
 /// Returns the tables with users' data.
@@ -189,11 +203,13 @@ pub fn owner_of(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'_, [u
     match user_data(table)? {
         UserData::Keys => Some(routing_key(key).into()),
         UserData::Databases if timer_keys::is_timer_entry(table, key) => {
-            timer_keys::user_of_key(key).filter(|_| with_pages).map(Cow::Owned)
+            timer_keys::user_of_key(key)
+                .filter(|_| with_pages)
+                .map(Cow::Owned)
         }
-        UserData::Databases if is_collection_entry(table, key) => {
-            PageSet::parse(key).filter(|_| with_pages).map(|(set, _)| set.user)
-        }
+        UserData::Databases if is_collection_entry(table, key) => PageSet::parse(key)
+            .filter(|_| with_pages)
+            .map(|(set, _)| set.user),
         UserData::Databases => database_keys::user_of_key(key, with_pages),
     }
 }
@@ -227,7 +243,9 @@ pub fn sealed_for<'a>(command: &'a Command, effect: &'a Effect) -> Option<Cow<'a
     match describe(effect.table())?.sealing {
         Sealing::Never => None,
         Sealing::ForOwner => owner_of(effect.table(), &effect.key, true),
-        Sealing::ForWriter(selects) => selects(&effect.key).then(|| crate::describe(command).scope().user().into()),
+        Sealing::ForWriter(selects) => {
+            selects(&effect.key).then(|| crate::describe(command).scope().user().into())
+        }
         Sealing::ForCluster(selects) => selects(&effect.key).then_some(Cow::Borrowed(&[][..])),
     }
 }
@@ -237,7 +255,9 @@ pub fn sealed_for<'a>(command: &'a Command, effect: &'a Effect) -> Option<Cow<'a
 pub fn may_load(table: Table, key: &[u8], slots: Option<SlotRange>) -> bool {
     describe(table).is_some_and(|description| match description.restore {
         Restore::Rebuilt => false,
-        Restore::BySlot => slots.zip(slot_of(table, key)).is_some_and(|(slots, slot)| slots.covers(slot)),
+        Restore::BySlot => slots
+            .zip(slot_of(table, key))
+            .is_some_and(|(slots, slot)| slots.covers(slot)),
         Restore::Merged => true,
         Restore::IntoDataShards(selects) => slots.is_some() && selects(key),
         Restore::IntoCatalog(selects) => slots.is_none() && selects(key),

@@ -60,7 +60,9 @@ pub(crate) fn source_key(id: &TimerId) -> Bytes {
 pub fn record_key(id: &TimerId) -> Bytes {
     match id.receiver.is_empty() {
         true => source_key(id),
-        false => [&source_key(id)[..], &id.sequence.to_be_bytes()].concat().into(),
+        false => [&source_key(id)[..], &id.sequence.to_be_bytes()]
+            .concat()
+            .into(),
     }
 }
 
@@ -70,13 +72,17 @@ pub(crate) fn due_from(due_at_ms: u64) -> Vec<u8> {
 }
 
 pub(crate) fn due_key(due_at_ms: u64, id: &TimerId) -> Bytes {
-    [&due_from(due_at_ms)[..], &source_key(id)[1..]].concat().into()
+    [&due_from(due_at_ms)[..], &source_key(id)[1..]]
+        .concat()
+        .into()
 }
 
 /// Returns the time in a key of the due index; `None` for other keys.
 #[inline]
 pub(crate) fn due_time(key: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(*key.strip_prefix(&[DUE])?.first_chunk()?))
+    Some(u64::from_be_bytes(
+        *key.strip_prefix(&[DUE])?.first_chunk()?,
+    ))
 }
 
 /// Returns the timer or the queue that a key of the due index names.
@@ -88,7 +94,10 @@ pub(crate) fn id_of_due(key: &[u8]) -> Option<TimerId> {
 pub fn id_of_record(key: &[u8]) -> Option<TimerId> {
     match parse(key.strip_prefix(&[RECORDS])?)? {
         (id, _) if id.receiver.is_empty() => Some(id),
-        (id, sequence) => Some(TimerId { sequence: u64::from_be_bytes(sequence.try_into().ok()?), ..id }),
+        (id, sequence) => Some(TimerId {
+            sequence: u64::from_be_bytes(sequence.try_into().ok()?),
+            ..id
+        }),
     }
 }
 
@@ -105,10 +114,27 @@ pub(crate) fn user_of_key(key: &[u8]) -> Option<Vec<u8>> {
 /// Parses a key from its user on. Also returns the bytes after a receiver.
 fn parse(key: &[u8]) -> Option<(TimerId, &[u8])> {
     let (user, rest) = unescape(key)?;
-    let id = TimerId { user: user.into(), ..TimerId::default() };
+    let id = TimerId {
+        user: user.into(),
+        ..TimerId::default()
+    };
     match rest.split_first()? {
-        (&TIMER, name) => Some((TimerId { name: Bytes::copy_from_slice(name), ..id }, &[])),
-        (&MESSAGES, rest) => unescape(rest).map(|(to, rest)| (TimerId { receiver: to.into(), ..id }, rest)),
+        (&TIMER, name) => Some((
+            TimerId {
+                name: Bytes::copy_from_slice(name),
+                ..id
+            },
+            &[],
+        )),
+        (&MESSAGES, rest) => unescape(rest).map(|(to, rest)| {
+            (
+                TimerId {
+                    receiver: to.into(),
+                    ..id
+                },
+                rest,
+            )
+        }),
         _ => None,
     }
 }

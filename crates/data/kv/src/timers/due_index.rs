@@ -29,7 +29,10 @@ impl DueScan {
     pub fn begin(head: &ShardHead) -> Option<DueScan> {
         (1..=head.clock_ms)
             .contains(&head.next_timer_ms)
-            .then(|| DueScan { next_key: Some(due_from(head.next_timer_ms)), end: due_from(head.clock_ms + 1) })
+            .then(|| DueScan {
+                next_key: Some(due_from(head.next_timer_ms)),
+                end: due_from(head.clock_ms + 1),
+            })
     }
 
     /// Whether it has returned all entries.
@@ -48,7 +51,9 @@ impl DueScan {
         count: usize,
         skipped: &BTreeSet<Bytes>,
     ) -> Result<Vec<(TimerId, u64)>, Failure> {
-        let Some(start) = self.next_key.take() else { return Ok(Vec::new()) };
+        let Some(start) = self.next_key.take() else {
+            return Ok(Vec::new());
+        };
         let (mut ids, mut visited) = (Vec::new(), 0);
         tx.scan_table(Table::Sql, &start, Some(&self.end), &mut |key, _| {
             if ids.len() == count || visited - ids.len() == SKIPPED_MAX {
@@ -60,9 +65,11 @@ impl DueScan {
             ControlFlow::Continue(())
         })?;
         let with_calls = |id| {
-            let calls = queue_of(tx, &id)?.map_or(1, |queue| queue.next_sequence - queue.first_sequence);
+            let calls =
+                queue_of(tx, &id)?.map_or(1, |queue| queue.next_sequence - queue.first_sequence);
             // Commands for the messages behind one that has failed would probably only repeat its wait.
-            let has_failed = calls > 1 && Timer::due(tx, &id)?.is_some_and(|first| first.stored.failure.is_some());
+            let has_failed = calls > 1
+                && Timer::due(tx, &id)?.is_some_and(|first| first.stored.failure.is_some());
             Ok((id, if has_failed { 1 } else { calls }))
         };
         ids.into_iter().map(with_calls).collect()
@@ -70,7 +77,11 @@ impl DueScan {
 }
 
 fn own_id(tx: &Transaction<'_>, key: &[u8]) -> Option<TimerId> {
-    id_of_due(key).filter(|id| tx.head().own_slots.is_none_or(|own| own.range().has_key(&id.user)))
+    id_of_due(key).filter(|id| {
+        tx.head()
+            .own_slots
+            .is_none_or(|own| own.range().has_key(&id.user))
+    })
 }
 
 /// Raises [`ShardHead::next_timer_ms`] to the time of the first entry.
@@ -80,15 +91,20 @@ fn own_id(tx: &Transaction<'_>, key: &[u8]) -> Option<TimerId> {
 pub fn advance(tx: &mut Transaction<'_>) -> Result<Done, Failure> {
     let before_ms = tx.head().next_timer_ms;
     let (mut next_ms, mut skipped) = (0, 0);
-    tx.scan_table(Table::Sql, &due_from(before_ms), Some(&[DUE + 1]), &mut |key, _| {
-        let due_at_ms = due_time(key).unwrap_or(before_ms);
-        if own_id(tx, key).is_some() || (skipped >= SKIPPED_MAX && due_at_ms > before_ms) {
-            next_ms = due_at_ms;
-            return ControlFlow::Break(());
-        }
-        skipped += 1;
-        ControlFlow::Continue(())
-    })?;
+    tx.scan_table(
+        Table::Sql,
+        &due_from(before_ms),
+        Some(&[DUE + 1]),
+        &mut |key, _| {
+            let due_at_ms = due_time(key).unwrap_or(before_ms);
+            if own_id(tx, key).is_some() || (skipped >= SKIPPED_MAX && due_at_ms > before_ms) {
+                next_ms = due_at_ms;
+                return ControlFlow::Break(());
+            }
+            skipped += 1;
+            ControlFlow::Continue(())
+        },
+    )?;
     tx.head_mut().next_timer_ms = next_ms;
     Ok(Done {})
 }

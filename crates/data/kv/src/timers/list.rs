@@ -27,7 +27,10 @@ pub fn page_size(request: &ListTimersRequest) -> Result<usize, Failure> {
     match request.page_size as usize {
         0 => Ok(DEFAULT_PAGE_SIZE),
         size @ 1..=PAGE_SIZE_MAX => Ok(size),
-        size => Err(Failure::invalid_field("page_size", format!("is {size}, above the limit of {PAGE_SIZE_MAX}"))),
+        size => Err(Failure::invalid_field(
+            "page_size",
+            format!("is {size}, above the limit of {PAGE_SIZE_MAX}"),
+        )),
     }
 }
 
@@ -36,29 +39,49 @@ pub fn page_size(request: &ListTimersRequest) -> Result<usize, Failure> {
 /// # Errors
 /// INVALID_FIELD; INTERNAL if the state is unreadable.
 pub fn list(view: &dyn View, query: &ShardTimers) -> Result<ListTimersResponse, Failure> {
-    let (request, slots) = (query.request.clone().unwrap_or_default(), query.slots.unwrap_or(SlotRange::ALL));
+    let (request, slots) = (
+        query.request.clone().unwrap_or_default(),
+        query.slots.unwrap_or(SlotRange::ALL),
+    );
     let size = page_size(&request)?;
-    let prefix = if request.user.is_empty() { vec![RECORDS] } else { user_prefix(&request.user) };
+    let prefix = if request.user.is_empty() {
+        vec![RECORDS]
+    } else {
+        user_prefix(&request.user)
+    };
     let (mut page, mut failed) = (ListTimersResponse::default(), None);
     let (mut read_bytes, mut page_bytes) = (0, 0);
-    view.scan(Table::Sql, prefix.as_slice().max(&request.page_token[..]), Some(&past(&prefix)), &mut |key, stored| {
-        if page.timers.len() == size || read_bytes >= READ_BYTES_MAX || page_bytes >= PAGE_BYTES_MAX {
-            page.next_page_token = Bytes::copy_from_slice(key);
-            return ControlFlow::Break(());
-        }
-        read_bytes += key.len() + stored.len();
-        let Some(id) = id_of_record(key).filter(|id| slots.has_key(&id.user)) else { return ControlFlow::Continue(()) };
-        match decode::<StoredTimer>(stored) {
-            Ok(stored) if (request.name.is_empty() || request.name == id.name) && passes(&request, &stored) => {
-                let listed = Timer { id, stored }.listed();
-                page_bytes += listed.encoded_len();
-                page.timers.push(listed);
+    view.scan(
+        Table::Sql,
+        prefix.as_slice().max(&request.page_token[..]),
+        Some(&past(&prefix)),
+        &mut |key, stored| {
+            if page.timers.len() == size
+                || read_bytes >= READ_BYTES_MAX
+                || page_bytes >= PAGE_BYTES_MAX
+            {
+                page.next_page_token = Bytes::copy_from_slice(key);
+                return ControlFlow::Break(());
             }
-            Ok(_) => {}
-            Err(failure) => failed = Some(failure),
-        }
-        ControlFlow::Continue(())
-    })?;
+            read_bytes += key.len() + stored.len();
+            let Some(id) = id_of_record(key).filter(|id| slots.has_key(&id.user)) else {
+                return ControlFlow::Continue(());
+            };
+            match decode::<StoredTimer>(stored) {
+                Ok(stored)
+                    if (request.name.is_empty() || request.name == id.name)
+                        && passes(&request, &stored) =>
+                {
+                    let listed = Timer { id, stored }.listed();
+                    page_bytes += listed.encoded_len();
+                    page.timers.push(listed);
+                }
+                Ok(_) => {}
+                Err(failure) => failed = Some(failure),
+            }
+            ControlFlow::Continue(())
+        },
+    )?;
     failed.map_or(Ok(page), Err)
 }
 

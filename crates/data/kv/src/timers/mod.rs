@@ -79,10 +79,18 @@ impl HandlerCall {
 ///
 /// # Errors
 /// INVALID_FIELD for the name, TIMERS_FULL, WRITE_SET_TOO_LARGE, READ_ONLY. Nothing has changed then.
-pub fn set(tx: &mut Transaction<'_>, name: Bytes, at_ms: u64, call: HandlerCall) -> Result<(), Failure> {
+pub fn set(
+    tx: &mut Transaction<'_>,
+    name: Bytes,
+    at_ms: u64,
+    call: HandlerCall,
+) -> Result<(), Failure> {
     let id = timer_id(&call.key, name)?;
     let replaced = Timer::load(tx, id.clone())?;
-    let stored = StoredTimer { due_at_ms: at_ms.max(tx.now_ms()), ..call.stored(at_ms, tx.now_ms()) };
+    let stored = StoredTimer {
+        due_at_ms: at_ms.max(tx.now_ms()),
+        ..call.stored(at_ms, tx.now_ms())
+    };
     Timer { id, stored }.insert(tx, replaced.as_ref())
 }
 
@@ -99,18 +107,49 @@ pub fn cancel(tx: &mut Transaction<'_>, key: &Bytes, name: Bytes) -> Result<bool
 ///
 /// # Errors
 /// TIMERS_FULL, WRITE_SET_TOO_LARGE, READ_ONLY. Nothing has changed then.
-pub fn send(tx: &mut Transaction<'_>, sender_key: &Bytes, call: HandlerCall) -> Result<(), Failure> {
-    let id = TimerId { user: user_of(sender_key), receiver: user_of(&call.key), ..TimerId::default() };
+pub fn send(
+    tx: &mut Transaction<'_>,
+    sender_key: &Bytes,
+    call: HandlerCall,
+) -> Result<(), Failure> {
+    let id = TimerId {
+        user: user_of(sender_key),
+        receiver: user_of(&call.key),
+        ..TimerId::default()
+    };
     let (queue_key, now_ms) = (source_key(&id), tx.now_ms());
     let queue = read::<StoredMessageQueue>(tx, &queue_key)?;
-    let (first_sequence, sequence) = queue.map_or((1, 1), |queue| (queue.first_sequence, queue.next_sequence));
-    let stored = StoredTimer { due_at_ms: if queue.is_none() { now_ms } else { 0 }, ..call.stored(now_ms, now_ms) };
-    let message = Timer { id: TimerId { sequence, ..id }, stored };
-    let (count, bytes) = (sequence + 1 - first_sequence, queue.map_or(0, |queue| queue.bytes) + message.bytes());
-    let what = || format!("undelivered messages to {}", message.id.receiver.escape_ascii());
+    let (first_sequence, sequence) =
+        queue.map_or((1, 1), |queue| (queue.first_sequence, queue.next_sequence));
+    let stored = StoredTimer {
+        due_at_ms: if queue.is_none() { now_ms } else { 0 },
+        ..call.stored(now_ms, now_ms)
+    };
+    let message = Timer {
+        id: TimerId { sequence, ..id },
+        stored,
+    };
+    let (count, bytes) = (
+        sequence + 1 - first_sequence,
+        queue.map_or(0, |queue| queue.bytes) + message.bytes(),
+    );
+    let what = || {
+        format!(
+            "undelivered messages to {}",
+            message.id.receiver.escape_ascii()
+        )
+    };
     message.check_room(what, (count, QUEUE_COUNT_MAX), (bytes, QUEUE_BYTES_MAX))?;
     message.insert(tx, None)?;
-    write(tx, queue_key, Some(StoredMessageQueue { first_sequence, next_sequence: sequence + 1, bytes }));
+    write(
+        tx,
+        queue_key,
+        Some(StoredMessageQueue {
+            first_sequence,
+            next_sequence: sequence + 1,
+            bytes,
+        }),
+    );
     Ok(())
 }
 
@@ -118,11 +157,20 @@ pub fn send(tx: &mut Transaction<'_>, sender_key: &Bytes, call: HandlerCall) -> 
 ///
 /// # Errors
 /// INTERNAL if a record is unreadable.
-pub fn written_after(tx: &Transaction<'_>, savepoint: Savepoint) -> Result<(Vec<v1::Timer>, Vec<TimerId>), Failure> {
+pub fn written_after(
+    tx: &Transaction<'_>,
+    savepoint: Savepoint,
+) -> Result<(Vec<v1::Timer>, Vec<TimerId>), Failure> {
     let (mut stored, mut deleted) = (Vec::new(), Vec::new());
     for (key, record) in tx.written_after(savepoint, Table::Sql) {
         match (id_of_record(key), record) {
-            (Some(id), Some(record)) => stored.push(Timer { id, stored: decode(record.clone())? }.listed()),
+            (Some(id), Some(record)) => stored.push(
+                Timer {
+                    id,
+                    stored: decode(record.clone())?,
+                }
+                .listed(),
+            ),
             (Some(id), None) => deleted.push(id),
             (None, _) => {}
         }
@@ -139,14 +187,23 @@ pub fn check_change(request: &ChangeTimersRequest) -> Result<(), Failure> {
         return Err(Failure::invalid_field("action", "must be RETRY or DROP"));
     }
     if request.timers.len() > PAGE_SIZE_MAX {
-        let problem = format!("are {}, above the limit of {PAGE_SIZE_MAX}", request.timers.len());
+        let problem = format!(
+            "are {}, above the limit of {PAGE_SIZE_MAX}",
+            request.timers.len()
+        );
         return Err(Failure::invalid_field("timers", problem));
     }
-    let is_valid = |id: &TimerId| !id.user.is_empty() && id.name.is_empty() != id.receiver.is_empty();
-    match request.timers.iter().position(|timer| !timer.id.as_ref().is_some_and(is_valid)) {
-        Some(index) => {
-            Err(Failure::invalid_field(&format!("timers[{index}].id"), "needs a user, and a name or a receiver"))
-        }
+    let is_valid =
+        |id: &TimerId| !id.user.is_empty() && id.name.is_empty() != id.receiver.is_empty();
+    match request
+        .timers
+        .iter()
+        .position(|timer| !timer.id.as_ref().is_some_and(is_valid))
+    {
+        Some(index) => Err(Failure::invalid_field(
+            &format!("timers[{index}].id"),
+            "needs a user, and a name or a receiver",
+        )),
         None => Ok(()),
     }
 }
@@ -155,13 +212,20 @@ pub fn check_change(request: &ChangeTimersRequest) -> Result<(), Failure> {
 ///
 /// # Errors
 /// INTERNAL if the state is unreadable.
-pub fn change(tx: &mut Transaction<'_>, user: &[u8], request: &ChangeTimersRequest) -> Result<u32, Failure> {
+pub fn change(
+    tx: &mut Transaction<'_>,
+    user: &[u8],
+    request: &ChangeTimersRequest,
+) -> Result<u32, Failure> {
     // The request's own limit bounds the writes.
     tx.raise_limits(usize::MAX);
     let mut changed = 0;
     for listed in &request.timers {
-        let Some(id) = listed.id.clone().filter(|id| id.user == user) else { continue };
-        let is_meant = |timer: &Timer| [0, timer.stored.created_at_ms].contains(&listed.created_at_ms);
+        let Some(id) = listed.id.clone().filter(|id| id.user == user) else {
+            continue;
+        };
+        let is_meant =
+            |timer: &Timer| [0, timer.stored.created_at_ms].contains(&listed.created_at_ms);
         match Timer::load(tx, id)?.filter(is_meant) {
             Some(timer) if request.action() == TimerAction::Drop => timer.remove(tx)?,
             Some(timer) if timer.stored.state() != TimerState::Waiting => timer.retry(tx)?,
@@ -179,7 +243,16 @@ fn user_of(key: &Bytes) -> Bytes {
 fn timer_id(key: &Bytes, name: Bytes) -> Result<TimerId, Failure> {
     match name.len() {
         0 => Err(Failure::invalid_field("name", "must not be empty")),
-        1..=NAME_BYTES_MAX => Ok(TimerId { user: user_of(key), name, ..TimerId::default() }),
-        actual => Err(Failure::too_large(Reason::InvalidField, "name", actual, NAME_BYTES_MAX)),
+        1..=NAME_BYTES_MAX => Ok(TimerId {
+            user: user_of(key),
+            name,
+            ..TimerId::default()
+        }),
+        actual => Err(Failure::too_large(
+            Reason::InvalidField,
+            "name",
+            actual,
+            NAME_BYTES_MAX,
+        )),
     }
 }

@@ -1,7 +1,9 @@
 //! One stored timer or message. Each change keeps the due index, the message's queue and the user's sums in step with it.
 
 use bytes::Bytes;
-use cirrus_proto::internal::v1::{Effect, StoredMessageQueue, StoredTimer, StoredTimerUsage, Table, TimerOutcome};
+use cirrus_proto::internal::v1::{
+    Effect, StoredMessageQueue, StoredTimer, StoredTimerUsage, Table, TimerOutcome,
+};
 use cirrus_proto::v1::{self, CallRequest, LuaValue, TimerId, TimerState, Trigger};
 use cirrus_proto::{Advice, Failure, Reason};
 use prost::Message;
@@ -31,13 +33,20 @@ pub(super) fn decode<M: Message + Default>(stored: impl bytes::Buf) -> Result<M,
     M::decode(stored).map_err(|error| Failure::internal(format!("a record of timers: {error}")))
 }
 
-pub(super) fn read<M: Message + Default>(tx: &Transaction<'_>, key: &[u8]) -> Result<Option<M>, Failure> {
+pub(super) fn read<M: Message + Default>(
+    tx: &Transaction<'_>,
+    key: &[u8],
+) -> Result<Option<M>, Failure> {
     tx.read(Table::Sql, key)?.map(decode).transpose()
 }
 
 /// Writes or removes a record regardless of the limit, so that nothing fails after an operation's first write.
 pub(super) fn write(tx: &mut Transaction<'_>, key: Bytes, record: Option<impl Message>) {
-    tx.write_unlimited(Table::Sql, key, record.map(|record| record.encode_to_vec().into()));
+    tx.write_unlimited(
+        Table::Sql,
+        key,
+        record.map(|record| record.encode_to_vec().into()),
+    );
 }
 
 impl Timer {
@@ -47,7 +56,13 @@ impl Timer {
     /// INTERNAL if the state is unreadable.
     pub fn due(tx: &Transaction<'_>, id: &TimerId) -> Result<Option<Timer>, Failure> {
         let sequence = queue_of(tx, id)?.map_or(0, |queue| queue.first_sequence);
-        let timer = Timer::load(tx, TimerId { sequence, ..id.clone() })?;
+        let timer = Timer::load(
+            tx,
+            TimerId {
+                sequence,
+                ..id.clone()
+            },
+        )?;
         Ok(timer.filter(|timer| (1..=tx.now_ms()).contains(&timer.stored.due_at_ms)))
     }
 
@@ -57,7 +72,11 @@ impl Timer {
 
     /// Returns whether this is a timer or a message.
     pub fn trigger(&self) -> Trigger {
-        if self.id.receiver.is_empty() { Trigger::Timer } else { Trigger::Message }
+        if self.id.receiver.is_empty() {
+            Trigger::Timer
+        } else {
+            Trigger::Message
+        }
     }
 
     /// Returns the call of its handler, whose arguments are the key, the value, and the timer's name or the message's sender.
@@ -65,11 +84,18 @@ impl Timer {
     /// # Errors
     /// INTERNAL if the value is unreadable.
     pub fn call(&self) -> Result<CallRequest, Failure> {
-        let origin = if self.id.receiver.is_empty() { &self.id.name } else { &self.id.user };
+        let origin = if self.id.receiver.is_empty() {
+            &self.id.name
+        } else {
+            &self.id.user
+        };
         Ok(CallRequest {
             procedure: self.stored.procedure.clone(),
             key: self.stored.key.clone(),
-            values: vec![decode(self.stored.value.clone())?, LuaValue::from(origin.clone())],
+            values: vec![
+                decode(self.stored.value.clone())?,
+                LuaValue::from(origin.clone()),
+            ],
             // With a result as text, a handler that returns nothing would fail.
             typed_result: true,
             ..CallRequest::default()
@@ -77,14 +103,33 @@ impl Timer {
     }
 
     /// Stores it, unless that takes its user above a limit.
-    pub(super) fn insert(&self, tx: &mut Transaction<'_>, replaced: Option<&Timer>) -> Result<(), Failure> {
+    pub(super) fn insert(
+        &self,
+        tx: &mut Transaction<'_>,
+        replaced: Option<&Timer>,
+    ) -> Result<(), Failure> {
         let before = self.usage_without(tx, replaced)?;
-        let usage = StoredTimerUsage { count: before.count + 1, bytes: before.bytes + self.bytes() };
+        let usage = StoredTimerUsage {
+            count: before.count + 1,
+            bytes: before.bytes + self.bytes(),
+        };
         let what = || "timers and messages".to_owned();
-        self.check_room(what, (usage.count, USER_COUNT_MAX), (usage.bytes, USER_BYTES_MAX))?;
-        tx.write(Table::Sql, record_key(&self.id), self.stored.encode_to_vec().into())?;
+        self.check_room(
+            what,
+            (usage.count, USER_COUNT_MAX),
+            (usage.bytes, USER_BYTES_MAX),
+        )?;
+        tx.write(
+            Table::Sql,
+            record_key(&self.id),
+            self.stored.encode_to_vec().into(),
+        )?;
         write(tx, usage_key(&self.id.user), Some(usage));
-        self.move_in_index(tx, replaced.map_or(0, |replaced| replaced.stored.due_at_ms), self.stored.due_at_ms);
+        self.move_in_index(
+            tx,
+            replaced.map_or(0, |replaced| replaced.stored.due_at_ms),
+            self.stored.due_at_ms,
+        );
         Ok(())
     }
 
@@ -98,8 +143,13 @@ impl Timer {
         for (unit, (actual, limit)) in [("", count), (" bytes of", bytes)] {
             if actual > limit {
                 let user = self.id.user.escape_ascii();
-                let text = format!("user {user} would have {actual}{unit} {}, above the limit of {limit}", what());
-                return Err(Failure::new(Reason::TimersFull, text).with("actual", actual).with("limit", limit));
+                let text = format!(
+                    "user {user} would have {actual}{unit} {}, above the limit of {limit}",
+                    what()
+                );
+                return Err(Failure::new(Reason::TimersFull, text)
+                    .with("actual", actual)
+                    .with("limit", limit));
             }
         }
         Ok(())
@@ -112,19 +162,36 @@ impl Timer {
     pub fn remove(&self, tx: &mut Transaction<'_>) -> Result<(), Failure> {
         let usage = self.usage_without(tx, Some(self))?;
         tx.remove(Table::Sql, record_key(&self.id))?;
-        write(tx, usage_key(&self.id.user), Some(usage).filter(|usage| usage.count > 0));
+        write(
+            tx,
+            usage_key(&self.id.user),
+            Some(usage).filter(|usage| usage.count > 0),
+        );
         self.move_in_index(tx, self.stored.due_at_ms, 0);
-        let Some(mut queue) = queue_of(tx, &self.id)? else { return Ok(()) };
+        let Some(mut queue) = queue_of(tx, &self.id)? else {
+            return Ok(());
+        };
         queue.bytes = queue.bytes.saturating_sub(self.bytes());
         if queue.first_sequence != self.id.sequence {
             write(tx, source_key(&self.id), Some(queue));
             return Ok(());
         }
         // Messages that were dropped have left gaps.
-        let mut later = (queue.first_sequence + 1..queue.next_sequence)
-            .filter_map(|sequence| Timer::load(tx, TimerId { sequence, ..self.id.clone() }).transpose());
+        let mut later = (queue.first_sequence + 1..queue.next_sequence).filter_map(|sequence| {
+            Timer::load(
+                tx,
+                TimerId {
+                    sequence,
+                    ..self.id.clone()
+                },
+            )
+            .transpose()
+        });
         let next = later.next().transpose()?;
-        let queue = next.as_ref().map(|next| StoredMessageQueue { first_sequence: next.id.sequence, ..queue });
+        let queue = next.as_ref().map(|next| StoredMessageQueue {
+            first_sequence: next.id.sequence,
+            ..queue
+        });
         write(tx, source_key(&self.id), queue);
         if let Some(next) = next.filter(|next| next.stored.state() == TimerState::Waiting) {
             next.reschedule(tx, tx.now_ms());
@@ -138,43 +205,89 @@ impl Timer {
         self.stored.attempts += u32::from(counts);
         let (outcome, state, due_at_ms) = match self.stored.attempts {
             _ if !counts => {
-                let overdue_ms = tx.now_ms().saturating_sub(self.stored.at_ms.max(self.stored.created_at_ms));
+                let overdue_ms = tx
+                    .now_ms()
+                    .saturating_sub(self.stored.at_ms.max(self.stored.created_at_ms));
                 let pause_ms = (overdue_ms / 8).clamp(BACKOFF_MIN_MS, POSTPONED_MAX_MS);
-                (TimerOutcome::Postponed, TimerState::Retrying, tx.now_ms() + pause_ms)
+                (
+                    TimerOutcome::Postponed,
+                    TimerState::Retrying,
+                    tx.now_ms() + pause_ms,
+                )
             }
             ATTEMPTS_MAX.. => (TimerOutcome::SetAside, TimerState::Failed, 0),
             attempts => {
                 let pause_ms = (BACKOFF_MIN_MS << (attempts - 1)).min(BACKOFF_MAX_MS);
-                (TimerOutcome::Failed, TimerState::Retrying, tx.now_ms() + pause_ms)
+                (
+                    TimerOutcome::Failed,
+                    TimerState::Retrying,
+                    tx.now_ms() + pause_ms,
+                )
             }
         };
-        failure.message.truncate(failure.message.floor_char_boundary(MESSAGE_BYTES_MAX));
-        failure.metadata.retain(|name, _| name == "procedure_reason");
+        failure
+            .message
+            .truncate(failure.message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        failure
+            .metadata
+            .retain(|name, _| name == "procedure_reason");
         (self.stored.state, self.stored.failure) = (state.into(), Some(failure.into()));
         self.reschedule(tx, due_at_ms);
         outcome
     }
 
     pub(super) fn retry(mut self, tx: &mut Transaction<'_>) -> Result<(), Failure> {
-        let is_first = queue_of(tx, &self.id)?.is_none_or(|queue| queue.first_sequence == self.id.sequence);
-        let due_at_ms = if is_first { self.stored.at_ms.max(tx.now_ms()) } else { 0 };
-        (self.stored.state, self.stored.attempts, self.stored.failure) = (TimerState::Waiting.into(), 0, None);
+        let is_first =
+            queue_of(tx, &self.id)?.is_none_or(|queue| queue.first_sequence == self.id.sequence);
+        let due_at_ms = if is_first {
+            self.stored.at_ms.max(tx.now_ms())
+        } else {
+            0
+        };
+        (self.stored.state, self.stored.attempts, self.stored.failure) =
+            (TimerState::Waiting.into(), 0, None);
         self.reschedule(tx, due_at_ms);
         Ok(())
     }
 
     /// Returns what lists show of it.
     pub(super) fn listed(self) -> v1::Timer {
-        let StoredTimer { procedure, key, value: _, state, created_at_ms, at_ms, due_at_ms, attempts, failure } =
-            self.stored;
+        let StoredTimer {
+            procedure,
+            key,
+            value: _,
+            state,
+            created_at_ms,
+            at_ms,
+            due_at_ms,
+            attempts,
+            failure,
+        } = self.stored;
         // A slice would keep the value in memory.
         let key = Bytes::copy_from_slice(&key);
-        v1::Timer { id: Some(self.id), procedure, key, state, created_at_ms, at_ms, due_at_ms, attempts, failure }
+        v1::Timer {
+            id: Some(self.id),
+            procedure,
+            key,
+            state,
+            created_at_ms,
+            at_ms,
+            due_at_ms,
+            attempts,
+            failure,
+        }
     }
 
     fn reschedule(self, tx: &mut Transaction<'_>, due_at_ms: u64) {
         self.move_in_index(tx, self.stored.due_at_ms, due_at_ms);
-        write(tx, record_key(&self.id), Some(StoredTimer { due_at_ms, ..self.stored }));
+        write(
+            tx,
+            record_key(&self.id),
+            Some(StoredTimer {
+                due_at_ms,
+                ..self.stored
+            }),
+        );
     }
 
     fn move_in_index(&self, tx: &mut Transaction<'_>, from_ms: u64, to_ms: u64) {
@@ -187,10 +300,17 @@ impl Timer {
 
     /// Returns the size that counts towards its user's limit. No failure changes it.
     pub(super) fn bytes(&self) -> u64 {
-        (self.id.name.len() + self.stored.key.len() + self.stored.procedure.len() + self.stored.value.len()) as u64
+        (self.id.name.len()
+            + self.stored.key.len()
+            + self.stored.procedure.len()
+            + self.stored.value.len()) as u64
     }
 
-    fn usage_without(&self, tx: &Transaction<'_>, other: Option<&Timer>) -> Result<StoredTimerUsage, Failure> {
+    fn usage_without(
+        &self,
+        tx: &Transaction<'_>,
+        other: Option<&Timer>,
+    ) -> Result<StoredTimerUsage, Failure> {
         let usage: StoredTimerUsage = read(tx, &usage_key(&self.id.user))?.unwrap_or_default();
         Ok(StoredTimerUsage {
             count: usage.count.saturating_sub(other.is_some().into()),
@@ -200,8 +320,15 @@ impl Timer {
 }
 
 /// Returns the queue of a message; `None` for a timer.
-pub(super) fn queue_of(tx: &Transaction<'_>, id: &TimerId) -> Result<Option<StoredMessageQueue>, Failure> {
-    if id.receiver.is_empty() { Ok(None) } else { read(tx, &source_key(id)) }
+pub(super) fn queue_of(
+    tx: &Transaction<'_>,
+    id: &TimerId,
+) -> Result<Option<StoredMessageQueue>, Failure> {
+    if id.receiver.is_empty() {
+        Ok(None)
+    } else {
+        read(tx, &source_key(id))
+    }
 }
 
 /// Returns the effects that set a restored timer or message aside. One that has failed for good stays as it is.
@@ -213,7 +340,19 @@ pub fn pause(id: &TimerId, record: &[u8]) -> Result<Vec<Effect>, Failure> {
     if stored.state() == TimerState::Failed {
         return Ok(Vec::new());
     }
-    let in_index = (stored.due_at_ms != 0).then(|| effect::delete(Table::Sql, due_key(stored.due_at_ms, id)));
-    let paused = StoredTimer { state: TimerState::Paused.into(), due_at_ms: 0, ..stored };
-    Ok(in_index.into_iter().chain([effect::put(Table::Sql, record_key(id), paused.encode_to_vec().into())]).collect())
+    let in_index =
+        (stored.due_at_ms != 0).then(|| effect::delete(Table::Sql, due_key(stored.due_at_ms, id)));
+    let paused = StoredTimer {
+        state: TimerState::Paused.into(),
+        due_at_ms: 0,
+        ..stored
+    };
+    Ok(in_index
+        .into_iter()
+        .chain([effect::put(
+            Table::Sql,
+            record_key(id),
+            paused.encode_to_vec().into(),
+        )])
+        .collect())
 }

@@ -29,22 +29,32 @@ fn key(transaction_id: u64) -> Bytes {
 
 /// Decodes a record.
 pub fn decode(stored: Bytes) -> Result<StoredCommit, Failure> {
-    StoredCommit::decode(stored).map_err(|error| Failure::internal(format!("a commit record: {error}")))
+    StoredCommit::decode(stored)
+        .map_err(|error| Failure::internal(format!("a commit record: {error}")))
 }
 
 /// Returns all records.
 pub fn all(view: &dyn View) -> Result<Vec<StoredCommit>, Failure> {
     let mut found = Vec::new();
-    view.scan(Table::Meta, PREFIX, Some(&past(PREFIX)), &mut |_, stored| {
-        found.push(Bytes::copy_from_slice(stored));
-        ControlFlow::Continue(())
-    })?;
+    view.scan(
+        Table::Meta,
+        PREFIX,
+        Some(&past(PREFIX)),
+        &mut |_, stored| {
+            found.push(Bytes::copy_from_slice(stored));
+            ControlFlow::Continue(())
+        },
+    )?;
     found.into_iter().map(decode).collect()
 }
 
 /// Stores the decision to commit.
 pub fn store(commit: &StoredCommit, tx: &mut Transaction<'_>) {
-    tx.write_unlimited(Table::Meta, key(commit.transaction_id), Some(commit.encode_to_vec().into()));
+    tx.write_unlimited(
+        Table::Meta,
+        key(commit.transaction_id),
+        Some(commit.encode_to_vec().into()),
+    );
     tx.head_mut().commit_records += 1;
 }
 
@@ -54,8 +64,15 @@ pub fn release_of(commit: &StoredCommit, slots: SlotRange) -> Release {
     Release {
         transaction_id: commit.transaction_id,
         slots: Some(slots),
-        tokens: commit.receipts.iter().map(|receipt| receipt.token).collect(),
-        buckets: commit.receipts.iter().fold(0, |buckets, receipt| buckets | receipt.buckets),
+        tokens: commit
+            .receipts
+            .iter()
+            .map(|receipt| receipt.token)
+            .collect(),
+        buckets: commit
+            .receipts
+            .iter()
+            .fold(0, |buckets, receipt| buckets | receipt.buckets),
         writes: commit.writes.iter().filter(is_there).cloned().collect(),
         origin: commit.origin.clone().map(|origin| CommandRecord {
             committed_at_ms: commit.committed_at_ms,
@@ -72,8 +89,15 @@ fn slot_of_write(write: &cirrus_proto::internal::v1::Effect) -> Option<SlotRange
 
 /// Looks a record up. Only the executor knows whether a transaction without one is still open.
 pub(crate) fn resolve(command: &Resolve, tx: &Transaction<'_>) -> Result<Resolution, Failure> {
-    let commit = tx.read(Table::Meta, &key(command.transaction_id))?.map(decode).transpose()?;
-    Ok(Resolution { is_open: false, commit, clock_ms: tx.now_ms() })
+    let commit = tx
+        .read(Table::Meta, &key(command.transaction_id))?
+        .map(decode)
+        .transpose()?;
+    Ok(Resolution {
+        is_open: false,
+        commit,
+        clock_ms: tx.now_ms(),
+    })
 }
 
 pub(crate) fn forget(command: &ForgetCommit, tx: &mut Transaction<'_>) -> Result<Done, Failure> {

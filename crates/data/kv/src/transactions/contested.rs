@@ -24,7 +24,10 @@ impl Contested {
         let mut users: BTreeSet<Bytes> = lost.users.iter().cloned().collect();
         for read in &lost.reads {
             users.extend(user_of(read));
-            if read.table() == Table::Sql && read.end.is_none() && database_of_entry(&read.key).is_some() {
+            if read.table() == Table::Sql
+                && read.end.is_none()
+                && database_of_entry(&read.key).is_some()
+            {
                 self.entry_keys.insert(read.key.clone());
             }
         }
@@ -35,8 +38,14 @@ impl Contested {
     /// Adds the contested databases of the users that a Lock asks for.
     pub fn add_to(&self, lock: &mut Lock) {
         for key in &self.entry_keys {
-            let read = RemoteRead { table: Table::Sql.into(), key: key.clone(), ..RemoteRead::default() };
-            if user_of(&read).is_some_and(|user| lock.users.contains(&user)) && !lock.reads.contains(&read) {
+            let read = RemoteRead {
+                table: Table::Sql.into(),
+                key: key.clone(),
+                ..RemoteRead::default()
+            };
+            if user_of(&read).is_some_and(|user| lock.users.contains(&user))
+                && !lock.reads.contains(&read)
+            {
                 lock.reads.push(read);
             }
         }
@@ -58,14 +67,30 @@ mod tests {
     use crate::tables::database_keys::entry_key;
 
     fn read(table: Table, key: impl Into<Bytes>) -> RemoteRead {
-        RemoteRead { table: table.into(), key: key.into(), ..RemoteRead::default() }
+        RemoteRead {
+            table: table.into(),
+            key: key.into(),
+            ..RemoteRead::default()
+        }
     }
 
     #[test]
     fn a_new_attempt_reads_nothing_that_it_has_not_locked() {
-        let range = RemoteRead { end: Some("{cy|".into()), user: "cy".into(), ..read(Table::Data, "{cy}") };
-        let reads = vec![read(Table::Data, "{ada}balance"), read(Table::Data, "bob"), range];
-        let lost = Lock { users: vec!["bob".into()], reads, ..Lock::default() };
+        let range = RemoteRead {
+            end: Some("{cy|".into()),
+            user: "cy".into(),
+            ..read(Table::Data, "{cy}")
+        };
+        let reads = vec![
+            read(Table::Data, "{ada}balance"),
+            read(Table::Data, "bob"),
+            range,
+        ];
+        let lost = Lock {
+            users: vec!["bob".into()],
+            reads,
+            ..Lock::default()
+        };
         assert_eq!(Contested::default().retry(lost).users, ["ada", "bob", "cy"]);
     }
 
@@ -73,10 +98,16 @@ mod tests {
     fn contested_databases_are_asked_for_with_their_user() {
         let database = read(Table::Sql, entry_key(&DatabaseId::new(0, "ada", "notes")));
         let mut contested = Contested::default();
-        contested.retry(Lock { reads: vec![database.clone()], ..Lock::default() });
+        contested.retry(Lock {
+            reads: vec![database.clone()],
+            ..Lock::default()
+        });
 
         for (user, expected) in [("ada", vec![database]), ("bob", vec![])] {
-            let mut lock = Lock { users: vec![user.into()], ..Lock::default() };
+            let mut lock = Lock {
+                users: vec![user.into()],
+                ..Lock::default()
+            };
             contested.add_to(&mut lock);
             assert_eq!(lock.reads, expected);
         }

@@ -23,12 +23,18 @@ pub struct Footprint {
 impl Footprint {
     /// Returns what a Lock asks for.
     pub fn of_lock(lock: &Lock) -> Footprint {
-        Footprint { users: lock.users.iter().cloned().collect(), has_range: !lock.ranges.is_empty() }
+        Footprint {
+            users: lock.users.iter().cloned().collect(),
+            has_range: !lock.ranges.is_empty(),
+        }
     }
 
     /// Returns the footprint of a key, or of all keys of the user with this lock name.
     pub fn of_key(key: &[u8]) -> Footprint {
-        Footprint { users: [Bytes::copy_from_slice(routing_key(key))].into(), has_range: false }
+        Footprint {
+            users: [Bytes::copy_from_slice(routing_key(key))].into(),
+            has_range: false,
+        }
     }
 
     /// Returns the footprint of a scan of `start <= key < end`.
@@ -38,7 +44,10 @@ impl Footprint {
 
     /// Returns the footprint of a read that may see any user.
     pub fn everything() -> Footprint {
-        Footprint { users: BTreeSet::new(), has_range: true }
+        Footprint {
+            users: BTreeSet::new(),
+            has_range: true,
+        }
     }
 
     /// Whether the two cannot be locked at the same time.
@@ -72,8 +81,13 @@ pub(super) fn lock_name(table: Table, key: &[u8]) -> Option<Cow<'_, [u8]>> {
     }
     let owner = owner_of(table, key, true)?;
     // The owner of a timer or a collection is a routing key already.
-    let needs_tag = owner.contains(&b'}') && !is_timer_entry(table, key) && !is_collection_entry(table, key);
-    Some(if needs_tag { lock_name_of_user(&owner).into_owned().into() } else { owner })
+    let needs_tag =
+        owner.contains(&b'}') && !is_timer_entry(table, key) && !is_collection_entry(table, key);
+    Some(if needs_tag {
+        lock_name_of_user(&owner).into_owned().into()
+    } else {
+        owner
+    })
 }
 
 /// Returns the user of all keys with `start <= key < end`, if they all begin with the same complete hash tag.
@@ -97,15 +111,30 @@ mod tests {
     #[test]
     fn only_a_range_within_a_complete_tag_has_one_user() {
         let of = |start: &'static str, end: &str| only_user(start.as_bytes(), Some(end.as_bytes()));
-        assert_eq!([of("{ada}", "{ada|"), of("x{ada}1", "x{ada}2")], [Some(&b"ada"[..]); 2]);
-        assert_eq!([of("{ada", "{adb"), of("{ada}", "{adb}"), of("ada", "adb"), of("{}a", "{}b")], [None; 4]);
+        assert_eq!(
+            [of("{ada}", "{ada|"), of("x{ada}1", "x{ada}2")],
+            [Some(&b"ada"[..]); 2]
+        );
+        assert_eq!(
+            [
+                of("{ada", "{adb"),
+                of("{ada}", "{adb}"),
+                of("ada", "adb"),
+                of("{}a", "{}b")
+            ],
+            [None; 4]
+        );
         assert_eq!(only_user(b"{ada}", None), None);
     }
 
     #[test]
     fn a_lock_lies_in_the_slot_of_its_databases() {
         for user in ["ada", "a}b", "{x}", "}", "{"].map(str::as_bytes) {
-            assert_eq!(SlotRange::of_key(&lock_name_of_user(user)), SlotRange::of_user(user), "{user:?}");
+            assert_eq!(
+                SlotRange::of_key(&lock_name_of_user(user)),
+                SlotRange::of_user(user),
+                "{user:?}"
+            );
         }
     }
 }

@@ -43,7 +43,11 @@ pub struct Blocked {
 impl Blocked {
     /// Adds the holders of these locks.
     pub fn add_holders<'l>(&mut self, locks: impl IntoIterator<Item = &'l StoredLock>) {
-        self.holders.extend(locks.into_iter().map(|lock| (lock.transaction_id, lock.age.unwrap_or_default())));
+        self.holders.extend(
+            locks
+                .into_iter()
+                .map(|lock| (lock.transaction_id, lock.age.unwrap_or_default())),
+        );
     }
 }
 
@@ -82,7 +86,12 @@ struct Notes {
 impl<'v> Isolation<'v> {
     /// Creates the view for one run of a request. The shard must have the first key or database of `scope`.
     #[inline]
-    pub fn new(local: &'v dyn View, head: &ShardHead, boundary: Boundary, scope: Scope<'v>) -> Self {
+    pub fn new(
+        local: &'v dyn View,
+        head: &ShardHead,
+        boundary: Boundary,
+        scope: Scope<'v>,
+    ) -> Self {
         Isolation {
             local,
             buckets: head.lock_buckets,
@@ -90,7 +99,11 @@ impl<'v> Isolation<'v> {
             now_ms: head.clock_ms,
             boundary,
             scope,
-            home_user: if let Scope::Keys(key, _) = scope { routing_key(key) } else { &[] },
+            home_user: if let Scope::Keys(key, _) = scope {
+                routing_key(key)
+            } else {
+                &[]
+            },
             remote: None,
             is_discarded: Cell::new(false),
             notes: RefCell::default(),
@@ -100,7 +113,10 @@ impl<'v> Isolation<'v> {
     /// Adds what the request's transaction has locked.
     #[must_use]
     pub fn with_remote(self, remote: &'v RemoteData) -> Self {
-        Isolation { remote: Some(remote), ..self }
+        Isolation {
+            remote: Some(remote),
+            ..self
+        }
     }
 
     /// Returns why the run is discarded, if it is. What it needs includes all keys and databases that the request names.
@@ -114,9 +130,16 @@ impl<'v> Isolation<'v> {
         self.read_ahead();
         let databases = self.scope.databases().map(|named| {
             let id = DatabaseId::new(named.dbfile, named.user.clone(), &named.dbname);
-            (Table::Sql, database_keys::entry_key(&id).into(), lock_name_of_user(&named.user))
+            (
+                Table::Sql,
+                database_keys::entry_key(&id).into(),
+                lock_name_of_user(&named.user),
+            )
         });
-        let keys = self.scope.keys().map(|key| (Table::Data, key.clone(), routing_key(key).into()));
+        let keys = self
+            .scope
+            .keys()
+            .map(|key| (Table::Data, key.clone(), routing_key(key).into()));
         for (table, key, user) in keys.chain(databases) {
             if self.is_remote_user(&user) && self.known(table, &key, &user).is_none() {
                 self.miss(&user, Some((table, &key)));
@@ -129,8 +152,14 @@ impl<'v> Isolation<'v> {
 
     /// Adds what a loop over the request's users is likely to need next.
     fn read_ahead(&self) {
-        let users = self.scope.keys().map(|key| routing_key(key)).filter(|user| self.is_remote_user(user));
-        let guesses = self.remote.map(|remote| read_ahead::guess(&self.notes.borrow().needs, users, remote));
+        let users = self
+            .scope
+            .keys()
+            .map(|key| routing_key(key))
+            .filter(|user| self.is_remote_user(user));
+        let guesses = self
+            .remote
+            .map(|remote| read_ahead::guess(&self.notes.borrow().needs, users, remote));
         for (table, key, user) in guesses.into_iter().flatten() {
             self.miss(user, Some((table, &key)));
         }
@@ -138,7 +167,9 @@ impl<'v> Isolation<'v> {
 
     /// Takes the effects that belong to other shards out of a list.
     pub fn take_remote_effects(&self, effects: &mut Vec<Effect>) -> Vec<Effect> {
-        effects.extract_if(.., |effect| self.is_remote(effect.table(), &effect.key)).collect()
+        effects
+            .extract_if(.., |effect| self.is_remote(effect.table(), &effect.key))
+            .collect()
     }
 
     #[inline]
@@ -166,16 +197,23 @@ impl<'v> Isolation<'v> {
     }
 
     /// Notes the locks in a bucket that are in the way.
-    fn check_bucket(&self, bucket: u8, user: &[u8], blocks: impl Fn(&StoredLock) -> bool) -> Result<(), ViewError> {
+    fn check_bucket(
+        &self,
+        bucket: u8,
+        user: &[u8],
+        blocks: impl Fn(&StoredLock) -> bool,
+    ) -> Result<(), ViewError> {
         if self.buckets >> bucket & 1 == 0 {
             return Ok(());
         }
-        let Notes { buckets, blocked, .. } = &mut *self.notes.borrow_mut();
+        let Notes {
+            buckets, blocked, ..
+        } = &mut *self.notes.borrow_mut();
         let locks = match buckets.entry(bucket) {
             Entry::Occupied(loaded) => loaded.into_mut(),
-            Entry::Vacant(absent) => {
-                absent.insert(locks::load(self.local, bucket).map_err(|failure| ViewError(failure.message))?)
-            }
+            Entry::Vacant(absent) => absent.insert(
+                locks::load(self.local, bucket).map_err(|failure| ViewError(failure.message))?,
+            ),
         };
         if locks.iter().any(&blocks) {
             self.is_discarded.set(true);
@@ -193,7 +231,9 @@ impl<'v> Isolation<'v> {
         if self.buckets == 0 {
             return Ok(());
         }
-        self.check_bucket(locks::bucket_of(user), user, |lock| lock.users.iter().any(|locked| locked == user))
+        self.check_bucket(locks::bucket_of(user), user, |lock| {
+            lock.users.iter().any(|locked| locked == user)
+        })
     }
 
     /// Checks this shard's locks for a scan. Returns the slots of other shards that it needs, each with the one user that it needs there,
@@ -212,11 +252,19 @@ impl<'v> Isolation<'v> {
         match (reach, only) {
             (Reach::Users(_), _) => {}
             (_, Some(user)) => self.check_user(user)?,
-            (_, None) => (0..locks::RANGES).try_for_each(|bucket| self.check_bucket(bucket, &[], |_| true))?,
+            (_, None) => (0..locks::RANGES)
+                .try_for_each(|bucket| self.check_bucket(bucket, &[], |_| true))?,
         }
-        if let (Reach::Cluster, None, SlotRange { first, last }) = (reach, only, self.boundary.slots) {
-            let below = first.checked_sub(1).map(|last| SlotRange { first: 0, last });
-            let above = (last < SlotRange::ALL.last).then_some(SlotRange { first: last + 1, ..SlotRange::ALL });
+        if let (Reach::Cluster, None, SlotRange { first, last }) =
+            (reach, only, self.boundary.slots)
+        {
+            let below = first
+                .checked_sub(1)
+                .map(|last| SlotRange { first: 0, last });
+            let above = (last < SlotRange::ALL.last).then_some(SlotRange {
+                first: last + 1,
+                ..SlotRange::ALL
+            });
             elsewhere.extend(below.into_iter().chain(above).map(|slots| (slots, &[][..])));
         }
         for user in users {
@@ -225,7 +273,11 @@ impl<'v> Isolation<'v> {
                 false => self.check_user(user)?,
             }
         }
-        Ok(if self.boundary.is_open { elsewhere } else { Vec::new() })
+        Ok(if self.boundary.is_open {
+            elsewhere
+        } else {
+            Vec::new()
+        })
     }
 
     /// Visits the pairs as far as they are known for all these slots, and notes the rest as missed. Of this shard, it only visits keys.
@@ -237,10 +289,14 @@ impl<'v> Isolation<'v> {
         visit: Visit<'_>,
     ) -> Result<(), ViewError> {
         let none = RemoteData::default();
-        let remote = self.remote.filter(|_| !elsewhere.is_empty()).unwrap_or(&none);
+        let remote = self
+            .remote
+            .filter(|_| !elsewhere.is_empty())
+            .unwrap_or(&none);
         let unknown = elsewhere.into_iter().filter_map(|(slots, user)| {
-            let key =
-                remote.first_unknown(table, start, slots, user).filter(|key| end.is_none_or(|end| &key[..] < end))?;
+            let key = remote
+                .first_unknown(table, start, slots, user)
+                .filter(|key| end.is_none_or(|end| &key[..] < end))?;
             Some((key, slots, user))
         });
         let unknown: Vec<_> = unknown.collect();
@@ -251,15 +307,27 @@ impl<'v> Isolation<'v> {
                 if table != Table::Data {
                     return Ok(());
                 }
-                self.local.scan(Table::Data, start, known_end, &mut |key, stored| {
-                    visit(key, if self.has_leftovers && !self.boundary.slots.has_key(key) { &[] } else { stored })
-                })
+                self.local
+                    .scan(Table::Data, start, known_end, &mut |key, stored| {
+                        visit(
+                            key,
+                            if self.has_leftovers && !self.boundary.slots.has_key(key) {
+                                &[]
+                            } else {
+                                stored
+                            },
+                        )
+                    })
             };
-            scan_merged(local, remote.values(table, start, known_end), &mut |key, stored| {
-                let flow = visit(key, stored);
-                has_stopped = flow == ControlFlow::Break(());
-                flow
-            })?;
+            scan_merged(
+                local,
+                remote.values(table, start, known_end),
+                &mut |key, stored| {
+                    let flow = visit(key, stored);
+                    has_stopped = flow == ControlFlow::Break(());
+                    flow
+                },
+            )?;
         }
         for (key, slots, user) in unknown.iter().filter(|_| !has_stopped) {
             self.is_discarded.set(true);
@@ -280,7 +348,9 @@ impl<'v> Isolation<'v> {
 
 impl View for Isolation<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        let Some(user) = lock_name(table, key) else { return self.local.get(table, key) };
+        let Some(user) = lock_name(table, key) else {
+            return self.local.get(table, key);
+        };
         if !self.is_remote_user(&user) {
             self.check_user(&user)?;
             return self.local.get(table, key);
@@ -297,7 +367,13 @@ impl View for Isolation<'_> {
     }
 
     /// Except for the stash, other tables than `TABLE_DATA` are only scanned in this shard.
-    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
         match table {
             Table::Data => self.scan_keys(Reach::Cluster, start, end, visit),
             Table::Sql if start.starts_with(&stash_keys::entries_prefix()) => {
@@ -335,17 +411,22 @@ impl IsolatedView for Isolation<'_> {
     }
 
     fn remote_stored_bytes(&self, table: Table, key: &[u8], owner: &[u8]) -> Option<u64> {
-        self.is_remote(table, key).then(|| self.remote.map_or(0, |remote| remote.stored_bytes(owner)))
+        self.is_remote(table, key)
+            .then(|| self.remote.map_or(0, |remote| remote.stored_bytes(owner)))
     }
 
     fn check_write(&self, table: Table, key: &[u8]) -> Result<(), ViewError> {
-        let Some(user) = lock_name(table, key) else { return Ok(()) };
+        let Some(user) = lock_name(table, key) else {
+            return Ok(());
+        };
         if self.is_remote_user(&user) {
             if !self.has_locked(&user) {
                 // The next run may read the key. A database that read as absent writes pages that it would never read.
                 self.miss(&user, Some((table, key)).filter(|_| table == Table::Data));
             } else if table == Table::Data
-                && self.remote.is_some_and(|remote| remote.stored_bytes(&user) > 0)
+                && self
+                    .remote
+                    .is_some_and(|remote| remote.stored_bytes(&user) > 0)
                 && self.known(table, key, &user).is_none()
             {
                 // The user's quota needs the size of the value that is replaced.
@@ -353,8 +434,14 @@ impl IsolatedView for Isolation<'_> {
             }
         } else if self.buckets != 0 {
             self.check_user(&user)?;
-            let has_key = |lock: &StoredLock| lock.ranges.iter().any(|range| is_within(key, &range.start, &range.end));
-            self.check_bucket(locks::RANGES, &user, |lock| table == Table::Data && has_key(lock))?;
+            let has_key = |lock: &StoredLock| {
+                lock.ranges
+                    .iter()
+                    .any(|range| is_within(key, &range.start, &range.end))
+            };
+            self.check_bucket(locks::RANGES, &user, |lock| {
+                table == Table::Data && has_key(lock)
+            })?;
         }
         Ok(())
     }
@@ -366,7 +453,13 @@ impl IsolatedView for Isolation<'_> {
         }
     }
 
-    fn scan_keys(&self, reach: Reach<'_>, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+    fn scan_keys(
+        &self,
+        reach: Reach<'_>,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
         if is_empty_range(start, end) {
             return Ok(());
         }

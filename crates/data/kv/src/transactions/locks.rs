@@ -41,7 +41,9 @@ fn each(buckets: u64) -> impl Iterator<Item = u8> {
 
 /// Decodes a bucket.
 pub fn decode(stored: Bytes) -> Result<Vec<StoredLock>, Failure> {
-    Ok(StoredLocks::decode(stored).map_err(|error| Failure::internal(format!("the stored locks: {error}")))?.locks)
+    Ok(StoredLocks::decode(stored)
+        .map_err(|error| Failure::internal(format!("the stored locks: {error}")))?
+        .locks)
 }
 
 pub(super) fn load(view: &dyn View, bucket: u8) -> Result<Vec<StoredLock>, Failure> {
@@ -58,10 +60,29 @@ pub fn all(view: &dyn View, buckets: u64) -> Result<Vec<StoredLock>, Failure> {
 }
 
 /// Returns the locks whose holders may have written something in this footprint.
-pub fn against_read(view: &dyn View, buckets: u64, footprint: &Footprint) -> Result<Vec<StoredLock>, Failure> {
-    let of_users = || footprint.users.iter().fold(0, |buckets, user| buckets | 1 << bucket_of(user));
-    let mut locks = all(view, buckets & if footprint.has_range { !(1 << RANGES) } else { of_users() })?;
-    locks.retain(|lock| footprint.has_range || lock.users.iter().any(|user| footprint.users.contains(user)));
+pub fn against_read(
+    view: &dyn View,
+    buckets: u64,
+    footprint: &Footprint,
+) -> Result<Vec<StoredLock>, Failure> {
+    let of_users = || {
+        footprint
+            .users
+            .iter()
+            .fold(0, |buckets, user| buckets | 1 << bucket_of(user))
+    };
+    let mut locks = all(
+        view,
+        buckets
+            & if footprint.has_range {
+                !(1 << RANGES)
+            } else {
+                of_users()
+            },
+    )?;
+    locks.retain(|lock| {
+        footprint.has_range || lock.users.iter().any(|user| footprint.users.contains(user))
+    });
     Ok(locks)
 }
 
@@ -80,10 +101,17 @@ pub fn against_lock(
     Ok(locks)
 }
 
-fn change(tx: &mut Transaction<'_>, bucket: u8, change: impl FnOnce(&mut Vec<StoredLock>)) -> Result<(), Failure> {
+fn change(
+    tx: &mut Transaction<'_>,
+    bucket: u8,
+    change: impl FnOnce(&mut Vec<StoredLock>),
+) -> Result<(), Failure> {
     let exists = tx.head().lock_buckets >> bucket & 1 == 1;
-    let mut locks =
-        decode(if exists { tx.read(Table::Meta, &key(bucket))?.unwrap_or_default() } else { Bytes::new() })?;
+    let mut locks = decode(if exists {
+        tx.read(Table::Meta, &key(bucket))?.unwrap_or_default()
+    } else {
+        Bytes::new()
+    })?;
     let before = locks.len();
     change(&mut locks);
     if locks.len() != before {
@@ -98,24 +126,43 @@ fn change(tx: &mut Transaction<'_>, bucket: u8, change: impl FnOnce(&mut Vec<Sto
 /// Stores a lock, and returns the buckets that have a part of it.
 pub(super) fn add(tx: &mut Transaction<'_>, mut lock: StoredLock) -> Result<u64, Failure> {
     let mut parts = std::collections::BTreeMap::<u8, StoredLock>::new();
-    let (users, ranges) = (std::mem::take(&mut lock.users), std::mem::take(&mut lock.ranges));
+    let (users, ranges) = (
+        std::mem::take(&mut lock.users),
+        std::mem::take(&mut lock.ranges),
+    );
     for user in users {
-        parts.entry(bucket_of(&user)).or_insert_with(|| lock.clone()).users.push(user);
+        parts
+            .entry(bucket_of(&user))
+            .or_insert_with(|| lock.clone())
+            .users
+            .push(user);
     }
     if !ranges.is_empty() {
         parts.insert(RANGES, StoredLock { ranges, ..lock });
     }
-    let buckets = parts.keys().fold(0, |buckets, bucket| buckets | 1 << bucket);
-    parts.into_iter().try_for_each(|(bucket, part)| change(tx, bucket, |locks| locks.push(part)))?;
+    let buckets = parts
+        .keys()
+        .fold(0, |buckets, bucket| buckets | 1 << bucket);
+    parts
+        .into_iter()
+        .try_for_each(|(bucket, part)| change(tx, bucket, |locks| locks.push(part)))?;
     Ok(buckets)
 }
 
 /// Drops a transaction's locks in these buckets, and returns their tokens.
-pub(super) fn remove(tx: &mut Transaction<'_>, transaction_id: u64, buckets: u64) -> Result<Vec<u64>, Failure> {
+pub(super) fn remove(
+    tx: &mut Transaction<'_>,
+    transaction_id: u64,
+    buckets: u64,
+) -> Result<Vec<u64>, Failure> {
     let mut tokens = Vec::new();
     for bucket in each(buckets & tx.head().lock_buckets) {
         change(tx, bucket, |locks| {
-            tokens.extend(locks.extract_if(.., |lock| lock.transaction_id == transaction_id).map(|lock| lock.token));
+            tokens.extend(
+                locks
+                    .extract_if(.., |lock| lock.transaction_id == transaction_id)
+                    .map(|lock| lock.token),
+            );
         })?;
     }
     Ok(tokens)

@@ -68,8 +68,14 @@ impl Needs {
 
     /// Returns a Lock for each shard that is needed, with its slots, users, ranges and reads.
     pub fn by_shard(&self, map: &ShardMap) -> BTreeMap<u32, Lock> {
-        fn lock_of(locks: &mut BTreeMap<u32, Lock>, (shard_id, slots): (u32, SlotRange)) -> &mut Lock {
-            locks.entry(shard_id).or_insert_with(|| Lock { slots: Some(slots), ..Lock::default() })
+        fn lock_of(
+            locks: &mut BTreeMap<u32, Lock>,
+            (shard_id, slots): (u32, SlotRange),
+        ) -> &mut Lock {
+            locks.entry(shard_id).or_insert_with(|| Lock {
+                slots: Some(slots),
+                ..Lock::default()
+            })
         }
         let mut locks = BTreeMap::new();
         let shard_of = |user: &[u8]| map.find(SlotRange::of_key(user).first);
@@ -77,17 +83,35 @@ impl Needs {
             lock_of(&mut locks, shard_of(user)).users.push(user.clone());
         }
         for (table, key) in &self.keys {
-            let read = RemoteRead { table: (*table).into(), key: key.clone(), ..RemoteRead::default() };
-            lock_of(&mut locks, shard_of(&lock_name(*table, key).unwrap_or_default())).reads.push(read);
+            let read = RemoteRead {
+                table: (*table).into(),
+                key: key.clone(),
+                ..RemoteRead::default()
+            };
+            lock_of(
+                &mut locks,
+                shard_of(&lock_name(*table, key).unwrap_or_default()),
+            )
+            .reads
+            .push(read);
         }
         for read in &self.ranges {
             let wanted = read.slots.unwrap_or(SlotRange::ALL);
-            for shard in map.shards().filter(|(_, slots)| slots.first <= wanted.last && wanted.first <= slots.last) {
+            for shard in map
+                .shards()
+                .filter(|(_, slots)| slots.first <= wanted.last && wanted.first <= slots.last)
+            {
                 let lock = lock_of(&mut locks, shard);
                 if read.user.is_empty() {
-                    lock.ranges.push(KeyRange { start: read.key.clone(), end: read.end.clone().unwrap_or_default() });
+                    lock.ranges.push(KeyRange {
+                        start: read.key.clone(),
+                        end: read.end.clone().unwrap_or_default(),
+                    });
                 }
-                lock.reads.push(RemoteRead { slots: Some(shard.1), ..read.clone() });
+                lock.reads.push(RemoteRead {
+                    slots: Some(shard.1),
+                    ..read.clone()
+                });
             }
         }
         locks

@@ -6,7 +6,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::{
-    Effect, Lock, LockReceipt, Locked, LockedUser, Release, RemoteRead, StoredDatabase, StoredLock, Table,
+    Effect, Lock, LockReceipt, Locked, LockedUser, Release, RemoteRead, StoredDatabase, StoredLock,
+    Table,
 };
 use cirrus_proto::v1::SlotRange;
 use prost::Message as _;
@@ -40,17 +41,36 @@ pub fn lock(command: &Lock, token: u64, tx: &mut Transaction<'_>) -> Result<Lock
         ranges: command.ranges.clone(),
     };
     let buckets = locks::add(tx, stored)?;
-    let mut reader = Reader { tx, answer: Locked::default(), bytes_left: command.read_bytes_max as usize, visited: 0 };
+    let mut reader = Reader {
+        tx,
+        answer: Locked::default(),
+        bytes_left: command.read_bytes_max as usize,
+        visited: 0,
+    };
     for read in &command.reads {
         if reader.is_full() {
             break;
         }
-        if read.end.is_some() { reader.range(read)? } else { reader.key(read)? }
+        if read.end.is_some() {
+            reader.range(read)?
+        } else {
+            reader.key(read)?
+        }
     }
     let Reader { answer, .. } = reader;
-    let owners = answer.reads.iter().filter(|read| read.end.is_none()).map(|read| (read.table(), &read.key));
-    let owners = owners.chain(answer.entries.iter().map(|entry| (entry.table(), &entry.key)));
-    let owners = owners.filter_map(|(table, key)| Some(Bytes::from(owner_of(table, key, false)?.into_owned())));
+    let owners = answer
+        .reads
+        .iter()
+        .filter(|read| read.end.is_none())
+        .map(|read| (read.table(), &read.key));
+    let owners = owners.chain(
+        answer
+            .entries
+            .iter()
+            .map(|entry| (entry.table(), &entry.key)),
+    );
+    let owners = owners
+        .filter_map(|(table, key)| Some(Bytes::from(owner_of(table, key, false)?.into_owned())));
     let names: BTreeSet<Bytes> = command.users.iter().cloned().chain(owners).collect();
     Ok(Locked {
         receipt: (buckets != 0).then_some(LockReceipt {
@@ -61,7 +81,13 @@ pub fn lock(command: &Lock, token: u64, tx: &mut Transaction<'_>) -> Result<Lock
         }),
         revision: tx.head().revision,
         clock_ms: tx.now_ms(),
-        users: names.into_iter().map(|name| LockedUser { name, ..LockedUser::default() }).collect(),
+        users: names
+            .into_iter()
+            .map(|name| LockedUser {
+                name,
+                ..LockedUser::default()
+            })
+            .collect(),
         ..answer
     })
 }
@@ -96,50 +122,89 @@ impl Reader<'_, '_> {
         if let Some((set, Some(number))) = PageSet::parse(key) {
             let first = number - number % COLLECTION_PAGES;
             let end = Some(set.page_key(first.saturating_add(COLLECTION_PAGES)));
-            let (slots, user) = (Some(SlotRange::of_key(&set.user)), Bytes::copy_from_slice(&set.user));
-            return self.range(&RemoteRead { key: set.page_key(first), end, slots, user, table: read.table });
+            let (slots, user) = (
+                Some(SlotRange::of_key(&set.user)),
+                Bytes::copy_from_slice(&set.user),
+            );
+            return self.range(&RemoteRead {
+                key: set.page_key(first),
+                end,
+                slots,
+                user,
+                table: read.table,
+            });
         }
         if let Some(id) = database_of_entry(key) {
             let entry = StoredDatabase::decode(value).map_err(Failure::internal)?;
-            return self.pages(&page_prefix(&id, entry.page_set), 1..=entry.page_count, FIRST_PAGES_BYTES);
+            return self.pages(
+                &page_prefix(&id, entry.page_set),
+                1..=entry.page_count,
+                FIRST_PAGES_BYTES,
+            );
         }
-        match key.split_last_chunk().filter(|_| database_of_page(key).is_some()) {
-            Some((prefix, number)) => {
-                self.pages(prefix, u32::from_be_bytes(*number).saturating_add(1)..=u32::MAX, NEXT_PAGES_BYTES)
-            }
+        match key
+            .split_last_chunk()
+            .filter(|_| database_of_page(key).is_some())
+        {
+            Some((prefix, number)) => self.pages(
+                prefix,
+                u32::from_be_bytes(*number).saturating_add(1)..=u32::MAX,
+                NEXT_PAGES_BYTES,
+            ),
             None => Ok(()),
         }
     }
 
-    fn pages(&mut self, prefix: &[u8], numbers: std::ops::RangeInclusive<u32>, bytes: usize) -> Result<(), Failure> {
+    fn pages(
+        &mut self,
+        prefix: &[u8],
+        numbers: std::ops::RangeInclusive<u32>,
+        bytes: usize,
+    ) -> Result<(), Failure> {
         let until = self.bytes_left.saturating_sub(bytes);
         for key in numbers.map(|number| page_key(prefix, number)) {
             if self.bytes_left <= until {
                 break;
             }
-            let Some(page) = self.tx.read(Table::Sql, &key)? else { break };
+            let Some(page) = self.tx.read(Table::Sql, &key)? else {
+                break;
+            };
             self.add(Table::Sql, key, page);
         }
         Ok(())
     }
 
     fn range(&mut self, read: &RemoteRead) -> Result<(), Failure> {
-        let (tx, until, mut reached) = (self.tx, self.bytes_left.saturating_sub(RANGE_BYTES), read.clone());
+        let (tx, until, mut reached) = (
+            self.tx,
+            self.bytes_left.saturating_sub(RANGE_BYTES),
+            read.clone(),
+        );
         let table = read.table();
-        tx.scan_table(table, &read.key, read.end.as_deref().filter(|end| !end.is_empty()), &mut |key, stored| {
-            if self.bytes_left <= until || self.is_full() {
-                reached.end = Some(Bytes::copy_from_slice(key));
-                return ControlFlow::Break(());
-            }
-            self.visited += key.len() + stored.len();
-            let is_wanted = |user: &[u8]| {
-                (read.user.is_empty() || user == read.user) && read.slots.is_some_and(|slots| slots.has_key(user))
-            };
-            if lock_name(table, key).is_some_and(|user| is_wanted(&user)) {
-                self.add(table, Bytes::copy_from_slice(key), Bytes::copy_from_slice(stored));
-            }
-            ControlFlow::Continue(())
-        })?;
+        tx.scan_table(
+            table,
+            &read.key,
+            read.end.as_deref().filter(|end| !end.is_empty()),
+            &mut |key, stored| {
+                if self.bytes_left <= until || self.is_full() {
+                    reached.end = Some(Bytes::copy_from_slice(key));
+                    return ControlFlow::Break(());
+                }
+                self.visited += key.len() + stored.len();
+                let is_wanted = |user: &[u8]| {
+                    (read.user.is_empty() || user == read.user)
+                        && read.slots.is_some_and(|slots| slots.has_key(user))
+                };
+                if lock_name(table, key).is_some_and(|user| is_wanted(&user)) {
+                    self.add(
+                        table,
+                        Bytes::copy_from_slice(key),
+                        Bytes::copy_from_slice(stored),
+                    );
+                }
+                ControlFlow::Continue(())
+            },
+        )?;
         self.answer.reads.push(reached);
         Ok(())
     }

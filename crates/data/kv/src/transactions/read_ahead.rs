@@ -30,10 +30,17 @@ pub(super) fn guess<'u>(
     let users: Vec<&[u8]> = users.filter(|user| seen.insert(*user)).collect();
     let mut guesses = Vec::new();
     for (table, missed) in needs.keys() {
-        let alike = users.iter().filter_map(|user| Some((*table, for_user(*table, missed, user)?, *user)));
+        let alike = users
+            .iter()
+            .filter_map(|user| Some((*table, for_user(*table, missed, user)?, *user)));
         let (known, unknown): (Vec<_>, Vec<_>) =
             alike.partition(|(table, key, user)| remote.get(*table, key, user).is_some());
-        guesses.extend(unknown.into_iter().filter(|(_, key, _)| key != missed).take(known.len()));
+        guesses.extend(
+            unknown
+                .into_iter()
+                .filter(|(_, key, _)| key != missed)
+                .take(known.len()),
+        );
     }
     guesses
 }
@@ -43,10 +50,16 @@ fn for_user(table: Table, key: &[u8], user: &[u8]) -> Option<Bytes> {
     let replaced: Bytes = if table == Table::Data {
         let tag = Some(routing_key(key)).filter(|tag| tag.len() < key.len())?;
         let start = key.iter().position(|byte| *byte == b'{')? + 1;
-        [&key[..start], user, &key[start + tag.len()..]].concat().into()
+        [&key[..start], user, &key[start + tag.len()..]]
+            .concat()
+            .into()
     } else {
         let id = database_keys::database_of_entry(key)?;
-        database_keys::entry_key(&DatabaseId { user: Bytes::copy_from_slice(user), ..id }).into()
+        database_keys::entry_key(&DatabaseId {
+            user: Bytes::copy_from_slice(user),
+            ..id
+        })
+        .into()
     };
     let is_of_user = lock_name(table, &replaced).is_some_and(|name| *name == *user);
     is_of_user.then_some(replaced)

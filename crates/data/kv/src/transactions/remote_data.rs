@@ -34,7 +34,10 @@ pub struct RemoteData {
 impl RemoteData {
     /// Creates it for a transaction without locks.
     pub fn new(replay: Replay) -> RemoteData {
-        RemoteData { replay, ..RemoteData::default() }
+        RemoteData {
+            replay,
+            ..RemoteData::default()
+        }
     }
 
     /// Adds the answer to a Lock on these users.
@@ -54,7 +57,8 @@ impl RemoteData {
             }
         }
         for entry in locked.entries {
-            self.entries[entry.table()].insert(entry.key.clone(), effect::value_after(&entry).cloned());
+            self.entries[entry.table()]
+                .insert(entry.key.clone(), effect::value_after(&entry).cloned());
         }
     }
 
@@ -98,14 +102,22 @@ impl RemoteData {
     fn range_at(&self, table: Table, key: &[u8], slot: u32, user: &[u8]) -> Option<&RemoteRead> {
         self.ranges.iter().rev().find(|read| {
             read.table() == table
-                && read.slots.is_some_and(|slots| (slots.first..=slots.last).contains(&slot))
+                && read
+                    .slots
+                    .is_some_and(|slots| (slots.first..=slots.last).contains(&slot))
                 && (read.user.is_empty() || read.user == user)
                 && is_within(key, &read.key, read.end.as_deref().unwrap_or_default())
         })
     }
 
     /// Returns the first key from `start` on about which nothing is known in one of these slots; `None` if all keys are known.
-    pub(super) fn first_unknown(&self, table: Table, start: &[u8], slots: SlotRange, user: &[u8]) -> Option<Bytes> {
+    pub(super) fn first_unknown(
+        &self,
+        table: Table,
+        start: &[u8],
+        slots: SlotRange,
+        user: &[u8],
+    ) -> Option<Bytes> {
         let (mut first, mut slot) = (None::<&[u8]>, slots.first);
         while slot <= slots.last {
             let (mut until, mut last_slot) = (Some(start), slots.last);

@@ -7,12 +7,17 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use cirrus_kv::sessions::{self, Admission};
-use cirrus_kv::{ExpiryCheck, MemoryView, Moment, ShardHead, Transaction, View, evaluate, validate};
+use cirrus_kv::{
+    ExpiryCheck, MemoryView, Moment, ShardHead, Transaction, View, evaluate, validate,
+};
 use cirrus_proto::internal::v1::command::Kind;
-use cirrus_proto::internal::v1::{Command, Effect, Reply, StoredValue, SweepExpired, SweepOutcome, Table, reply};
+use cirrus_proto::internal::v1::{
+    Command, Effect, Reply, StoredValue, SweepExpired, SweepOutcome, Table, reply,
+};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
-    DeleteRequest, GetRequest, GetResponse, IncrementRequest, PutRequest, RequestId, WriteCondition, write_condition,
+    DeleteRequest, GetRequest, GetResponse, IncrementRequest, PutRequest, RequestId,
+    WriteCondition, write_condition,
 };
 use cirrus_proto::{Failure, Reason};
 use prost::Message;
@@ -29,7 +34,13 @@ pub struct Shard {
 
 impl Shard {
     pub fn new() -> Shard {
-        Shard { view: MemoryView::new(), limits: Limits::DEFAULT, now_ms: 1_000_000, evaluated: 0, effects: vec![] }
+        Shard {
+            view: MemoryView::new(),
+            limits: Limits::DEFAULT,
+            now_ms: 1_000_000,
+            evaluated: 0,
+            effects: vec![],
+        }
     }
 
     pub fn run(&mut self, kind: Kind) -> Result<Reply, Failure> {
@@ -39,7 +50,9 @@ impl Shard {
     pub fn run_command(&mut self, command: Command) -> Result<Reply, Failure> {
         validate(&command, &self.limits)?;
         let mut head = ShardHead::load(&self.view)?;
-        head.advance_to(Moment { now_ms: self.now_ms });
+        head.advance_to(Moment {
+            now_ms: self.now_ms,
+        });
         let mut tx = Transaction::new(&self.view, head, &self.limits);
         let reply = match sessions::admit(&mut tx, &command)? {
             Admission::Repeat(reply) => *reply,
@@ -70,20 +83,35 @@ impl Shard {
     }
 
     pub fn sweep(&mut self, limit: u32) -> SweepOutcome {
-        match self.run(Kind::SweepExpired(SweepExpired { limit })).unwrap().kind {
+        match self
+            .run(Kind::SweepExpired(SweepExpired { limit }))
+            .unwrap()
+            .kind
+        {
             Some(reply::Kind::Sweep(outcome)) => outcome,
             other => panic!("a sweep was answered with {other:?}"),
         }
     }
 
     pub fn get(&self, key: &str) -> GetResponse {
-        let request = GetRequest { key: bytes(key), ..GetRequest::default() };
-        cirrus_kv::get(&self.view, &ExpiryCheck::at(self.now_ms), &request, &self.limits).unwrap()
+        let request = GetRequest {
+            key: bytes(key),
+            ..GetRequest::default()
+        };
+        cirrus_kv::get(
+            &self.view,
+            &ExpiryCheck::at(self.now_ms),
+            &request,
+            &self.limits,
+        )
+        .unwrap()
     }
 
     pub fn text(&self, key: &str) -> Option<String> {
         let response = self.get(key);
-        response.found.then(|| String::from_utf8(response.value.to_vec()).unwrap())
+        response
+            .found
+            .then(|| String::from_utf8(response.value.to_vec()).unwrap())
     }
 
     /// Checks that the expiry index contains exactly the values with an expiry, and that the head counts them correctly.
@@ -96,9 +124,15 @@ impl Shard {
             }
         }
         expected.sort();
-        let index: Vec<Vec<u8>> = pairs(&self.view, Table::Expiry).into_iter().map(|(key, _)| key.to_vec()).collect();
+        let index: Vec<Vec<u8>> = pairs(&self.view, Table::Expiry)
+            .into_iter()
+            .map(|(key, _)| key.to_vec())
+            .collect();
         assert_eq!(index, expected);
-        assert_eq!(ShardHead::load(&self.view).unwrap().expiring_values, expected.len() as u64);
+        assert_eq!(
+            ShardHead::load(&self.view).unwrap().expiring_values,
+            expected.len() as u64
+        );
     }
 }
 
@@ -117,15 +151,26 @@ pub fn bytes(text: &str) -> Bytes {
 }
 
 pub fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest { key: bytes(key), value: bytes(value), ..PutRequest::default() }
+    PutRequest {
+        key: bytes(key),
+        value: bytes(value),
+        ..PutRequest::default()
+    }
 }
 
 pub fn delete(key: &str) -> DeleteRequest {
-    DeleteRequest { key: bytes(key), ..DeleteRequest::default() }
+    DeleteRequest {
+        key: bytes(key),
+        ..DeleteRequest::default()
+    }
 }
 
 pub fn increment(key: &str, delta: i64) -> IncrementRequest {
-    IncrementRequest { key: bytes(key), delta, ..IncrementRequest::default() }
+    IncrementRequest {
+        key: bytes(key),
+        delta,
+        ..IncrementRequest::default()
+    }
 }
 
 pub fn condition(kind: write_condition::Kind) -> Option<WriteCondition> {
@@ -133,5 +178,10 @@ pub fn condition(kind: write_condition::Kind) -> Option<WriteCondition> {
 }
 
 pub fn request_id(client: &str, sequence: u64, acknowledged_below: u64) -> Option<RequestId> {
-    Some(RequestId { client_id: bytes(client), sequence, acknowledged_below, sent_at_ms: 0 })
+    Some(RequestId {
+        client_id: bytes(client),
+        sequence,
+        acknowledged_below,
+        sent_at_ms: 0,
+    })
 }

@@ -21,8 +21,14 @@ fn numbers_are_packed() {
         ("hex(_pack('c', -1))", "ff"),
         ("hex(_pack('C2', 1, 258))", "0102"),
         ("hex(_pack('s', -2))", "feff"),
-        ("hex(_pack('SiI', 1, -1, 4294967295))", "0100ffffffffffffffff"),
-        ("hex(_pack('lL', -2, 1))", "feffffffffffffff0100000000000000"),
+        (
+            "hex(_pack('SiI', 1, -1, 4294967295))",
+            "0100ffffffffffffffff",
+        ),
+        (
+            "hex(_pack('lL', -2, 1))",
+            "feffffffffffffff0100000000000000",
+        ),
         ("hex(_pack('f', 1.5))", "0000c03f"),
         ("hex(_pack('d', -0.5))", "000000000000e0bf"),
         ("hex(_pack('nNM', 1, 2, 3))", "0001000000020000000000000003"),
@@ -52,7 +58,10 @@ fn bytes_are_unpacked() {
         ("list(_unpack('L', _pack('L', 2^53)))", "9007199254740992"),
         ("list(_unpack('fd', _pack('fd', 0.25, 0.1)))", "0.25 0.1"),
         ("list(_unpack('nNM', _pack('nNM', 1, 2, 3)))", "1 2 3"),
-        ("list(_unpack('w*', _pack('w*', {0, 1, 127, 128, 300, 2^40})))", "0 1 127 128 300 1099511627776"),
+        (
+            "list(_unpack('w*', _pack('w*', {0, 1, 127, 128, 300, 2^40})))",
+            "0 1 127 128 300 1099511627776",
+        ),
         ("list(_unpack('C*', 'abc'))", "97 98 99"),
         ("list(_unpack('C2', 'abc'))", "97 98"),
         ("list(_unpack('i', 'abc'))", ""),
@@ -64,9 +73,15 @@ fn bytes_are_unpacked() {
     ]);
     misuses(&[
         ("_pack()", "_pack: expected at least 1 argument, got 0"),
-        ("_pack({})", "_pack: format must be a string or a number, got table"),
+        (
+            "_pack({})",
+            "_pack: format must be a string or a number, got table",
+        ),
         ("_unpack('C')", "_unpack: expected 2 arguments, got 1"),
-        ("_unpack('C', {})", "_unpack: bytes must be a string or a number, got table"),
+        (
+            "_unpack('C', {})",
+            "_unpack: bytes must be a string or a number, got table",
+        ),
     ]);
 }
 
@@ -78,7 +93,10 @@ fn text_is_encoded_and_decoded() {
         ("_codec('base', 'abcd')", "YWJjZA=="),
         ("_codec('~base', 'YWJj\\r\\nZA==')", "abcd"),
         ("_codec('~base', 'YWJjZA')", "abcd"),
-        ("#_codec('~base', _codec('base', ('x'):rep(200000)))", "200000"),
+        (
+            "#_codec('~base', _codec('base', ('x'):rep(200000)))",
+            "200000",
+        ),
         ("_codec('quote', 'a=b\\255\\n')", "a=3Db=FF\n"),
         ("_codec('~quote', 'a=3Db=\\r\\nc=')", "a=bc"),
         ("_codec('~quote', 'a=3')", "nil"),
@@ -86,8 +104,14 @@ fn text_is_encoded_and_decoded() {
         ("hex(_codec('~hex', '61 00FF'))", "6100ff"),
         ("_codec('~hex', '6')", "nil"),
         ("_codec('~hex', 'zz')", "nil"),
-        ("_codec('xml', '<a b=\"&\">')", "&lt;a b=&quot;&amp;&quot;&gt;"),
-        ("_codec('~xml', '&lt;&amp;lt;&quot;&gt;&apos;&')", "<&lt;\">&apos;&"),
+        (
+            "_codec('xml', '<a b=\"&\">')",
+            "&lt;a b=&quot;&amp;&quot;&gt;",
+        ),
+        (
+            "_codec('~xml', '&lt;&amp;lt;&quot;&gt;&apos;&')",
+            "<&lt;\">&apos;&",
+        ),
         ("_codec('HEX', 'a')", "61"),
         ("_codec('rot13', 'a')", "nil"),
         ("_codec('hex', 12)", "3132"),
@@ -112,10 +136,19 @@ fn block_sorting_makes_tokyo_cabinets_bytes() {
         ("_codec('~tcbs', _codec('~hex', '03'))", ""),
         ("hex(_codec('tcbs', 'a'))", "1a1801"),
         ("_codec('~tcbs', _codec('~hex', '1a1801'))", "a"),
-        ("hex(_codec('tcbs', 'abracadabra'))", "b4803330032606663e300b"),
-        ("_codec('~tcbs', _codec('~hex', 'b4803330032606663e300b'))", "abracadabra"),
+        (
+            "hex(_codec('tcbs', 'abracadabra'))",
+            "b4803330032606663e300b",
+        ),
+        (
+            "_codec('~tcbs', _codec('~hex', 'b4803330032606663e300b'))",
+            "abracadabra",
+        ),
         ("hex(_codec('tcbs', ('a'):rep(20)))", "1d18fdff1f"),
-        ("_codec('~tcbs', _codec('~hex', '1d18fdff1f'))", "aaaaaaaaaaaaaaaaaaaa"),
+        (
+            "_codec('~tcbs', _codec('~hex', '1d18fdff1f'))",
+            "aaaaaaaaaaaaaaaaaaaa",
+        ),
         (
             "hex(_codec('tcbs', 'the quick brown fox jumps over the lazy dog; the quick brown fox'))",
             "01ab804de0051c022f6005dc14b8016160079c40133816701c783a70051e03cf0438978157e04a70815be0414204ee8127812ae015784178e00dbc01",
@@ -129,9 +162,15 @@ fn block_sorting_makes_tokyo_cabinets_bytes() {
         ("hex(_codec('tcbs', 'abcc'))", "1f9800630113"),
         ("_codec('~tcbs', _codec('~hex', '1f9800630113'))", "abcc"),
         ("hex(_codec('tcbs', 'abccd'))", "1a98026360024c03"),
-        ("_codec('~tcbs', _codec('~hex', '1a98026360024c03'))", "abccd"),
+        (
+            "_codec('~tcbs', _codec('~hex', '1a98026360024c03'))",
+            "abccd",
+        ),
         ("hex(_codec('tcbs', 'xyzzyyyx'))", "958017f052e06d19"),
-        ("_codec('~tcbs', _codec('~hex', '958017f052e06d19'))", "xyzzyyyx"),
+        (
+            "_codec('~tcbs', _codec('~hex', '958017f052e06d19'))",
+            "xyzzyyyx",
+        ),
         (
             "(function() local t = {} for i = 0, 19999 do t[i + 1] = string.char(97 + i * i // 7 % 5) end return _hash('md5', _codec('tcbs', table.concat(t))) end)()",
             "8c79b1b5ccd76fa0157556edb5ed28cb",
@@ -141,8 +180,13 @@ fn block_sorting_makes_tokyo_cabinets_bytes() {
 
 #[test]
 fn every_codec_restores_what_it_made() {
-    let mut shard = Shard::with_limits(cirrus_proto::limits::Limits { call_cpu_ms: 20_000, ..Default::default() });
-    for mode in ["url", "base", "quote", "hex", "pack", "tcbs", "deflate", "gzip", "bzip"] {
+    let mut shard = Shard::with_limits(cirrus_proto::limits::Limits {
+        call_cpu_ms: 20_000,
+        ..Default::default()
+    });
+    for mode in [
+        "url", "base", "quote", "hex", "pack", "tcbs", "deflate", "gzip", "bzip",
+    ] {
         let body = format!(
             "local texts = {{'', 'a', 'aa', 'ab', 'abab', ('a'):rep(127), ('a'):rep(128), ('ab'):rep(130), ('a'):rep(20000)}}
              for i = 0, 255 do texts[#texts + 1] = string.char(i) .. '!' .. string.char(i, i) end
@@ -167,8 +211,14 @@ fn damaged_compressed_data_is_nil() {
         ("_codec('~gzip', 'nonsense')", "nil"),
         ("_codec('~bzip', 'nonsense')", "nil"),
         ("_codec('~tcbs', '')", "nil"),
-        ("_codec('~gzip', _codec('gzip', ('abc'):rep(99)):sub(1, 20))", "nil"),
-        ("_codec('~deflate', _codec('deflate', ('abc'):rep(99)):sub(1, 9))", "nil"),
+        (
+            "_codec('~gzip', _codec('gzip', ('abc'):rep(99)):sub(1, 20))",
+            "nil",
+        ),
+        (
+            "_codec('~deflate', _codec('deflate', ('abc'):rep(99)):sub(1, 9))",
+            "nil",
+        ),
         ("hex(_codec('gzip', 'a'):sub(1, 3))", "1f8b08"),
         ("hex(_codec('deflate', 'a'):sub(1, 2))", "789c"),
         ("_codec('bzip', 'a'):sub(1, 4)", "BZh9"),
@@ -179,7 +229,10 @@ fn damaged_compressed_data_is_nil() {
 fn hashes_and_bits() {
     with_output(&[
         ("_hash('md5', 'abc')", "900150983cd24fb0d6963f7d28e17f72"),
-        ("hex(_hash('MD5RAW', 'abc'))", "900150983cd24fb0d6963f7d28e17f72"),
+        (
+            "hex(_hash('MD5RAW', 'abc'))",
+            "900150983cd24fb0d6963f7d28e17f72",
+        ),
         ("_hash('crc32', '123456789')", "3421780262"),
         ("_hash('crc32', '')", "0"),
         ("_hash('sha1', '')", "nil"),
@@ -195,7 +248,10 @@ fn hashes_and_bits() {
         ("_bit('and', '6', '3')", "2"),
     ]);
     misuses(&[
-        ("_bit('nand', 1)", "_bit: the mode must be and, or, xor, not, left or right"),
+        (
+            "_bit('nand', 1)",
+            "_bit: the mode must be and, or, xor, not, left or right",
+        ),
         ("_bit('and')", "_bit: expected 2 to 3 arguments, got 1"),
         ("_bit('and', 'x')", "_bit: expected a number, got string"),
         ("_hash('md5')", "_hash: expected 2 arguments, got 1"),
@@ -233,9 +289,15 @@ fn text_is_split_and_searched() {
         ("_split()", "_split: expected 1 to 2 arguments, got 0"),
         ("_strstr('a')", "_strstr: expected 2 to 3 arguments, got 1"),
         ("_ucs()", "_ucs: expected 1 argument, got 0"),
-        ("_ucs(true)", "_ucs: text must be a string or a number, got boolean"),
+        (
+            "_ucs(true)",
+            "_ucs: text must be a string or a number, got boolean",
+        ),
         ("_dist('a')", "_dist: expected 2 to 3 arguments, got 1"),
-        ("_dist('a', ('b'):rep(70000))", "_dist: b has 70000 bytes, more than 65536"),
+        (
+            "_dist('a', ('b'):rep(70000))",
+            "_dist: b has 70000 bytes, more than 65536",
+        ),
     ]);
 }
 
@@ -264,7 +326,10 @@ fn regular_expressions_are_posix() {
         ("_regex(' #', ' #')", "true"),
         ("_regex('cat', 'dog|cat')", "true"),
         ("_regex('hello world', 'o', '[&]')", "hell[o] w[o]rld"),
-        ("_regex('hello world', '(l+)(o)', '<\\\\2\\\\1>')", "he<oll> world"),
+        (
+            "_regex('hello world', '(l+)(o)', '<\\\\2\\\\1>')",
+            "he<oll> world",
+        ),
         ("_regex('HeLLo', '*l', '\\\\&')", "He&&o"),
         ("_regex('abc', 'x*', '-')", "-abc"),
         ("_regex('abc', 'z', '-')", "abc"),
@@ -275,17 +340,35 @@ fn regular_expressions_are_posix() {
     ]);
     misuses(&[
         ("_regex('a')", "_regex: expected 2 to 3 arguments, got 1"),
-        ("_regex('a', '(')", "_regex: the pattern is invalid: unclosed group"),
-        ("_regex('a', '[a')", "_regex: the pattern is invalid: a set is not closed"),
-        ("_regex('a', '(?i)a')", "_regex: the pattern is invalid: ( is followed by ?"),
-        ("_regex('aa', '(a)\\\\1')", "_regex: a pattern cannot refer back to a group"),
-        ("_regex('a', ('a'):rep(5000))", "_regex: a pattern of 5000 bytes is longer than 4096"),
+        (
+            "_regex('a', '(')",
+            "_regex: the pattern is invalid: unclosed group",
+        ),
+        (
+            "_regex('a', '[a')",
+            "_regex: the pattern is invalid: a set is not closed",
+        ),
+        (
+            "_regex('a', '(?i)a')",
+            "_regex: the pattern is invalid: ( is followed by ?",
+        ),
+        (
+            "_regex('aa', '(a)\\\\1')",
+            "_regex: a pattern cannot refer back to a group",
+        ),
+        (
+            "_regex('a', ('a'):rep(5000))",
+            "_regex: a pattern of 5000 bytes is longer than 4096",
+        ),
     ]);
 }
 
 #[test]
 fn patterns_search_texts_as_large_as_values() {
-    let mut shard = Shard::with_limits(cirrus_proto::limits::Limits { call_cpu_ms: 20_000, ..Default::default() });
+    let mut shard = Shard::with_limits(cirrus_proto::limits::Limits {
+        call_cpu_ms: 20_000,
+        ..Default::default()
+    });
     let found = shard.run(
         "local text = ('word '):rep(200000) .. 'user@example.org'
          return tostring(_regex(text, '[[:alnum:]]+@[[:alnum:].]+')) .. #_regex(text, 'w(or)d', '\\\\1')",
@@ -317,13 +400,22 @@ fn doubles_are_added() {
     answers(&[
         ("return _adddouble('d', 1.5)", "1.5"),
         ("return _adddouble('d', '-2')", "-0.5"),
-        ("return _unpack('d', _get('d'))[1] .. ' ' .. _vsiz('d')", "-0.5 8"),
+        (
+            "return _unpack('d', _get('d'))[1] .. ' ' .. _vsiz('d')",
+            "-0.5 8",
+        ),
         ("_put('d', 'x') return tostring(_adddouble('d', 1))", "nil"),
-        ("_put('e', _pack('d', math.huge)) return tostring(_adddouble('e', -math.huge))", "nil"),
+        (
+            "_put('e', _pack('d', math.huge)) return tostring(_adddouble('e', -math.huge))",
+            "nil",
+        ),
         ("return _get('d')", "x"),
     ]);
     misuses(&[
         ("_adddouble('a')", "_adddouble: expected 2 arguments, got 1"),
-        ("_adddouble('a', {})", "_adddouble: expected a number, got table"),
+        (
+            "_adddouble('a', {})",
+            "_adddouble: expected a number, got table",
+        ),
     ]);
 }

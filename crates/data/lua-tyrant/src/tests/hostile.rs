@@ -15,7 +15,8 @@ fn each_fails(reasons: &[Reason], bodies: &[&str]) {
     shard.put(b"a", b"1");
     for body in bodies {
         let start = Instant::now();
-        let (reason, message) = failed(shard.run(&format!("_put('b', 1) _stashput('b', 1) {body}")));
+        let (reason, message) =
+            failed(shard.run(&format!("_put('b', 1) _stashput('b', 1) {body}")));
         let elapsed = start.elapsed();
         assert!(reasons.contains(&reason), "{body}: {reason:?} {message}");
         assert!(elapsed < BOUND, "{body}: took {elapsed:?}");
@@ -51,7 +52,8 @@ fn endless_work_is_killed() {
             "while true do pcall(_regex, 'a', 'a{1000}{1000}') end",
             "local a, b = ('a'):rep(65000), ('b'):rep(65000) return _dist(a, b)",
             "local a = ('ab'):rep(30000) while true do _codec('tcbs', a) end",
-            "local a = {} for i = 1, 1000 do a[i] = i end while true do _union(a, a) _isect(a, a) end",
+            "local a = {} for i = 1, 1000 do a[i] = i end while true do _union(a, a) _isect(a, a) \
+             end",
             "while true do _misc('getlist', {'a', 'b', 'c'}) end",
         ],
     );
@@ -60,15 +62,22 @@ fn endless_work_is_killed() {
 #[test]
 fn heavy_work_on_large_data_ends() {
     each_fails(
-        &[Reason::CallTimeout, Reason::CallMemory, Reason::ProcedureFailed, Reason::WriteSetTooLarge],
+        &[
+            Reason::CallTimeout,
+            Reason::CallMemory,
+            Reason::ProcedureFailed,
+            Reason::WriteSetTooLarge,
+        ],
         &[
             // Each visit stores a new key after the current one, so that the loop never ends.
             "_foreach(function(k) _put(k .. 'x', 1) _out(k) return true end)",
             "local a = ('a'):rep(20000000) for i = 1, 100 do _codec('gzip', a) end",
             "local a = ('a'):rep(20000000) for i = 1, 100 do _codec('bzip', a) end",
             "local a = ('a'):rep(20000000) for i = 1, 100 do _codec('tcbs', a) end",
-            "local a = ('a'):rep(20000000) for i = 1, 100 do _codec('url', a .. i) _codec('quote', a) end",
-            "local a = ('a'):rep(20000000) for i = 1, 1000 do _hash('md5', a) _hash('crc32', a) end",
+            "local a = ('a'):rep(20000000) for i = 1, 100 do _codec('url', a .. i) \
+             _codec('quote', a) end",
+            "local a = ('a'):rep(20000000) for i = 1, 1000 do _hash('md5', a) _hash('crc32', a) \
+             end",
             "local a = ('ab'):rep(1000000) return _dist(a, a)",
             "local a = ('ab'):rep(9000000) return #_split(a, 'a')",
             "local a = ('ab'):rep(9000000) return #_unpack('C*', a)",
@@ -84,7 +93,8 @@ fn heavy_work_on_large_data_ends() {
             "return _eval(('x'):rep(1000000)) .. ''",
             "local function f() return _foreach(f) end f()",
             "local function f() return _eval('f()') end _G.f = f f() while true do end",
-            "local t = {} while true do _mapreduce(function(k, v, e) while true do e(k, ('x'):rep(100000) .. #t) t[#t + 1] = 1 end end, print) end",
+            "local t = {} while true do _mapreduce(function(k, v, e) while true do e(k, \
+             ('x'):rep(100000) .. #t) t[#t + 1] = 1 end end, print) end",
         ],
     );
 }
@@ -95,13 +105,18 @@ fn bombs_are_stopped_by_the_calls_memory() {
         &[Reason::CallMemory, Reason::CallTimeout],
         &[
             // The output of each of these calls would exceed the memory limit.
-            "local a = _codec('deflate', ('\\0'):rep(4000000)) local b = _codec('~pack', (string.char(127) .. 'x'):rep(2000000)) return #b .. #a",
+            "local a = _codec('deflate', ('\\0'):rep(4000000)) local b = _codec('~pack', \
+             (string.char(127) .. 'x'):rep(2000000)) return #b .. #a",
             "return #_codec('~pack', (string.char(127, 0)):rep(1000000))",
-            "local a = _codec('bzip', ('\\0'):rep(1000000)) return #_codec('~bzip', a:rep(1)) .. #_codec('~pack', (string.char(127, 0)):rep(1000000))",
+            "local a = _codec('bzip', ('\\0'):rep(1000000)) return #_codec('~bzip', a:rep(1)) .. \
+             #_codec('~pack', (string.char(127, 0)):rep(1000000))",
             "return #_codec('~tcbs', ('\\255'):rep(20000000))",
             "return #_codec('url', ('%'):rep(30000000))",
             "return #_codec('xml', ('\"'):rep(20000000))",
-            "return #_pack('l*', table.create(1000000, 1), table.create(1000000, 1), table.create(1000000, 1), table.create(1000000, 1), table.create(1000000, 1), table.create(1000000, 1), table.create(1000000, 1), table.create(1000000, 1), table.create(1000000, 1)) .. nil",
+            "return #_pack('l*', table.create(1000000, 1), table.create(1000000, 1), \
+             table.create(1000000, 1), table.create(1000000, 1), table.create(1000000, 1), \
+             table.create(1000000, 1), table.create(1000000, 1), table.create(1000000, 1), \
+             table.create(1000000, 1)) .. nil",
         ],
     );
 }
@@ -110,10 +125,18 @@ fn bombs_are_stopped_by_the_calls_memory() {
 fn a_small_bomb_is_stopped_as_it_grows() {
     let mut shard = Shard::hurried();
     // 100 MB of zeros, compressed to about 100 kB. They are created here, so that the call can use all its time for decoding.
-    for (mode, data) in [("~gzip", zeros_in_gzip()), ("~deflate", zeros_in_zlib()), ("~bzip", zeros_in_bzip())] {
+    for (mode, data) in [
+        ("~gzip", zeros_in_gzip()),
+        ("~deflate", zeros_in_zlib()),
+        ("~bzip", zeros_in_bzip()),
+    ] {
         shard.put(b"bomb", &data);
-        let (reason, message) = failed(shard.run(&format!("return #_codec('{mode}', _get('bomb'))")));
-        assert!(matches!(reason, Reason::CallMemory | Reason::CallTimeout), "{mode}: {reason:?} {message}");
+        let (reason, message) =
+            failed(shard.run(&format!("return #_codec('{mode}', _get('bomb'))")));
+        assert!(
+            matches!(reason, Reason::CallMemory | Reason::CallTimeout),
+            "{mode}: {reason:?} {message}"
+        );
     }
 }
 
@@ -131,20 +154,32 @@ fn zeros() -> impl std::io::Read {
 }
 
 fn zeros_in_gzip() -> Vec<u8> {
-    all_of(flate2::read::GzEncoder::new(zeros(), flate2::Compression::fast()))
+    all_of(flate2::read::GzEncoder::new(
+        zeros(),
+        flate2::Compression::fast(),
+    ))
 }
 
 fn zeros_in_zlib() -> Vec<u8> {
-    all_of(flate2::read::ZlibEncoder::new(zeros(), flate2::Compression::fast()))
+    all_of(flate2::read::ZlibEncoder::new(
+        zeros(),
+        flate2::Compression::fast(),
+    ))
 }
 
 fn zeros_in_bzip() -> Vec<u8> {
-    all_of(bzip2::read::BzEncoder::new(zeros(), bzip2::Compression::fast()))
+    all_of(bzip2::read::BzEncoder::new(
+        zeros(),
+        bzip2::Compression::fast(),
+    ))
 }
 
 #[test]
 fn the_stash_is_bounded() {
-    let mut shard = Shard::with_limits(cirrus_proto::limits::Limits { call_cpu_ms: 20_000, ..Default::default() });
+    let mut shard = Shard::with_limits(cirrus_proto::limits::Limits {
+        call_cpu_ms: 20_000,
+        ..Default::default()
+    });
     for body in [
         "for i = 1, 100 do _stashput(i, ('x'):rep(1000000)) end return 1",
         "for i = 1, 100 do _stashputcat('a', ('x'):rep(1000000)) end return 1",
@@ -155,13 +190,18 @@ fn the_stash_is_bounded() {
         let (reason, message) = failed(shard.run(body));
         assert_eq!(reason, Reason::WriteSetTooLarge, "{body}: {message}");
         assert!(message.contains("the stash would hold"), "{message}");
-        let left = shard.run("local n = 0 _stashforeach(function() n = n + 1 return true end) return n");
+        let left =
+            shard.run("local n = 0 _stashforeach(function() n = n + 1 return true end) return n");
         assert_eq!(left.as_deref(), Ok("0"), "{body}");
     }
     // If the stash is full, a script can catch the error, and can still remove entries.
-    let full = "local n = 0 while pcall(_stashput, n, ('x'):rep(1000000)) do n = n + 1 end return n";
+    let full =
+        "local n = 0 while pcall(_stashput, n, ('x'):rep(1000000)) do n = n + 1 end return n";
     assert_eq!(shard.run(full).as_deref(), Ok("16"));
-    assert_eq!(shard.run("return tostring(_stashvanish())").as_deref(), Ok("true"));
+    assert_eq!(
+        shard.run("return tostring(_stashvanish())").as_deref(),
+        Ok("true")
+    );
     assert_eq!(shard.run(full).as_deref(), Ok("16"));
 }
 
@@ -175,11 +215,27 @@ fn nothing_leaks_through_globals_or_the_prelude() {
         "pcall(_foreach, function() error('x') end)",
     ] {
         shard.run(&format!("{body} return 1")).unwrap();
-        let after = "return tostring(x) .. tostring(y) .. _version .. type(_get) .. type(_foreach) .. type(_mapreduce) .. type(_union)";
-        assert_eq!(shard.run(after).as_deref(), Ok("nilnil1.1.41functionfunctionfunctionfunction"), "{body}");
+        let after = "return tostring(x) .. tostring(y) .. _version .. type(_get) .. \
+                     type(_foreach) .. type(_mapreduce) .. type(_union)";
+        assert_eq!(
+            shard.run(after).as_deref(),
+            Ok("nilnil1.1.41functionfunctionfunctionfunction"),
+            "{body}"
+        );
     }
     // Scripts cannot access the internal operations that this crate's own Lua code uses.
-    for name in ["page", "text", "is_stale", "leave", "stash_page", "_G['(internal)']"] {
-        assert_eq!(shard.run(&format!("return tostring({name})")).as_deref(), Ok("nil"), "{name}");
+    for name in [
+        "page",
+        "text",
+        "is_stale",
+        "leave",
+        "stash_page",
+        "_G['(internal)']",
+    ] {
+        assert_eq!(
+            shard.run(&format!("return tostring({name})")).as_deref(),
+            Ok("nil"),
+            "{name}"
+        );
     }
 }

@@ -173,7 +173,11 @@ fn words_are_counted() {
         &[
             ("store", "The quick fox", "ok"),
             ("store", "the lazy dog, the fox", "ok"),
-            ("wordcount", "", "dog\t1\nfox\t2\nlazy\t1\nquick\t1\nthe\t3\n"),
+            (
+                "wordcount",
+                "",
+                "dog\t1\nfox\t2\nlazy\t1\nquick\t1\nthe\t3\n",
+            ),
         ],
     );
 }

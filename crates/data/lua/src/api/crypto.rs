@@ -26,20 +26,79 @@ use super::pure::{Context, PureFunction, Returned};
 use super::{Raised, expect_text, hex_value, in_pieces, string};
 
 pub(super) const FUNCTIONS: &[PureFunction] = &[
-    PureFunction { table: Some("crypto"), name: "sha256", arguments: 1..=1, run: digest::<Sha256> },
-    PureFunction { table: Some("crypto"), name: "sha512", arguments: 1..=1, run: digest::<Sha512> },
-    PureFunction { table: Some("crypto"), name: "sha1", arguments: 1..=1, run: digest::<Sha1> },
-    PureFunction { table: Some("crypto"), name: "md5", arguments: 1..=1, run: digest::<Md5> },
-    PureFunction { table: Some("crypto"), name: "hmac_sha256", arguments: 2..=2, run: hmac_sha256 },
-    PureFunction { table: Some("crypto"), name: "crc32", arguments: 1..=1, run: crc32 },
-    PureFunction { table: Some("crypto"), name: "base64_encode", arguments: 1..=1, run: base64_encode },
-    PureFunction { table: Some("crypto"), name: "base64_decode", arguments: 1..=1, run: base64_decode },
-    PureFunction { table: Some("crypto"), name: "hex_encode", arguments: 1..=1, run: hex_encode },
-    PureFunction { table: Some("crypto"), name: "hex_decode", arguments: 1..=1, run: hex_decode },
-    PureFunction { table: None, name: "uuid", arguments: 0..=0, run: uuid },
+    PureFunction {
+        table: Some("crypto"),
+        name: "sha256",
+        arguments: 1..=1,
+        run: digest::<Sha256>,
+    },
+    PureFunction {
+        table: Some("crypto"),
+        name: "sha512",
+        arguments: 1..=1,
+        run: digest::<Sha512>,
+    },
+    PureFunction {
+        table: Some("crypto"),
+        name: "sha1",
+        arguments: 1..=1,
+        run: digest::<Sha1>,
+    },
+    PureFunction {
+        table: Some("crypto"),
+        name: "md5",
+        arguments: 1..=1,
+        run: digest::<Md5>,
+    },
+    PureFunction {
+        table: Some("crypto"),
+        name: "hmac_sha256",
+        arguments: 2..=2,
+        run: hmac_sha256,
+    },
+    PureFunction {
+        table: Some("crypto"),
+        name: "crc32",
+        arguments: 1..=1,
+        run: crc32,
+    },
+    PureFunction {
+        table: Some("crypto"),
+        name: "base64_encode",
+        arguments: 1..=1,
+        run: base64_encode,
+    },
+    PureFunction {
+        table: Some("crypto"),
+        name: "base64_decode",
+        arguments: 1..=1,
+        run: base64_decode,
+    },
+    PureFunction {
+        table: Some("crypto"),
+        name: "hex_encode",
+        arguments: 1..=1,
+        run: hex_encode,
+    },
+    PureFunction {
+        table: Some("crypto"),
+        name: "hex_decode",
+        arguments: 1..=1,
+        run: hex_decode,
+    },
+    PureFunction {
+        table: None,
+        name: "uuid",
+        arguments: 0..=0,
+        run: uuid,
+    },
 ];
 
-fn digest<D: Digest>(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
+fn digest<D: Digest>(
+    context: &Context,
+    lua: &Lua,
+    arguments: &[Value],
+) -> Result<Returned, Raised> {
     let bytes = expect_text(lua, "the argument", &arguments[0])?;
     let mut digest = D::new();
     in_pieces(context.budget(), &bytes, |piece| digest.update(piece))?;
@@ -67,7 +126,9 @@ fn crc32(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, 
     let bytes = expect_text(lua, "the argument", &arguments[0])?;
     let mut hasher = crc32fast::Hasher::new();
     in_pieces(context.budget(), &bytes, |piece| hasher.update(piece))?;
-    Ok(Returned::Value(Value::Integer(i64::from(hasher.finalize()))))
+    Ok(Returned::Value(Value::Integer(i64::from(
+        hasher.finalize(),
+    ))))
 }
 
 fn base64_encode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
@@ -78,7 +139,9 @@ fn base64_encode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Re
 
 fn base64_decode(_: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
     let text = expect_text(lua, "the argument", &arguments[0])?;
-    let bytes = BASE64.decode(&text).map_err(|problem| Raised::Misuse(format!("not base64: {problem}")))?;
+    let bytes = BASE64
+        .decode(&text)
+        .map_err(|problem| Raised::Misuse(format!("not base64: {problem}")))?;
     returned(lua, &bytes)
 }
 
@@ -86,14 +149,19 @@ fn hex_encode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Retur
     let bytes = expect_text(lua, "the argument", &arguments[0])?;
     context.check_memory(bytes.len().saturating_mul(2))?;
     let mut text = Vec::with_capacity(bytes.len() * 2);
-    in_pieces(context.budget(), &bytes, |piece| text.extend_from_slice(&hex(piece)))?;
+    in_pieces(context.budget(), &bytes, |piece| {
+        text.extend_from_slice(&hex(piece))
+    })?;
     returned(lua, &text)
 }
 
 fn hex_decode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
     let text = expect_text(lua, "the argument", &arguments[0])?;
     if !text.len().is_multiple_of(2) {
-        return Err(Raised::Misuse(format!("not hex: {} digits, an odd number", text.len())));
+        return Err(Raised::Misuse(format!(
+            "not hex: {} digits, an odd number",
+            text.len()
+        )));
     }
     let mut bytes = Vec::with_capacity(text.len() / 2);
     let mut stray = None;
@@ -122,12 +190,18 @@ fn uuid(context: &Context, lua: &Lua, _: &[Value]) -> Result<Returned, Raised> {
             Builder::from_random_bytes(std::array::from_fn(|index| seed[index])).into_uuid()
         }
         (None, simulated) if simulated.is_simulated() => {
-            let bytes = (u128::from(simulated.random()) << 64 | u128::from(simulated.random())).to_be_bytes();
+            let bytes = (u128::from(simulated.random()) << 64 | u128::from(simulated.random()))
+                .to_be_bytes();
             Builder::from_random_bytes(bytes).into_uuid()
         }
         _ => Uuid::new_v4(),
     };
-    returned(lua, uuid.hyphenated().encode_lower(&mut Uuid::encode_buffer()).as_bytes())
+    returned(
+        lua,
+        uuid.hyphenated()
+            .encode_lower(&mut Uuid::encode_buffer())
+            .as_bytes(),
+    )
 }
 
 fn returned(lua: &Lua, bytes: &[u8]) -> Result<Returned, Raised> {
@@ -136,5 +210,13 @@ fn returned(lua: &Lua, bytes: &[u8]) -> Result<Returned, Raised> {
 
 fn hex(bytes: &[u8]) -> Vec<u8> {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    bytes.iter().flat_map(|byte| [DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]).collect()
+    bytes
+        .iter()
+        .flat_map(|byte| {
+            [
+                DIGITS[usize::from(byte >> 4)],
+                DIGITS[usize::from(byte & 15)],
+            ]
+        })
+        .collect()
 }

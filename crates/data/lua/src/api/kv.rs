@@ -36,16 +36,76 @@ use super::{Access, Answer, Operation, Raised, expect_text, one, prefix_end, pur
 use crate::text::{exact_integer, integer, type_name};
 
 pub(crate) const OPERATIONS: &[Operation] = &[
-    Operation { table: Some("kv"), name: "get", arguments: 1..=1, returns: 1, run: get },
-    Operation { table: Some("kv"), name: "put", arguments: 2..=3, returns: 1, run: put },
-    Operation { table: Some("kv"), name: "cas", arguments: 3..=4, returns: 1, run: compare_and_set },
-    Operation { table: Some("kv"), name: "append", arguments: 2..=2, returns: 1, run: append },
-    Operation { table: Some("kv"), name: "version", arguments: 1..=1, returns: 1, run: version },
-    Operation { table: Some("kv"), name: "ttl", arguments: 1..=1, returns: 1, run: ttl },
-    Operation { table: Some("kv"), name: "delete", arguments: 1..=1, returns: 1, run: delete },
-    Operation { table: Some("kv"), name: "incr", arguments: 1..=3, returns: 1, run: increment },
-    Operation { table: Some("kv"), name: "scan", arguments: 1..=2, returns: 2, run: scan },
-    Operation { table: None, name: "now", arguments: 0..=0, returns: 1, run: now },
+    Operation {
+        table: Some("kv"),
+        name: "get",
+        arguments: 1..=1,
+        returns: 1,
+        run: get,
+    },
+    Operation {
+        table: Some("kv"),
+        name: "put",
+        arguments: 2..=3,
+        returns: 1,
+        run: put,
+    },
+    Operation {
+        table: Some("kv"),
+        name: "cas",
+        arguments: 3..=4,
+        returns: 1,
+        run: compare_and_set,
+    },
+    Operation {
+        table: Some("kv"),
+        name: "append",
+        arguments: 2..=2,
+        returns: 1,
+        run: append,
+    },
+    Operation {
+        table: Some("kv"),
+        name: "version",
+        arguments: 1..=1,
+        returns: 1,
+        run: version,
+    },
+    Operation {
+        table: Some("kv"),
+        name: "ttl",
+        arguments: 1..=1,
+        returns: 1,
+        run: ttl,
+    },
+    Operation {
+        table: Some("kv"),
+        name: "delete",
+        arguments: 1..=1,
+        returns: 1,
+        run: delete,
+    },
+    Operation {
+        table: Some("kv"),
+        name: "incr",
+        arguments: 1..=3,
+        returns: 1,
+        run: increment,
+    },
+    Operation {
+        table: Some("kv"),
+        name: "scan",
+        arguments: 1..=2,
+        returns: 2,
+        run: scan,
+    },
+    Operation {
+        table: None,
+        name: "now",
+        arguments: 0..=0,
+        returns: 1,
+        run: now,
+    },
 ];
 
 /// `kv.get(k)`: returns the value of a key, or nil.
@@ -66,13 +126,19 @@ fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
             ("if_version", _) => if_version = Some(whole(&name, &option, 0..=i64::MAX)? as u64),
             ("if_absent", Value::Boolean(wanted)) => if_absent = *wanted,
             ("if_absent", other) => {
-                return Err(Raised::Misuse(format!("if_absent must be a boolean, got {}", type_name(other))));
+                return Err(Raised::Misuse(format!(
+                    "if_absent must be a boolean, got {}",
+                    type_name(other)
+                )));
             }
             _ => stored_as.read(access, &name, &option)?,
         }
     }
     if if_absent || if_version.is_some() {
-        let found = access.transaction.get_any(&key)?.map_or(0, |found| found.version);
+        let found = access
+            .transaction
+            .get_any(&key)?
+            .map_or(0, |found| found.version);
         if (if_absent && found != 0) || if_version.is_some_and(|wanted| wanted != found) {
             return one(Value::Boolean(false));
         }
@@ -107,8 +173,14 @@ fn append(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer
 
 fn version(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
-    let version = access.transaction.get_any(&key)?.map_or(0, |found| found.version);
-    one(exact_integer(lua, i64::try_from(version).unwrap_or(i64::MAX))?)
+    let version = access
+        .transaction
+        .get_any(&key)?
+        .map_or(0, |found| found.version);
+    one(exact_integer(
+        lua,
+        i64::try_from(version).unwrap_or(i64::MAX),
+    )?)
 }
 
 fn ttl(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
@@ -117,7 +189,9 @@ fn ttl(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
         None => return one(None),
         Some(found) if found.expires_at_ms == 0 => -1,
         Some(found) => {
-            let left = found.expires_at_ms.saturating_sub(access.transaction.now_ms());
+            let left = found
+                .expires_at_ms
+                .saturating_sub(access.transaction.now_ms());
             i64::try_from(left).unwrap_or(i64::MAX)
         }
     };
@@ -134,7 +208,10 @@ fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
     let delta = match arguments.get(1) {
         None | Some(Value::Nil) => 1,
         Some(value) => integer(value).ok_or_else(|| {
-            Raised::Misuse(format!("delta must be a whole number of 64 bits, got {}", type_name(value)))
+            Raised::Misuse(format!(
+                "delta must be a whole number of 64 bits, got {}",
+                type_name(value)
+            ))
         })?,
     };
     let mut ttl_ms = 0;
@@ -145,7 +222,12 @@ fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
         }
     }
     access.begin_write(&key)?;
-    let request = IncrementRequest { key, delta, ttl_ms, request_id: None };
+    let request = IncrementRequest {
+        key,
+        delta,
+        ttl_ms,
+        request_id: None,
+    };
     let command = Command::own(command::Kind::Increment(request));
     match cirrus_kv::evaluate(&command, access.transaction)?.kind {
         Some(reply::Kind::Increment(response)) => one(exact_integer(lua, response.value)?),
@@ -186,7 +268,10 @@ fn scan(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
             push_pair(lua, &pairs, key, &value).map(|()| true)
         })?;
     }
-    let next = next.map(|key| string(lua, &key)).transpose()?.unwrap_or(Value::Nil);
+    let next = next
+        .map(|key| string(lua, &key))
+        .transpose()?
+        .unwrap_or(Value::Nil);
     Ok((Value::Table(pairs), next))
 }
 
@@ -199,7 +284,9 @@ fn push_pair(lua: &Lua, pairs: &Table, key: &[u8], value: &[u8]) -> mlua::Result
 
 fn now(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     let replayed = access.transaction.replay().and_then(|replay| replay.now_ms);
-    one(Value::Number(replayed.unwrap_or(access.transaction.now_ms()) as f64))
+    one(Value::Number(
+        replayed.unwrap_or(access.transaction.now_ms()) as f64,
+    ))
 }
 
 /// A stored value's metadata, as set by a call's options.
@@ -237,28 +324,47 @@ pub(super) fn options(table: Option<&Value>) -> Result<Vec<(String, Value)>, Rai
                 let (name, value) = option?;
                 let name = match &name {
                     Value::String(name) => name.to_string_lossy().chars().take(64).collect(),
-                    other => return Err(Raised::Misuse(format!("an option's name is a {}", type_name(other)))),
+                    other => {
+                        return Err(Raised::Misuse(format!(
+                            "an option's name is a {}",
+                            type_name(other)
+                        )));
+                    }
                 };
                 options.push((name, value));
             }
             Ok(options)
         }
-        Some(other) => Err(Raised::Misuse(format!("options must be a table, got {}", type_name(other)))),
+        Some(other) => Err(Raised::Misuse(format!(
+            "options must be a table, got {}",
+            type_name(other)
+        ))),
     }
 }
 
-pub(super) fn whole(name: &str, value: &Value, range: std::ops::RangeInclusive<i64>) -> Result<i64, Raised> {
+pub(super) fn whole(
+    name: &str,
+    value: &Value,
+    range: std::ops::RangeInclusive<i64>,
+) -> Result<i64, Raised> {
     match integer(value) {
         Some(number) if range.contains(&number) => Ok(number),
         Some(number) => Err(Failure::new(
             Reason::InvalidField,
-            format!("{name} is {number}, outside {} to {}", range.start(), range.end()),
+            format!(
+                "{name} is {number}, outside {} to {}",
+                range.start(),
+                range.end()
+            ),
         )
         .with("field", name)
         .with("actual", number)
         .with("limit", range.end())
         .into()),
-        None => Err(Raised::Misuse(format!("{name} must be a whole number, got {}", type_name(value)))),
+        None => Err(Raised::Misuse(format!(
+            "{name} must be a whole number, got {}",
+            type_name(value)
+        ))),
     }
 }
 

@@ -15,11 +15,41 @@ const LINE_BYTES: usize = 1024;
 const ARGUMENTS_MAX: usize = 64;
 
 pub(super) const OPERATIONS: &[Operation] = &[
-    Operation { table: Some("log"), name: "debug", arguments: 0..=ARGUMENTS_MAX, returns: 1, run: debug },
-    Operation { table: Some("log"), name: "info", arguments: 0..=ARGUMENTS_MAX, returns: 1, run: info },
-    Operation { table: Some("log"), name: "warn", arguments: 0..=ARGUMENTS_MAX, returns: 1, run: warn },
-    Operation { table: Some("log"), name: "error", arguments: 0..=ARGUMENTS_MAX, returns: 1, run: error },
-    Operation { table: None, name: "print", arguments: 0..=ARGUMENTS_MAX, returns: 1, run: info },
+    Operation {
+        table: Some("log"),
+        name: "debug",
+        arguments: 0..=ARGUMENTS_MAX,
+        returns: 1,
+        run: debug,
+    },
+    Operation {
+        table: Some("log"),
+        name: "info",
+        arguments: 0..=ARGUMENTS_MAX,
+        returns: 1,
+        run: info,
+    },
+    Operation {
+        table: Some("log"),
+        name: "warn",
+        arguments: 0..=ARGUMENTS_MAX,
+        returns: 1,
+        run: warn,
+    },
+    Operation {
+        table: Some("log"),
+        name: "error",
+        arguments: 0..=ARGUMENTS_MAX,
+        returns: 1,
+        run: error,
+    },
+    Operation {
+        table: None,
+        name: "print",
+        arguments: 0..=ARGUMENTS_MAX,
+        returns: 1,
+        run: info,
+    },
     // `prelude.luau` implements `log(…)` with this.
     Operation::internal("log", 0..=ARGUMENTS_MAX, 0, info),
 ];
@@ -41,7 +71,12 @@ fn error(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
 }
 
 /// Writes the arguments as one line.
-pub fn write(access: &mut Access<'_, '_>, lua: &Lua, level: LogLevel, arguments: &[Value]) -> Answer {
+pub fn write(
+    access: &mut Access<'_, '_>,
+    lua: &Lua,
+    level: LogLevel,
+    arguments: &[Value],
+) -> Answer {
     if !access.log.has_room() {
         return one(None);
     }

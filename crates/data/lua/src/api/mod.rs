@@ -110,7 +110,13 @@ impl<'a, 'v> Access<'a, 'v> {
     }
 
     /// Stores a value: see [`Transaction::put`].
-    pub fn put(&mut self, key: Bytes, value: Bytes, expires_at_ms: u64, flags: u32) -> Result<u64, Failure> {
+    pub fn put(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        expires_at_ms: u64,
+        flags: u32,
+    ) -> Result<u64, Failure> {
         self.begin_write(&key)?;
         self.transaction.put(key, value, expires_at_ms, flags)
     }
@@ -118,7 +124,11 @@ impl<'a, 'v> Access<'a, 'v> {
     /// Appends to the stored value, keeping its expiry and flags. Returns the new size, in bytes.
     pub fn append(&mut self, key: Bytes, tail: Bytes) -> Result<usize, Failure> {
         let (value, expires_at_ms, flags) = match self.transaction.get(&key)? {
-            Some(found) => (Bytes::from([found.value, tail].concat()), found.expires_at_ms, found.flags),
+            Some(found) => (
+                Bytes::from([found.value, tail].concat()),
+                found.expires_at_ms,
+                found.flags,
+            ),
             None => (tail, 0, 0),
         };
         let size = value.len();
@@ -141,11 +151,17 @@ impl<'a, 'v> Access<'a, 'v> {
     ) -> Result<(), Raised> {
         self.scope.check_scan(start, end)?;
         let mut goes_on = Ok(true);
-        self.transaction.scan_within(self.scope.reach(), start, end, &mut |key, stored| {
-            let stored = stored.filter(|_| self.scope.shows(key));
-            goes_on = check_budget(self.budget).and_then(|()| stored.map_or(Ok(true), |live| visit(key, live.value)));
-            if matches!(goes_on, Ok(true)) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
+        self.transaction
+            .scan_within(self.scope.reach(), start, end, &mut |key, stored| {
+                let stored = stored.filter(|_| self.scope.shows(key));
+                goes_on = check_budget(self.budget)
+                    .and_then(|()| stored.map_or(Ok(true), |live| visit(key, live.value)));
+                if matches!(goes_on, Ok(true)) {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
+            })?;
         goes_on?;
         Ok(())
     }
@@ -155,7 +171,9 @@ impl<'a, 'v> Access<'a, 'v> {
     /// Fails with INTERNAL if the state has another type.
     pub fn state<S: ExtensionState>(&mut self) -> Result<&mut S, Failure> {
         let state: &mut dyn Any = &mut *self.state;
-        state.downcast_mut().ok_or_else(|| Failure::internal("the runtime has the state of another extension"))
+        state
+            .downcast_mut()
+            .ok_or_else(|| Failure::internal("the runtime has the state of another extension"))
     }
 
     /// Converts a key argument. Checks that the key is neither empty nor too long, and that the call may read it.
@@ -163,7 +181,9 @@ impl<'a, 'v> Access<'a, 'v> {
         let key = expect_text(lua, "key", value)?;
         let limit = self.transaction.limits().key_bytes;
         if key.is_empty() {
-            return Err(Failure::new(Reason::KeyEmpty, "key is empty").with("field", "key").into());
+            return Err(Failure::new(Reason::KeyEmpty, "key is empty")
+                .with("field", "key")
+                .into());
         }
         if key.len() > limit {
             return Err(Failure::too_large(Reason::KeyTooLarge, "key", key.len(), limit).into());
@@ -173,7 +193,11 @@ impl<'a, 'v> Access<'a, 'v> {
     }
 
     /// Runs one operation for the script. Returns three values: the error to raise, or nil, and the two results of the operation.
-    pub fn enter(&mut self, lua: &Lua, mut arguments: MultiValue) -> mlua::Result<(Value, Value, Value)> {
+    pub fn enter(
+        &mut self,
+        lua: &Lua,
+        mut arguments: MultiValue,
+    ) -> mlua::Result<(Value, Value, Value)> {
         let index = match arguments.pop_front() {
             Some(Value::Integer(index)) => index as usize,
             _ => usize::MAX,
@@ -192,7 +216,10 @@ impl<'a, 'v> Access<'a, 'v> {
                 Ok(_) => described.unwrap_or_else(|| std::mem::take(&mut self.logged)),
                 Err(raised) => {
                     let problem = raised.to_string();
-                    described.map_or_else(|| problem.clone(), |described| format!("{problem}: {described}"))
+                    described.map_or_else(
+                        || problem.clone(),
+                        |described| format!("{problem}: {described}"),
+                    )
                 }
             };
             let key = key.unwrap_or_else(|| trace::key(lua, arguments));
@@ -216,7 +243,11 @@ impl<'a, 'v> Access<'a, 'v> {
                 text
             }
         };
-        Ok((Value::String(lua.create_string(text)?), Value::Nil, Value::Nil))
+        Ok((
+            Value::String(lua.create_string(text)?),
+            Value::Nil,
+            Value::Nil,
+        ))
     }
 
     fn run(&mut self, operation: &Operation, lua: &Lua, arguments: &[Value]) -> Answer {
@@ -247,13 +278,34 @@ pub type Run = fn(&mut Access<'_, '_>, &Lua, &[Value]) -> Answer;
 
 impl Operation {
     /// Describes a global function with one result.
-    pub const fn global(name: &'static str, arguments: RangeInclusive<usize>, run: Run) -> Operation {
-        Operation { table: None, name, arguments, returns: 1, run }
+    pub const fn global(
+        name: &'static str,
+        arguments: RangeInclusive<usize>,
+        run: Run,
+    ) -> Operation {
+        Operation {
+            table: None,
+            name,
+            arguments,
+            returns: 1,
+            run,
+        }
     }
 
     /// Describes an operation that only the Lua code of this crate or of an extension can use.
-    pub const fn internal(name: &'static str, arguments: RangeInclusive<usize>, returns: u8, run: Run) -> Operation {
-        Operation { table: Some(INTERNAL), name, arguments, returns, run }
+    pub const fn internal(
+        name: &'static str,
+        arguments: RangeInclusive<usize>,
+        returns: u8,
+        run: Run,
+    ) -> Operation {
+        Operation {
+            table: Some(INTERNAL),
+            name,
+            arguments,
+            returns,
+            run,
+        }
     }
 
     /// Returns the name that scripts use.
@@ -317,7 +369,10 @@ fn check_argument_count(expected: &RangeInclusive<usize>, count: usize) -> Resul
     if expected.contains(&count) {
         return Ok(());
     }
-    Err(Raised::Misuse(format!("expected {}, got {count}", argument_count(expected))))
+    Err(Raised::Misuse(format!(
+        "expected {}, got {count}",
+        argument_count(expected)
+    )))
 }
 
 /// Returns the expected number of arguments in words, for error messages.
@@ -333,13 +388,19 @@ pub fn argument_count(expected: &RangeInclusive<usize>) -> String {
 
 /// Returns the bytes of a string or number argument.
 pub fn expect_text(lua: &Lua, name: &str, value: &Value) -> Result<Bytes, Raised> {
-    text(lua, value)?
-        .ok_or_else(|| Raised::Misuse(format!("{name} must be a string or a number, got {}", type_name(value))))
+    text(lua, value)?.ok_or_else(|| {
+        Raised::Misuse(format!(
+            "{name} must be a string or a number, got {}",
+            type_name(value)
+        ))
+    })
 }
 
 /// Creates a Lua string.
 pub fn string(lua: &Lua, bytes: &[u8]) -> Result<Value, Raised> {
-    Ok(Value::String(unprotected(lua, bytes.len(), || lua.create_string(bytes))?))
+    Ok(Value::String(unprotected(lua, bytes.len(), || {
+        lua.create_string(bytes)
+    })?))
 }
 
 /// Returns the first key after all keys that begin with `prefix`; `None` if there is none.
@@ -364,7 +425,11 @@ pub fn check_budget(budget: &CpuBudget) -> mlua::Result<()> {
 pub const PIECE_BYTES: usize = 64 * 1024;
 
 /// Passes bytes to `take` piece by piece, as long as the call has CPU time left.
-pub fn in_pieces(budget: &CpuBudget, bytes: &[u8], mut take: impl FnMut(&[u8])) -> mlua::Result<()> {
+pub fn in_pieces(
+    budget: &CpuBudget,
+    bytes: &[u8],
+    mut take: impl FnMut(&[u8]),
+) -> mlua::Result<()> {
     for piece in bytes.chunks(PIECE_BYTES) {
         check_budget(budget)?;
         take(piece);
@@ -385,7 +450,9 @@ pub(crate) fn define(
     name: &str,
     function: Function,
 ) -> mlua::Result<()> {
-    let Some(table) = table else { return globals.raw_set(name, function) };
+    let Some(table) = table else {
+        return globals.raw_set(name, function);
+    };
     match globals.raw_get::<Option<Table>>(table)? {
         Some(table) => table.raw_set(name, function),
         None => globals.raw_set(table, lua.create_table_from([(name, function)])?),

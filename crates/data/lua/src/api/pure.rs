@@ -63,7 +63,12 @@ impl Context {
     }
 
     /// Stores a value in a table.
-    pub(crate) fn set<K: IntoLua>(&self, table: &Table, key: K, value: Returned) -> mlua::Result<()> {
+    pub(crate) fn set<K: IntoLua>(
+        &self,
+        table: &Table,
+        key: K,
+        value: Returned,
+    ) -> mlua::Result<()> {
         match value {
             Returned::Value(value) => table.raw_set(key, value),
             Returned::Integer(integer) => self.place.call((table, key, integer.to_string())),
@@ -83,14 +88,22 @@ impl Context {
         let text = match answer {
             Ok(Returned::Value(value)) => return Ok((Value::Nil, value, Value::Nil)),
             Ok(Returned::Integer(integer)) => {
-                return Ok((Value::Nil, Value::Nil, Value::String(lua.create_string(integer.to_string())?)));
+                return Ok((
+                    Value::Nil,
+                    Value::Nil,
+                    Value::String(lua.create_string(integer.to_string())?),
+                ));
             }
             Err(Raised::Lua(mlua::Error::MemoryError(_))) => OUT_OF_MEMORY.to_owned(),
             Err(Raised::Lua(error)) => return Err(error),
             Err(Raised::Misuse(problem)) => format!("{}: {problem}", function.name),
             Err(Raised::Failure(failure) | Raised::Status { failure, .. }) => failure.to_string(),
         };
-        Ok((Value::String(lua.create_string(text)?), Value::Nil, Value::Nil))
+        Ok((
+            Value::String(lua.create_string(text)?),
+            Value::Nil,
+            Value::Nil,
+        ))
     }
 }
 
@@ -131,13 +144,21 @@ pub(crate) fn install(
     let array = lua.create_table()?;
     array.set_readonly(true);
     lua.set_named_registry_value(ARRAY, &array)?;
-    let context = Arc::new(Context { bounds: Arc::clone(bounds), array, place: place.clone() });
+    let context = Arc::new(Context {
+        bounds: Arc::clone(bounds),
+        array,
+        place: place.clone(),
+    });
     for function in functions {
         let context = Arc::clone(&context);
-        let run = lua.create_function(move |lua, arguments: MultiValue| context.enter(function, lua, arguments))?;
+        let run = lua.create_function(move |lua, arguments: MultiValue| {
+            context.enter(function, lua, arguments)
+        })?;
         let wrapped: Function = wrap.call(run)?;
         define(lua, globals, function.table, function.name, wrapped)?;
     }
-    globals.raw_get::<Table>("json")?.raw_set("null", Value::NULL)?;
+    globals
+        .raw_get::<Table>("json")?
+        .raw_set("null", Value::NULL)?;
     Ok(context)
 }

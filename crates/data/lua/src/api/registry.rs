@@ -15,7 +15,9 @@ fn groups(extension: &Extension) -> impl Iterator<Item = &'static [Operation]> {
         timers::OPERATIONS,
         super::redis::OPERATIONS,
     ];
-    modern.into_iter().chain(extension.operations.iter().copied())
+    modern
+        .into_iter()
+        .chain(extension.operations.iter().copied())
 }
 
 /// Returns all operations. The Lua functions refer to operations by their positions in this list.
@@ -29,9 +31,14 @@ pub fn signatures(
     extension: &Extension,
 ) -> impl Iterator<Item = (Option<&'static str>, &'static str, RangeInclusive<usize>)> {
     let operations = operations(extension).filter(|operation| operation.table != Some(INTERNAL));
-    let operations = operations.map(|operation| (operation.table, operation.name, operation.arguments.clone()));
-    let pure = pure_functions().map(|function| (function.table, function.name, function.arguments.clone()));
-    let scripted = extension.scripted.iter().map(|(name, arguments)| (None, *name, arguments.clone()));
+    let operations =
+        operations.map(|operation| (operation.table, operation.name, operation.arguments.clone()));
+    let pure = pure_functions()
+        .map(|function| (function.table, function.name, function.arguments.clone()));
+    let scripted = extension
+        .scripted
+        .iter()
+        .map(|(name, arguments)| (None, *name, arguments.clone()));
     operations.chain(pure).chain(scripted)
 }
 
@@ -47,5 +54,8 @@ pub(super) fn operation(extension: &Extension, mut index: usize) -> Option<&'sta
 
 /// Returns all functions that do not access keys.
 pub(crate) fn pure_functions() -> impl Iterator<Item = &'static PureFunction> {
-    json::FUNCTIONS.iter().chain(crypto::FUNCTIONS).chain(sql::FUNCTIONS)
+    json::FUNCTIONS
+        .iter()
+        .chain(crypto::FUNCTIONS)
+        .chain(sql::FUNCTIONS)
 }

@@ -23,9 +23,15 @@ pub(super) const OPERATIONS: &[Operation] = &[Operation::internal("error", 2..=3
 
 fn raise(_: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let code = expect_text(lua, "code", &arguments[0])?;
-    let Some(code) = PROCEDURE_CODES.iter().map(|&code| code_name(code)).find(|name| name.as_bytes() == &*code) else {
+    let Some(code) = PROCEDURE_CODES
+        .iter()
+        .map(|&code| code_name(code))
+        .find(|name| name.as_bytes() == &*code)
+    else {
         let code: String = String::from_utf8_lossy(&code).chars().take(64).collect();
-        return Err(Raised::Misuse(format!("{code:?} is no status code that a procedure may use")));
+        return Err(Raised::Misuse(format!(
+            "{code:?} is no status code that a procedure may use"
+        )));
     };
     let message = expect_text(lua, "message", &arguments[1])?;
     let message = String::from_utf8_lossy(&message);
@@ -41,11 +47,16 @@ fn raise(_: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
             return Err(Raised::Misuse(problem));
         }
     }
-    Err(Raised::Status { text: format!("{code}: {message}"), failure })
+    Err(Raised::Status {
+        text: format!("{code}: {message}"),
+        failure,
+    })
 }
 
 fn is_reason(reason: &[u8]) -> bool {
     reason.len() <= REASON_BYTES
         && reason.first().is_some_and(u8::is_ascii_uppercase)
-        && reason.iter().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit() || *byte == b'_')
+        && reason
+            .iter()
+            .all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit() || *byte == b'_')
 }

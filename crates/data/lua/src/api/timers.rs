@@ -26,8 +26,20 @@ use crate::values::from_lua;
 const AT_MS_MAX: i64 = 253_402_300_799_999;
 
 pub(super) const OPERATIONS: &[Operation] = &[
-    Operation { table: Some("timer"), name: "set", arguments: 3..=4, returns: 1, run: set },
-    Operation { table: Some("timer"), name: "cancel", arguments: 1..=1, returns: 1, run: cancel },
+    Operation {
+        table: Some("timer"),
+        name: "set",
+        arguments: 3..=4,
+        returns: 1,
+        run: set,
+    },
+    Operation {
+        table: Some("timer"),
+        name: "cancel",
+        arguments: 1..=1,
+        returns: 1,
+        run: cancel,
+    },
     Operation::global("send", 2..=3, send),
 ];
 
@@ -52,7 +64,11 @@ fn set(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
 fn cancel(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let own = begin(access)?;
     let name = expect_text(lua, "name", &arguments[0])?;
-    one(Value::Boolean(timers::cancel(access.transaction, own.key, name)?))
+    one(Value::Boolean(timers::cancel(
+        access.transaction,
+        own.key,
+        name,
+    )?))
 }
 
 fn send(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
@@ -66,7 +82,11 @@ fn send(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
 
 /// Checks that the call may change its user's data.
 fn begin<'a>(access: &Access<'a, '_>) -> Result<Timers<'a>, Raised> {
-    let outside = || Raised::Misuse("only a procedure can use this, since the call's key names the user".to_owned());
+    let outside = || {
+        Raised::Misuse(
+            "only a procedure can use this, since the call's key names the user".to_owned(),
+        )
+    };
     let own = access.timers.ok_or_else(outside)?;
     access.scope.check_write(own.key)?;
     Ok(own)
@@ -80,18 +100,31 @@ fn handler_call(
     lua: &Lua,
     arguments: &[Value],
 ) -> Result<HandlerCall, Raised> {
-    let procedure = String::from_utf8_lossy(&expect_text(lua, "procedure", &arguments[0])?).into_owned();
+    let procedure =
+        String::from_utf8_lossy(&expect_text(lua, "procedure", &arguments[0])?).into_owned();
     // A chosen version could bring back code that was replaced for a reason.
-    let is_plain =
-        |name: ProcedureName<'_>| name.version.is_none() && is_name(name.library) && is_export_name(name.function);
+    let is_plain = |name: ProcedureName<'_>| {
+        name.version.is_none() && is_name(name.library) && is_export_name(name.function)
+    };
     if !ProcedureName::parse(&procedure).is_ok_and(is_plain) {
-        let problem = format!("must be \"library.function\", not {:?}", format!("{procedure:.160}"));
+        let problem = format!(
+            "must be \"library.function\", not {:?}",
+            format!("{procedure:.160}")
+        );
         return Err(Failure::invalid_field("procedure", problem).into());
     }
     own.handlers.check(trigger, &procedure, &key)?;
-    let value =
-        from_lua(own.context, arguments.get(1).unwrap_or(&Value::Nil), VALUE_BYTES_MAX).map_err(refused_value)?;
-    Ok(HandlerCall { procedure, key, value })
+    let value = from_lua(
+        own.context,
+        arguments.get(1).unwrap_or(&Value::Nil),
+        VALUE_BYTES_MAX,
+    )
+    .map_err(refused_value)?;
+    Ok(HandlerCall {
+        procedure,
+        key,
+        value,
+    })
 }
 
 /// Rewords an error of the conversion, which speaks of results.
@@ -99,9 +132,17 @@ fn refused_value(error: ScriptError) -> Raised {
     match error {
         ScriptError::Lua(error) => Raised::Lua(error),
         ScriptError::Failure(failure) if failure.reason == Reason::ResultTooLarge => {
-            let actual = failure.metadata.get("actual").and_then(|actual| actual.parse().ok()).unwrap_or_default();
+            let actual = failure
+                .metadata
+                .get("actual")
+                .and_then(|actual| actual.parse().ok())
+                .unwrap_or_default();
             Failure::too_large(Reason::ValueTooLarge, "value", actual, VALUE_BYTES_MAX).into()
         }
-        ScriptError::Failure(failure) => Raised::Misuse(failure.message.replacen("the procedure's result", "value", 1)),
+        ScriptError::Failure(failure) => Raised::Misuse(failure.message.replacen(
+            "the procedure's result",
+            "value",
+            1,
+        )),
     }
 }

@@ -89,7 +89,10 @@ impl<'a> Function<'a> {
 impl<'a> Chunk<'a> {
     /// Reads bytecode.
     pub fn read(bytecode: &'a [u8]) -> Result<Self, Unreadable> {
-        let mut reader = Reader { rest: bytecode, total_bytes: bytecode.len() };
+        let mut reader = Reader {
+            rest: bytecode,
+            total_bytes: bytecode.len(),
+        };
         if !VERSIONS.contains(&reader.byte()?) || !TYPE_VERSIONS.contains(&reader.byte()?) {
             return Err(Unreadable);
         }
@@ -116,9 +119,16 @@ impl<'a> Chunk<'a> {
     }
 }
 
-fn read_function<'a>(reader: &mut Reader<'a>, strings: &[&'a [u8]]) -> Result<Function<'a>, Unreadable> {
+fn read_function<'a>(
+    reader: &mut Reader<'a>,
+    strings: &[&'a [u8]],
+) -> Result<Function<'a>, Unreadable> {
     // Strings are numbered from 1.
-    let name = |number: usize| number.checked_sub(1).and_then(|index| strings.get(index).copied());
+    let name = |number: usize| {
+        number
+            .checked_sub(1)
+            .and_then(|index| strings.get(index).copied())
+    };
     let _stack_size = reader.byte()?;
     let parameters = reader.byte()?;
     let _upvalues = reader.byte()?;
@@ -129,8 +139,12 @@ fn read_function<'a>(reader: &mut Reader<'a>, strings: &[&'a [u8]]) -> Result<Fu
 
     let code_start = reader.position();
     let count = reader.count()?;
-    let code = reader.bytes(count.checked_mul(4).ok_or(Unreadable)?)?.chunks_exact(4);
-    let code: Vec<u32> = code.map(|word| u32::from_le_bytes([word[0], word[1], word[2], word[3]])).collect();
+    let code = reader
+        .bytes(count.checked_mul(4).ok_or(Unreadable)?)?
+        .chunks_exact(4);
+    let code: Vec<u32> = code
+        .map(|word| u32::from_le_bytes([word[0], word[1], word[2], word[3]]))
+        .collect();
     let code_bytes = code_start..reader.position();
 
     let count = reader.count()?;
@@ -156,14 +170,29 @@ fn read_function<'a>(reader: &mut Reader<'a>, strings: &[&'a [u8]]) -> Result<Fu
         for _ in 0..reader.count()? {
             let name = name(reader.number()?).ok_or(Unreadable)?;
             let (start, end, register) = (reader.number()?, reader.number()?, reader.byte()?);
-            locals.push(Local { name, register, start, end });
+            locals.push(Local {
+                name,
+                register,
+                start,
+                end,
+            });
         }
         for _ in 0..reader.count()? {
             let _upvalue_name = reader.number()?;
         }
     }
     locals.sort_by_key(|local| local.start);
-    Ok(Function { parameters, code, constants, children, lines, first_line, locals, code_bytes, line_bytes })
+    Ok(Function {
+        parameters,
+        code,
+        constants,
+        children,
+        lines,
+        first_line,
+        locals,
+        code_bytes,
+        line_bytes,
+    })
 }
 
 fn read_constant<'a>(
@@ -222,7 +251,10 @@ fn read_lines(reader: &mut Reader<'_>, count: usize) -> Result<Vec<u32>, Unreada
     };
     let mut base = 0_u32;
     let mut bases = Vec::with_capacity(spans);
-    for word in reader.bytes(spans.checked_mul(4).ok_or(Unreadable)?)?.chunks_exact(4) {
+    for word in reader
+        .bytes(spans.checked_mul(4).ok_or(Unreadable)?)?
+        .chunks_exact(4)
+    {
         base = base.wrapping_add(u32::from_le_bytes([word[0], word[1], word[2], word[3]]));
         bases.push(base);
     }
@@ -270,6 +302,10 @@ impl<'a> Reader<'a> {
     /// Reads the number of items that follow. Fails if there are fewer bytes left than items, since each item takes at least one byte.
     fn count(&mut self) -> Result<usize, Unreadable> {
         let count = self.number()?;
-        if count > self.rest.len() { Err(Unreadable) } else { Ok(count) }
+        if count > self.rest.len() {
+            Err(Unreadable)
+        } else {
+            Ok(count)
+        }
     }
 }

@@ -46,18 +46,33 @@ pub struct Levels {
 /// Compiles a source to Luau's bytecode. Fails with a syntax error if Luau or this module refuses the source.
 pub fn bytecode(source: &[u8], levels: Levels) -> mlua::Result<Vec<u8>> {
     if let Some(place) = native_attribute(source) {
-        return Err(refusal(source, place, "@native is not supported, nor are strings and comments that contain it"));
+        return Err(refusal(
+            source,
+            place,
+            "@native is not supported, nor are strings and comments that contain it",
+        ));
     }
     let shape = shape::measure(source).map_err(|TooDeep { position }| {
-        refusal(source, position, &format!("the expression is more than {DEPTH_MAX} operations deep"))
+        refusal(
+            source,
+            position,
+            &format!("the expression is more than {DEPTH_MAX} operations deep"),
+        )
     })?;
 
     let is_slow_to_optimize = joins(source) > JOINS_MAX
         || embedded_bytes(source) > EMBEDDED_BYTES_MAX
         || shape.longest_string_bytes * shape.words > HASHED_BYTES_MAX;
-    let optimization = if is_slow_to_optimize { 0 } else { levels.optimization };
+    let optimization = if is_slow_to_optimize {
+        0
+    } else {
+        levels.optimization
+    };
     // Omit type information, since only native code would use it. Debug level 1 preserves the lines and names that errors contain.
-    let compiler = Compiler::new().set_optimization_level(optimization).set_debug_level(1).set_type_info_level(0);
+    let compiler = Compiler::new()
+        .set_optimization_level(optimization)
+        .set_debug_level(1)
+        .set_type_info_level(0);
     // A direct call of the built-in function would bypass its replacement in the prelude.
     let compiler = compiler.set_disabled_builtins(["tonumber"]);
     let compiled = cirrus_guarded_stack::run(|| match has_directives(source) {
@@ -70,11 +85,16 @@ pub fn bytecode(source: &[u8], levels: Levels) -> mlua::Result<Vec<u8>> {
 
 fn refusal(source: &[u8], place: usize, problem: &str) -> mlua::Error {
     let line = 1 + memchr::memchr_iter(b'\n', &source[..place]).count();
-    mlua::Error::SyntaxError { message: format!("{line}: {problem}"), incomplete_input: false }
+    mlua::Error::SyntaxError {
+        message: format!("{line}: {problem}"),
+        incomplete_input: false,
+    }
 }
 
 fn has_directives(source: &[u8]) -> bool {
-    ["--!optimize", "--!native"].iter().any(|directive| memmem::find(source, directive.as_bytes()).is_some())
+    ["--!optimize", "--!native"]
+        .iter()
+        .any(|directive| memmem::find(source, directive.as_bytes()).is_some())
 }
 
 /// Returns the position of the attribute `@native`, which can also be written as `@[native]`. Also finds it in strings and comments.
@@ -87,13 +107,19 @@ fn native_attribute(source: &[u8]) -> Option<usize> {
 
 /// Returns an upper bound on the number of `..` operators and strings with embedded expressions.
 fn joins(source: &[u8]) -> usize {
-    let operators = source.chunk_by(|one, next| (*one == b'.') == (*next == b'.')).filter(|run| *run == b"..").count();
+    let operators = source
+        .chunk_by(|one, next| (*one == b'.') == (*next == b'.'))
+        .filter(|run| *run == b"..")
+        .count();
     operators + memchr::memchr_iter(b'`', source).count() / 2
 }
 
 /// Returns an upper bound on what embedded expressions can add: each begins with a brace, and may name a constant as long as the source.
 fn embedded_bytes(source: &[u8]) -> usize {
-    let Some((first, last)) = memchr::memchr(b'`', source).zip(memchr::memrchr(b'`', source)) else { return 0 };
+    let Some((first, last)) = memchr::memchr(b'`', source).zip(memchr::memrchr(b'`', source))
+    else {
+        return 0;
+    };
     memchr::memchr_iter(b'{', &source[first..last]).count() * source.len()
 }
 
@@ -103,7 +129,10 @@ mod tests {
 
     use super::*;
 
-    const LEVELS: Levels = Levels { optimization: 1, safepoints: Safepoints::Sparse };
+    const LEVELS: Levels = Levels {
+        optimization: 1,
+        safepoints: Safepoints::Sparse,
+    };
 
     fn filled(mut source: String, piece: impl Fn(usize) -> String) -> String {
         for piece in (0..20_000).map(piece) {
@@ -125,7 +154,11 @@ mod tests {
 
     #[test]
     fn a_long_constant_is_not_embedded_by_the_hundred() {
-        let source = format!("local a = {:?} return `{}`", "x".repeat(200_000), "{a}".repeat(200));
+        let source = format!(
+            "local a = {:?} return `{}`",
+            "x".repeat(200_000),
+            "{a}".repeat(200)
+        );
         assert!(bytecode(source.as_bytes(), LEVELS).unwrap().len() < 400_000);
     }
 
@@ -137,20 +170,37 @@ mod tests {
             let calls = format!("f{}() ", depth - 1).repeat(8);
             chain += &format!("local function f{depth}() {calls} end\n");
         }
-        for directives in ["--!optimize 2\n", "--!native\n", "-- a comment\n--!strict\n  --!optimize 2 \n"] {
+        for directives in [
+            "--!optimize 2\n",
+            "--!native\n",
+            "-- a comment\n--!strict\n  --!optimize 2 \n",
+        ] {
             let source = filled(format!("{directives}{chain}"), |_| "f5() ".to_owned());
             let compiled = bytecode(source.as_bytes(), LEVELS).unwrap();
             assert!(compiled.len() < 4_000_000, "{} bytes", compiled.len());
         }
         for attribute in ["@native", "@[native]", "@[deprecated, native]"] {
-            let refused = bytecode(format!("{chain}\n{attribute} function f() end").as_bytes(), LEVELS).unwrap_err();
-            assert!(refused.to_string().contains("8: @native is not supported"), "{refused}");
+            let refused = bytecode(
+                format!("{chain}\n{attribute} function f() end").as_bytes(),
+                LEVELS,
+            )
+            .unwrap_err();
+            assert!(
+                refused.to_string().contains("8: @native is not supported"),
+                "{refused}"
+            );
         }
     }
 
     #[test]
     fn joins_are_counted() {
-        for (source, count) in [("a .. b..c", 2), ("...", 0), ("f(...) .. 'x'", 1), ("`a{b}` .. `c`", 3), ("a.b", 0)] {
+        for (source, count) in [
+            ("a .. b..c", 2),
+            ("...", 0),
+            ("f(...) .. 'x'", 1),
+            ("`a{b}` .. `c`", 3),
+            ("a.b", 0),
+        ] {
             assert_eq!(joins(source.as_bytes()), count, "{source}");
         }
     }

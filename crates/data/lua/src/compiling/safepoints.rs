@@ -114,7 +114,10 @@ impl Instruction {
         let word = code[position];
         let opcode = word as u8;
         let target = |offset: i32| {
-            (position + 1).checked_add_signed(offset as isize).filter(|target| *target < code.len()).ok_or(Unreadable)
+            (position + 1)
+                .checked_add_signed(offset as isize)
+                .filter(|target| *target < code.len())
+                .ok_or(Unreadable)
         };
         let jump = match opcode {
             op::LOADB => Jump::Skip(target((word >> 24) as i32)?),
@@ -129,15 +132,30 @@ impl Instruction {
             _ if opcode > op::IDIVK => return Err(Unreadable),
             _ => Jump::None,
         };
-        Ok(Instruction { opcode, position, jump, needs_safepoint: false })
+        Ok(Instruction {
+            opcode,
+            position,
+            jump,
+            needs_safepoint: false,
+        })
     }
 
     /// Returns the position of the next instruction.
     fn end(&self) -> usize {
         let words = match self.opcode {
-            op::GETGLOBAL | op::SETGLOBAL | op::GETIMPORT | op::GETTABLEKS | op::SETTABLEKS | op::NAMECALL => 2,
+            op::GETGLOBAL
+            | op::SETGLOBAL
+            | op::GETIMPORT
+            | op::GETTABLEKS
+            | op::SETTABLEKS
+            | op::NAMECALL => 2,
             op::JUMPIFEQ..=op::JUMPIFNOTLT | op::JUMPXEQKNIL..=op::JUMPXEQKS | op::FORGLOOP => 2,
-            op::NEWTABLE | op::SETLIST | op::LOADKX | op::FASTCALL2 | op::FASTCALL2K | op::FASTCALL3 => 2,
+            op::NEWTABLE
+            | op::SETLIST
+            | op::LOADKX
+            | op::FASTCALL2
+            | op::FASTCALL2K
+            | op::FASTCALL3 => 2,
             _ => 1,
         };
         self.position + words
@@ -145,9 +163,17 @@ impl Instruction {
 
     fn weight(&self) -> usize {
         match self.opcode {
-            op::JUMPIFLE | op::JUMPIFLT | op::JUMPIFNOTLE | op::JUMPIFNOTLT | op::CONCAT => SLOW_WEIGHT,
+            op::JUMPIFLE | op::JUMPIFLT | op::JUMPIFNOTLE | op::JUMPIFNOTLT | op::CONCAT => {
+                SLOW_WEIGHT
+            }
             // Arithmetic parses strings of any length as numbers.
-            op::ADD..=op::POWK | op::MINUS | op::SUBRK | op::DIVRK | op::IDIV | op::IDIVK | op::FORNPREP => SLOW_WEIGHT,
+            op::ADD..=op::POWK
+            | op::MINUS
+            | op::SUBRK
+            | op::DIVRK
+            | op::IDIV
+            | op::IDIVK
+            | op::FORNPREP => SLOW_WEIGHT,
             // Keys can collide, and a new one can make Luau rebuild the table.
             op::GETTABLE | op::SETTABLE | op::SETTABLEKS | op::GETVARARGS => SLOW_WEIGHT,
             op::FASTCALL | op::FASTCALL1..=op::FASTCALL2K | op::FASTCALL3 => SLOW_WEIGHT,
@@ -162,13 +188,17 @@ impl Instruction {
 
 /// Returns the bytecode with safepoints. It must not have the names of local variables, whose ranges are not adjusted.
 pub(super) fn insert(bytecode: &[u8], safepoints: Safepoints) -> mlua::Result<Vec<u8>> {
-    let unknown = |Unreadable| mlua::Error::runtime("the bytecode of this version of Luau is not known");
+    let unknown =
+        |Unreadable| mlua::Error::runtime("the bytecode of this version of Luau is not known");
     let mut output = Vec::with_capacity(bytecode.len());
     let mut copied = 0;
     for function in Chunk::read(bytecode).map_err(unknown)?.functions {
         assert!(function.locals.is_empty(), "the debug level is at most 1");
         let instructions = plan(&function.code, safepoints).map_err(unknown)?;
-        if !instructions.iter().any(|instruction| instruction.needs_safepoint) {
+        if !instructions
+            .iter()
+            .any(|instruction| instruction.needs_safepoint)
+        {
             continue;
         }
 
@@ -232,7 +262,8 @@ fn rewrite(function: &Function<'_>, instructions: &[Instruction]) -> Code {
     let mut inserted = 0;
     for instruction in instructions {
         new_positions[instruction.position] = instruction.position + inserted;
-        inserted += usize::from(instruction.needs_safepoint) + 2 * usize::from(instruction.needs_trampoline());
+        inserted += usize::from(instruction.needs_safepoint)
+            + 2 * usize::from(instruction.needs_trampoline());
     }
 
     let mut code = Code::default();
@@ -263,8 +294,10 @@ fn rewrite(function: &Function<'_>, instructions: &[Instruction]) -> Code {
             Jump::Short(target) => code.push_short_jump(word, new_positions[target]),
             Jump::Long(target) => code.push_long_jump(new_positions[target]),
         }
-        code.words.extend_from_slice(&function.code[instruction.position + 1..instruction.end()]);
-        code.lines.resize(code.words.len(), function.line(instruction.position));
+        code.words
+            .extend_from_slice(&function.code[instruction.position + 1..instruction.end()]);
+        code.lines
+            .resize(code.words.len(), function.line(instruction.position));
     }
     code
 }
@@ -288,7 +321,8 @@ impl Code {
 
     fn push_long_jump(&mut self, target: usize) {
         let offset = self.offset_to(target);
-        self.words.push(u32::from(op::JUMPX) | ((offset as u32) << 8));
+        self.words
+            .push(u32::from(op::JUMPX) | ((offset as u32) << 8));
     }
 
     fn write_words(&self, output: &mut Vec<u8>) {

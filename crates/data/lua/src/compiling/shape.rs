@@ -37,7 +37,10 @@ pub(super) fn measure(source: &[u8]) -> Result<Shape, TooDeep> {
         match token {
             Token::Open { is_embedded } => {
                 outer.push(group);
-                group = Group { is_embedded, ..Group::default() };
+                group = Group {
+                    is_embedded,
+                    ..Group::default()
+                };
             }
             Token::Close => {
                 let inner_depth = group.depth();
@@ -82,7 +85,8 @@ struct Expression {
 
 impl Group {
     fn depth(&self) -> usize {
-        self.earlier_depth.max(self.expression.inner_depth + self.expression.links)
+        self.earlier_depth
+            .max(self.expression.inner_depth + self.expression.links)
     }
 
     fn add(&mut self, token: Token) {
@@ -96,15 +100,23 @@ impl Group {
             Token::End => self.begin_expression_around_earlier_ones(),
             Token::Cast if self.expression.has_cast => self.begin_expression_around_earlier_ones(),
             Token::Less => self.expression.open_angles += 1,
-            Token::Greater => self.expression.open_angles = self.expression.open_angles.saturating_sub(1),
+            Token::Greater => {
+                self.expression.open_angles = self.expression.open_angles.saturating_sub(1)
+            }
             Token::Cast | Token::Operator | Token::String | Token::Close => {}
         }
 
-        if !matches!(token, Token::Word | Token::End | Token::Comma | Token::Separator) {
+        if !matches!(
+            token,
+            Token::Word | Token::End | Token::Comma | Token::Separator
+        ) {
             self.expression.links += 1;
         }
         self.expression.has_cast |= token == Token::Cast;
-        self.expression.ends_with_operand = matches!(token, Token::Word | Token::End | Token::String | Token::Close);
+        self.expression.ends_with_operand = matches!(
+            token,
+            Token::Word | Token::End | Token::String | Token::Close
+        );
     }
 
     fn begin_expression(&mut self) {
@@ -153,7 +165,9 @@ fn next_token(text: &[u8], is_embedded: bool) -> (Token, usize) {
         [b'(' | b'[' | b'{', ..] => (Token::Open { is_embedded: false }, 1),
         [b')' | b']' | b'}', ..] => (Token::Close, 1),
         [b'.', b'.', b'.', ..] => (Token::Word, 3),
-        [b'.', b'.', ..] | [b'-', b'>', ..] | [b'<' | b'>' | b'=' | b'~', b'=', ..] => (Token::Operator, 2),
+        [b'.', b'.', ..] | [b'-', b'>', ..] | [b'<' | b'>' | b'=' | b'~', b'=', ..] => {
+            (Token::Operator, 2)
+        }
         [b':', b':', ..] => (Token::Cast, 2),
         [b'<', ..] => (Token::Less, 1),
         [b'>', ..] => (Token::Greater, 1),
@@ -165,7 +179,10 @@ fn next_token(text: &[u8], is_embedded: bool) -> (Token, usize) {
 }
 
 fn word(text: &[u8]) -> (Token, usize) {
-    let length = text.iter().take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_').count();
+    let length = text
+        .iter()
+        .take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_')
+        .count();
     match &text[..length] {
         b"" => (Token::Operator, 1),
         b"and" | b"or" | b"not" => (Token::Operator, length),
@@ -177,7 +194,14 @@ fn word(text: &[u8]) -> (Token, usize) {
 /// Reads a string in backticks up to its next embedded expression, or to its end.
 fn section(text: &[u8], before_expression: Token, at_end: Token) -> (Token, usize) {
     let length = string_length(text, b"`{");
-    (if text[length - 1] == b'{' { before_expression } else { at_end }, length)
+    (
+        if text[length - 1] == b'{' {
+            before_expression
+        } else {
+            at_end
+        },
+        length,
+    )
 }
 
 /// Returns the length of a string that one of `delimiters` ends.

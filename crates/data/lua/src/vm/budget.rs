@@ -68,10 +68,17 @@ impl CpuBudget {
         }
 
         let now = self.now_ns();
-        let wall = limit.saturating_mul(WALL_FACTOR).max(WALL_MIN).min(patience.unwrap_or(Duration::MAX));
+        let wall = limit
+            .saturating_mul(WALL_FACTOR)
+            .max(WALL_MIN)
+            .min(patience.unwrap_or(Duration::MAX));
         self.started_ns.store(now, Relaxed);
-        self.check_at_ns.store(now.saturating_add(nanoseconds(wall.min(limit / FREE_SHARE))), Relaxed);
-        self.wall_end_ns.store(now.saturating_add(nanoseconds(wall)), Relaxed);
+        self.check_at_ns.store(
+            now.saturating_add(nanoseconds(wall.min(limit / FREE_SHARE))),
+            Relaxed,
+        );
+        self.wall_end_ns
+            .store(now.saturating_add(nanoseconds(wall)), Relaxed);
         self.limit_ns.store(nanoseconds(limit), Relaxed);
         self.cpu_started_ns.store(UNREAD, Relaxed);
         self.exhausted.store(false, Relaxed);
@@ -103,7 +110,10 @@ impl CpuBudget {
             _ => &self.cpu_started_ns,
         };
         for instant in [started, &self.check_at_ns, &self.wall_end_ns] {
-            instant.store(instant.load(Relaxed).saturating_add(nanoseconds(time)), Relaxed);
+            instant.store(
+                instant.load(Relaxed).saturating_add(nanoseconds(time)),
+                Relaxed,
+            );
         }
     }
 
@@ -127,14 +137,16 @@ impl CpuBudget {
         if self.cpu_started_ns.load(Relaxed) == UNREAD {
             let elapsed = now.saturating_sub(self.started_ns.load(Relaxed));
             let charged = elapsed.min(self.limit_ns.load(Relaxed) / u64::from(FREE_SHARE));
-            self.cpu_started_ns.store(cpu.saturating_sub(charged), Relaxed);
+            self.cpu_started_ns
+                .store(cpu.saturating_sub(charged), Relaxed);
         }
         let used = cpu.saturating_sub(self.cpu_started_ns.load(Relaxed));
         let left = self.limit_ns.load(Relaxed).saturating_sub(used);
         let wall_end = self.wall_end_ns.load(Relaxed);
         let exhausted = left == 0 || now >= wall_end;
         self.exhausted.store(exhausted, Relaxed);
-        self.check_at_ns.store(now.saturating_add(left).min(wall_end), Relaxed);
+        self.check_at_ns
+            .store(now.saturating_add(left).min(wall_end), Relaxed);
         exhausted
     }
 
@@ -145,7 +157,8 @@ impl CpuBudget {
 
 /// Returns the CPU time that the calling thread has used since it started.
 fn thread_cpu_ns() -> u64 {
-    let time = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).expect("every thread has a CPU clock");
+    let time =
+        clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).expect("every thread has a CPU clock");
     nanoseconds(Duration::from(time))
 }
 

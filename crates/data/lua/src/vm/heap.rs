@@ -23,13 +23,19 @@ pub(crate) struct Heap {
 impl Heap {
     pub(crate) fn new() -> Self {
         let zero = || AtomicUsize::new(0);
-        Heap { collect_at: AtomicUsize::new(usize::MAX), peak: zero(), begun: zero(), begun_objects: zero() }
+        Heap {
+            collect_at: AtomicUsize::new(usize::MAX),
+            peak: zero(),
+            begun: zero(),
+            begun_objects: zero(),
+        }
     }
 
     /// Begins to measure a call. Returns the heap's size, in bytes.
     pub(crate) fn begin(&self, lua: &Lua, call_memory_bytes: usize) -> usize {
         let used = lua.used_memory();
-        self.collect_at.store(used + GC_SLEEP_BYTES.min(call_memory_bytes / 4), Relaxed);
+        self.collect_at
+            .store(used + GC_SLEEP_BYTES.min(call_memory_bytes / 4), Relaxed);
         self.peak.store(used, Relaxed);
         self.begun.store(used, Relaxed);
         self.begun_objects.store(object_bytes(lua), Relaxed);
@@ -54,7 +60,11 @@ impl Heap {
         match lua.gc_is_running() {
             false => objects,
             // The size of the objects no longer includes collected garbage, so use the heap's peak as well.
-            true => objects.max(self.peak.load(Relaxed).saturating_sub(self.begun.load(Relaxed))),
+            true => objects.max(
+                self.peak
+                    .load(Relaxed)
+                    .saturating_sub(self.begun.load(Relaxed)),
+            ),
         }
     }
 }
@@ -81,7 +91,10 @@ mod tests {
         let lua = Lua::new();
         lua.gc_stop();
         let heap = Heap::new();
-        let make = lua.load("local t = {} for i = 1, 10 do t[i] = {i} end").into_function().unwrap();
+        let make = lua
+            .load("local t = {} for i = 1, 10 do t[i] = {i} end")
+            .into_function()
+            .unwrap();
         for _ in 0..20 {
             heap.begin(&lua, 1 << 20);
             make.call::<()>(()).unwrap();

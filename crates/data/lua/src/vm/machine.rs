@@ -17,7 +17,10 @@ use cirrus_proto::v1::LuaValue;
 use cirrus_proto::{Failure, Reason};
 use mlua::chunk::{ChunkMode, Compiler};
 use mlua::state::{GcIncParams, GcMode};
-use mlua::{BorrowedBytes, FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value, VmState};
+use mlua::{
+    BorrowedBytes, FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value,
+    VmState,
+};
 
 use crate::api::extension::Extension;
 use crate::api::pure::{Bounds, Context, Returned};
@@ -112,9 +115,15 @@ pub(crate) struct Parameters<'a> {
 
 impl VirtualMachine {
     /// Creates a virtual machine. Setting `killed` stops the code that it runs.
-    pub fn new(killed: Arc<AtomicBool>, platform: Platform, extension: &Extension) -> mlua::Result<Self> {
+    pub fn new(
+        killed: Arc<AtomicBool>,
+        platform: Platform,
+        extension: &Extension,
+    ) -> mlua::Result<Self> {
         let lua = Lua::new();
-        lua.gc_set_mode(GcMode::Incremental(GcIncParams::default().goal(GC_GOAL_PERCENT)));
+        lua.gc_set_mode(GcMode::Incremental(
+            GcIncParams::default().goal(GC_GOAL_PERCENT),
+        ));
         let globals = lua.globals();
         for name in REMOVED_GLOBALS {
             globals.raw_set(name, Value::Nil)?;
@@ -141,7 +150,10 @@ impl VirtualMachine {
                 table => define(&lua, &globals, table, operation.name, function)?,
             }
         }
-        let requires_nothing = require_from.call((lua.create_table()?, lua.create_table_from([("missing", true)])?))?;
+        let requires_nothing = require_from.call((
+            lua.create_table()?,
+            lua.create_table_from([("missing", true)])?,
+        ))?;
         let budget = Arc::new(CpuBudget::new(killed));
         let bounds = Arc::new(Bounds {
             budget: Arc::clone(&budget),
@@ -149,8 +161,14 @@ impl VirtualMachine {
             platform: platform.clone(),
             uuid_seed: Default::default(),
         });
-        let context =
-            pure::install(&lua, &globals, &function("wrap")?, &function("place")?, &bounds, pure_functions())?;
+        let context = pure::install(
+            &lua,
+            &globals,
+            &function("wrap")?,
+            &function("place")?,
+            &bounds,
+            pure_functions(),
+        )?;
         function("finish")?.call::<()>(&internal)?;
         (extension.install)(&lua, &globals, internal)?;
         if platform.is_simulated() {
@@ -250,8 +268,11 @@ impl VirtualMachine {
     /// Applies the limits of a call to the code that runs from now on. If `patience` is set, the code is also stopped after this much
     /// elapsed time.
     pub fn begin(&self, limits: &Limits, patience: Option<Duration>) -> mlua::Result<()> {
-        self.budget.start(Duration::from_millis(limits.call_cpu_ms), patience);
-        self.bounds.memory_bytes.store(limits.call_memory_bytes, Relaxed);
+        self.budget
+            .start(Duration::from_millis(limits.call_cpu_ms), patience);
+        self.bounds
+            .memory_bytes
+            .store(limits.call_memory_bytes, Relaxed);
         let used = self.heap.begin(&self.lua, limits.call_memory_bytes);
         self.lua.set_memory_limit(used + limits.call_memory_bytes)?;
         if self.seeded.swap(false, Relaxed) {
@@ -265,7 +286,8 @@ impl VirtualMachine {
     pub(crate) fn seed_with(&self, seed: [u8; 32]) -> mlua::Result<()> {
         self.seeded.store(true, Relaxed);
         *self.bounds.uuid_seed.lock() = Some(seed);
-        self.seed.call(i32::from_le_bytes([seed[0], seed[1], seed[2], seed[3]]))
+        self.seed
+            .call(i32::from_le_bytes([seed[0], seed[1], seed[2], seed[3]]))
     }
 
     /// Loads bytecode from [`compile`](crate::library::compile). The returned function belongs to this virtual machine.
@@ -279,7 +301,11 @@ impl VirtualMachine {
     }
 
     /// Creates a function `require` that finds these libraries. It records the first library that it does not find.
-    pub(crate) fn require(&self, requires: &[Requirement], modules: &Modules) -> mlua::Result<Require> {
+    pub(crate) fn require(
+        &self,
+        requires: &[Requirement],
+        modules: &Modules,
+    ) -> mlua::Result<Require> {
         let pinned = self.lua.create_table_with_capacity(0, requires.len())?;
         for pin in requires {
             if let Some(exports) = modules.get(&pin.name, pin.version) {
@@ -287,7 +313,10 @@ impl VirtualMachine {
             }
         }
         let note = self.lua.create_table()?;
-        Ok(Require { function: self.require_from.call((pinned, &note))?, note })
+        Ok(Require {
+            function: self.require_from.call((pinned, &note))?,
+            note,
+        })
     }
 
     /// Runs the main function of a library whose required libraries are already in `modules`, in a new environment.
@@ -307,7 +336,12 @@ impl VirtualMachine {
     }
 
     /// Runs a library's main function in a new environment.
-    pub fn define(&self, library: &str, main: &Function, require: Option<&Require>) -> Result<Defined, ScriptError> {
+    pub fn define(
+        &self,
+        library: &str,
+        main: &Function,
+        require: Option<&Require>,
+    ) -> Result<Defined, ScriptError> {
         let environment = unprotected(&self.lua, 0, || {
             let environment = self.environment()?;
             let require = require.map_or(&self.requires_nothing, |require| &require.function);
@@ -316,8 +350,14 @@ impl VirtualMachine {
             Ok(environment)
         })?;
         match main.call::<Value>(())? {
-            Value::Nil => Ok(Defined { exports: environment.clone(), environment }),
-            Value::Table(exports) => Ok(Defined { exports, environment }),
+            Value::Nil => Ok(Defined {
+                exports: environment.clone(),
+                environment,
+            }),
+            Value::Table(exports) => Ok(Defined {
+                exports,
+                environment,
+            }),
             other => {
                 let message = format!(
                     "{library} returns a {}; a library returns a table of functions, or nothing",
@@ -341,8 +381,12 @@ impl VirtualMachine {
     ) -> Result<CallResult, ScriptError> {
         let (values, exact) = match parameters.arguments {
             Arguments::Strings(strings) => {
-                let texts = std::iter::once(parameters.key).chain(parameters.more_keys).chain(strings);
-                unprotected(&self.lua, texts.map(Bytes::len).sum(), || self.parameters(parameters))?
+                let texts = std::iter::once(parameters.key)
+                    .chain(parameters.more_keys)
+                    .chain(strings);
+                unprotected(&self.lua, texts.map(Bytes::len).sum(), || {
+                    self.parameters(parameters)
+                })?
             }
             Arguments::Values(_) => self.parameters(parameters)?,
         };
@@ -353,7 +397,9 @@ impl VirtualMachine {
         access.environment = Some(environment.clone());
         let result = self.lua.scope(|scope| {
             unprotected(&self.lua, 0, || {
-                let enter = scope.create_function_mut(|lua, arguments: MultiValue| access.enter(lua, arguments))?;
+                let enter = scope.create_function_mut(|lua, arguments: MultiValue| {
+                    access.enter(lua, arguments)
+                })?;
                 self.open_gate(enter)
             })?;
             hook(&self.names.begin)?;
@@ -366,20 +412,31 @@ impl VirtualMachine {
         });
         self.close_gate()?;
         match typed_result {
-            true => Ok(CallResult::Value(values::from_lua(&self.context, &result?, result_bytes_max)?)),
-            false => Ok(CallResult::Bytes(self.result_bytes(result?, result_bytes_max)?)),
+            true => Ok(CallResult::Value(values::from_lua(
+                &self.context,
+                &result?,
+                result_bytes_max,
+            )?)),
+            false => Ok(CallResult::Bytes(
+                self.result_bytes(result?, result_bytes_max)?,
+            )),
         }
     }
 
     /// Returns the function's arguments. If they include an integer that mlua would convert to a double, also returns all of them in a
     /// table.
     fn parameters(&self, parameters: Parameters<'_>) -> mlua::Result<(MultiValue, Option<Table>)> {
-        let Parameters { key, more_keys, arguments } = parameters;
+        let Parameters {
+            key,
+            more_keys,
+            arguments,
+        } = parameters;
         let (strings, typed): (&[Bytes], &[LuaValue]) = match arguments {
             Arguments::Strings(strings) => (strings, &[]),
             Arguments::Values(values) => (&[], values),
         };
-        let mut values = MultiValue::with_capacity(1 + more_keys.len() + strings.len() + typed.len());
+        let mut values =
+            MultiValue::with_capacity(1 + more_keys.len() + strings.len() + typed.len());
         for bytes in std::iter::once(key).chain(more_keys).chain(strings) {
             values.push_back(Value::String(self.lua.create_string(bytes)?));
         }
@@ -401,7 +458,8 @@ impl VirtualMachine {
             table.raw_set(index + 1, value)?;
         }
         for (place, integer) in integers {
-            self.context.set(&table, place, Returned::Integer(integer))?;
+            self.context
+                .set(&table, place, Returned::Integer(integer))?;
         }
         Ok((values, Some(table)))
     }
@@ -412,11 +470,19 @@ impl VirtualMachine {
         for depth in 0..RESULT_DEPTH_MAX {
             value = match value {
                 Value::Table(table) => table.raw_get(1)?,
-                Value::Nil | Value::Boolean(false) => return Err(returned_nothing(value.is_nil(), depth > 0).into()),
+                Value::Nil | Value::Boolean(false) => {
+                    return Err(returned_nothing(value.is_nil(), depth > 0).into());
+                }
                 Value::Boolean(true) => return Ok(Bytes::from_static(b"true")),
                 Value::String(string) if string.as_bytes().len() > bytes_max => {
                     let actual = string.as_bytes().len();
-                    return Err(Failure::too_large(Reason::ResultTooLarge, "result", actual, bytes_max).into());
+                    return Err(Failure::too_large(
+                        Reason::ResultTooLarge,
+                        "result",
+                        actual,
+                        bytes_max,
+                    )
+                    .into());
                 }
                 other => {
                     return text(&self.lua, &other)?.ok_or_else(|| {
@@ -426,7 +492,8 @@ impl VirtualMachine {
                 }
             };
         }
-        let message = format!("the procedure returned tables nested deeper than {RESULT_DEPTH_MAX}");
+        let message =
+            format!("the procedure returned tables nested deeper than {RESULT_DEPTH_MAX}");
         Err(Failure::new(Reason::ProcedureFailed, message).into())
     }
 
@@ -466,9 +533,19 @@ impl Require {
 }
 
 /// Runs Lua code that is part of Cirrus. Error messages never contain its line numbers.
-pub fn run_prelude<R: FromLuaMulti>(lua: &Lua, source: &str, given: impl IntoLuaMulti) -> mlua::Result<R> {
-    let bytecode = Compiler::new().set_optimization_level(2).set_debug_level(0).compile(source)?;
-    lua.load(bytecode).set_mode(ChunkMode::Binary).set_name(format!("={PRELUDE}")).call(given)
+pub fn run_prelude<R: FromLuaMulti>(
+    lua: &Lua,
+    source: &str,
+    given: impl IntoLuaMulti,
+) -> mlua::Result<R> {
+    let bytecode = Compiler::new()
+        .set_optimization_level(2)
+        .set_debug_level(0)
+        .compile(source)?;
+    lua.load(bytecode)
+        .set_mode(ChunkMode::Binary)
+        .set_name(format!("={PRELUDE}"))
+        .call(given)
 }
 
 /// `search(subject, needle, init)`: finds the first occurrence of `needle` in `subject` at or after the position `init`. Returns the
@@ -486,7 +563,9 @@ fn search(
         0 => 0,
         init => length.saturating_sub(init.unsigned_abs() as usize),
     };
-    let found = subject.get(from..).and_then(|rest| memchr::memmem::find(rest, &needle));
+    let found = subject
+        .get(from..)
+        .and_then(|rest| memchr::memmem::find(rest, &needle));
     Ok(match found {
         Some(offset) => (Some(from + offset + 1), Some(from + offset + needle.len())),
         None => (None, None),

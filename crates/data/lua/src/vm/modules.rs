@@ -21,11 +21,18 @@ impl Modules {
 
     /// Returns a loaded library's exports.
     pub fn get(&self, name: &str, version: u64) -> Option<&Table> {
-        self.0.iter().find(|module| module.version == version && module.name == name).map(|module| &module.exports)
+        self.0
+            .iter()
+            .find(|module| module.version == version && module.name == name)
+            .map(|module| &module.exports)
     }
 
     /// Adds a library that has been loaded.
     pub fn insert(&mut self, library: &LibrarySource, exports: Table) {
-        self.0.push(Module { name: library.name.clone(), version: library.version, exports });
+        self.0.push(Module {
+            name: library.name.clone(),
+            version: library.version,
+            exports,
+        });
     }
 }

@@ -8,7 +8,11 @@ const MARGIN_BYTES: usize = 4 * 1024 * 1024;
 /// Runs `build`, which creates objects with a total size of about `bytes`. Under a memory limit, mlua creates each object in a protected
 /// call, which takes longer than creating most objects. Therefore, if the objects are certain to fit, the limit is lifted while `build`
 /// runs.
-pub fn unprotected<T>(lua: &Lua, bytes: usize, build: impl FnOnce() -> mlua::Result<T>) -> mlua::Result<T> {
+pub fn unprotected<T>(
+    lua: &Lua,
+    bytes: usize,
+    build: impl FnOnce() -> mlua::Result<T>,
+) -> mlua::Result<T> {
     let limit = lua.set_memory_limit(0)?;
     if limit != 0 && lua.used_memory() + bytes + MARGIN_BYTES >= limit {
         lua.set_memory_limit(limit)?;
@@ -31,7 +35,10 @@ mod tests {
         lua.set_memory_limit(limit).unwrap();
         let make = |bytes: usize| unprotected(&lua, bytes, || lua.create_string(vec![b'x'; bytes]));
         assert!(make(1000).is_ok());
-        assert!(matches!(make(3 * MARGIN_BYTES), Err(mlua::Error::MemoryError(_))));
+        assert!(matches!(
+            make(3 * MARGIN_BYTES),
+            Err(mlua::Error::MemoryError(_))
+        ));
         assert_eq!(lua.set_memory_limit(0).unwrap(), limit);
     }
 }

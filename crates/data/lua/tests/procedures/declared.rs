@@ -85,16 +85,43 @@ fn refused(outcome: Result<LuaValue, Failure>) -> (String, String) {
 
 #[test]
 fn text_becomes_what_is_declared() {
-    let taken: LuaValue = [LuaValue::from(i64::MAX), 0.5.into(), true.into(), "12".into()].into_iter().collect();
-    assert_eq!(strings("take", &["9223372036854775807", "0.5", "true", "12"]), Ok(taken));
+    let taken: LuaValue = [
+        LuaValue::from(i64::MAX),
+        0.5.into(),
+        true.into(),
+        "12".into(),
+    ]
+    .into_iter()
+    .collect();
+    assert_eq!(
+        strings("take", &["9223372036854775807", "0.5", "true", "12"]),
+        Ok(taken)
+    );
     for (arguments, field, problem) in [
-        (&["1.5"][..], "args[0]", "take's argument count must be a whole number of 64 bits, got the text \"1.5\""),
+        (
+            &["1.5"][..],
+            "args[0]",
+            "take's argument count must be a whole number of 64 bits, got the text \"1.5\"",
+        ),
         (&["x"], "args[0]", "whole number"),
         (&[""], "args[0]", "whole number"),
         (&["1", "inf"], "args[1]", "ratio must be a number"),
-        (&["1", "2", "yes"], "args[2]", "flag must be true or false, got the text \"yes\""),
-        (&["1", "2", "true", "n", "[]"], "args[4]", "list must be a list, given as a value with a type"),
-        (&[], "args", "take takes 1 to 6 arguments behind its keys (count, ratio, flag, name, list, map), got 0"),
+        (
+            &["1", "2", "yes"],
+            "args[2]",
+            "flag must be true or false, got the text \"yes\"",
+        ),
+        (
+            &["1", "2", "true", "n", "[]"],
+            "args[4]",
+            "list must be a list, given as a value with a type",
+        ),
+        (
+            &[],
+            "args",
+            "take takes 1 to 6 arguments behind its keys (count, ratio, flag, name, list, map), \
+             got 0",
+        ),
         (&["1", "2", "true", "n", "l", "m", "x"], "args", "got 7"),
     ] {
         let (actual, message) = refused(strings("take", arguments));
@@ -107,9 +134,29 @@ fn text_becomes_what_is_declared() {
 fn values_are_held_to_their_types() {
     let list: LuaValue = [LuaValue::from(1)].into_iter().collect();
     let empty: LuaValue = std::iter::empty::<LuaValue>().collect();
-    let all = [i64::MIN.into(), 1.into(), false.into(), "n".into(), list.clone(), map()];
+    let all = [
+        i64::MIN.into(),
+        1.into(),
+        false.into(),
+        "n".into(),
+        list.clone(),
+        map(),
+    ];
     assert_eq!(values("take", &all), Ok(all.into_iter().collect()));
-    assert!(values("take", &[2.0.into(), LuaValue::nil(), LuaValue::nil(), "x".into(), empty, map()]).is_ok());
+    assert!(
+        values(
+            "take",
+            &[
+                2.0.into(),
+                LuaValue::nil(),
+                LuaValue::nil(),
+                "x".into(),
+                empty,
+                map()
+            ]
+        )
+        .is_ok()
+    );
     for (arguments, field) in [
         (vec![LuaValue::from(1.5)], "values[0]"),
         (vec![LuaValue::nil()], "values[0]"),
@@ -117,11 +164,28 @@ fn values_are_held_to_their_types() {
         (vec![1.into(), "x".into()], "values[1]"),
         (vec![1.into(), 1.into(), 1.into()], "values[2]"),
         (vec![1.into(), 1.into(), true.into(), 1.into()], "values[3]"),
-        (vec![1.into(), 1.into(), true.into(), "n".into(), map()], "values[4]"),
-        (vec![1.into(), 1.into(), true.into(), "n".into(), list.clone(), list], "values[5]"),
+        (
+            vec![1.into(), 1.into(), true.into(), "n".into(), map()],
+            "values[4]",
+        ),
+        (
+            vec![
+                1.into(),
+                1.into(),
+                true.into(),
+                "n".into(),
+                list.clone(),
+                list,
+            ],
+            "values[5]",
+        ),
         (vec![], "values"),
     ] {
-        assert_eq!(refused(values("take", &arguments)).0, field, "{arguments:?}");
+        assert_eq!(
+            refused(values("take", &arguments)).0,
+            field,
+            "{arguments:?}"
+        );
     }
 }
 
@@ -132,13 +196,27 @@ fn map() -> LuaValue {
 #[test]
 fn keys_and_the_rest_are_counted() {
     let (field, message) = refused(strings("rest", &["1"]));
-    assert_eq!((&*field, &*message), ("more_keys", "more_keys: rest takes 2 keys (from, to), got 1"));
+    assert_eq!(
+        (&*field, &*message),
+        (
+            "more_keys",
+            "more_keys: rest takes 2 keys (from, to), got 1"
+        )
+    );
     let mut shard = Shard::new();
     shard.more_keys = vec!["k2".into()];
-    let mut rest = |arguments: &[LuaValue]| shard.call_typed(SOURCE, "rest", Arguments::Values(arguments));
+    let mut rest =
+        |arguments: &[LuaValue]| shard.call_typed(SOURCE, "rest", Arguments::Values(arguments));
     assert_eq!(rest(&[1.into()]), Ok(1.into()));
-    assert_eq!(rest(&[1.into(), "a".into(), LuaValue::nil(), map()]), Ok(4.into()));
-    assert!(refused(rest(&[])).1.contains("takes at least 1 argument behind"));
+    assert_eq!(
+        rest(&[1.into(), "a".into(), LuaValue::nil(), map()]),
+        Ok(4.into())
+    );
+    assert!(
+        refused(rest(&[]))
+            .1
+            .contains("takes at least 1 argument behind")
+    );
 }
 
 #[test]
@@ -146,22 +224,40 @@ fn a_read_only_procedure_cannot_write() {
     assert_eq!(strings("read", &["get"]), Ok("7".into()));
     assert_eq!(strings("read", &["log"]), Ok(1.into()));
     assert_eq!(strings("read", &["caught"]), Ok(false.into()));
-    for operation in ["put", "delete", "incr", "_put", "_vanish", "_stashput", "_stashget"] {
+    for operation in [
+        "put",
+        "delete",
+        "incr",
+        "_put",
+        "_vanish",
+        "_stashput",
+        "_stashget",
+    ] {
         let failure = strings("read", &[operation]).unwrap_err();
         assert_eq!(failure.reason, Reason::ReadOnly, "{operation}: {failure}");
-        assert!(failure.metadata.contains_key("line"), "{operation}: {failure:?}");
+        assert!(
+            failure.metadata.contains_key("line"),
+            "{operation}: {failure:?}"
+        );
     }
 }
 
 #[test]
 fn declared_limits_are_below_the_nodes() {
-    for (function, reason) in
-        [("slow", Reason::CallTimeout), ("large", Reason::CallMemory), ("long", Reason::ResultTooLarge)]
-    {
+    for (function, reason) in [
+        ("slow", Reason::CallTimeout),
+        ("large", Reason::CallMemory),
+        ("long", Reason::ResultTooLarge),
+    ] {
         let failure = strings(function, &[]).unwrap_err();
         assert_eq!(failure.reason, reason, "{function}: {failure}");
     }
     assert_eq!(strings("slow", &[]).unwrap_err().metadata["limit"], "5");
-    let generous = Shard::hurried().call_typed(SOURCE, "generous", Arguments::Strings(&[])).unwrap_err();
-    assert_eq!((generous.reason, &*generous.metadata["limit"]), (Reason::CallTimeout, "100"));
+    let generous = Shard::hurried()
+        .call_typed(SOURCE, "generous", Arguments::Strings(&[]))
+        .unwrap_err();
+    assert_eq!(
+        (generous.reason, &*generous.metadata["limit"]),
+        (Reason::CallTimeout, "100")
+    );
 }

@@ -63,9 +63,18 @@ fn what_calls_share_cannot_be_changed() {
     let mut shard = Shard::new();
     for attempt in attempts {
         let failure = shard.run(&format!("{attempt} return 1")).unwrap_err();
-        assert_eq!(failure.reason, Reason::ProcedureFailed, "{attempt}: {failure}");
-        let intact = "return type(kv.get) .. type(string.find) .. tostring(string.x) .. tostring(x) .. ('a'):upper()";
-        assert_eq!(shard.run(intact).unwrap(), "functionfunctionnilnilA", "{attempt}");
+        assert_eq!(
+            failure.reason,
+            Reason::ProcedureFailed,
+            "{attempt}: {failure}"
+        );
+        let intact = "return type(kv.get) .. type(string.find) .. tostring(string.x) .. \
+                      tostring(x) .. ('a'):upper()";
+        assert_eq!(
+            shard.run(intact).unwrap(),
+            "functionfunctionnilnilA",
+            "{attempt}"
+        );
     }
 }
 
@@ -75,7 +84,12 @@ fn shadowing_a_shared_name_is_the_calls_own_affair() {
     let source = "function tostring() return 'mine' end  kv = {get = function() return 'mine' end}
         function main() return tostring(1) .. kv.get() end";
     assert_eq!(shard.main(source, &[]).unwrap(), "minemine");
-    assert_eq!(shard.run("return tostring(1) .. tostring(kv.get('a'))").unwrap(), "1nil");
+    assert_eq!(
+        shard
+            .run("return tostring(1) .. tostring(kv.get('a'))")
+            .unwrap(),
+        "1nil"
+    );
 }
 
 #[test]
@@ -88,16 +102,25 @@ fn an_operation_kept_from_an_earlier_call_is_not_one_of_that_call() {
             return kept()
         end";
     assert_eq!(shard.main(source, &[]).unwrap(), "1");
-    assert_eq!(shard.main(source, &[]).unwrap(), "2", "by a new coroutine, on the stored value");
+    assert_eq!(
+        shard.main(source, &[]).unwrap(),
+        "2",
+        "by a new coroutine, on the stored value"
+    );
 }
 
 #[test]
 fn a_seed_does_not_reach_the_next_call() {
     let mut shard = Shard::new();
-    let draw = "local t = {} for i = 1, 4 do t[i] = math.random(1, 1000000000) end return table.concat(t, ' ')";
+    let draw = "local t = {} for i = 1, 4 do t[i] = math.random(1, 1000000000) end return \
+                table.concat(t, ' ')";
     let seeded = format!("math.randomseed(42) {draw}");
     let first = shard.run(&seeded).unwrap();
-    assert_eq!(shard.run(&seeded).unwrap(), first, "a seed is worth something within a call");
+    assert_eq!(
+        shard.run(&seeded).unwrap(),
+        first,
+        "a seed is worth something within a call"
+    );
     let mut following = std::collections::HashSet::new();
     for _ in 0..5 {
         shard.run("math.randomseed(42) return 1").unwrap();
@@ -110,14 +133,16 @@ fn a_seed_does_not_reach_the_next_call() {
 #[test]
 fn the_api_does_not_touch_the_stack_of_values_around_it() {
     let mut shard = Shard::new();
-    let body = "local t = {1, kv.put('a', 2), kv.get('a'), _get('none'), kv.get('a')} return t[1] .. t[3] .. t[5]";
+    let body = "local t = {1, kv.put('a', 2), kv.get('a'), _get('none'), kv.get('a')} return t[1] \
+                .. t[3] .. t[5]";
     assert_eq!(shard.run(body).unwrap(), "122");
 }
 
 #[test]
 fn the_garbage_of_many_calls_does_not_gather() {
     let mut shard = Shard::new();
-    let source = "function main() local t = {} for i = 1, 500 do t[i] = {i} end return math.floor(gcinfo() / 1024) end";
+    let source = "function main() local t = {} for i = 1, 500 do t[i] = {i} end return \
+                  math.floor(gcinfo() / 1024) end";
     let megabytes = |answer: String| answer.parse::<u32>().unwrap();
     for _ in 0..500 {
         let used = megabytes(shard.main(source, &[]).unwrap());

@@ -27,10 +27,16 @@ fn each_function_answers_as_documented() {
         ("return type(kv.incr('n', 1))", "string"),
         ("return kv.incr('n', '-12345678901234570')", "-1"),
         ("return now()", "1000000"),
-        ("return select('#', kv.get('none')) .. select('#', _get('none'))", "11"),
+        (
+            "return select('#', kv.get('none')) .. select('#', _get('none'))",
+            "11",
+        ),
         ("return tostring(log('one', 2, nil, {}, true))", "nil"),
         ("print('to the log'); return 'done'", "done"),
-        ("kv.put('b', 'a\\0\\255') return #kv.get('b') .. string.byte(kv.get('b'), 3)", "3255"),
+        (
+            "kv.put('b', 'a\\0\\255') return #kv.get('b') .. string.byte(kv.get('b'), 3)",
+            "3255",
+        ),
     ];
     let mut shard = Shard::new();
     for (body, expected) in cases {
@@ -41,7 +47,8 @@ fn each_function_answers_as_documented() {
 #[test]
 fn a_call_reads_its_own_writes() {
     let mut shard = Shard::new();
-    let body = "kv.put('a', 1) kv.incr('a', 2) kv.put('b', kv.get('a')) kv.delete('a') return kv.get('b')";
+    let body =
+        "kv.put('a', 1) kv.incr('a', 2) kv.put('b', kv.get('a')) kv.delete('a') return kv.get('b')";
     assert_eq!(shard.run(body).unwrap(), "3");
     assert_eq!(shard.text(b"a"), None);
     assert_eq!(shard.text(b"b").as_deref(), Some("3"));
@@ -50,17 +57,32 @@ fn a_call_reads_its_own_writes() {
 #[test]
 fn options_set_expiry_and_flags() {
     let mut shard = Shard::new();
-    shard.run("return kv.put('a', 1, {ttl_ms = 500, flags = 4294967295})").unwrap();
+    shard
+        .run("return kv.put('a', 1, {ttl_ms = 500, flags = 4294967295})")
+        .unwrap();
     let value = shard.value(b"a").unwrap();
     assert_eq!((value.expires_at_ms, value.flags), (1_000_500, u32::MAX));
-    assert_eq!(shard.run("return kv.incr('a', 1)").unwrap(), "2", "an increment keeps both");
+    assert_eq!(
+        shard.run("return kv.incr('a', 1)").unwrap(),
+        "2",
+        "an increment keeps both"
+    );
     assert_eq!(shard.value(b"a").unwrap().expires_at_ms, 1_000_500);
     // A counter's time to live begins with its first increment.
     for sum in ["1", "2"] {
-        assert_eq!(shard.run("return kv.incr('minute', 1, {ttl_ms = 400})").unwrap(), sum);
+        assert_eq!(
+            shard
+                .run("return kv.incr('minute', 1, {ttl_ms = 400})")
+                .unwrap(),
+            sum
+        );
         assert_eq!(shard.value(b"minute").unwrap().expires_at_ms, 1_000_400);
     }
-    assert!(shard.run("return kv.incr('minute', 1, {ttl = 400})").is_err());
+    assert!(
+        shard
+            .run("return kv.incr('minute', 1, {ttl = 400})")
+            .is_err()
+    );
     shard.advance_clock(500);
     assert_eq!(shard.run("return tostring(kv.get('a'))").unwrap(), "nil");
     assert_eq!(shard.run("return #kv.scan('')").unwrap(), "0");
@@ -73,28 +95,56 @@ fn conditions_decide_whether_something_is_stored() {
         ("return tostring(kv.get('a'))", "nil"),
         ("return kv.version('a')", "0"),
         ("return kv.put('a', 1, {if_absent = true})", "true"),
-        ("return tostring(kv.put('a', 2, {if_absent = true}))", "false"),
+        (
+            "return tostring(kv.put('a', 2, {if_absent = true}))",
+            "false",
+        ),
         ("return tostring(kv.put('a', 2, {if_version = 0}))", "false"),
         ("return kv.get('a')", "1"),
         ("return kv.put('a', 2, {if_absent = false})", "true"),
-        ("return kv.put('a', 3, {if_version = kv.version('a')})", "true"),
-        ("return kv.put('a', 4, {if_version = tostring(kv.version('a')), if_absent = false})", "true"),
-        ("return tostring(kv.put('a', 5, {if_version = kv.version('a'), if_absent = true}))", "false"),
-        ("return tostring(kv.put('a', 5, {if_version = kv.version('a') + 1}))", "false"),
-        ("local before = kv.version('a') kv.put('a', 5) return kv.version('a') - before", "1"),
+        (
+            "return kv.put('a', 3, {if_version = kv.version('a')})",
+            "true",
+        ),
+        (
+            "return kv.put('a', 4, {if_version = tostring(kv.version('a')), if_absent = false})",
+            "true",
+        ),
+        (
+            "return tostring(kv.put('a', 5, {if_version = kv.version('a'), if_absent = true}))",
+            "false",
+        ),
+        (
+            "return tostring(kv.put('a', 5, {if_version = kv.version('a') + 1}))",
+            "false",
+        ),
+        (
+            "local before = kv.version('a') kv.put('a', 5) return kv.version('a') - before",
+            "1",
+        ),
         ("return kv.put('none', 1, {if_version = 0})", "true"),
         ("return tostring(kv.cas('a', 4, 6))", "false"),
         ("return tostring(kv.cas('a', nil, 6))", "false"),
         ("return kv.cas('a', 5, 6) and kv.get('a')", "6"),
         ("return kv.cas('b', nil, 'x') and kv.get('b')", "x"),
         ("return tostring(kv.cas('c', '', 'x'))", "false"),
-        ("return kv.append('c', 'ab') .. kv.append('c', 12) .. kv.get('c')", "24ab12"),
+        (
+            "return kv.append('c', 'ab') .. kv.append('c', 12) .. kv.get('c')",
+            "24ab12",
+        ),
         ("return tostring(kv.ttl('nothing'))", "nil"),
         ("return kv.ttl('a')", "-1"),
         ("kv.put('d', 1, {ttl_ms = 500}) return kv.ttl('d')", "500"),
-        ("kv.put('d', 1, {ttl_ms = '9223372036854775807'}) return kv.ttl('d')", "9223372036854775807"),
+        (
+            "kv.put('d', 1, {ttl_ms = '9223372036854775807'}) return kv.ttl('d')",
+            "9223372036854775807",
+        ),
         ("return type(kv.ttl('d'))", "string"),
-        ("return tonumber(kv.get('a')) + select('#', kv.get('a')) + select('#', kv.version('a'))", "8"),
+        (
+            "return tonumber(kv.get('a')) + select('#', kv.get('a')) + select('#', \
+             kv.version('a'))",
+            "8",
+        ),
     ];
     let mut shard = Shard::new();
     for (body, expected) in cases {
@@ -105,10 +155,17 @@ fn conditions_decide_whether_something_is_stored() {
 #[test]
 fn what_is_stored_beside_a_value_stays_with_append_and_goes_with_cas() {
     let mut shard = Shard::new();
-    shard.run("kv.put('a', 1, {ttl_ms = 500, flags = 7}) return kv.append('a', 2)").unwrap();
+    shard
+        .run("kv.put('a', 1, {ttl_ms = 500, flags = 7}) return kv.append('a', 2)")
+        .unwrap();
     let value = shard.value(b"a").unwrap();
-    assert_eq!((&*value.value, value.expires_at_ms, value.flags), (&b"12"[..], 1_000_500, 7));
-    shard.run("return kv.cas('a', '12', 3, {ttl_ms = 100, flags = 9})").unwrap();
+    assert_eq!(
+        (&*value.value, value.expires_at_ms, value.flags),
+        (&b"12"[..], 1_000_500, 7)
+    );
+    shard
+        .run("return kv.cas('a', '12', 3, {ttl_ms = 100, flags = 9})")
+        .unwrap();
     let value = shard.value(b"a").unwrap();
     assert_eq!((value.expires_at_ms, value.flags), (1_000_100, 9));
     shard.run("return kv.cas('a', 3, 4)").unwrap();
@@ -116,9 +173,13 @@ fn what_is_stored_beside_a_value_stays_with_append_and_goes_with_cas() {
     assert_eq!((value.expires_at_ms, value.flags), (0, 0));
     shard.run("return kv.put('a', 1, {ttl_ms = 500})").unwrap();
     shard.advance_clock(500);
-    let body =
-        "return tostring(kv.ttl('a')) .. kv.version('a') .. tostring(kv.cas('a', nil, 'new')) .. kv.append('a', '!')";
-    assert_eq!(shard.run(body).unwrap(), "nil0true4", "what expired is not there");
+    let body = "return tostring(kv.ttl('a')) .. kv.version('a') .. tostring(kv.cas('a', nil, \
+                'new')) .. kv.append('a', '!')";
+    assert_eq!(
+        shard.run(body).unwrap(),
+        "nil0true4",
+        "what expired is not there"
+    );
 }
 
 #[test]
@@ -127,31 +188,86 @@ fn misuse_is_an_error_that_names_the_callers_line() {
         ("kv.get()", "get: expected 1 argument, got 0"),
         ("kv.get('a', 'b')", "get: expected 1 argument, got 2"),
         ("kv.put('a')", "put: expected 2 to 3 arguments, got 1"),
-        ("kv.get(nil)", "get: key must be a string or a number, got nil"),
-        ("kv.get({})", "get: key must be a string or a number, got table"),
-        ("kv.put('a', true)", "put: value must be a string or a number, got boolean"),
-        ("kv.put('a', 1, 5)", "put: options must be a table, got number"),
-        ("kv.put('a', 1, {tll_ms = 5})", "put: there is no option tll_ms"),
-        ("kv.put('a', 1, {ttl_ms = 0.5})", "put: ttl_ms must be a whole number, got number"),
-        ("kv.put('a', 1, {[1] = 0.5})", "put: an option's name is a number"),
-        ("kv.incr('a', 0.5)", "incr: delta must be a whole number of 64 bits, got number"),
-        ("kv.incr('a', {})", "incr: delta must be a whole number of 64 bits, got table"),
-        ("kv.incr('a', '9223372036854775808')", "incr: delta must be a whole number of 64 bits, got string"),
+        (
+            "kv.get(nil)",
+            "get: key must be a string or a number, got nil",
+        ),
+        (
+            "kv.get({})",
+            "get: key must be a string or a number, got table",
+        ),
+        (
+            "kv.put('a', true)",
+            "put: value must be a string or a number, got boolean",
+        ),
+        (
+            "kv.put('a', 1, 5)",
+            "put: options must be a table, got number",
+        ),
+        (
+            "kv.put('a', 1, {tll_ms = 5})",
+            "put: there is no option tll_ms",
+        ),
+        (
+            "kv.put('a', 1, {ttl_ms = 0.5})",
+            "put: ttl_ms must be a whole number, got number",
+        ),
+        (
+            "kv.put('a', 1, {[1] = 0.5})",
+            "put: an option's name is a number",
+        ),
+        (
+            "kv.incr('a', 0.5)",
+            "incr: delta must be a whole number of 64 bits, got number",
+        ),
+        (
+            "kv.incr('a', {})",
+            "incr: delta must be a whole number of 64 bits, got table",
+        ),
+        (
+            "kv.incr('a', '9223372036854775808')",
+            "incr: delta must be a whole number of 64 bits, got string",
+        ),
         ("kv.scan()", "scan: expected 1 to 2 arguments, got 0"),
-        ("kv.put('a', 1, {if_absent = 1})", "put: if_absent must be a boolean, got number"),
-        ("kv.put('a', 1, {if_version = 'x'})", "put: if_version must be a whole number, got string"),
+        (
+            "kv.put('a', 1, {if_absent = 1})",
+            "put: if_absent must be a boolean, got number",
+        ),
+        (
+            "kv.put('a', 1, {if_version = 'x'})",
+            "put: if_version must be a whole number, got string",
+        ),
         ("kv.cas('a', 1)", "cas: expected 3 to 4 arguments, got 2"),
-        ("kv.cas('a', {}, 1)", "cas: expected must be a string or a number, got table"),
-        ("kv.cas('a', 1, nil)", "cas: value must be a string or a number, got nil"),
-        ("kv.cas('a', 1, 2, {if_absent = true})", "cas: there is no option if_absent"),
-        ("kv.append('a', nil)", "append: tail must be a string or a number, got nil"),
-        ("kv.ttl(false)", "ttl: key must be a string or a number, got boolean"),
+        (
+            "kv.cas('a', {}, 1)",
+            "cas: expected must be a string or a number, got table",
+        ),
+        (
+            "kv.cas('a', 1, nil)",
+            "cas: value must be a string or a number, got nil",
+        ),
+        (
+            "kv.cas('a', 1, 2, {if_absent = true})",
+            "cas: there is no option if_absent",
+        ),
+        (
+            "kv.append('a', nil)",
+            "append: tail must be a string or a number, got nil",
+        ),
+        (
+            "kv.ttl(false)",
+            "ttl: key must be a string or a number, got boolean",
+        ),
         ("now(1)", "now: expected 0 arguments, got 1"),
     ];
     let mut shard = Shard::new();
     for (body, expected) in cases {
         let outcome = shard.run(&format!("local line_two\n{body}"));
-        assert_eq!(failed(outcome), (Reason::ProcedureFailed, format!("lib:3: {expected}")), "{body}");
+        assert_eq!(
+            failed(outcome),
+            (Reason::ProcedureFailed, format!("lib:3: {expected}")),
+            "{body}"
+        );
     }
 }
 
@@ -161,20 +277,35 @@ fn a_failed_operation_keeps_its_reason_unless_it_is_caught() {
         ("kv.get('')", Reason::KeyEmpty),
         ("kv.get(('k'):rep(4097))", Reason::KeyTooLarge),
         ("kv.put('a', ('v'):rep(1048577))", Reason::ValueTooLarge),
-        ("for i = 1, 9 do kv.put(i, ('v'):rep(1000000)) end", Reason::WriteSetTooLarge),
+        (
+            "for i = 1, 9 do kv.put(i, ('v'):rep(1000000)) end",
+            Reason::WriteSetTooLarge,
+        ),
         ("kv.put('a', 'x') kv.incr('a', 1)", Reason::NotANumber),
-        ("kv.put('a', '9223372036854775807') kv.incr('a', 1)", Reason::IntegerOverflow),
+        (
+            "kv.put('a', '9223372036854775807') kv.incr('a', 1)",
+            Reason::IntegerOverflow,
+        ),
         ("kv.put('a', 1, {flags = -1})", Reason::InvalidField),
         ("kv.put('a', 1, {if_version = -1})", Reason::InvalidField),
-        ("kv.append('a', ('v'):rep(600000)) kv.append('a', ('v'):rep(600000))", Reason::ValueTooLarge),
+        (
+            "kv.append('a', ('v'):rep(600000)) kv.append('a', ('v'):rep(600000))",
+            Reason::ValueTooLarge,
+        ),
         ("kv.cas('elsewhere', nil, 1)", Reason::CrossShard),
         ("kv.version('elsewhere')", Reason::CrossShard),
         ("kv.scan('', {limit = 1001})", Reason::InvalidField),
         ("kv.put('elsewhere', 1)", Reason::CrossShard),
         ("kv.get('elsewhere')", Reason::CrossShard),
         ("_out('elsewhere')", Reason::CrossShard),
-        ("local ok, err = pcall(kv.get, '') error(err)", Reason::KeyEmpty),
-        ("coroutine.wrap(function() kv.get('') end)()", Reason::KeyEmpty),
+        (
+            "local ok, err = pcall(kv.get, '') error(err)",
+            Reason::KeyEmpty,
+        ),
+        (
+            "coroutine.wrap(function() kv.get('') end)()",
+            Reason::KeyEmpty,
+        ),
     ];
     for (body, reason) in cases {
         let mut shard = Shard::new();
@@ -184,9 +315,14 @@ fn a_failed_operation_keeps_its_reason_unless_it_is_caught() {
         assert_eq!(failure.metadata["function"], "main", "{body}");
         assert_eq!(shard.value(b"a"), None, "no effect is left");
 
-        let caught = format!("local ok, err = pcall(function() {body} end) return tostring(ok) .. ' ' .. err");
+        let caught = format!(
+            "local ok, err = pcall(function() {body} end) return tostring(ok) .. ' ' .. err"
+        );
         let answer = shard.run(&caught).unwrap();
-        assert!(answer.starts_with("false") && answer.contains(reason.as_str()), "{body}: {answer}");
+        assert!(
+            answer.starts_with("false") && answer.contains(reason.as_str()),
+            "{body}: {answer}"
+        );
     }
 }
 
@@ -194,7 +330,10 @@ fn a_failed_operation_keeps_its_reason_unless_it_is_caught() {
 fn an_error_of_the_scripts_own_is_not_mistaken_for_a_caught_one() {
     let mut shard = Shard::new();
     let outcome = shard.run("pcall(kv.get, '')\nerror('other')");
-    assert_eq!(failed(outcome), (Reason::ProcedureFailed, "lib:3: other".to_owned()));
+    assert_eq!(
+        failed(outcome),
+        (Reason::ProcedureFailed, "lib:3: other".to_owned())
+    );
 }
 
 #[test]
@@ -233,7 +372,8 @@ fn scan_reads_a_prefix_or_a_range_in_pages() {
 fn scan_sees_the_calls_own_writes() {
     let mut shard = Shard::new();
     shard.put(b"a", b"1");
-    let body = "kv.put('b', 2) kv.delete('a') local p = kv.scan('') return #p .. p[1].key .. p[1].value";
+    let body =
+        "kv.put('b', 2) kv.delete('a') local p = kv.scan('') return #p .. p[1].key .. p[1].value";
     assert_eq!(shard.run(body).unwrap(), "1b2");
 }
 

@@ -45,7 +45,9 @@ impl Subscriber for Lines {
 /// Returns the lines that the body logs.
 fn logged(body: &str) -> Vec<String> {
     let lines = Lines::default();
-    let answer = tracing::subscriber::with_default(lines.clone(), || Shard::new().run(&format!("{body} return 1")));
+    let answer = tracing::subscriber::with_default(lines.clone(), || {
+        Shard::new().run(&format!("{body} return 1"))
+    });
     assert_eq!(answer.as_deref(), Ok("1"), "{body}");
     lines.0.lock().unwrap().clone()
 }
@@ -53,19 +55,33 @@ fn logged(body: &str) -> Vec<String> {
 #[test]
 fn each_level_is_its_own_and_log_itself_is_info() {
     let cases = [
-        ("log('a', 1, nil, true, {}, print)", "INFO", "a 1 nil true table function"),
+        (
+            "log('a', 1, nil, true, {}, print)",
+            "INFO",
+            "a 1 nil true table function",
+        ),
         ("print('a')", "INFO", "a"),
         ("log.debug('a')", "DEBUG", "a"),
         ("log.info('a', 0.5)", "INFO", "a 0.5"),
         ("log.warn()", "WARN", ""),
         ("log.error('a\\255')", "ERROR", "a\u{fffd}"),
-        ("log(integer.fromstring('9223372036854775807'))", "INFO", "9223372036854775807"),
+        (
+            "log(integer.fromstring('9223372036854775807'))",
+            "INFO",
+            "9223372036854775807",
+        ),
     ];
     for (body, level, message) in cases {
         let lines = logged(body);
         assert_eq!(lines.len(), 1, "{body}");
-        assert!(lines[0].starts_with(level) && lines[0].contains(&format!(" {message}")), "{body}: {lines:?}");
-        assert!(lines[0].contains("\"lib\"") && lines[0].contains("\"main\""), "{body}: {lines:?}");
+        assert!(
+            lines[0].starts_with(level) && lines[0].contains(&format!(" {message}")),
+            "{body}: {lines:?}"
+        );
+        assert!(
+            lines[0].contains("\"lib\"") && lines[0].contains("\"main\""),
+            "{body}: {lines:?}"
+        );
     }
 }
 
@@ -74,7 +90,11 @@ fn lines_are_bounded_in_number_and_length() {
     let lines = logged("for i = 1, 500 do log.debug(('x'):rep(100000), i) log.error('x') end");
     assert_eq!(lines.len(), 101);
     assert!(lines.iter().all(|line| line.len() < 1100));
-    assert!(lines[100].starts_with("WARN") && lines[100].contains("dropped"), "{}", lines[100]);
+    assert!(
+        lines[100].starts_with("WARN") && lines[100].contains("dropped"),
+        "{}",
+        lines[100]
+    );
 }
 
 /// Collects lines as text.
@@ -83,8 +103,17 @@ struct Sink(Mutex<Vec<String>>);
 
 impl LogSink for Sink {
     fn write(&self, line: LogLine<'_>) {
-        let LogLine { library, version, function, level, text } = line;
-        self.0.lock().unwrap().push(format!("{level:?} {library}@{version}.{function} {text}"));
+        let LogLine {
+            library,
+            version,
+            function,
+            level,
+            text,
+        } = line;
+        self.0
+            .lock()
+            .unwrap()
+            .push(format!("{level:?} {library}@{version}.{function} {text}"));
     }
 }
 
@@ -93,19 +122,58 @@ fn a_sink_gets_the_lines_of_all_calls_whatever_they_end_with() {
     let sink = Arc::new(Sink::default());
     let mut shard = Shard::hurried().with_log(sink.clone());
     let take = || std::mem::take(&mut *sink.0.lock().unwrap());
-    shard.main("function main() log.debug('a') log('b', 1) log.warn('c') log.error('d') return 1 end", &[]).unwrap();
-    assert_eq!(take(), ["Debug lib@1.main a", "Info lib@1.main b 1", "Warn lib@1.main c", "Error lib@1.main d"]);
-    shard.main("function main() print('e') _log('f') _log('g', 0) _log('h', 2) return 1 end", &[]).unwrap();
-    assert_eq!(take(), ["Info lib@2.main e", "Info lib@2.main f", "Debug lib@2.main g", "Error lib@2.main h"]);
-    for body in ["log('i') error('x')", "log('i') return nil", "log('i') while true do end"] {
+    shard
+        .main(
+            "function main() log.debug('a') log('b', 1) log.warn('c') log.error('d') return 1 end",
+            &[],
+        )
+        .unwrap();
+    assert_eq!(
+        take(),
+        [
+            "Debug lib@1.main a",
+            "Info lib@1.main b 1",
+            "Warn lib@1.main c",
+            "Error lib@1.main d"
+        ]
+    );
+    shard
+        .main(
+            "function main() print('e') _log('f') _log('g', 0) _log('h', 2) return 1 end",
+            &[],
+        )
+        .unwrap();
+    assert_eq!(
+        take(),
+        [
+            "Info lib@2.main e",
+            "Info lib@2.main f",
+            "Debug lib@2.main g",
+            "Error lib@2.main h"
+        ]
+    );
+    for body in [
+        "log('i') error('x')",
+        "log('i') return nil",
+        "log('i') while true do end",
+    ] {
         shard.run(body).unwrap_err();
         let lines = take();
-        assert!(lines.len() == 1 && lines[0].ends_with(".main i"), "{body}: {lines:?}");
+        assert!(
+            lines.len() == 1 && lines[0].ends_with(".main i"),
+            "{body}: {lines:?}"
+        );
     }
-    shard.run("for i = 1, 500 do log.debug(('x'):rep(100000)) end return 1").unwrap();
+    shard
+        .run("for i = 1, 500 do log.debug(('x'):rep(100000)) end return 1")
+        .unwrap();
     let lines = take();
     assert_eq!(lines.len(), 101);
-    assert!(lines.iter().all(|line| line.len() < 1100) && lines[100].starts_with("Warn"), "{}", lines[100]);
+    assert!(
+        lines.iter().all(|line| line.len() < 1100) && lines[100].starts_with("Warn"),
+        "{}",
+        lines[100]
+    );
 }
 
 #[test]
@@ -114,7 +182,10 @@ fn a_call_that_is_given_up_logs_nothing() {
     let mut shard = Shard::new().with_log(sink.clone());
     shard.patience = Some(Duration::from_millis(2));
     let (reason, _) = failed(shard.run("log('once') while true do end"));
-    assert_eq!((reason, sink.0.lock().unwrap().len()), (Reason::CallTimeout, 0));
+    assert_eq!(
+        (reason, sink.0.lock().unwrap().len()),
+        (Reason::CallTimeout, 0)
+    );
     shard.patience = None;
     shard.run("log('quick') return 1").unwrap();
     assert_eq!(sink.0.lock().unwrap().len(), 1);
@@ -123,7 +194,12 @@ fn a_call_that_is_given_up_logs_nothing() {
 #[test]
 fn log_is_a_read_only_table() {
     let mut shard = Shard::new();
-    assert_eq!(shard.run("return type(log) .. getmetatable(log) .. tostring(log('x'))").unwrap(), "tablelockednil");
+    assert_eq!(
+        shard
+            .run("return type(log) .. getmetatable(log) .. tostring(log('x'))")
+            .unwrap(),
+        "tablelockednil"
+    );
     for body in [
         "log.debug = print",
         "log.extra = 1",
@@ -136,7 +212,10 @@ fn log_is_a_read_only_table() {
     }
     let (_, message) = failed(shard.run("log(table.unpack(table.create(65, 1)))"));
     assert_eq!(message, "lib:2: log: expected 0 to 64 arguments, got 65");
-    assert_eq!(failed(shard.main("log('loading') function main() end", &[])).0, Reason::ProcedureFailed);
+    assert_eq!(
+        failed(shard.main("log('loading') function main() end", &[])).0,
+        Reason::ProcedureFailed
+    );
     assert_eq!(shard.run("return tostring(prelude)").unwrap(), "nil");
 }
 
@@ -145,11 +224,22 @@ fn a_call_that_needs_the_disk_while_others_wait_leaves_no_trace() {
     let sink = Arc::new(Sink::default());
     let mut shard = Shard::new().with_log(sink.clone());
     shard.patience = Some(Duration::from_secs(30));
-    for read in
-        ["pcall(kv.get, 'unreadable')", "_get('unreadable')", "_putcat('unreadable', 1)", "_addint('unreadable', 1)"]
-    {
-        let (reason, _) = failed(shard.run(&format!("log('once') _stashput('k', 'v') {read} return 1")));
-        assert_eq!((reason, sink.0.lock().unwrap().len()), (Reason::Internal, 0), "{read}");
+    for read in [
+        "pcall(kv.get, 'unreadable')",
+        "_get('unreadable')",
+        "_putcat('unreadable', 1)",
+        "_addint('unreadable', 1)",
+    ] {
+        let (reason, _) =
+            failed(shard.run(&format!("log('once') _stashput('k', 'v') {read} return 1")));
+        assert_eq!(
+            (reason, sink.0.lock().unwrap().len()),
+            (Reason::Internal, 0),
+            "{read}"
+        );
     }
-    assert_eq!(shard.run("return _stashget('k') or 'none'").unwrap(), "none");
+    assert_eq!(
+        shard.run("return _stashget('k') or 'none'").unwrap(),
+        "none"
+    );
 }

@@ -20,7 +20,10 @@ fn results_become_bytes_by_tokyo_tyrants_rule() {
         ("return {{7}}", "7"),
         ("return {true}", "true"),
         ("return 'one', 'two'", "one"),
-        ("return setmetatable({'own'}, {__index = function() return 'inherited' end})", "own"),
+        (
+            "return setmetatable({'own'}, {__index = function() return 'inherited' end})",
+            "own",
+        ),
     ];
     let mut shard = Shard::new();
     for (body, expected) in cases {
@@ -51,32 +54,56 @@ fn a_result_that_is_none_is_a_failure() {
         assert_eq!(failure.reason, reason, "{body}: {failure}");
         assert_eq!(shard.value(b"a"), None, "no effect is left");
     }
-    assert_eq!(shard.run("return ('x'):rep(4194304)").unwrap().len(), 4 << 20);
+    assert_eq!(
+        shard.run("return ('x'):rep(4194304)").unwrap().len(),
+        4 << 20
+    );
 }
 
 #[test]
 fn arguments_arrive_as_strings_after_the_key() {
-    let source = "function main(...) return select('#', ...) .. type(...) .. table.concat({...}, ',') end";
+    let source =
+        "function main(...) return select('#', ...) .. type(...) .. table.concat({...}, ',') end";
     let mut shard = Shard::new();
     assert_eq!(shard.main(source, &[]).unwrap(), "1stringk");
-    assert_eq!(shard.main(source, &[b"", b"1", b"\0x"]).unwrap(), "4stringk,,1,\0x");
+    assert_eq!(
+        shard.main(source, &[b"", b"1", b"\0x"]).unwrap(),
+        "4stringk,,1,\0x"
+    );
 }
 
 #[test]
 fn an_error_names_library_and_line() {
     let cases = [
         ("error('own')", "lib:2: own"),
-        ("\nlocal t = nil\nreturn t.x", "lib:4: attempt to index nil with 'x'"),
+        (
+            "\nlocal t = nil\nreturn t.x",
+            "lib:4: attempt to index nil with 'x'",
+        ),
         ("\nerror('bare', 0)", "lib:3: bare"),
-        ("return ('x'):find('[')", "lib:2: malformed pattern (missing ']')"),
-        ("table.sort({1, 'x'})", "lib:2: attempt to compare string < number"),
+        (
+            "return ('x'):find('[')",
+            "lib:2: malformed pattern (missing ']')",
+        ),
+        (
+            "table.sort({1, 'x'})",
+            "lib:2: attempt to compare string < number",
+        ),
         ("error()", "lib:2: nil"),
     ];
     let mut shard = Shard::new();
     for (body, expected) in cases {
         let failure = shard.run(body).unwrap_err();
-        assert_eq!((failure.reason, &*failure.message), (Reason::ProcedureFailed, expected), "{body}");
-        assert_eq!(format!("lib:{}", failure.metadata["line"]), expected[..5], "{body}");
+        assert_eq!(
+            (failure.reason, &*failure.message),
+            (Reason::ProcedureFailed, expected),
+            "{body}"
+        );
+        assert_eq!(
+            format!("lib:{}", failure.metadata["line"]),
+            expected[..5],
+            "{body}"
+        );
     }
     let failure = shard.run("error({code = 7})").unwrap_err();
     assert_eq!(failure.reason, Reason::ProcedureFailed);
@@ -85,7 +112,8 @@ fn an_error_names_library_and_line() {
 #[test]
 fn only_exported_functions_can_be_called() {
     let globals = "function main() return 1 end  function _begin() return 1 end  value = 5";
-    let module = "function hidden() return 1 end  return {main = function() return 2 end, _private = print}";
+    let module =
+        "function hidden() return 1 end  return {main = function() return 2 end, _private = print}";
     let mut shard = Shard::new();
     assert_eq!(shard.main(globals, &[]).unwrap(), "1");
     assert_eq!(shard.main(module, &[]).unwrap(), "2");
@@ -108,10 +136,29 @@ fn only_exported_functions_can_be_called() {
 
 #[test]
 fn the_limits_are_the_nodes() {
-    let limits = Limits { call_reply_bytes: 10, value_bytes: 5, scan_page_pairs: 2, ..Limits::DEFAULT };
+    let limits = Limits {
+        call_reply_bytes: 10,
+        value_bytes: 5,
+        scan_page_pairs: 2,
+        ..Limits::DEFAULT
+    };
     let mut shard = Shard::with_limits(limits);
     let (reason, message) = failed(shard.run("return ('x'):rep(11)"));
-    assert_eq!((reason, &*message), (Reason::ResultTooLarge, "result is 11 bytes, above the limit of 10"));
-    assert_eq!(failed(shard.run("_put('a', 'xxxxxx')")).0, Reason::ValueTooLarge);
-    assert_eq!(shard.run("for i = 1, 3 do _put(i, i) end return #kv.scan('')").unwrap(), "2");
+    assert_eq!(
+        (reason, &*message),
+        (
+            Reason::ResultTooLarge,
+            "result is 11 bytes, above the limit of 10"
+        )
+    );
+    assert_eq!(
+        failed(shard.run("_put('a', 'xxxxxx')")).0,
+        Reason::ValueTooLarge
+    );
+    assert_eq!(
+        shard
+            .run("for i = 1, 3 do _put(i, i) end return #kv.scan('')")
+            .unwrap(),
+        "2"
+    );
 }

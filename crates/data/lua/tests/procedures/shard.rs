@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_kv::{MemoryView, Moment, ShardHead, Transaction, Value, View, ViewError, Visit};
-use cirrus_lua::{Arguments, CallResult, Invocation, LibrarySource, LogSink, Runtime, SqlDatabases, Trace, inspect};
+use cirrus_lua::{
+    Arguments, CallResult, Invocation, LibrarySource, LogSink, Runtime, SqlDatabases, Trace,
+    inspect,
+};
 use cirrus_proto::internal::v1::{OwnSlots, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{LuaValue, ProcedureDeclaration};
@@ -46,7 +49,10 @@ pub(crate) struct Shard {
 pub(crate) const ELSEWHERE: &[u8] = b"elsewhere";
 
 /// Limits with enough time for any correct call, even on a slow and busy machine.
-pub(crate) const AMPLE_CPU: Limits = Limits { call_cpu_ms: 30_000, ..Limits::DEFAULT };
+pub(crate) const AMPLE_CPU: Limits = Limits {
+    call_cpu_ms: 30_000,
+    ..Limits::DEFAULT
+};
 
 impl Shard {
     /// Creates a shard whose calls have plenty of time.
@@ -84,12 +90,16 @@ impl Shard {
 
     /// Sends the log lines of all calls to `log`.
     pub(crate) fn with_log(self, log: std::sync::Arc<dyn LogSink>) -> Self {
-        Shard { runtime: self.runtime.with_log(log), ..self }
+        Shard {
+            runtime: self.runtime.with_log(log),
+            ..self
+        }
     }
 
     /// Calls the function `main` of the source, and returns the result as text.
     pub(crate) fn main(&mut self, source: &str, args: &[&[u8]]) -> Result<String, Failure> {
-        self.call(source, "main", args).map(|result| String::from_utf8_lossy(&result).into_owned())
+        self.call(source, "main", args)
+            .map(|result| String::from_utf8_lossy(&result).into_owned())
     }
 
     /// Runs `body` as a function with the parameter `key` and further arguments.
@@ -98,7 +108,12 @@ impl Shard {
     }
 
     /// Calls a function of the source, which becomes a new version of the library `lib`. Applies the call's writes if it succeeds.
-    pub(crate) fn call(&mut self, source: &str, function: &str, args: &[&[u8]]) -> Result<Bytes, Failure> {
+    pub(crate) fn call(
+        &mut self,
+        source: &str,
+        function: &str,
+        args: &[&[u8]],
+    ) -> Result<Bytes, Failure> {
         let library = self.library(source);
         self.invoke_strings(&library, &[], function, args)
     }
@@ -122,8 +137,11 @@ impl Shard {
     ) -> Result<LuaValue, Failure> {
         let library = self.library(source);
         let resolve = |_: &str, _| Err(Failure::internal("nothing is required here"));
-        let declarations = inspect("lib", &library.source, &self.limits, &EXTENSION, &resolve)?.declarations;
-        let declaration = declarations.iter().find(|declaration| declaration.name == function);
+        let declarations =
+            inspect("lib", &library.source, &self.limits, &EXTENSION, &resolve)?.declarations;
+        let declaration = declarations
+            .iter()
+            .find(|declaration| declaration.name == function);
         match self.invoke(&library, &[], function, declaration, arguments, true)? {
             CallResult::Value(value) => Ok(value),
             CallResult::Bytes(bytes) => panic!("{bytes:?} where a value was asked for"),
@@ -132,11 +150,20 @@ impl Shard {
 
     fn library(&mut self, source: &str) -> LibrarySource {
         let source = Bytes::copy_from_slice(source.as_bytes());
-        let version = self.versions.iter().position(|known| *known == source).unwrap_or_else(|| {
-            self.versions.push(source.clone());
-            self.versions.len() - 1
-        });
-        LibrarySource { name: "lib".to_owned(), version: version as u64 + 1, source, requires: Vec::new() }
+        let version = self
+            .versions
+            .iter()
+            .position(|known| *known == source)
+            .unwrap_or_else(|| {
+                self.versions.push(source.clone());
+                self.versions.len() - 1
+            });
+        LibrarySource {
+            name: "lib".to_owned(),
+            version: version as u64 + 1,
+            source,
+            requires: Vec::new(),
+        }
     }
 
     fn invoke_strings(
@@ -146,8 +173,18 @@ impl Shard {
         function: &str,
         args: &[&[u8]],
     ) -> Result<Bytes, Failure> {
-        let args: Vec<Bytes> = args.iter().map(|&arg| Bytes::copy_from_slice(arg)).collect();
-        match self.invoke(library, required, function, None, Arguments::Strings(&args), false)? {
+        let args: Vec<Bytes> = args
+            .iter()
+            .map(|&arg| Bytes::copy_from_slice(arg))
+            .collect();
+        match self.invoke(
+            library,
+            required,
+            function,
+            None,
+            Arguments::Strings(&args),
+            false,
+        )? {
             CallResult::Bytes(bytes) => Ok(bytes),
             CallResult::Value(value) => panic!("{value:?} was not asked for"),
         }
@@ -164,10 +201,16 @@ impl Shard {
     ) -> Result<CallResult, Failure> {
         let elsewhere = &self.keys_elsewhere[..];
         let scope = |key: &[u8]| match key.starts_with(elsewhere) {
-            true => Err(Failure::new(Reason::CrossShard, "the key lies in another shard")),
+            true => Err(Failure::new(
+                Reason::CrossShard,
+                "the key lies in another shard",
+            )),
             false => Ok(()),
         };
-        let view = Counting { view: &self.view, pairs_scanned: Cell::new(0) };
+        let view = Counting {
+            view: &self.view,
+            pairs_scanned: Cell::new(0),
+        };
         let mut transaction = Transaction::new(&view, self.head, &self.limits);
         let invocation = Invocation {
             library,
@@ -183,8 +226,13 @@ impl Shard {
             dry_run: self.dry_run,
             patience: self.patience,
         };
-        let databases = self.databases.as_mut().map(|databases| &mut **databases as &mut dyn SqlDatabases);
-        let outcome = self.runtime.call(invocation, &mut transaction, &scope, databases);
+        let databases = self
+            .databases
+            .as_mut()
+            .map(|databases| &mut **databases as &mut dyn SqlDatabases);
+        let outcome = self
+            .runtime
+            .call(invocation, &mut transaction, &scope, databases);
         self.pairs_scanned = view.pairs_scanned.get();
         let outcome = outcome?;
         let (effects, head) = transaction.finish();
@@ -196,16 +244,26 @@ impl Shard {
     }
 
     pub(crate) fn value(&self, key: &[u8]) -> Option<Value> {
-        Transaction::new(&self.view, self.head, &self.limits).get(key).unwrap()
+        Transaction::new(&self.view, self.head, &self.limits)
+            .get(key)
+            .unwrap()
     }
 
     pub(crate) fn text(&self, key: &[u8]) -> Option<String> {
-        self.value(key).map(|value| String::from_utf8_lossy(&value.value).into_owned())
+        self.value(key)
+            .map(|value| String::from_utf8_lossy(&value.value).into_owned())
     }
 
     pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) {
         let mut transaction = Transaction::new(&self.view, self.head, &self.limits);
-        transaction.put(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value), 0, 0).unwrap();
+        transaction
+            .put(
+                Bytes::copy_from_slice(key),
+                Bytes::copy_from_slice(value),
+                0,
+                0,
+            )
+            .unwrap();
         let (effects, head) = transaction.finish();
         self.view.apply(&effects);
         self.head = head;
@@ -213,11 +271,18 @@ impl Shard {
 
     /// Gives the upper half of the slots to another shard. Their keys stay as leftovers.
     pub(crate) fn split(&mut self) {
-        self.head.own_slots = Some(OwnSlots { first: 0, last: 8191, shard_count: 2, has_leftovers: true });
+        self.head.own_slots = Some(OwnSlots {
+            first: 0,
+            last: 8191,
+            shard_count: 2,
+            has_leftovers: true,
+        });
     }
 
     pub(crate) fn advance_clock(&mut self, by_ms: u64) {
-        self.head.advance_to(Moment { now_ms: self.head.clock_ms + by_ms });
+        self.head.advance_to(Moment {
+            now_ms: self.head.clock_ms + by_ms,
+        });
     }
 }
 
@@ -235,11 +300,18 @@ impl View for Counting<'_> {
         self.view.get(table, key)
     }
 
-    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
-        self.view.scan(table, start, end, &mut |key, value| -> ControlFlow<()> {
-            self.pairs_scanned.set(self.pairs_scanned.get() + 1);
-            visit(key, value)
-        })
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
+        self.view
+            .scan(table, start, end, &mut |key, value| -> ControlFlow<()> {
+                self.pairs_scanned.set(self.pairs_scanned.get() + 1);
+                visit(key, value)
+            })
     }
 }
 
@@ -262,6 +334,10 @@ pub(crate) fn answers(cases: &[(&str, &str)]) {
 pub(crate) fn misuses(cases: &[(&str, &str)]) {
     let mut shard = Shard::new();
     for (body, expected) in cases {
-        assert_eq!(failed(shard.run(body)), (Reason::ProcedureFailed, format!("lib:2: {expected}")), "{body}");
+        assert_eq!(
+            failed(shard.run(body)),
+            (Reason::ProcedureFailed, format!("lib:2: {expected}")),
+            "{body}"
+        );
     }
 }

@@ -40,7 +40,11 @@ fn combine(
     if operator != Operator::Difference {
         sources.sort_by_key(|(source, _)| source.len());
     }
-    let (listed, searched) = sources.split_at(if operator == Operator::Union { sources.len() } else { 1 });
+    let (listed, searched) = sources.split_at(if operator == Operator::Union {
+        sources.len()
+    } else {
+        1
+    });
     let mut found = BTreeMap::new();
     for (source, weight) in listed {
         'members: for (member, score) in source.all(cx)? {
@@ -48,19 +52,26 @@ fn combine(
             let mut score = or_zero(decode_score(&score) * weight);
             for (other, weight) in searched {
                 match (other.score(cx, &member)?, operator) {
-                    (Some(more), Operator::Intersection) => score = aggregate(score, more * weight) + 0.0,
+                    (Some(more), Operator::Intersection) => {
+                        score = aggregate(score, more * weight) + 0.0
+                    }
                     (None, Operator::Difference) => {}
                     _ => continue 'members,
                 }
             }
-            found.entry(member).and_modify(|earlier| *earlier = aggregate(*earlier, score)).or_insert(score);
+            found
+                .entry(member)
+                .and_modify(|earlier| *earlier = aggregate(*earlier, score))
+                .or_insert(score);
         }
     }
     Ok(found.into_iter().collect())
 }
 
 fn open_sets(cx: &Context<'_, '_>, keys: &[Bytes]) -> Result<Sources> {
-    keys.iter().map(|key| Ok((Members::open(cx, key, ValueType::Set)?, 1.0))).collect()
+    keys.iter()
+        .map(|key| Ok((Members::open(cx, key, ValueType::Set)?, 1.0)))
+        .collect()
 }
 
 pub(crate) fn sets(
@@ -86,25 +97,51 @@ fn limit(mut words: Words<'_>) -> Result<usize> {
 }
 
 pub(crate) fn sintercard(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (count, mut words) = (at_least(&args[1], 1, "numkeys should be greater than 0")?, Words(&args[2..]));
-    let keys = words.values(count as usize).or_else(|_| fail("Number of keys can't be greater than number of args"))?;
-    Ok(limit(words)?.min(combine(cx, open_sets(cx, keys)?, Operator::Intersection, sum)?.len()).into())
+    let (count, mut words) = (
+        at_least(&args[1], 1, "numkeys should be greater than 0")?,
+        Words(&args[2..]),
+    );
+    let keys = words
+        .values(count as usize)
+        .or_else(|_| fail("Number of keys can't be greater than number of args"))?;
+    Ok(limit(words)?
+        .min(combine(cx, open_sets(cx, keys)?, Operator::Intersection, sum)?.len())
+        .into())
 }
 
 /// Opens sorted sets or sets, whose number is the argument at an index. Also returns the options after them.
-fn open_sorted<'a>(cx: &Context<'_, '_>, args: &'a [Bytes], at: usize) -> Result<(Sources, Words<'a>)> {
+fn open_sorted<'a>(
+    cx: &Context<'_, '_>,
+    args: &'a [Bytes],
+    at: usize,
+) -> Result<(Sources, Words<'a>)> {
     let (count, mut words) = (integer(&args[at])?, Words(&args[at + 1..]));
-    ensure(count > 0, &format!("at least 1 input key is needed for '{}' command", lower(&args[0])))?;
+    ensure(
+        count > 0,
+        &format!(
+            "at least 1 input key is needed for '{}' command",
+            lower(&args[0])
+        ),
+    )?;
     let open = |key: &Bytes| match Members::open(cx, key, ValueType::Zset) {
         Err(Error::Reply(_)) => Members::open(cx, key, ValueType::Set),
         opened => opened,
     };
-    Ok((words.values(count as usize)?.iter().map(|key| Ok((open(key)?, 1.0))).collect::<Result<_>>()?, words))
+    Ok((
+        words
+            .values(count as usize)?
+            .iter()
+            .map(|key| Ok((open(key)?, 1.0)))
+            .collect::<Result<_>>()?,
+        words,
+    ))
 }
 
 pub(crate) fn zintercard(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let (sources, words) = open_sorted(cx, args, 1)?;
-    Ok(limit(words)?.min(combine(cx, sources, Operator::Intersection, sum)?.len()).into())
+    Ok(limit(words)?
+        .min(combine(cx, sources, Operator::Intersection, sum)?.len())
+        .into())
 }
 
 fn query(
@@ -113,8 +150,11 @@ fn query(
     operator: Operator,
     is_stored: bool,
 ) -> Result<(Vec<(Bytes, f64)>, bool)> {
-    let ((mut sources, mut words), mut aggregate, mut with_scores) =
-        (open_sorted(cx, args, 1 + usize::from(is_stored))?, sum as Aggregate, false);
+    let ((mut sources, mut words), mut aggregate, mut with_scores) = (
+        open_sorted(cx, args, 1 + usize::from(is_stored))?,
+        sum as Aggregate,
+        false,
+    );
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "withscores" if !is_stored => with_scores = true,
@@ -137,10 +177,23 @@ fn query(
     Ok((found, with_scores))
 }
 
-pub(crate) fn sorted(cx: &mut Context<'_, '_>, args: &[Bytes], operator: Operator) -> Result<Reply> {
+pub(crate) fn sorted(
+    cx: &mut Context<'_, '_>,
+    args: &[Bytes],
+    operator: Operator,
+) -> Result<Reply> {
     query(cx, args, operator, false).map(|(found, with_scores)| zset::reply(cx, found, with_scores))
 }
 
-pub(crate) fn store_sorted(cx: &mut Context<'_, '_>, args: &[Bytes], operator: Operator) -> Result<Reply> {
-    Members::store(cx, &args[1], ValueType::Zset, &query(cx, args, operator, true)?.0)
+pub(crate) fn store_sorted(
+    cx: &mut Context<'_, '_>,
+    args: &[Bytes],
+    operator: Operator,
+) -> Result<Reply> {
+    Members::store(
+        cx,
+        &args[1],
+        ValueType::Zset,
+        &query(cx, args, operator, true)?.0,
+    )
 }

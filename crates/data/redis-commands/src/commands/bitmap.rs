@@ -11,7 +11,9 @@ use crate::error::ensure;
 use crate::{Context, Error, Reply, Result, fail};
 
 fn bit(bytes: &[u8], at: usize) -> bool {
-    bytes.get(at / 8).is_some_and(|byte| byte & (0x80 >> (at % 8)) != 0)
+    bytes
+        .get(at / 8)
+        .is_some_and(|byte| byte & (0x80 >> (at % 8)) != 0)
 }
 
 fn set_bit(bytes: &mut [u8], at: usize, is_set: bool) {
@@ -19,7 +21,8 @@ fn set_bit(bytes: &mut [u8], at: usize, is_set: bool) {
 }
 
 fn offset(text: &[u8], factor: usize) -> Result<usize> {
-    let offset = parse_integer(text).and_then(|number| u32::try_from(number.checked_mul(factor as i64)?).ok());
+    let offset = parse_integer(text)
+        .and_then(|number| u32::try_from(number.checked_mul(factor as i64)?).ok());
     Ok(offset.ok_or_else(|| Error::new("bit offset is not an integer or out of range"))? as usize)
 }
 
@@ -30,7 +33,8 @@ pub(crate) fn getbit(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
 
 pub(crate) fn setbit(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let at = offset(&args[2], 1)?;
-    let is_set = either(&args[3], ["0", "1"]).or_else(|_| fail("bit is not an integer or out of range"))?;
+    let is_set =
+        either(&args[3], ["0", "1"]).or_else(|_| fail("bit is not an integer or out of range"))?;
     let old = cx.string(&args[1])?;
     let mut bytes = padded(cx, old.as_ref(), at / 8 + 1)?;
     let was_set = bit(&bytes, at);
@@ -38,12 +42,27 @@ pub(crate) fn setbit(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
     store_if_changed(cx, &args[1], old, bytes).map(|()| was_set.into())
 }
 
-fn store_if_changed(cx: &mut Context<'_, '_>, key: &[u8], old: Option<Value>, bytes: Vec<u8>) -> Result<()> {
-    if old.as_ref().is_some_and(|old| old.value == bytes) { Ok(()) } else { update(cx, key, old, bytes) }
+fn store_if_changed(
+    cx: &mut Context<'_, '_>,
+    key: &[u8],
+    old: Option<Value>,
+    bytes: Vec<u8>,
+) -> Result<()> {
+    if old.as_ref().is_some_and(|old| old.value == bytes) {
+        Ok(())
+    } else {
+        update(cx, key, old, bytes)
+    }
 }
 
 fn unit_bits(unit: Option<&Bytes>) -> Result<usize> {
-    Ok(if unit.map_or(Ok(false), |unit| either(unit, ["byte", "bit"]))? { 1 } else { 8 })
+    Ok(
+        if unit.map_or(Ok(false), |unit| either(unit, ["byte", "bit"]))? {
+            1
+        } else {
+            8
+        },
+    )
 }
 
 fn bit_range(bytes: &[u8], first: i64, last: i64, unit_bits: usize) -> Range<usize> {
@@ -53,32 +72,49 @@ fn bit_range(bytes: &[u8], first: i64, last: i64, unit_bits: usize) -> Range<usi
 
 /// Returns the index of each byte that has some of these bits, with a mask for them.
 fn masks(bits: Range<usize>) -> impl Iterator<Item = (usize, u8)> {
-    (bits.start / 8..bits.end.div_ceil(8))
-        .map(move |at| (at, 0xff >> bits.start.saturating_sub(at * 8) & 0xff << (at * 8 + 8).saturating_sub(bits.end)))
+    (bits.start / 8..bits.end.div_ceil(8)).map(move |at| {
+        (
+            at,
+            0xff >> bits.start.saturating_sub(at * 8)
+                & 0xff << (at * 8 + 8).saturating_sub(bits.end),
+        )
+    })
 }
 
 pub(crate) fn bitcount(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let Some(Value { value: bytes, .. }) = cx.string(&args[1])? else { return Ok(Reply::Integer(0)) };
+    let Some(Value { value: bytes, .. }) = cx.string(&args[1])? else {
+        return Ok(Reply::Integer(0));
+    };
     let (first, last) = match args.len() {
         2 => (0, -1),
         4 | 5 => (integer(&args[2])?, integer(&args[3])?),
         _ => return Err(Error::SYNTAX),
     };
-    let bits = if last < first && first < 0 { 0..0 } else { bit_range(&bytes, first, last, unit_bits(args.get(4))?) };
+    let bits = if last < first && first < 0 {
+        0..0
+    } else {
+        bit_range(&bytes, first, last, unit_bits(args.get(4))?)
+    };
     cx.spend(bits.len())?;
-    Ok(masks(bits).map(|(at, mask)| u64::from((bytes[at] & mask).count_ones())).sum::<u64>().into())
+    Ok(masks(bits)
+        .map(|(at, mask)| u64::from((bytes[at] & mask).count_ones()))
+        .sum::<u64>()
+        .into())
 }
 
 pub(crate) fn bitpos(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let wanted = integer(&args[2])?;
     ensure(matches!(wanted, 0 | 1), "The bit argument must be 1 or 0.")?;
-    let Some(Value { value: bytes, .. }) = cx.string(&args[1])? else { return Ok((-wanted).into()) };
+    let Some(Value { value: bytes, .. }) = cx.string(&args[1])? else {
+        return Ok((-wanted).into());
+    };
     ensure(args.len() <= 6, "syntax error")?;
     let index = |at: usize, default| args.get(at).map_or(Ok(default), |text| integer(text));
     let (first, unit, last) = (index(3, 0)?, unit_bits(args.get(5))?, index(4, -1)?);
     let bits = bit_range(&bytes, first, last, unit);
     cx.spend(bits.len())?;
-    let mut hits = masks(bits.clone()).map(|(at, mask)| (at, mask & if wanted == 1 { bytes[at] } else { !bytes[at] }));
+    let mut hits = masks(bits.clone())
+        .map(|(at, mask)| (at, mask & if wanted == 1 { bytes[at] } else { !bytes[at] }));
     Ok(match hits.find(|(_, hit)| *hit != 0) {
         Some((at, hit)) => (at * 8 + hit.leading_zeros() as usize).into(),
         // Without an end, zeros follow the string.
@@ -96,14 +132,28 @@ pub(crate) fn bitop(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
         "not" => return fail("BITOP NOT must be called with a single source key."),
         _ => return Err(Error::SYNTAX),
     };
-    let sources = args[3..].iter().map(|key| cx.bytes(key)).collect::<Result<Vec<_>>>()?;
+    let sources = args[3..]
+        .iter()
+        .map(|key| cx.bytes(key))
+        .collect::<Result<Vec<_>>>()?;
     let length = sources.iter().map(Bytes::len).max().unwrap_or(0);
     cx.spend(4 * length * sources.len())?;
     let value = (0..length)
-        .map(|at| sources.iter().map(|source| source.get(at).copied().unwrap_or(0)).fold(start, combine))
+        .map(|at| {
+            sources
+                .iter()
+                .map(|source| source.get(at).copied().unwrap_or(0))
+                .fold(start, combine)
+        })
         .collect();
-    cx.write(cx.stored_key(&args[2]), (length > 0).then_some(Value { value, ..Value::default() }))
-        .map(|()| length.into())
+    cx.write(
+        cx.stored_key(&args[2]),
+        (length > 0).then_some(Value {
+            value,
+            ..Value::default()
+        }),
+    )
+    .map(|()| length.into())
 }
 
 /// One operation of BITFIELD.
@@ -117,27 +167,47 @@ struct Field {
 
 impl Field {
     fn parse(operation: &str, words: &[Bytes], overflow: &str) -> Result<Field> {
-        let (is_signed, width) = match words[0].split_first().map(|(sign, width)| (sign, parse_integer(width))) {
+        let (is_signed, width) = match words[0]
+            .split_first()
+            .map(|(sign, width)| (sign, parse_integer(width)))
+        {
             Some((b'i', Some(width @ 1..=64))) => (true, width as usize),
             Some((b'u', Some(width @ 1..=63))) => (false, width as usize),
             _ => {
                 return fail(
-                    "Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
+                    "Invalid bitfield type. Use something like i16 u8. Note that u64 is not \
+                     supported but i64 is.",
                 );
             }
         };
-        let start = words[1].strip_prefix(b"#").map_or_else(|| offset(&words[1], 1), |index| offset(index, width))?;
-        let change =
-            words.get(2).map(|operand| integer(operand)).transpose()?.map(|operand| (operand, operation == "incrby"));
-        Ok(Field { bits: start..start + width, is_signed, change, overflow: overflow.to_owned() })
+        let start = words[1]
+            .strip_prefix(b"#")
+            .map_or_else(|| offset(&words[1], 1), |index| offset(index, width))?;
+        let change = words
+            .get(2)
+            .map(|operand| integer(operand))
+            .transpose()?
+            .map(|operand| (operand, operation == "incrby"));
+        Ok(Field {
+            bits: start..start + width,
+            is_signed,
+            change,
+            overflow: overflow.to_owned(),
+        })
     }
 
     fn apply(&self, bytes: &mut [u8]) -> Option<i64> {
         let size = 1i128 << self.bits.len();
         let least = if self.is_signed { -size / 2 } else { 0 };
         let wrapped = |number: i128| (number - least).rem_euclid(size) + least;
-        let old = wrapped(self.bits.clone().fold(0, |number, at| number << 1 | i128::from(bit(bytes, at))));
-        let Some((operand, is_added)) = self.change else { return Some(old as i64) };
+        let old = wrapped(
+            self.bits
+                .clone()
+                .fold(0, |number, at| number << 1 | i128::from(bit(bytes, at))),
+        );
+        let Some((operand, is_added)) = self.change else {
+            return Some(old as i64);
+        };
         let exact = match (is_added, self.is_signed) {
             (true, _) => old + i128::from(operand),
             (false, true) => operand.into(),
@@ -148,7 +218,11 @@ impl Field {
             "fail" if wrapped(exact) != exact => return None,
             _ => wrapped(exact),
         };
-        self.bits.clone().rev().enumerate().for_each(|(power, at)| set_bit(bytes, at, new >> power & 1 == 1));
+        self.bits
+            .clone()
+            .rev()
+            .enumerate()
+            .for_each(|(power, at)| set_bit(bytes, at, new >> power & 1 == 1));
         Some(if is_added { new } else { old } as i64)
     }
 }
@@ -162,13 +236,24 @@ pub(crate) fn bitfield(cx: &mut Context<'_, '_>, args: &[Bytes], may_write: bool
             "overflow" => overflow = lower(words.value()?),
             _ => return Err(Error::SYNTAX),
         }
-        ensure(matches!(&*overflow, "wrap" | "sat" | "fail"), "Invalid OVERFLOW type specified")?;
+        ensure(
+            matches!(&*overflow, "wrap" | "sat" | "fail"),
+            "Invalid OVERFLOW type specified",
+        )?;
     }
-    let written_bytes =
-        fields.iter().filter(|field| field.change.is_some()).map(|field| field.bits.end.div_ceil(8)).max();
-    ensure(may_write || written_bytes.is_none(), "BITFIELD_RO only supports the GET subcommand")?;
+    let written_bytes = fields
+        .iter()
+        .filter(|field| field.change.is_some())
+        .map(|field| field.bits.end.div_ceil(8))
+        .max();
+    ensure(
+        may_write || written_bytes.is_none(),
+        "BITFIELD_RO only supports the GET subcommand",
+    )?;
     let old = cx.string(&args[1])?;
     let mut bytes = padded(cx, old.as_ref(), written_bytes.unwrap_or(0))?;
     let reply = Reply::array(fields.iter().map(|field| field.apply(&mut bytes)));
-    written_bytes.map_or(Ok(()), |_| store_if_changed(cx, &args[1], old, bytes)).map(|()| reply)
+    written_bytes
+        .map_or(Ok(()), |_| store_if_changed(cx, &args[1], old, bytes))
+        .map(|()| reply)
 }

@@ -19,7 +19,10 @@ pub(crate) fn hget(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 pub(crate) fn hstrlen(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Ok(open(cx, args)?.get(cx, &args[2])?.map_or(0, |value| value.len()).into())
+    Ok(open(cx, args)?
+        .get(cx, &args[2])?
+        .map_or(0, |value| value.len())
+        .into())
 }
 
 pub(crate) fn hmget(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
@@ -28,22 +31,32 @@ pub(crate) fn hmget(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 
 pub(crate) fn hgetall(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     Ok(Reply::Map(
-        open(cx, args)?.all(cx)?.into_iter().flat_map(|(field, value)| [field.into(), value.into()]).collect(),
+        open(cx, args)?
+            .all(cx)?
+            .into_iter()
+            .flat_map(|(field, value)| [field.into(), value.into()])
+            .collect(),
     ))
 }
 
 pub(crate) fn hkeys(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Ok(Reply::array(open(cx, args)?.all(cx)?.into_iter().map(|(field, _)| field)))
+    Ok(Reply::array(
+        open(cx, args)?.all(cx)?.into_iter().map(|(field, _)| field),
+    ))
 }
 
 pub(crate) fn hvals(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Ok(Reply::array(open(cx, args)?.all(cx)?.into_iter().map(|(_, value)| value)))
+    Ok(Reply::array(
+        open(cx, args)?.all(cx)?.into_iter().map(|(_, value)| value),
+    ))
 }
 
 pub(crate) fn hset(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let (pairs, mut hash) = (pairs(args, 2)?, open(cx, args)?);
-    let added =
-        pairs.iter().map(|[field, value]| Ok(u64::from(hash.set(cx, field, value)?.is_none()))).sum::<Result<u64>>()?;
+    let added = pairs
+        .iter()
+        .map(|[field, value]| Ok(u64::from(hash.set(cx, field, value)?.is_none())))
+        .sum::<Result<u64>>()?;
     hash.save(cx, added)
 }
 
@@ -52,12 +65,18 @@ pub(crate) fn hmset(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 pub(crate) fn hsetnx(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    if hget(cx, args)? == Reply::Null { hset(cx, args) } else { Ok(false.into()) }
+    if hget(cx, args)? == Reply::Null {
+        hset(cx, args)
+    } else {
+        Ok(false.into())
+    }
 }
 
 pub(crate) fn hincrby(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let (delta, mut hash) = (integer(&args[3])?, open(cx, args)?);
-    let old = hash.get(cx, &args[2])?.map_or(Ok(0), |old| at_least(&old, i64::MIN, "hash value is not an integer"))?;
+    let old = hash.get(cx, &args[2])?.map_or(Ok(0), |old| {
+        at_least(&old, i64::MIN, "hash value is not an integer")
+    })?;
     let sum = checked_sum(old, delta)?;
     hash.set(cx, &args[2], sum.to_string().as_bytes())?;
     hash.save(cx, sum)
@@ -68,7 +87,10 @@ pub(crate) fn hincrbyfloat(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<R
     ensure(delta.is_finite(), "value is NaN or Infinity")?;
     let mut hash = open(cx, args)?;
     let old = hash.get(cx, &args[2])?.unwrap_or("0".into());
-    let sum = decimal_sum([(&old, double_or(&old, "hash value is not a float")?), (&args[3], delta)])?;
+    let sum = decimal_sum([
+        (&old, double_or(&old, "hash value is not a float")?),
+        (&args[3], delta),
+    ])?;
     hash.set(cx, &args[2], sum.as_bytes())?;
     hash.save(cx, sum)
 }

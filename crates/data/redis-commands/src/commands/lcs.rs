@@ -7,8 +7,14 @@ use crate::error::ensure;
 use crate::{Context, Error, Reply, Result};
 
 pub(crate) fn lcs(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (one, other) = (cx.get(&args[1])?.unwrap_or_default(), cx.get(&args[2])?.unwrap_or_default());
-    ensure(one.collection.is_none() && other.collection.is_none(), "The specified keys must contain string values")?;
+    let (one, other) = (
+        cx.get(&args[1])?.unwrap_or_default(),
+        cx.get(&args[2])?.unwrap_or_default(),
+    );
+    ensure(
+        one.collection.is_none() && other.collection.is_none(),
+        "The specified keys must contain string values",
+    )?;
     let (mut words, mut only_length, mut with_indexes, mut with_lengths, mut shortest) =
         (Words(&args[3..]), false, false, false, 0);
     while let Some(keyword) = words.keyword() {
@@ -20,7 +26,10 @@ pub(crate) fn lcs(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
             _ => return Err(Error::SYNTAX),
         }
     }
-    ensure(!(only_length && with_indexes), "If you want both the length and indexes, please just use IDX.")?;
+    ensure(
+        !(only_length && with_indexes),
+        "If you want both the length and indexes, please just use IDX.",
+    )?;
     cx.spend((one.value.len() + 1) * (other.value.len() + 1) * 8)?;
     let common = common_positions(cx, &one.value, &other.value)?;
     if !with_indexes {
@@ -30,13 +39,21 @@ pub(crate) fn lcs(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
             Bytes::from_iter(common.iter().rev().map(|(at, _)| one.value[*at])).into()
         });
     }
-    let runs =
-        common.chunk_by(|later, earlier| *later == (earlier.0 + 1, earlier.1 + 1)).filter(|run| run.len() >= shortest);
+    let runs = common
+        .chunk_by(|later, earlier| *later == (earlier.0 + 1, earlier.1 + 1))
+        .filter(|run| run.len() >= shortest);
     let matches = runs.map(|run| {
         let spans = [run[0].0, run[0].1].map(|last| Reply::pair(last + 1 - run.len(), last));
-        Reply::array(spans.into_iter().chain(with_lengths.then(|| run.len().into())))
+        Reply::array(
+            spans
+                .into_iter()
+                .chain(with_lengths.then(|| run.len().into())),
+        )
     });
-    Ok(Reply::record(vec![("matches", Reply::array(matches)), ("len", common.len().into())]))
+    Ok(Reply::record(vec![
+        ("matches", Reply::array(matches)),
+        ("len", common.len().into()),
+    ]))
 }
 
 /// Returns where the subsequence's bytes are in both strings, from the last to the first.
@@ -46,8 +63,11 @@ fn common_positions(cx: &Context<'_, '_>, one: &[u8], other: &[u8]) -> Result<Ve
     for (row, byte) in one.iter().enumerate() {
         cx.check_time(width)?;
         for (at, other_byte) in (row * width..).zip(other) {
-            lengths[at + width + 1] =
-                if byte == other_byte { lengths[at] + 1 } else { lengths[at + 1].max(lengths[at + width]) };
+            lengths[at + width + 1] = if byte == other_byte {
+                lengths[at] + 1
+            } else {
+                lengths[at + 1].max(lengths[at + width])
+            };
         }
     }
     let (mut row, mut column, mut common) = (one.len(), other.len(), Vec::new());

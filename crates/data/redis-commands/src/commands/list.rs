@@ -23,11 +23,25 @@ fn insert(cx: &mut Context<'_, '_>, list: &mut Tree, rank: u64, element: &[u8]) 
     list.insert(cx, rank, element)
 }
 
-pub(super) fn values(cx: &Context<'_, '_>, list: &Tree, ranks: Range<u64>, backwards: bool) -> Result<Vec<Bytes>> {
-    Ok(list.elements(cx, ranks, backwards)?.into_iter().map(|(_, value)| value).collect())
+pub(super) fn values(
+    cx: &Context<'_, '_>,
+    list: &Tree,
+    ranks: Range<u64>,
+    backwards: bool,
+) -> Result<Vec<Bytes>> {
+    Ok(list
+        .elements(cx, ranks, backwards)?
+        .into_iter()
+        .map(|(_, value)| value)
+        .collect())
 }
 
-pub(super) fn pop(cx: &mut Context<'_, '_>, mut list: Tree, count: u64, at_back: bool) -> Result<Vec<Bytes>> {
+pub(super) fn pop(
+    cx: &mut Context<'_, '_>,
+    mut list: Tree,
+    count: u64,
+    at_back: bool,
+) -> Result<Vec<Bytes>> {
     let taken = take(0..list.len(), count, at_back);
     let popped = values(cx, &list, taken.clone(), at_back)?;
     list.remove_ranks(cx, taken)?;
@@ -43,20 +57,40 @@ fn find(
     from_back: bool,
 ) -> Result<Vec<u64>> {
     let (mut found, mut seen) = (Vec::new(), 0);
-    list.visit(cx, take(0..list.len(), looked_at, from_back), from_back, &mut |_, value| {
-        seen += 1;
-        found.extend((value == element).then(|| if from_back { list.len() - seen } else { seen - 1 }));
-        Ok((found.len() as u64) < count)
-    })?;
+    list.visit(
+        cx,
+        take(0..list.len(), looked_at, from_back),
+        from_back,
+        &mut |_, value| {
+            seen += 1;
+            found.extend((value == element).then(|| {
+                if from_back {
+                    list.len() - seen
+                } else {
+                    seen - 1
+                }
+            }));
+            Ok((found.len() as u64) < count)
+        },
+    )?;
     Ok(found)
 }
 
 /// Redis writes "no limit" as 0.
 pub(super) fn or_unlimited(limit: i64) -> u64 {
-    if limit == 0 { u64::MAX } else { limit.unsigned_abs() }
+    if limit == 0 {
+        u64::MAX
+    } else {
+        limit.unsigned_abs()
+    }
 }
 
-pub(crate) fn push(cx: &mut Context<'_, '_>, key: &[u8], elements: &[Bytes], at_back: bool) -> Result<Reply> {
+pub(crate) fn push(
+    cx: &mut Context<'_, '_>,
+    key: &[u8],
+    elements: &[Bytes],
+    at_back: bool,
+) -> Result<Reply> {
     let mut list = open(cx, key)?;
     for (element, length) in elements.iter().zip(list.len()..) {
         insert(cx, &mut list, if at_back { length } else { 0 }, element)?;
@@ -66,7 +100,11 @@ pub(crate) fn push(cx: &mut Context<'_, '_>, key: &[u8], elements: &[Bytes], at_
 }
 
 pub(crate) fn pushx(cx: &mut Context<'_, '_>, args: &[Bytes], at_back: bool) -> Result<Reply> {
-    if open(cx, &args[1])?.is_empty() { Ok(Reply::Integer(0)) } else { push(cx, &args[1], &args[2..], at_back) }
+    if open(cx, &args[1])?.is_empty() {
+        Ok(Reply::Integer(0))
+    } else {
+        push(cx, &args[1], &args[2..], at_back)
+    }
 }
 
 pub(crate) fn llen(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
@@ -75,8 +113,14 @@ pub(crate) fn llen(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 
 pub(crate) fn lindex(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let list = open(cx, &args[1])?;
-    let index = if list.is_empty() { 0 } else { integer(&args[2])? };
-    Ok(values(cx, &list, ranks(index, index, list.len()), FRONT)?.pop().into())
+    let index = if list.is_empty() {
+        0
+    } else {
+        integer(&args[2])?
+    };
+    Ok(values(cx, &list, ranks(index, index, list.len()), FRONT)?
+        .pop()
+        .into())
 }
 
 pub(crate) fn lrange(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
@@ -97,7 +141,9 @@ pub(crate) fn lset(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 
 pub(crate) fn ltrim(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let (first, last, mut list) = (integer(&args[2])?, integer(&args[3])?, open(cx, &args[1])?);
-    let kept = Some(ranks(first, last, list.len())).filter(|kept| !kept.is_empty()).unwrap_or(0..0);
+    let kept = Some(ranks(first, last, list.len()))
+        .filter(|kept| !kept.is_empty())
+        .unwrap_or(0..0);
     list.remove_ranks(cx, kept.end..list.len())?;
     list.remove_ranks(cx, 0..kept.start)?;
     list.save(cx).map(|()| Reply::OK)
@@ -115,7 +161,13 @@ pub(crate) fn linsert(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply>
 
 pub(crate) fn lrem(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let (count, mut list) = (integer(&args[2])?, open(cx, &args[1])?);
-    let mut found = find(cx, &list, &args[3], (or_unlimited(count), u64::MAX), count < 0)?;
+    let mut found = find(
+        cx,
+        &list,
+        &args[3],
+        (or_unlimited(count), u64::MAX),
+        count < 0,
+    )?;
     found.sort_unstable();
     for run in found.chunk_by(|one, next| one + 1 == *next).rev() {
         list.remove_ranks(cx, run[0]..run[0] + run.len() as u64)?;
@@ -128,25 +180,47 @@ pub(crate) fn lpos(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     while let Some(keyword) = words.keyword() {
         match (&*keyword, words.value()?) {
             ("rank", number) => rank = within(number, -i64::MAX, i64::MAX)?,
-            ("count", number) => count = Some(or_unlimited(at_least(number, 0, "COUNT can't be negative")?)),
-            ("maxlen", number) => looked_at = or_unlimited(at_least(number, 0, "MAXLEN can't be negative")?),
+            ("count", number) => {
+                count = Some(or_unlimited(at_least(
+                    number,
+                    0,
+                    "COUNT can't be negative",
+                )?))
+            }
+            ("maxlen", number) => {
+                looked_at = or_unlimited(at_least(number, 0, "MAXLEN can't be negative")?)
+            }
             _ => return Err(Error::SYNTAX),
         }
         ensure(
             rank != 0,
-            "RANK can't be zero: use 1 to start from the first match, 2 from the second ... \
-             or use negative to start from the end of the list",
+            "RANK can't be zero: use 1 to start from the first match, 2 from the second ... or \
+             use negative to start from the end of the list",
         )?;
     }
     let skipped = rank.unsigned_abs() - 1;
-    let found =
-        find(cx, &open(cx, &args[1])?, &args[2], (skipped.saturating_add(count.unwrap_or(1)), looked_at), rank < 0)?;
+    let found = find(
+        cx,
+        &open(cx, &args[1])?,
+        &args[2],
+        (skipped.saturating_add(count.unwrap_or(1)), looked_at),
+        rank < 0,
+    )?;
     let mut found = found.into_iter().skip(skipped as usize);
-    Ok(if count.is_some() { Reply::array(found) } else { found.next().into() })
+    Ok(if count.is_some() {
+        Reply::array(found)
+    } else {
+        found.next().into()
+    })
 }
 
 pub(crate) fn lmove(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    move_element(cx, args, (either(&args[3], ENDS)?, either(&args[4], ENDS)?), args.get(5))
+    move_element(
+        cx,
+        args,
+        (either(&args[3], ENDS)?, either(&args[4], ENDS)?),
+        args.get(5),
+    )
 }
 
 pub(crate) fn rpoplpush(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
@@ -159,7 +233,10 @@ fn move_element(
     (from_back, to_back): (bool, bool),
     timeout: Option<&Bytes>,
 ) -> Result<Reply> {
-    let (timeout, source) = (timeout.map(|text| timeout_ms(text)).transpose()?, open(cx, &args[1])?);
+    let (timeout, source) = (
+        timeout.map(|text| timeout_ms(text)).transpose()?,
+        open(cx, &args[1])?,
+    );
     let mut element = values(cx, &source, take(0..source.len(), 1, from_back), FRONT)?;
     if !element.is_empty() {
         // The push comes first, so that a list which is rotated never vanishes, and keeps its expiry.

@@ -28,7 +28,12 @@ const SORTED_INTEGERS_MAX: usize = 512;
 pub(super) struct Members(pub(super) Tree);
 
 fn name_key(member: &[u8]) -> Vec<u8> {
-    [&[BY_NAME][..], &crc32c::crc32c(member).to_be_bytes(), member].concat()
+    [
+        &[BY_NAME][..],
+        &crc32c::crc32c(member).to_be_bytes(),
+        member,
+    ]
+    .concat()
 }
 
 fn score_key(score: &[u8], member: &[u8]) -> Vec<u8> {
@@ -44,7 +49,13 @@ pub(super) fn encode_score(score: f64) -> [u8; 8] {
 /// A set's members have no score, and count as 1.
 pub(super) fn decode_score(bytes: &[u8]) -> f64 {
     let bits = bytes.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
-    bits.map_or(1.0, |bits| f64::from_bits(if bits >> 63 == 1 { bits ^ 1 << 63 } else { !bits }))
+    bits.map_or(1.0, |bits| {
+        f64::from_bits(if bits >> 63 == 1 {
+            bits ^ 1 << 63
+        } else {
+            !bits
+        })
+    })
 }
 
 fn insertion_and_value(stored: &Bytes) -> (u64, Bytes) {
@@ -78,7 +89,11 @@ impl Members {
     ) -> Result<Reply> {
         let mut new = Members(Tree::replacing(cx, key, value_type));
         for (member, score) in scored {
-            new.set(cx, member, &encode_score(*score)[..if new.is_sorted() { 8 } else { 0 }])?;
+            new.set(
+                cx,
+                member,
+                &encode_score(*score)[..if new.is_sorted() { 8 } else { 0 }],
+            )?;
         }
         new.save(cx, scored.len())
     }
@@ -97,7 +112,10 @@ impl Members {
     }
 
     pub(super) fn get(&self, cx: &Context<'_, '_>, member: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.0.get(cx, &name_key(member))?.map(|stored| insertion_and_value(&stored).1))
+        Ok(self
+            .0
+            .get(cx, &name_key(member))?
+            .map(|stored| insertion_and_value(&stored).1))
     }
 
     pub(super) fn score(&self, cx: &Context<'_, '_>, member: &[u8]) -> Result<Option<f64>> {
@@ -111,32 +129,54 @@ impl Members {
         members: &[Bytes],
         reply: fn(Option<Bytes>) -> Reply,
     ) -> Result<Reply> {
-        members.iter().map(|member| self.get(cx, member).map(reply)).collect::<Result<_>>().map(Reply::Array)
+        members
+            .iter()
+            .map(|member| self.get(cx, member).map(reply))
+            .collect::<Result<_>>()
+            .map(Reply::Array)
     }
 
     /// Returns the old value. As in Redis, an equal value counts as a change only in a hash.
-    pub(super) fn set(&mut self, cx: &mut Context<'_, '_>, member: &[u8], value: &[u8]) -> Result<Option<Bytes>> {
+    pub(super) fn set(
+        &mut self,
+        cx: &mut Context<'_, '_>,
+        member: &[u8],
+        value: &[u8],
+    ) -> Result<Option<Bytes>> {
         check_size(cx, "element", member.len().max(value.len()))?;
         let key = name_key(member);
-        let (insertion, old) = self.0.get(cx, &key)?.as_ref().map(insertion_and_value).unzip();
+        let (insertion, old) = self
+            .0
+            .get(cx, &key)?
+            .as_ref()
+            .map(insertion_and_value)
+            .unzip();
         if old.as_deref() == Some(value) && self.0.value_type() != ValueType::Hash {
             return Ok(old);
         }
         let mut stored = Vec::with_capacity(10 + value.len());
-        prost::encoding::encode_varint(insertion.unwrap_or_else(|| self.0.next_insertion()), &mut stored);
+        prost::encoding::encode_varint(
+            insertion.unwrap_or_else(|| self.0.next_insertion()),
+            &mut stored,
+        );
         stored.extend_from_slice(value);
         self.0.put(cx, &key, &stored)?;
         if self.is_sorted() {
-            old.as_ref().map(|old| self.0.remove(cx, &score_key(old, member))).transpose()?;
+            old.as_ref()
+                .map(|old| self.0.remove(cx, &score_key(old, member)))
+                .transpose()?;
             self.0.put(cx, &score_key(value, member), b"")?;
         }
         Ok(old)
     }
 
     pub(super) fn remove(&mut self, cx: &mut Context<'_, '_>, member: &[u8]) -> Result<bool> {
-        let Some(stored) = self.0.remove(cx, &name_key(member))? else { return Ok(false) };
+        let Some(stored) = self.0.remove(cx, &name_key(member))? else {
+            return Ok(false);
+        };
         if self.is_sorted() {
-            self.0.remove(cx, &score_key(&insertion_and_value(&stored).1, member))?;
+            self.0
+                .remove(cx, &score_key(&insertion_and_value(&stored).1, member))?;
         }
         Ok(true)
     }
@@ -155,27 +195,35 @@ impl Members {
         count: usize,
         bytes_max: usize,
     ) -> Result<(Vec<(Bytes, Bytes)>, u32)> {
-        let first = self.0.seek(cx, &[&[BY_NAME][..], &from.to_be_bytes()].concat())?.0;
+        let first = self
+            .0
+            .seek(cx, &[&[BY_NAME][..], &from.to_be_bytes()].concat())?
+            .0;
         let (mut found, mut bytes, mut next) = (Vec::<(Bytes, Bytes)>::new(), 0, 0);
-        self.0.visit(cx, first..self.len(), false, &mut |key, stored| {
-            if (found.len() >= count || bytes >= bytes_max)
-                && found.last().is_some_and(|(last, _)| last[..5] != key[..5])
-            {
-                next = crc32c::crc32c(&key[5..]);
-                return Ok(false);
-            }
-            bytes += key.len() + stored.len();
-            found.push((key, stored));
-            Ok(true)
-        })?;
+        self.0
+            .visit(cx, first..self.len(), false, &mut |key, stored| {
+                if (found.len() >= count || bytes >= bytes_max)
+                    && found.last().is_some_and(|(last, _)| last[..5] != key[..5])
+                {
+                    next = crc32c::crc32c(&key[5..]);
+                    return Ok(false);
+                }
+                bytes += key.len() + stored.len();
+                found.push((key, stored));
+                Ok(true)
+            })?;
         cx.spend(found.len() * crate::context::KEY_WORK)?;
         found.sort_by_cached_key(|(_, stored)| varint(stored, &mut 0));
         let mut found = Vec::from_iter(found.into_iter().map(member_and_value));
         match self.0.value_type() {
-            ValueType::Zset => cx.sort_by(&mut found, |one, other| (&one.1, &one.0).cmp(&(&other.1, &other.0)))?,
+            ValueType::Zset => cx.sort_by(&mut found, |one, other| {
+                (&one.1, &one.0).cmp(&(&other.1, &other.0))
+            })?,
             ValueType::Set
                 if found.len() <= SORTED_INTEGERS_MAX
-                    && found.iter().all(|(member, _)| parse_integer(member).is_some()) =>
+                    && found
+                        .iter()
+                        .all(|(member, _)| parse_integer(member).is_some()) =>
             {
                 found.sort_by_cached_key(|(member, _)| parse_integer(member));
             }
@@ -195,8 +243,13 @@ impl Members {
             true => (0..wanted).map(|_| rand::random_range(0..length)).collect(),
             false => rand::seq::index::sample(&mut rand::rng(), length, wanted).into_vec(),
         };
-        let one =
-            |rank: usize| Ok(member_and_value(self.0.elements(cx, rank as u64..rank as u64 + 1, false)?.remove(0)));
+        let one = |rank: usize| {
+            Ok(member_and_value(
+                self.0
+                    .elements(cx, rank as u64..rank as u64 + 1, false)?
+                    .remove(0),
+            ))
+        };
         chosen.into_iter().map(one).collect()
     }
 
@@ -206,48 +259,109 @@ impl Members {
     }
 
     /// Returns the members of a sorted set that have these ranks.
-    pub(super) fn ranked(&self, cx: &Context<'_, '_>, ranks: Range<u64>, backwards: bool) -> Result<Vec<(Bytes, f64)>> {
-        let found = self.0.elements(cx, self.len() + ranks.start..self.len() + ranks.end, backwards)?;
-        Ok(found.into_iter().map(|(key, _)| (key.slice(9..), decode_score(&key[1..]))).collect())
+    pub(super) fn ranked(
+        &self,
+        cx: &Context<'_, '_>,
+        ranks: Range<u64>,
+        backwards: bool,
+    ) -> Result<Vec<(Bytes, f64)>> {
+        let found = self.0.elements(
+            cx,
+            self.len() + ranks.start..self.len() + ranks.end,
+            backwards,
+        )?;
+        Ok(found
+            .into_iter()
+            .map(|(key, _)| (key.slice(9..), decode_score(&key[1..])))
+            .collect())
     }
 
     /// Removes the members of a sorted set that have these ranks.
-    pub(super) fn remove_ranked(&mut self, cx: &mut Context<'_, '_>, ranks: Range<u64>) -> Result<()> {
+    pub(super) fn remove_ranked(
+        &mut self,
+        cx: &mut Context<'_, '_>,
+        ranks: Range<u64>,
+    ) -> Result<()> {
         if ranks == (0..self.len()) {
             return self.0.remove_ranks(cx, 0..self.0.len());
         }
         let (removed, length) = (self.ranked(cx, ranks.clone(), false)?, self.len());
-        self.0.remove_ranks(cx, length + ranks.start..length + ranks.end)?;
-        removed.iter().try_for_each(|(member, _)| self.0.remove(cx, &name_key(member)).map(drop))
+        self.0
+            .remove_ranks(cx, length + ranks.start..length + ranks.end)?;
+        removed
+            .iter()
+            .try_for_each(|(member, _)| self.0.remove(cx, &name_key(member)).map(drop))
     }
 }
 
-pub(crate) fn length(cx: &mut Context<'_, '_>, args: &[Bytes], value_type: ValueType) -> Result<Reply> {
+pub(crate) fn length(
+    cx: &mut Context<'_, '_>,
+    args: &[Bytes],
+    value_type: ValueType,
+) -> Result<Reply> {
     Ok(Members::open(cx, &args[1], value_type)?.len().into())
 }
 
-pub(crate) fn contains(cx: &mut Context<'_, '_>, args: &[Bytes], value_type: ValueType) -> Result<Reply> {
-    Ok(Members::open(cx, &args[1], value_type)?.get(cx, &args[2])?.is_some().into())
+pub(crate) fn contains(
+    cx: &mut Context<'_, '_>,
+    args: &[Bytes],
+    value_type: ValueType,
+) -> Result<Reply> {
+    Ok(Members::open(cx, &args[1], value_type)?
+        .get(cx, &args[2])?
+        .is_some()
+        .into())
 }
 
-pub(crate) fn remove_many(cx: &mut Context<'_, '_>, args: &[Bytes], value_type: ValueType) -> Result<Reply> {
+pub(crate) fn remove_many(
+    cx: &mut Context<'_, '_>,
+    args: &[Bytes],
+    value_type: ValueType,
+) -> Result<Reply> {
     let mut members = Members::open(cx, &args[1], value_type)?;
-    let removed = args[2..].iter().map(|member| members.remove(cx, member).map(u64::from)).sum::<Result<u64>>()?;
+    let removed = args[2..]
+        .iter()
+        .map(|member| members.remove(cx, member).map(u64::from))
+        .sum::<Result<u64>>()?;
     members.save(cx, removed)
 }
 
-pub(crate) fn random(cx: &mut Context<'_, '_>, args: &[Bytes], value_type: ValueType) -> Result<Reply> {
+pub(crate) fn random(
+    cx: &mut Context<'_, '_>,
+    args: &[Bytes],
+    value_type: ValueType,
+) -> Result<Reply> {
     let Some(count) = args.get(2) else {
-        return Ok(Members::open(cx, &args[1], value_type)?.sample(cx, 1)?.pop().map(|(member, _)| member).into());
+        return Ok(Members::open(cx, &args[1], value_type)?
+            .sample(cx, 1)?
+            .pop()
+            .map(|(member, _)| member)
+            .into());
     };
-    ensure(value_type != ValueType::Set || args.len() == 3, "syntax error")?;
+    ensure(
+        value_type != ValueType::Set || args.len() == 3,
+        "syntax error",
+    )?;
     let (count, mut words) = (within(count, -i64::MAX, i64::MAX)?, Words(&args[3..]));
-    let with_values = words.skip(if value_type == ValueType::Hash { "withvalues" } else { "withscores" });
+    let with_values = words.skip(if value_type == ValueType::Hash {
+        "withvalues"
+    } else {
+        "withscores"
+    });
     words.end()?;
-    ensure(!with_values || count.abs() <= i64::MAX / 2, "value is out of range")?;
-    let chosen = Members::open(cx, &args[1], value_type)?.sample(cx, count)?.into_iter();
+    ensure(
+        !with_values || count.abs() <= i64::MAX / 2,
+        "value is out of range",
+    )?;
+    let chosen = Members::open(cx, &args[1], value_type)?
+        .sample(cx, count)?
+        .into_iter();
     Ok(match with_values {
-        true => cx.pairs(chosen.map(|(member, value)| [member.into(), value_reply(value_type, value)]).collect()),
+        true => cx.pairs(
+            chosen
+                .map(|(member, value)| [member.into(), value_reply(value_type, value)])
+                .collect(),
+        ),
         false => Reply::array(chosen.map(|(member, _)| member)),
     })
 }

@@ -23,34 +23,63 @@ fn pop(
         return Ok(None);
     }
     if value_type == ValueType::List {
-        return Ok(Some(list::pop(cx, tree, count, at_back)?.into_iter().map(Reply::from).collect()));
+        return Ok(Some(
+            list::pop(cx, tree, count, at_back)?
+                .into_iter()
+                .map(Reply::from)
+                .collect(),
+        ));
     }
     let mut zset = Members(tree);
     let taken = take(0..zset.len(), count, at_back);
     let popped = zset.ranked(cx, taken.clone(), at_back)?;
     zset.remove_ranked(cx, taken)?;
-    zset.0.save(cx).map(|()| Some(popped.into_iter().map(|(member, score)| Reply::pair(member, score)).collect()))
+    zset.0.save(cx).map(|()| {
+        Some(
+            popped
+                .into_iter()
+                .map(|(member, score)| Reply::pair(member, score))
+                .collect(),
+        )
+    })
 }
 
 fn flattened(popped: Vec<Reply>) -> impl Iterator<Item = Reply> {
-    popped.into_iter().flat_map(|one| if let Reply::Array(pair) = one { pair } else { vec![one] })
+    popped.into_iter().flat_map(|one| {
+        if let Reply::Array(pair) = one {
+            pair
+        } else {
+            vec![one]
+        }
+    })
 }
 
 pub(crate) fn list(cx: &mut Context<'_, '_>, args: &[Bytes], at_back: bool) -> Result<Reply> {
     Ok(match args {
-        [_, key] => pop(cx, key, ValueType::List, 1, at_back)?.and_then(|mut popped| popped.pop()).into(),
-        [_, key, count] => {
-            pop(cx, key, ValueType::List, pop_count(count)?, at_back)?.map_or(Reply::NullArray, Reply::Array)
-        }
+        [_, key] => pop(cx, key, ValueType::List, 1, at_back)?
+            .and_then(|mut popped| popped.pop())
+            .into(),
+        [_, key, count] => pop(cx, key, ValueType::List, pop_count(count)?, at_back)?
+            .map_or(Reply::NullArray, Reply::Array),
         _ => return Err(Error::arity(&lower(&args[0]))),
     })
 }
 
 pub(crate) fn sorted(cx: &mut Context<'_, '_>, args: &[Bytes], at_back: bool) -> Result<Reply> {
     ensure(args.len() <= 3, "syntax error")?;
-    let popped =
-        pop(cx, &args[1], ValueType::Zset, args.get(2).map_or(Ok(1), pop_count)?, at_back)?.unwrap_or_default();
-    Ok(if cx.resp3 && args.len() == 3 { Reply::Array(popped) } else { Reply::array(flattened(popped)) })
+    let popped = pop(
+        cx,
+        &args[1],
+        ValueType::Zset,
+        args.get(2).map_or(Ok(1), pop_count)?,
+        at_back,
+    )?
+    .unwrap_or_default();
+    Ok(if cx.resp3 && args.len() == 3 {
+        Reply::Array(popped)
+    } else {
+        Reply::array(flattened(popped))
+    })
 }
 
 pub(crate) fn blocking(
@@ -62,7 +91,9 @@ pub(crate) fn blocking(
     let (keys, timeout) = (&args[1..args.len() - 1], timeout_ms(&args[args.len() - 1])?);
     for key in keys {
         if let Some(popped) = pop(cx, key, value_type, 1, at_back)? {
-            return Ok(Reply::array([key.into()].into_iter().chain(flattened(popped))));
+            return Ok(Reply::array(
+                [key.into()].into_iter().chain(flattened(popped)),
+            ));
         }
     }
     Ok(cx.block(keys, value_type, timeout))
@@ -75,10 +106,24 @@ pub(crate) fn many(
     timeout: Option<&Bytes>,
     value_type: ValueType,
 ) -> Result<Reply> {
-    let (key_count, mut words) = (at_least(&words[0], 1, "numkeys should be greater than 0")?, Words(&words[1..]));
+    let (key_count, mut words) = (
+        at_least(&words[0], 1, "numkeys should be greater than 0")?,
+        Words(&words[1..]),
+    );
     let keys = words.values(key_count as usize)?;
-    let at_back = either(words.value()?, if value_type == ValueType::List { list::ENDS } else { ["min", "max"] })?;
-    let count = if words.skip("count") { at_least(words.value()?, 1, "count should be greater than 0")? } else { 1 };
+    let at_back = either(
+        words.value()?,
+        if value_type == ValueType::List {
+            list::ENDS
+        } else {
+            ["min", "max"]
+        },
+    )?;
+    let count = if words.skip("count") {
+        at_least(words.value()?, 1, "count should be greater than 0")?
+    } else {
+        1
+    };
     words.end()?;
     let timeout = timeout.map(|text| timeout_ms(text)).transpose()?;
     for key in keys {
@@ -86,5 +131,7 @@ pub(crate) fn many(
             return Ok(Reply::pair(key, Reply::Array(popped)));
         }
     }
-    Ok(timeout.map_or(Reply::NullArray, |timeout| cx.block(keys, value_type, timeout)))
+    Ok(timeout.map_or(Reply::NullArray, |timeout| {
+        cx.block(keys, value_type, timeout)
+    }))
 }

@@ -42,14 +42,27 @@ impl<'a> ScanOptions<'a> {
     /// Those of Redis.
     pub fn parse(words: &'a [Bytes], is_for_keys: bool) -> Result<Self> {
         let text = shown(&words[0]);
-        let cursor = text.parse().or(text.parse().map(i64::cast_unsigned)).ok().or(text.is_empty().then_some(0));
+        let cursor = text
+            .parse()
+            .or(text.parse().map(i64::cast_unsigned))
+            .ok()
+            .or(text.is_empty().then_some(0));
         let cursor = cursor.ok_or_else(|| Error::new("invalid cursor"))?;
-        let (mut options, mut words) =
-            (ScanOptions { cursor, pattern: b"*", count: 10, value_type: None }, Words(&words[1..]));
+        let (mut options, mut words) = (
+            ScanOptions {
+                cursor,
+                pattern: b"*",
+                count: 10,
+                value_type: None,
+            },
+            Words(&words[1..]),
+        );
         while let Some(keyword) = words.keyword() {
             match (&*keyword, words.value()?) {
                 ("match", pattern) => options.pattern = pattern,
-                ("count", count) if integer(count)? > 0 => options.count = COUNT_MAX.min(integer(count)? as usize),
+                ("count", count) if integer(count)? > 0 => {
+                    options.count = COUNT_MAX.min(integer(count)? as usize)
+                }
                 ("type", name) if is_for_keys => options.value_type = Some(name),
                 _ => return Err(Error::SYNTAX),
             }
@@ -59,7 +72,8 @@ impl<'a> ScanOptions<'a> {
 
     /// Whether keys of this type are wanted.
     pub fn wants(&self, value_type: ValueType) -> bool {
-        self.value_type.is_none_or(|wanted| is(wanted, value_type.name()))
+        self.value_type
+            .is_none_or(|wanted| is(wanted, value_type.name()))
     }
 }
 
@@ -88,37 +102,71 @@ fn walk(
             next = Some(Bytes::copy_from_slice(stored_key));
             return ControlFlow::Break(());
         }
-        let (key, size) = (&stored_key[cx.prefix.len()..], value.as_ref().map_or(0, |value| reading_work(value) / 16));
-        (seen, bytes) = (seen + usize::from(value.is_some()), bytes + stored_key.len() + size);
-        outcome = cx.spend(2 * KEY_WORK + key.len() + 4 * size).and_then(|()| matches(cx, options.pattern, key));
+        let (key, size) = (
+            &stored_key[cx.prefix.len()..],
+            value.as_ref().map_or(0, |value| reading_work(value) / 16),
+        );
+        (seen, bytes) = (
+            seen + usize::from(value.is_some()),
+            bytes + stored_key.len() + size,
+        );
+        outcome = cx
+            .spend(2 * KEY_WORK + key.len() + 4 * size)
+            .and_then(|()| matches(cx, options.pattern, key));
         if matches!(outcome, Ok(true))
             && value.is_some_and(|value| options.wants(value.value_type()))
             && cx.scope.shows(stored_key)
         {
             found.push(Bytes::copy_from_slice(key));
         }
-        if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if outcome.is_ok() {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
     })?;
     outcome.map(|_| (found, next))
 }
 
 fn matching(cx: &Context<'_, '_>, pattern: &[u8], from: &[u8], count: usize) -> Result<Vec<Bytes>> {
-    let (prefix, options) =
-        (cx.stored_key(pattern::literal_prefix(pattern)), ScanOptions { cursor: 0, pattern, count, value_type: None });
-    Ok(walk(cx, (&prefix, &names::stored(&prefix, from)), &options, &|seen, _| seen >= count)?.0)
+    let (prefix, options) = (
+        cx.stored_key(pattern::literal_prefix(pattern)),
+        ScanOptions {
+            cursor: 0,
+            pattern,
+            count,
+            value_type: None,
+        },
+    );
+    Ok(walk(
+        cx,
+        (&prefix, &names::stored(&prefix, from)),
+        &options,
+        &|seen, _| seen >= count,
+    )?
+    .0)
 }
 
 pub(crate) fn scan(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let options = ScanOptions::parse(&args[1..], true)?;
     let prefix = cx.stored_key(pattern::literal_prefix(options.pattern));
-    let cursors = cx.cursors.as_ref().ok_or_else(|| Error::new("a procedure has no cursors: use kv.scan"))?;
-    let start = cursors.get(options.cursor, &prefix).map_or(prefix.clone(), |(next, _)| next);
-    let (found, next) =
-        walk(cx, (&prefix, &start), &options, &|seen, bytes| seen >= options.count || bytes >= STEP_BYTES)?;
+    let cursors = cx
+        .cursors
+        .as_ref()
+        .ok_or_else(|| Error::new("a procedure has no cursors: use kv.scan"))?;
+    let start = cursors
+        .get(options.cursor, &prefix)
+        .map_or(prefix.clone(), |(next, _)| next);
+    let (found, next) = walk(cx, (&prefix, &start), &options, &|seen, bytes| {
+        seen >= options.count || bytes >= STEP_BYTES
+    })?;
     let cursor = match (next, &mut cx.cursors) {
-        (Some(next), Some(cursors)) => {
-            cursors.add(Tenant::of_user(routing_key(&next)), &next, Vec::new(), cx.tx.now_ms())
-        }
+        (Some(next), Some(cursors)) => cursors.add(
+            Tenant::of_user(routing_key(&next)),
+            &next,
+            Vec::new(),
+            cx.tx.now_ms(),
+        ),
         _ => 0,
     };
     Ok(Reply::pair(cursor.to_string(), Reply::array(found)))
@@ -157,18 +205,36 @@ pub(crate) fn flushall(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply
 }
 
 /// HSCAN, SSCAN and ZSCAN. The cursor is the next member's checksum, so it needs no state.
-pub(crate) fn members(cx: &mut Context<'_, '_>, args: &[Bytes], value_type: ValueType) -> Result<Reply> {
+pub(crate) fn members(
+    cx: &mut Context<'_, '_>,
+    args: &[Bytes],
+    value_type: ValueType,
+) -> Result<Reply> {
     ScanOptions::parse(&args[2..3], false)?;
     let collection = Members::open(cx, &args[1], value_type)?;
-    let options = ScanOptions::parse(&args[2..if collection.len() == 0 { 3 } else { args.len() }], false)?;
-    let is_short = |(member, value): &(Bytes, Bytes)| member.len().max(value.len()) <= WHOLE_ELEMENT_BYTES_MAX;
-    let count =
-        if collection.len() <= WHOLE_MAX && collection.step(cx, 0, COUNT_MAX, STEP_BYTES)?.0.iter().all(is_short) {
-            COUNT_MAX
-        } else {
-            options.count
-        };
-    let (found, cursor) = collection.step(cx, options.cursor.try_into().unwrap_or(u32::MAX), count, STEP_BYTES)?;
+    let options = ScanOptions::parse(
+        &args[2..if collection.len() == 0 { 3 } else { args.len() }],
+        false,
+    )?;
+    let is_short =
+        |(member, value): &(Bytes, Bytes)| member.len().max(value.len()) <= WHOLE_ELEMENT_BYTES_MAX;
+    let count = if collection.len() <= WHOLE_MAX
+        && collection
+            .step(cx, 0, COUNT_MAX, STEP_BYTES)?
+            .0
+            .iter()
+            .all(is_short)
+    {
+        COUNT_MAX
+    } else {
+        options.count
+    };
+    let (found, cursor) = collection.step(
+        cx,
+        options.cursor.try_into().unwrap_or(u32::MAX),
+        count,
+        STEP_BYTES,
+    )?;
     let mut words = Vec::new();
     for (member, value) in found {
         if matches(cx, options.pattern, &member)? {

@@ -9,22 +9,32 @@ use crate::error::ensure;
 use crate::{Context, Reply, Result};
 
 pub(super) fn reply<T>(members: Vec<(Bytes, T)>) -> Reply {
-    Reply::Set(members.into_iter().map(|(member, _)| member.into()).collect())
+    Reply::Set(
+        members
+            .into_iter()
+            .map(|(member, _)| member.into())
+            .collect(),
+    )
 }
 
 pub(crate) fn sadd(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let mut set = Members::open(cx, &args[1], ValueType::Set)?;
-    let added =
-        args[2..].iter().map(|member| Ok(u64::from(set.set(cx, member, b"")?.is_none()))).sum::<Result<u64>>()?;
+    let added = args[2..]
+        .iter()
+        .map(|member| Ok(u64::from(set.set(cx, member, b"")?.is_none())))
+        .sum::<Result<u64>>()?;
     set.save(cx, added)
 }
 
 pub(crate) fn smembers(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Members::open(cx, &args[1], ValueType::Set)?.all(cx).map(reply)
+    Members::open(cx, &args[1], ValueType::Set)?
+        .all(cx)
+        .map(reply)
 }
 
 pub(crate) fn smismember(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Members::open(cx, &args[1], ValueType::Set)?.each(cx, &args[2..], |found| found.is_some().into())
+    Members::open(cx, &args[1], ValueType::Set)?
+        .each(cx, &args[2..], |found| found.is_some().into())
 }
 
 pub(crate) fn smove(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
@@ -43,8 +53,20 @@ pub(crate) fn smove(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 
 pub(crate) fn spop(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     ensure(args.len() <= 3, "syntax error")?;
-    let (count, mut set) = (args.get(2).map(pop_count).transpose()?, Members::open(cx, &args[1], ValueType::Set)?);
+    let (count, mut set) = (
+        args.get(2).map(pop_count).transpose()?,
+        Members::open(cx, &args[1], ValueType::Set)?,
+    );
     let mut chosen = set.sample(cx, count.unwrap_or(1) as i64)?;
-    chosen.iter().try_for_each(|(member, _)| set.remove(cx, member).map(drop))?;
-    set.save(cx, if count.is_some() { reply(chosen) } else { chosen.pop().map(|(member, _)| member).into() })
+    chosen
+        .iter()
+        .try_for_each(|(member, _)| set.remove(cx, member).map(drop))?;
+    set.save(
+        cx,
+        if count.is_some() {
+            reply(chosen)
+        } else {
+            chosen.pop().map(|(member, _)| member).into()
+        },
+    )
 }

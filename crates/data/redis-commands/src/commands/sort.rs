@@ -17,8 +17,16 @@ fn look_up(cx: &Context<'_, '_>, pattern: &[u8], element: &Bytes) -> Result<Opti
     };
     let rest = &pattern[star + 1..];
     let arrow = rest.windows(3).position(|bytes| bytes.starts_with(b"->"));
-    let key = [&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat();
-    match (cx.get(&key)?.map(|found| (found.value_type(), found.value)), arrow) {
+    let key = [
+        &pattern[..star],
+        element,
+        &rest[..arrow.unwrap_or(rest.len())],
+    ]
+    .concat();
+    match (
+        cx.get(&key)?.map(|found| (found.value_type(), found.value)),
+        arrow,
+    ) {
         (Some((ValueType::STRING, value)), None) => Ok(Some(value)),
         (Some((ValueType::Hash, _)), Some(arrow)) => {
             Members::open(cx, &key, ValueType::Hash)?.get(cx, &rest[arrow + 2..])
@@ -27,14 +35,22 @@ fn look_up(cx: &Context<'_, '_>, pattern: &[u8], element: &Bytes) -> Result<Opti
     }
 }
 
-fn sorted(cx: &Context<'_, '_>, elements: Vec<Bytes>, by: &[u8], is_text: bool) -> Result<Vec<Bytes>> {
+fn sorted(
+    cx: &Context<'_, '_>,
+    elements: Vec<Bytes>,
+    by: &[u8],
+    is_text: bool,
+) -> Result<Vec<Bytes>> {
     let mut keyed = Vec::new();
     for element in elements {
         let (number, text) = match look_up(cx, by, &element)? {
             text if is_text => (0.0, text),
             // C's strings end at a zero.
             Some(ref text) if let Some(digits @ [_, ..]) = text.split(|byte| *byte == 0).next() => {
-                (double_or(digits, "One or more scores can't be converted into double")?, Some(element.clone()))
+                (
+                    double_or(digits, "One or more scores can't be converted into double")?,
+                    Some(element.clone()),
+                )
             }
             _ => (0.0, Some(element.clone())),
         };
@@ -46,7 +62,8 @@ fn sorted(cx: &Context<'_, '_>, elements: Vec<Bytes>, by: &[u8], is_text: bool) 
 }
 
 pub(crate) fn sort(cx: &mut Context<'_, '_>, args: &[Bytes], may_store: bool) -> Result<Reply> {
-    let (mut words, mut by, mut gets, mut destination) = (Words(&args[2..]), Some(&b"#"[..]), Vec::new(), None);
+    let (mut words, mut by, mut gets, mut destination) =
+        (Words(&args[2..]), Some(&b"#"[..]), Vec::new(), None);
     let (mut is_descending, mut is_text, (mut offset, mut count)) = (false, false, (0, -1));
     while let Some(keyword) = words.keyword() {
         match &*keyword {
@@ -54,20 +71,34 @@ pub(crate) fn sort(cx: &mut Context<'_, '_>, args: &[Bytes], may_store: bool) ->
             "alpha" => is_text = true,
             "limit" => (offset, count) = words.limit()?,
             "store" if may_store => destination = Some(words.value()?),
-            "by" => by = by.and(Some(&words.value()?[..]).filter(|pattern| pattern.contains(&b'*'))),
+            "by" => {
+                by = by.and(Some(&words.value()?[..]).filter(|pattern| pattern.contains(&b'*')))
+            }
             "get" => gets.push(&words.value()?[..]),
             _ => return Err(Error::SYNTAX),
         }
     }
-    let mut elements = match cx.get(&args[1])?.map_or(ValueType::List, |found| found.value_type()) {
+    let mut elements = match cx
+        .get(&args[1])?
+        .map_or(ValueType::List, |found| found.value_type())
+    {
         value_type @ (ValueType::Set | ValueType::Zset) => {
             // A set has no order of its own to keep.
             if value_type == ValueType::Set && by.is_none() {
                 (by, is_text) = (Some(&b"#"[..]), true);
             }
-            Members::open(cx, &args[1], value_type)?.all(cx)?.into_iter().map(|(member, _)| member).collect()
+            Members::open(cx, &args[1], value_type)?
+                .all(cx)?
+                .into_iter()
+                .map(|(member, _)| member)
+                .collect()
         }
-        _ => list::values(cx, &Tree::open(cx, &args[1], ValueType::List)?, 0..u64::MAX, false)?,
+        _ => list::values(
+            cx,
+            &Tree::open(cx, &args[1], ValueType::List)?,
+            0..u64::MAX,
+            false,
+        )?,
     };
     if let Some(by) = by {
         elements = sorted(cx, elements, by, is_text)?;
@@ -76,12 +107,27 @@ pub(crate) fn sort(cx: &mut Context<'_, '_>, args: &[Bytes], may_store: bool) ->
         elements.reverse();
     }
     let mut found = Vec::new();
-    for element in elements.iter().skip(offset.max(0) as usize).take(count as usize) {
-        for pattern in gets.iter().copied().chain(gets.is_empty().then_some(&b"#"[..])) {
+    for element in elements
+        .iter()
+        .skip(offset.max(0) as usize)
+        .take(count as usize)
+    {
+        for pattern in gets
+            .iter()
+            .copied()
+            .chain(gets.is_empty().then_some(&b"#"[..]))
+        {
             found.push(look_up(cx, pattern, element)?);
         }
     }
-    let Some(destination) = destination else { return Ok(Reply::array(found)) };
+    let Some(destination) = destination else {
+        return Ok(Reply::array(found));
+    };
     cx.delete(destination)?;
-    list::push(cx, destination, &Vec::from_iter(found.into_iter().map(Option::unwrap_or_default)), BACK)
+    list::push(
+        cx,
+        destination,
+        &Vec::from_iter(found.into_iter().map(Option::unwrap_or_default)),
+        BACK,
+    )
 }

@@ -13,17 +13,35 @@ use crate::number::decimal_sum;
 use crate::{Context, Error, Reply, Result, fail};
 
 fn new(bytes: &Bytes, expires_at_ms: u64) -> Value {
-    Value { value: bytes.clone(), expires_at_ms, ..Value::default() }
+    Value {
+        value: bytes.clone(),
+        expires_at_ms,
+        ..Value::default()
+    }
 }
 
 /// Stores other bytes with the same expiry and flags.
-pub(super) fn update(cx: &mut Context<'_, '_>, key: &[u8], old: Option<Value>, bytes: impl Into<Bytes>) -> Result<()> {
-    cx.put(key, Value { value: bytes.into(), ..old.unwrap_or_default() })
+pub(super) fn update(
+    cx: &mut Context<'_, '_>,
+    key: &[u8],
+    old: Option<Value>,
+    bytes: impl Into<Bytes>,
+) -> Result<()> {
+    cx.put(
+        key,
+        Value {
+            value: bytes.into(),
+            ..old.unwrap_or_default()
+        },
+    )
 }
 
 /// Returns a copy that is filled up with zeros to at least this length.
 pub(super) fn padded(cx: &Context<'_, '_>, old: Option<&Value>, length: usize) -> Result<Vec<u8>> {
-    ensure(length <= 512 << 20, "string exceeds maximum allowed size (proto-max-bulk-len)")?;
+    ensure(
+        length <= 512 << 20,
+        "string exceeds maximum allowed size (proto-max-bulk-len)",
+    )?;
     check_size(cx, "value", length)?;
     let mut bytes = old.map(|old| old.value.to_vec()).unwrap_or_default();
     bytes.resize(length.max(bytes.len()), 0);
@@ -33,7 +51,11 @@ pub(super) fn padded(cx: &Context<'_, '_>, old: Option<&Value>, length: usize) -
 /// Checks the size of a value or an element.
 pub(super) fn check_size(cx: &Context<'_, '_>, field: &str, bytes: usize) -> Result<()> {
     let limit = cx.tx.limits().value_bytes;
-    if bytes > limit { Err(Failure::too_large(Reason::ValueTooLarge, field, bytes, limit).into()) } else { Ok(()) }
+    if bytes > limit {
+        Err(Failure::too_large(Reason::ValueTooLarge, field, bytes, limit).into())
+    } else {
+        Ok(())
+    }
 }
 
 /// The options of SET and GETEX.
@@ -54,11 +76,17 @@ impl<'a> Options<'a> {
                     options.must_exist = Some(keyword == "xx")
                 }
                 ("get", true) => options.returns_old = true,
-                _ if options.expiry.as_ref().is_some_and(|(earlier, _)| *earlier != keyword) => {
+                _ if options
+                    .expiry
+                    .as_ref()
+                    .is_some_and(|(earlier, _)| *earlier != keyword) =>
+                {
                     return Err(Error::SYNTAX);
                 }
                 ("keepttl", true) | ("persist", false) => options.expiry = Some((keyword, None)),
-                ("ex" | "px" | "exat" | "pxat", _) => options.expiry = Some((keyword, Some(words.value()?))),
+                ("ex" | "px" | "exat" | "pxat", _) => {
+                    options.expiry = Some((keyword, Some(words.value()?)))
+                }
                 _ => return Err(Error::SYNTAX),
             }
         }
@@ -67,7 +95,11 @@ impl<'a> Options<'a> {
 }
 
 pub(crate) fn set(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let Options { must_exist, returns_old, expiry } = Options::parse(Words(&args[3..]), true)?;
+    let Options {
+        must_exist,
+        returns_old,
+        expiry,
+    } = Options::parse(Words(&args[3..]), true)?;
     let expires_at_ms = match expiry {
         Some((form, Some(time))) => moment(cx, &args[0], &form, time, 1)?,
         Some((_, None)) => cx.get(&args[1])?.map_or(0, |old| old.expires_at_ms),
@@ -77,11 +109,16 @@ pub(crate) fn set(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     if must_exist.is_some() && must_exist != Some(cx.get(&args[1])?.is_some()) {
         return Ok(old.into());
     }
-    cx.put(&args[1], new(&args[2], expires_at_ms)).map(|()| old.unwrap_or(Reply::OK))
+    cx.put(&args[1], new(&args[2], expires_at_ms))
+        .map(|()| old.unwrap_or(Reply::OK))
 }
 
 pub(crate) fn setex(cx: &mut Context<'_, '_>, args: &[Bytes], form: &str) -> Result<Reply> {
-    cx.put(&args[1], new(&args[3], moment(cx, &args[0], form, &args[2], 1)?)).map(|()| Reply::OK)
+    cx.put(
+        &args[1],
+        new(&args[3], moment(cx, &args[0], form, &args[2], 1)?),
+    )
+    .map(|()| Reply::OK)
 }
 
 pub(crate) fn get(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
@@ -100,11 +137,17 @@ pub(crate) fn getset(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
 
 pub(crate) fn getex(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let options = Options::parse(Words(&args[2..]), false)?;
-    let Some(old) = cx.string(&args[1])? else { return Ok(Reply::Null) };
+    let Some(old) = cx.string(&args[1])? else {
+        return Ok(Reply::Null);
+    };
     match options.expiry {
-        Some((form, Some(time))) => {
-            cx.put(&args[1], Value { expires_at_ms: moment(cx, &args[0], &form, time, 1)?, ..old.clone() })?
-        }
+        Some((form, Some(time))) => cx.put(
+            &args[1],
+            Value {
+                expires_at_ms: moment(cx, &args[0], &form, time, 1)?,
+                ..old.clone()
+            },
+        )?,
         Some((_, None)) => _ = super::expiry::persist(cx, args)?,
         None => {}
     }
@@ -112,18 +155,35 @@ pub(crate) fn getex(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 pub(crate) fn mget(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let one = |key: &Bytes| Ok(cx.get(key)?.filter(|found| found.collection.is_none()).map(|found| found.value).into());
-    args[1..].iter().map(one).collect::<Result<_>>().map(Reply::Array)
+    let one = |key: &Bytes| {
+        Ok(cx
+            .get(key)?
+            .filter(|found| found.collection.is_none())
+            .map(|found| found.value)
+            .into())
+    };
+    args[1..]
+        .iter()
+        .map(one)
+        .collect::<Result<_>>()
+        .map(Reply::Array)
 }
 
 /// Returns the arguments from an index on, two by two.
 pub(super) fn pairs(args: &[Bytes], from: usize) -> Result<&[[Bytes; 2]]> {
     let (pairs, rest) = args[from..].as_chunks();
-    if rest.is_empty() { Ok(pairs) } else { Err(Error::arity(&lower(&args[0]))) }
+    if rest.is_empty() {
+        Ok(pairs)
+    } else {
+        Err(Error::arity(&lower(&args[0])))
+    }
 }
 
 pub(crate) fn mset(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    pairs(args, 1)?.iter().try_for_each(|[key, value]| cx.put(key, new(value, 0))).map(|()| Reply::OK)
+    pairs(args, 1)?
+        .iter()
+        .try_for_each(|[key, value]| cx.put(key, new(value, 0)))
+        .map(|()| Reply::OK)
 }
 
 pub(crate) fn msetnx(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
@@ -154,7 +214,13 @@ pub(super) fn clamped(first: i64, last: i64, length: usize) -> Range<usize> {
 
 pub(crate) fn getrange(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let (first, last, bytes) = (integer(&args[2])?, integer(&args[3])?, cx.bytes(&args[1])?);
-    Ok(bytes.slice(if last < first && first < 0 { 0..0 } else { clamped(first, last, bytes.len()) }).into())
+    Ok(bytes
+        .slice(if last < first && first < 0 {
+            0..0
+        } else {
+            clamped(first, last, bytes.len())
+        })
+        .into())
 }
 
 pub(crate) fn setrange(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
@@ -170,12 +236,17 @@ pub(crate) fn setrange(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply
 }
 
 pub(super) fn checked_sum(number: i64, delta: i64) -> Result<i64> {
-    number.checked_add(delta).ok_or_else(|| Error::new("increment or decrement would overflow"))
+    number
+        .checked_add(delta)
+        .ok_or_else(|| Error::new("increment or decrement would overflow"))
 }
 
 pub(crate) fn add(cx: &mut Context<'_, '_>, key: &[u8], delta: i64) -> Result<Reply> {
     let old = cx.string(key)?;
-    let sum = checked_sum(old.as_ref().map_or(Ok(0), |old| integer(&old.value))?, delta)?;
+    let sum = checked_sum(
+        old.as_ref().map_or(Ok(0), |old| integer(&old.value))?,
+        delta,
+    )?;
     update(cx, key, old, sum.to_string()).map(|()| sum.into())
 }
 
@@ -184,7 +255,13 @@ pub(crate) fn incrby(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
 }
 
 pub(crate) fn decrby(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    add(cx, &args[1], integer(&args[2])?.checked_neg().ok_or_else(|| Error::new("decrement would overflow"))?)
+    add(
+        cx,
+        &args[1],
+        integer(&args[2])?
+            .checked_neg()
+            .ok_or_else(|| Error::new("decrement would overflow"))?,
+    )
 }
 
 pub(crate) fn incrbyfloat(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {

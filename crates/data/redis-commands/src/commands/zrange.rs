@@ -21,8 +21,14 @@ pub(crate) enum By {
 
 /// Returns the lowest encoded score that lies in a range, or beyond it.
 fn score_bound(text: &[u8], is_upper: bool) -> Result<[u8; 8]> {
-    let (number, is_open) = text.strip_prefix(b"(").map_or((text, false), |number| (number, true));
-    let score = if number.is_empty() { 0.0 } else { double_or(number, "min or max is not a float")? };
+    let (number, is_open) = text
+        .strip_prefix(b"(")
+        .map_or((text, false), |number| (number, true));
+    let score = if number.is_empty() {
+        0.0
+    } else {
+        double_or(number, "min or max is not a float")?
+    };
     Ok((u64::from_be_bytes(encode_score(score)) + u64::from(is_open != is_upper)).to_be_bytes())
 }
 
@@ -37,7 +43,13 @@ fn member_bound(text: &[u8], is_upper: bool) -> Result<Option<Vec<u8>>> {
     }
 }
 
-fn open(cx: &Context<'_, '_>, key: &[u8], by: By, min: &[u8], max: &[u8]) -> Result<(Members, Range<u64>)> {
+fn open(
+    cx: &Context<'_, '_>,
+    key: &[u8],
+    by: By,
+    min: &[u8],
+    max: &[u8],
+) -> Result<(Members, Range<u64>)> {
     let open = || Members::open(cx, key, ValueType::Zset);
     let (found, zset) = match by {
         By::Rank => {
@@ -50,7 +62,10 @@ fn open(cx: &Context<'_, '_>, key: &[u8], by: By, min: &[u8], max: &[u8]) -> Res
         }
         By::Member => {
             let (start, end, zset) = (member_bound(min, false)?, member_bound(max, true)?, open()?);
-            (rank_of_name(cx, &zset, start)?..rank_of_name(cx, &zset, end)?, zset)
+            (
+                rank_of_name(cx, &zset, start)?..rank_of_name(cx, &zset, end)?,
+                zset,
+            )
         }
     };
     Ok((zset, found.start..found.end.max(found.start)))
@@ -58,11 +73,16 @@ fn open(cx: &Context<'_, '_>, key: &[u8], by: By, min: &[u8], max: &[u8]) -> Res
 
 /// Redis defines this only if all scores are equal. A binary search also serves those whose scores rise with the names.
 fn rank_of_name(cx: &Context<'_, '_>, zset: &Members, name: Option<Vec<u8>>) -> Result<u64> {
-    let (Some(name), mut low, mut high) = (name, 0, zset.len()) else { return Ok(zset.len()) };
+    let (Some(name), mut low, mut high) = (name, 0, zset.len()) else {
+        return Ok(zset.len());
+    };
     while low < high {
         let middle = u64::midpoint(low, high);
-        (low, high) =
-            if zset.ranked(cx, middle..middle + 1, false)?[0].0 < name { (middle + 1, high) } else { (low, middle) };
+        (low, high) = if zset.ranked(cx, middle..middle + 1, false)?[0].0 < name {
+            (middle + 1, high)
+        } else {
+            (low, middle)
+        };
     }
     Ok(low)
 }
@@ -91,15 +111,26 @@ fn query(
         count == -1 || by != By::Rank,
         "syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
     )?;
-    ensure(!with_scores || by != By::Member, "syntax error, WITHSCORES not supported in combination with BYLEX")?;
-    let (min, max) = if backwards && by != By::Rank { (&args[3], &args[2]) } else { (&args[2], &args[3]) };
+    ensure(
+        !with_scores || by != By::Member,
+        "syntax error, WITHSCORES not supported in combination with BYLEX",
+    )?;
+    let (min, max) = if backwards && by != By::Rank {
+        (&args[3], &args[2])
+    } else {
+        (&args[2], &args[3])
+    };
     let (zset, found) = open(cx, &args[1], by, min, max)?;
     let found = match by {
         By::Rank if backwards => zset.len() - found.end..zset.len() - found.start,
         By::Rank => found,
         // Negative numbers become huge ones: such an offset skips everything, and such a count is no limit.
         _ => take(
-            take(found.clone(), (found.end - found.start).saturating_sub(offset as u64), !backwards),
+            take(
+                found.clone(),
+                (found.end - found.start).saturating_sub(offset as u64),
+                !backwards,
+            ),
             count as u64,
             backwards,
         ),
@@ -107,12 +138,21 @@ fn query(
     Ok((zset.ranked(cx, found, backwards)?, with_scores))
 }
 
-pub(crate) fn range(cx: &mut Context<'_, '_>, args: &[Bytes], form: Option<(By, bool)>) -> Result<Reply> {
+pub(crate) fn range(
+    cx: &mut Context<'_, '_>,
+    args: &[Bytes],
+    form: Option<(By, bool)>,
+) -> Result<Reply> {
     query(cx, args, form, false).map(|(found, with_scores)| zset::reply(cx, found, with_scores))
 }
 
 pub(crate) fn store(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    Members::store(cx, &args[1], ValueType::Zset, &query(cx, &args[1..], None, true)?.0)
+    Members::store(
+        cx,
+        &args[1],
+        ValueType::Zset,
+        &query(cx, &args[1..], None, true)?.0,
+    )
 }
 
 pub(crate) fn count(cx: &mut Context<'_, '_>, args: &[Bytes], by: By) -> Result<Reply> {

@@ -50,23 +50,44 @@ impl Tree {
     /// Opens a key. If it is missing, the collection is empty.
     pub(crate) fn open(cx: &Context<'_, '_>, key: &[u8], value_type: ValueType) -> Result<Tree> {
         let key = cx.stored_key(key);
-        let Some(value) = cx.read(&key)? else { return Ok(Tree::new(key, value_type)) };
-        Tree::of(key, value).filter(|tree| tree.value_type() == value_type).ok_or(Error::WRONG_TYPE)
+        let Some(value) = cx.read(&key)? else {
+            return Ok(Tree::new(key, value_type));
+        };
+        Tree::of(key, value)
+            .filter(|tree| tree.value_type() == value_type)
+            .ok_or(Error::WRONG_TYPE)
     }
 
     /// Opens what was read from a key; `None` if that is a string.
     pub(crate) fn of(stored_key: Bytes, value: Value) -> Option<Tree> {
-        Some(Tree { key: stored_key, expires_at_ms: value.expires_at_ms, stored: value.collection?, is_changed: false })
+        Some(Tree {
+            key: stored_key,
+            expires_at_ms: value.expires_at_ms,
+            stored: value.collection?,
+            is_changed: false,
+        })
     }
 
     /// Begins a collection that replaces whatever the key holds.
     pub(crate) fn replacing(cx: &Context<'_, '_>, key: &[u8], value_type: ValueType) -> Tree {
-        Tree { is_changed: true, ..Tree::new(cx.stored_key(key), value_type) }
+        Tree {
+            is_changed: true,
+            ..Tree::new(cx.stored_key(key), value_type)
+        }
     }
 
     fn new(key: Bytes, value_type: ValueType) -> Tree {
-        let stored = StoredCollection { value_type: value_type.into(), root: page::EMPTY.into(), ..Default::default() };
-        Tree { key, expires_at_ms: 0, stored: Box::new(stored), is_changed: false }
+        let stored = StoredCollection {
+            value_type: value_type.into(),
+            root: page::EMPTY.into(),
+            ..Default::default()
+        };
+        Tree {
+            key,
+            expires_at_ms: 0,
+            stored: Box::new(stored),
+            is_changed: false,
+        }
     }
 
     /// Stores the root, or removes the key if nothing is left.
@@ -76,16 +97,31 @@ impl Tree {
         }
         if self.stored.page_set != 0 {
             // A revision is unique within its slot. The odd factor spreads it, so that other slots' stamps differ, too.
-            self.stored.stamp = cx.tx.head().revision.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(slot(&self.key));
+            self.stored.stamp = cx.tx.head().revision.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+                ^ u64::from(slot(&self.key));
         }
         let exists = !self.is_empty();
-        let value = Value { expires_at_ms: self.expires_at_ms, collection: Some(self.stored), ..Value::default() };
+        let value = Value {
+            expires_at_ms: self.expires_at_ms,
+            collection: Some(self.stored),
+            ..Value::default()
+        };
         cx.write(self.key, exists.then_some(value))
     }
 
     /// Stores the collection under another key. With `takes_pages`, that takes constant time within one user, and the old key must go.
-    pub(crate) fn save_as(&self, cx: &mut Context<'_, '_>, stored_key: Bytes, takes_pages: bool) -> Result<()> {
-        let mut copy = Tree { key: stored_key, stored: self.stored.clone(), is_changed: true, ..*self };
+    pub(crate) fn save_as(
+        &self,
+        cx: &mut Context<'_, '_>,
+        stored_key: Bytes,
+        takes_pages: bool,
+    ) -> Result<()> {
+        let mut copy = Tree {
+            key: stored_key,
+            stored: self.stored.clone(),
+            is_changed: true,
+            ..*self
+        };
         if self.stored.page_set != 0 {
             let mut parents = Vec::new();
             if !takes_pages || routing_key(&self.key) != routing_key(&copy.key) {
@@ -134,7 +170,10 @@ impl Tree {
             return Ok((rank + page::count(&page), None));
         };
         cx.spend(entry.value.len())?;
-        Ok((rank + entry.ranks.start, (entry.key == key).then(|| page.slice_ref(entry.value))))
+        Ok((
+            rank + entry.ranks.start,
+            (entry.key == key).then(|| page.slice_ref(entry.value)),
+        ))
     }
 
     pub(crate) fn get(&self, cx: &Context<'_, '_>, key: &[u8]) -> Result<Option<Bytes>> {
@@ -142,7 +181,12 @@ impl Tree {
     }
 
     /// Returns the ranks of the elements with `start <= key < end`.
-    pub(crate) fn between(&self, cx: &Context<'_, '_>, start: &[u8], end: &[u8]) -> Result<Range<u64>> {
+    pub(crate) fn between(
+        &self,
+        cx: &Context<'_, '_>,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<Range<u64>> {
         let start = self.seek(cx, start)?.0;
         Ok(start..self.seek(cx, end)?.0.max(start))
     }
@@ -155,7 +199,8 @@ impl Tree {
         backwards: bool,
         visit: Visit<'_>,
     ) -> Result<()> {
-        self.visit_page(cx, &self.stored.root, ranks, backwards, visit).map(drop)
+        self.visit_page(cx, &self.stored.root, ranks, backwards, visit)
+            .map(drop)
     }
 
     fn visit_page(
@@ -174,7 +219,13 @@ impl Tree {
             cx.spend(ELEMENT_WORK + entry.bytes.len())?;
             let goes_on = match is_leaf(page) {
                 true => visit(page.slice_ref(entry.key), page.slice_ref(entry.value))?,
-                false => self.visit_page(cx, &self.read(cx, entry.child)?, within(&entry, &ranks), backwards, visit)?,
+                false => self.visit_page(
+                    cx,
+                    &self.read(cx, entry.child)?,
+                    within(&entry, &ranks),
+                    backwards,
+                    visit,
+                )?,
             };
             if !goes_on {
                 return Ok(false);
@@ -205,17 +256,31 @@ impl Tree {
     }
 
     /// Adds an element to a list.
-    pub(crate) fn insert(&mut self, cx: &mut Context<'_, '_>, rank: u64, value: &[u8]) -> Result<()> {
+    pub(crate) fn insert(
+        &mut self,
+        cx: &mut Context<'_, '_>,
+        rank: u64,
+        value: &[u8],
+    ) -> Result<()> {
         let root = self.add(cx, &self.stored.root.clone(), Position::Rank(rank), value)?;
         self.set_root(cx, root)
     }
 
     /// Returns the page with the element. It may be too large.
-    fn add(&mut self, cx: &mut Context<'_, '_>, page: &[u8], position: Position<'_>, value: &[u8]) -> Result<Vec<u8>> {
+    fn add(
+        &mut self,
+        cx: &mut Context<'_, '_>,
+        page: &[u8],
+        position: Position<'_>,
+        value: &[u8],
+    ) -> Result<Vec<u8>> {
         let mut entries = Vec::new();
         if let Some(entry) = child_for(page, position) {
-            let position =
-                if let Position::Rank(rank) = position { Position::Rank(rank - entry.ranks.start) } else { position };
+            let position = if let Position::Rank(rank) = position {
+                Position::Rank(rank - entry.ranks.start)
+            } else {
+                position
+            };
             let old = self.read(cx, entry.child)?;
             let child = self.add(cx, &old, position, value)?;
             let count = page::count(page) + page::count(&child) - page::count(&old);
@@ -223,7 +288,10 @@ impl Tree {
             return Ok(page::splice(page, entry.bytes, &entries, count));
         }
         let (key, next) = match position {
-            Position::Key(key) => (Some(key), page::entries(page).find(|entry| entry.key >= key)),
+            Position::Key(key) => (
+                Some(key),
+                page::entries(page).find(|entry| entry.key >= key),
+            ),
             Position::Rank(rank) if rank == page::count(page) => (None, None),
             Position::Rank(rank) => (None, page::entries(page).nth(rank as usize)),
         };
@@ -240,11 +308,16 @@ impl Tree {
     /// Removes an element, and returns its value.
     pub(crate) fn remove(&mut self, cx: &mut Context<'_, '_>, key: &[u8]) -> Result<Option<Bytes>> {
         let (rank, value) = self.seek(cx, key)?;
-        self.remove_ranks(cx, rank..rank + u64::from(value.is_some())).map(|()| value)
+        self.remove_ranks(cx, rank..rank + u64::from(value.is_some()))
+            .map(|()| value)
     }
 
     /// Removes elements, which must exist.
-    pub(crate) fn remove_ranks(&mut self, cx: &mut Context<'_, '_>, ranks: Range<u64>) -> Result<()> {
+    pub(crate) fn remove_ranks(
+        &mut self,
+        cx: &mut Context<'_, '_>,
+        ranks: Range<u64>,
+    ) -> Result<()> {
         if ranks.is_empty() {
             return Ok(());
         }
@@ -253,7 +326,9 @@ impl Tree {
             return self.set_root(cx, page::EMPTY.to_vec());
         }
         let mut root = self.cut(cx, &self.stored.root.clone(), ranks)?;
-        while let Some(only) = child_for(&root, Position::Rank(0)).filter(|first| first.bytes.end == root.len()) {
+        while let Some(only) =
+            child_for(&root, Position::Rank(0)).filter(|first| first.bytes.end == root.len())
+        {
             let child = self.read(cx, only.child)?;
             if child.len() > PAGE_BYTES {
                 break;
@@ -269,18 +344,26 @@ impl Tree {
         let (affected, mut entries) = (overlapping(page, &ranks), Vec::new());
         let mut replaced = affected[0].bytes.start..affected[affected.len() - 1].bytes.end;
         for entry in affected.iter().take_while(|_| !is_leaf(page)) {
-            let is_whole_leaf = page[0] == 1 && ranks.start <= entry.ranks.start && entry.ranks.end <= ranks.end;
+            let is_whole_leaf =
+                page[0] == 1 && ranks.start <= entry.ranks.start && entry.ranks.end <= ranks.end;
             let child = if is_whole_leaf {
                 page::EMPTY.to_vec()
             } else {
                 self.cut(cx, &self.read(cx, entry.child)?, within(entry, &ranks))?
             };
             if page::count(&child) > 0 {
-                let is_small = is_leaf(&child) && child.len() < PAGE_BYTES / 4 && entries.is_empty();
-                let left =
-                    if is_small { page::entries(page).find(|left| left.bytes.end == replaced.start) } else { None };
-                let left = left.map(|left| self.read(cx, left.child).map(|leaf| (left, leaf))).transpose()?;
-                let Some((left, leaf)) = left.filter(|(_, leaf)| leaf.len() < PAGE_BYTES / 2) else {
+                let is_small =
+                    is_leaf(&child) && child.len() < PAGE_BYTES / 4 && entries.is_empty();
+                let left = if is_small {
+                    page::entries(page).find(|left| left.bytes.end == replaced.start)
+                } else {
+                    None
+                };
+                let left = left
+                    .map(|left| self.read(cx, left.child).map(|leaf| (left, leaf)))
+                    .transpose()?;
+                let Some((left, leaf)) = left.filter(|(_, leaf)| leaf.len() < PAGE_BYTES / 2)
+                else {
                     self.store(cx, (entry.key, entry.child), child, &mut entries)?;
                     continue;
                 };
@@ -295,7 +378,12 @@ impl Tree {
             }
             cx.tx.remove(Table::Sql, self.page_key(entry.child))?;
         }
-        Ok(page::splice(page, replaced, &entries, page::count(page) - (ranks.end - ranks.start)))
+        Ok(page::splice(
+            page,
+            replaced,
+            &entries,
+            page::count(page) - (ranks.end - ranks.start),
+        ))
     }
 
     fn set_root(&mut self, cx: &mut Context<'_, '_>, mut root: Vec<u8>) -> Result<()> {
@@ -305,7 +393,12 @@ impl Tree {
         } else {
             root.len() > PAGE_BYTES && page::split(&root).is_some()
         } {
-            let (level, count, mut entries, number) = (root[0] + 1, page::count(&root), Vec::new(), self.new_page(cx)?);
+            let (level, count, mut entries, number) = (
+                root[0] + 1,
+                page::count(&root),
+                Vec::new(),
+                self.new_page(cx)?,
+            );
             self.store(cx, (b"", number), root, &mut entries)?;
             root = page::new(level, count, &entries);
         }
@@ -349,7 +442,9 @@ impl Tree {
     /// Another shard's page is missing until it is fetched. That run is discarded, whatever its failure.
     fn read(&self, cx: &Context<'_, '_>, number: u64) -> Result<Bytes> {
         let page = cx.tx.read(Table::Sql, &self.page_key(number))?;
-        let page = page.ok_or_else(|| Failure::internal(format!("page {number} of a collection is missing")))?;
+        let page = page.ok_or_else(|| {
+            Failure::internal(format!("page {number} of a collection is missing"))
+        })?;
         cx.spend(KEY_WORK + page.len() / 4).map(|()| page)
     }
 
@@ -363,9 +458,9 @@ impl Tree {
 fn child_for<'p>(page: &'p [u8], position: Position<'_>) -> Option<Entry<'p>> {
     match position {
         _ if is_leaf(page) => None,
-        Position::Key(key) => {
-            page::entries(page).take_while(|entry| entry.bytes.start == HEADER_BYTES || entry.key <= key).last()
-        }
+        Position::Key(key) => page::entries(page)
+            .take_while(|entry| entry.bytes.start == HEADER_BYTES || entry.key <= key)
+            .last(),
         Position::Rank(rank) => page::entries(page).find(|entry| rank <= entry.ranks.end),
     }
 }
@@ -379,5 +474,6 @@ fn overlapping<'p>(page: &'p [u8], ranks: &Range<u64>) -> Vec<Entry<'p>> {
 
 /// Returns those of the ranks that a child has, counted within that child.
 fn within(child: &Entry<'_>, ranks: &Range<u64>) -> Range<u64> {
-    ranks.start.saturating_sub(child.ranks.start)..ranks.end.min(child.ranks.end) - child.ranks.start
+    ranks.start.saturating_sub(child.ranks.start)
+        ..ranks.end.min(child.ranks.end) - child.ranks.start
 }

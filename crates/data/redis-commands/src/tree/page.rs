@@ -45,21 +45,35 @@ pub(super) fn is_leaf(page: &[u8]) -> bool {
 }
 
 pub(super) fn count(page: &[u8]) -> u64 {
-    page[1..].first_chunk().map_or(0, |count| u64::from_le_bytes(*count))
+    page[1..]
+        .first_chunk()
+        .map_or(0, |count| u64::from_le_bytes(*count))
 }
 
 pub(super) fn entries(page: &[u8]) -> impl Iterator<Item = Entry<'_>> {
     let (mut at, mut rank) = (HEADER_BYTES, 0);
     std::iter::from_fn(move || {
         let start = (at < page.len()).then_some(at)?;
-        let (key_bytes, value_bytes) = (varint(page, &mut at) as usize, varint(page, &mut at) as usize);
+        let (key_bytes, value_bytes) = (
+            varint(page, &mut at) as usize,
+            varint(page, &mut at) as usize,
+        );
         let (key, value) = page[at..at + key_bytes + value_bytes].split_at(key_bytes);
         let mut inner = 0;
-        let (child, count) =
-            if is_leaf(page) { (0, 1) } else { (varint(value, &mut inner), varint(value, &mut inner)) };
+        let (child, count) = if is_leaf(page) {
+            (0, 1)
+        } else {
+            (varint(value, &mut inner), varint(value, &mut inner))
+        };
         at += key_bytes + value_bytes;
         rank += count;
-        Some(Entry { key, value, bytes: start..at, ranks: rank - count..rank, child })
+        Some(Entry {
+            key,
+            value,
+            bytes: start..at,
+            ranks: rank - count..rank,
+            child,
+        })
     })
 }
 
@@ -84,18 +98,42 @@ pub(super) fn new(level: u8, count: u64, entries: &[u8]) -> Vec<u8> {
 
 /// Returns a page with other entries in place of some, and with this count.
 pub(super) fn splice(page: &[u8], bytes: Range<usize>, entries: &[u8], count: u64) -> Vec<u8> {
-    [&page[..1], &count.to_le_bytes(), &page[HEADER_BYTES..bytes.start], entries, &page[bytes.end..]].concat()
+    [
+        &page[..1],
+        &count.to_le_bytes(),
+        &page[HEADER_BYTES..bytes.start],
+        entries,
+        &page[bytes.end..],
+    ]
+    .concat()
 }
 
 /// Returns two halves, and between them the lower bound of the second; `None` if there are too few entries.
 pub(super) fn split(page: &[u8]) -> Option<(Vec<u8>, &[u8], Vec<u8>)> {
     // With two children on each side, even huge keys cannot make the tree deep.
-    let (all, least) = (Vec::from_iter(entries(page)), if is_leaf(page) { 1 } else { 2 });
-    let middle =
-        (least..=all.len().checked_sub(least)?).min_by_key(|at| all[*at].bytes.start.abs_diff(page.len() / 2))?;
-    let Entry { key, bytes, ranks, .. } = &all[middle];
-    let shared = key.iter().zip(all[middle - 1].key).take_while(|(one, other)| one == other).count();
-    let bound = if is_leaf(page) { &key[..key.len().min(shared + 1)] } else { *key };
+    let (all, least) = (
+        Vec::from_iter(entries(page)),
+        if is_leaf(page) { 1 } else { 2 },
+    );
+    let middle = (least..=all.len().checked_sub(least)?)
+        .min_by_key(|at| all[*at].bytes.start.abs_diff(page.len() / 2))?;
+    let Entry {
+        key, bytes, ranks, ..
+    } = &all[middle];
+    let shared = key
+        .iter()
+        .zip(all[middle - 1].key)
+        .take_while(|(one, other)| one == other)
+        .count();
+    let bound = if is_leaf(page) {
+        &key[..key.len().min(shared + 1)]
+    } else {
+        *key
+    };
     let left = new(page[0], ranks.start, &page[HEADER_BYTES..bytes.start]);
-    Some((left, bound, new(page[0], count(page) - ranks.start, &page[bytes.start..])))
+    Some((
+        left,
+        bound,
+        new(page[0], count(page) - ranks.start, &page[bytes.start..]),
+    ))
 }

@@ -21,7 +21,10 @@ impl Shard {
         let outcome = work(&mut Context::new(&mut tx, &AnyKey, usize::MAX)).unwrap();
         let (effects, head) = tx.finish();
         self.state.apply(&effects);
-        (self.head, self.written_bytes) = (head, effects.iter().map(|effect| effect.encoded_len()).sum());
+        (self.head, self.written_bytes) = (
+            head,
+            effects.iter().map(|effect| effect.encoded_len()).sum(),
+        );
         outcome
     }
 
@@ -32,7 +35,10 @@ impl Shard {
 
     fn with_list(length: usize) -> Shard {
         let mut shard = Shard::default();
-        shard.call(&format!("rpush {{u}}list{}", " 0123456789abcdefghij".repeat(length)));
+        shard.call(&format!(
+            "rpush {{u}}list{}",
+            " 0123456789abcdefghij".repeat(length)
+        ));
         shard
     }
 
@@ -44,15 +50,21 @@ impl Shard {
 
 fn pages_below(tree: &Tree, cx: &Context<'_, '_>, page: &[u8]) -> usize {
     let children = page::entries(page).filter(|_| !is_leaf(page));
-    children.map(|entry| 1 + pages_below(tree, cx, &tree.read(cx, entry.child).unwrap())).sum()
+    children
+        .map(|entry| 1 + pages_below(tree, cx, &tree.read(cx, entry.child).unwrap()))
+        .sum()
 }
 
 #[test]
 fn a_tree_equals_a_sorted_map_and_leaks_no_page() {
-    let (mut shard, mut model, mut random) = (Shard::default(), BTreeMap::new(), StdRng::seed_from_u64(1));
+    let (mut shard, mut model, mut random) =
+        (Shard::default(), BTreeMap::new(), StdRng::seed_from_u64(1));
     for step in 0..30_000 {
         let number = random.random_range(0..4000);
-        let key = Bytes::from(format!("{number:0width$}", width = [4, 4, 30, 30, 30, 30, 1500][number % 7]));
+        let key = Bytes::from(format!(
+            "{number:0width$}",
+            width = [4, 4, 30, 30, 30, 30, 1500][number % 7]
+        ));
         let is_shrinking = step / 5000 % 2 == 1;
         let pages = shard.run(|cx| {
             let mut tree = Tree::open(cx, b"k", ValueType::Hash)?;
@@ -60,18 +72,30 @@ fn a_tree_equals_a_sorted_map_and_leaks_no_page() {
             assert_eq!(found.as_ref(), model.get(&key));
             if random.random_bool(if is_shrinking { 0.5 } else { 0.05 }) {
                 let ranks = rank..tree.len().min(rank + if step % 200 == 0 { 300 } else { 1 });
-                let keys =
-                    Vec::from_iter(model.range(key..).take(ranks.clone().count()).map(|(key, _)| Bytes::clone(key)));
+                let keys = Vec::from_iter(
+                    model
+                        .range(key..)
+                        .take(ranks.clone().count())
+                        .map(|(key, _)| Bytes::clone(key)),
+                );
                 keys.iter().for_each(|key| drop(model.remove(key)));
                 tree.remove_ranks(cx, ranks)?;
             } else {
-                let value = Bytes::from(vec![step as u8; if step % 97 == 0 { 5000 } else { step % 40 }]);
+                let value = Bytes::from(vec![
+                    step as u8;
+                    if step % 97 == 0 { 5000 } else { step % 40 }
+                ]);
                 tree.put(cx, &key, &value)?;
                 model.insert(key, value);
             }
             let is_checked = step % 250 == 0 && tree.stored.page_set != 0 && !tree.is_empty();
             if is_checked {
-                assert!(tree.elements(cx, 0..tree.len(), true)?.into_iter().rev().eq(model.clone()));
+                assert!(
+                    tree.elements(cx, 0..tree.len(), true)?
+                        .into_iter()
+                        .rev()
+                        .eq(model.clone())
+                );
             }
             let pages = is_checked.then(|| 1 + pages_below(&tree, cx, &tree.stored.root));
             tree.save(cx).map(|()| pages)
@@ -83,9 +107,19 @@ fn a_tree_equals_a_sorted_map_and_leaks_no_page() {
 #[test]
 fn a_change_to_a_large_collection_writes_little() {
     let mut shard = Shard::with_list(50_000);
-    for command in ["lset {u}list 25000 x", "lrem {u}list 1 x", "lpop {u}list", "rename {u}list {u}new", "del {u}new"] {
+    for command in [
+        "lset {u}list 25000 x",
+        "lrem {u}list 1 x",
+        "lpop {u}list",
+        "rename {u}list {u}new",
+        "del {u}new",
+    ] {
         shard.call(command);
-        assert!((1..4 * PAGE_BYTES).contains(&shard.written_bytes), "{command}: {}", shard.written_bytes);
+        assert!(
+            (1..4 * PAGE_BYTES).contains(&shard.written_bytes),
+            "{command}: {}",
+            shard.written_bytes
+        );
     }
     assert_eq!(shard.sweep(), 0);
 }

@@ -36,9 +36,19 @@ impl PendingChange {
         (before, entry): (Option<StoredDatabase>, StoredDatabase),
         written: Written,
     ) -> Option<Self> {
-        let is_upgraded = entry.schema_version != before.as_ref().map_or(0, |before| before.schema_version);
-        let has_changed = is_upgraded || !written.pages.is_empty() || written.page_count != entry.page_count;
-        has_changed.then_some(PendingChange { snapshot, id, before, entry, written, staged_pages: 0, staged_bytes: 0 })
+        let is_upgraded =
+            entry.schema_version != before.as_ref().map_or(0, |before| before.schema_version);
+        let has_changed =
+            is_upgraded || !written.pages.is_empty() || written.page_count != entry.page_count;
+        has_changed.then_some(PendingChange {
+            snapshot,
+            id,
+            before,
+            entry,
+            written,
+            staged_pages: 0,
+            staged_bytes: 0,
+        })
     }
 
     /// Whether the change fits into one write set of this size. If not, the whole database must be staged.
@@ -61,8 +71,9 @@ impl PendingChange {
             bytes_after += key_bytes + page.len() as i64;
         }
 
-        let bytes_before =
-            self.before.as_ref().map_or(0, |entry| entry.stored_bytes as i64 + i64::from(entry.page_count) * key_bytes);
+        let bytes_before = self.before.as_ref().map_or(0, |entry| {
+            entry.stored_bytes as i64 + i64::from(entry.page_count) * key_bytes
+        });
         Ok(bytes_after - bytes_before)
     }
 
@@ -73,9 +84,13 @@ impl PendingChange {
 
     /// Returns the database's next pages; `None` after the last one. Blocks.
     pub fn next_part(&mut self, write_set_bytes: usize) -> Result<Option<StagedPages>, Failure> {
-        let (prefix, first_page) = (page_prefix(&self.id, self.entry.page_set), self.staged_pages + 1);
-        let count =
-            (PART_BYTES.min(write_set_bytes / 2) / (self.entry.page_bytes as usize + prefix.len())).max(1) as u32;
+        let (prefix, first_page) = (
+            page_prefix(&self.id, self.entry.page_set),
+            self.staged_pages + 1,
+        );
+        let count = (PART_BYTES.min(write_set_bytes / 2)
+            / (self.entry.page_bytes as usize + prefix.len()))
+        .max(1) as u32;
         self.staged_pages = self.written.page_count.min(self.staged_pages + count);
         let numbers = first_page..=self.staged_pages;
         let stored = |number| match self.written.pages.remove(&number) {
@@ -84,16 +99,33 @@ impl PendingChange {
         };
         let pages: Vec<Bytes> = numbers.map(stored).collect::<Result<_, Failure>>()?;
         self.staged_bytes += pages.iter().map(|page| page.len() as u64).sum::<u64>();
-        Ok((!pages.is_empty()).then_some(StagedPages { database: None, first_page, pages }))
+        Ok((!pages.is_empty()).then_some(StagedPages {
+            database: None,
+            first_page,
+            pages,
+        }))
     }
 
     /// Returns what [`Databases::commit`](crate::Databases::commit) takes. `page_set` names the staged parts, if there are any.
     pub fn into_message(self, page_set: u64) -> SqlChange {
-        let mut after = StoredDatabase { page_count: self.written.page_count, ..self.entry };
+        let mut after = StoredDatabase {
+            page_count: self.written.page_count,
+            ..self.entry
+        };
         if self.staged_pages > 0 {
-            (after.page_set, after.stored_bytes, after.generation) = (page_set, self.staged_bytes, new_generation());
+            (after.page_set, after.stored_bytes, after.generation) =
+                (page_set, self.staged_bytes, new_generation());
         }
-        let pages = self.written.pages.into_iter().map(|(number, page)| (number, page.into())).collect();
-        SqlChange { before: self.before, after: Some(after), pages }
+        let pages = self
+            .written
+            .pages
+            .into_iter()
+            .map(|(number, page)| (number, page.into()))
+            .collect();
+        SqlChange {
+            before: self.before,
+            after: Some(after),
+            pages,
+        }
     }
 }

@@ -81,7 +81,11 @@ impl PrivateCopy {
         id.check(&limits)?;
         let before = live_entry(&Committed(&*snapshot), &id)?;
         let entry = before.clone().unwrap_or_else(|| new_entry(&limits));
-        let file = File::pages(page_prefix(&id, entry.page_set), entry.page_bytes as usize, entry.page_count);
+        let file = File::pages(
+            page_prefix(&id, entry.page_set),
+            entry.page_bytes as usize,
+            entry.page_count,
+        );
         let state = ConnectionState::default();
         Ok(PrivateCopy {
             snapshot,
@@ -115,7 +119,9 @@ impl PrivateCopy {
 
     /// Whether a transaction is open.
     pub fn in_transaction(&self) -> bool {
-        self.connection.as_ref().is_some_and(|connection| !connection.is_autocommit())
+        self.connection
+            .as_ref()
+            .is_some_and(|connection| !connection.is_autocommit())
     }
 
     /// Whether a failure, such as an exceeded limit, has made the copy unusable.
@@ -131,11 +137,25 @@ impl PrivateCopy {
         }
         failure::recent(&entry, version, self.now_ms).map_or(Ok(()), Err)?;
         let limits = self.limits.scaled_to(size_bytes(&entry));
-        let limits = SqlLimits { cpu_ms: limits.upgrade_cpu_ms, ..limits };
-        if let Err(cause) = self.enter(&limits, &NEVER_KILLED, |session, _| schema.upgrade(session, &entry)) {
-            *self = PrivateCopy::open(self.snapshot.clone(), self.id.clone(), self.limits, self.now_ms)?;
+        let limits = SqlLimits {
+            cpu_ms: limits.upgrade_cpu_ms,
+            ..limits
+        };
+        if let Err(cause) = self.enter(&limits, &NEVER_KILLED, |session, _| {
+            schema.upgrade(session, &entry)
+        }) {
+            *self = PrivateCopy::open(
+                self.snapshot.clone(),
+                self.id.clone(),
+                self.limits,
+                self.now_ms,
+            )?;
             let has_step = cause.reason == Reason::SchemaUpgradeFailed;
-            return Err(if has_step { cause } else { failure::of_step(version, "the upgrade", cause) });
+            return Err(if has_step {
+                cause
+            } else {
+                failure::of_step(version, "the upgrade", cause)
+            });
         }
         (self.connection, self.held_bytes) = (None, 0);
         schema.stamp(&mut self.entry);
@@ -150,18 +170,22 @@ impl PrivateCopy {
         temporary: Option<&TemporaryTables>,
     ) -> Result<(), Failure> {
         let foreign_keys = schema.is_some_and(|schema| schema.has_foreign_keys(&self.entry));
-        self.with_connection(&{ self.limits }, &NEVER_KILLED, |connection, running, own, limits| {
-            temporary
-                .map_or(Ok(()), |tables| tables.copy_to(connection))
-                .map_err(|error| errors::failure(&error, running, limits))?;
-            *own = ConnectionState::restore(
-                &Session::new(connection, running, limits),
-                state,
-                foreign_keys,
-                temporary.is_some(),
-            )?;
-            Ok(())
-        })
+        self.with_connection(
+            &{ self.limits },
+            &NEVER_KILLED,
+            |connection, running, own, limits| {
+                temporary
+                    .map_or(Ok(()), |tables| tables.copy_to(connection))
+                    .map_err(|error| errors::failure(&error, running, limits))?;
+                *own = ConnectionState::restore(
+                    &Session::new(connection, running, limits),
+                    state,
+                    foreign_keys,
+                    temporary.is_some(),
+                )?;
+                Ok(())
+            },
+        )
     }
 
     /// Returns what the connection remembers.
@@ -170,36 +194,60 @@ impl PrivateCopy {
     }
 
     /// Runs one statement as SQLite would, unless another thread sets `killed`. Fails like [`Databases::query`](crate::Databases::query).
-    pub fn run(&mut self, statement: &Statement, read_only: bool, killed: &AtomicBool) -> Result<ResultSet, Failure> {
+    pub fn run(
+        &mut self,
+        statement: &Statement,
+        read_only: bool,
+        killed: &AtomicBool,
+    ) -> Result<ResultSet, Failure> {
         Request::new(&self.id, std::slice::from_ref(statement)).check(&self.limits)?;
         let (kind, was_open) = (StatementKind::of(&statement.sql), self.in_transaction());
         let scaled = self.limits.scaled_to(self.size_bytes());
-        let limits = if read_only { SqlLimits { cpu_ms: scaled.cpu_ms, ..self.limits } } else { scaled };
-        let outcome = self.with_connection(&limits, killed, |connection, running, state, limits| {
-            let session = Session::new(connection, running, limits);
-            let outcome = match kind {
-                _ if is_blank(&statement.sql) => Ok(ResultSet::default()),
-                StatementKind::BeginReadOnly => session.internal("BEGIN").map(|()| ResultSet::default()),
-                StatementKind::Vacuum if !read_only => session.vacuum().map(|()| ResultSet::default()),
-                _ if read_only && alteration::alters_column(&statement.sql) => {
-                    Err(Failure::new(Reason::SqlReadOnly, "ALTER TABLE writes"))
-                }
-                _ if !read_only && alteration::run(&session, &statement.sql)? => Ok(ResultSet::default()),
-                // BEGIN IMMEDIATE counts as a write, but changes nothing.
-                _ => session.run_alone(statement, read_only && kind != StatementKind::Begin),
-            };
-            let noted = state.update(
-                &session,
-                running.authorizer.noticed(),
-                kind == StatementKind::Modification
-                    && outcome.as_ref().err().is_none_or(|failure| failure.reason == Reason::SqlConstraint),
-            );
-            outcome.and_then(|result| noted.map(|()| result))
-        });
+        let limits = if read_only {
+            SqlLimits {
+                cpu_ms: scaled.cpu_ms,
+                ..self.limits
+            }
+        } else {
+            scaled
+        };
+        let outcome =
+            self.with_connection(&limits, killed, |connection, running, state, limits| {
+                let session = Session::new(connection, running, limits);
+                let outcome = match kind {
+                    _ if is_blank(&statement.sql) => Ok(ResultSet::default()),
+                    StatementKind::BeginReadOnly => {
+                        session.internal("BEGIN").map(|()| ResultSet::default())
+                    }
+                    StatementKind::Vacuum if !read_only => {
+                        session.vacuum().map(|()| ResultSet::default())
+                    }
+                    _ if read_only && alteration::alters_column(&statement.sql) => {
+                        Err(Failure::new(Reason::SqlReadOnly, "ALTER TABLE writes"))
+                    }
+                    _ if !read_only && alteration::run(&session, &statement.sql)? => {
+                        Ok(ResultSet::default())
+                    }
+                    // BEGIN IMMEDIATE counts as a write, but changes nothing.
+                    _ => session.run_alone(statement, read_only && kind != StatementKind::Begin),
+                };
+                let noted = state.update(
+                    &session,
+                    running.authorizer.noticed(),
+                    kind == StatementKind::Modification
+                        && outcome
+                            .as_ref()
+                            .err()
+                            .is_none_or(|failure| failure.reason == Reason::SqlConstraint),
+                );
+                outcome.and_then(|result| noted.map(|()| result))
+            });
         // Only a statement's own OR ROLLBACK may end a transaction quietly.
         self.is_broken |= was_open
             && !self.in_transaction()
-            && outcome.as_ref().is_err_and(|failure| failure.reason != Reason::SqlConstraint);
+            && outcome
+                .as_ref()
+                .is_err_and(|failure| failure.reason != Reason::SqlConstraint);
         outcome
     }
 
@@ -207,21 +255,35 @@ impl PrivateCopy {
     pub fn describe(&mut self, sql: &str, killed: &AtomicBool) -> Result<Described, Failure> {
         self.enter(&{ self.limits }, killed, |session, running| {
             running.authorizer.enter(Mode::Connection);
-            let compiled = session.connection().prepare(sql).map_err(|error| session.failure(&error))?;
+            let compiled = session
+                .connection()
+                .prepare(sql)
+                .map_err(|error| session.failure(&error))?;
 
             let mut parameters = Vec::new();
             for index in 1..=compiled.parameter_count() {
                 // SQLite searches all names for each one.
                 session.check_time()?;
-                parameters.push(compiled.parameter_name(index).unwrap_or_default().to_owned());
+                parameters.push(
+                    compiled
+                        .parameter_name(index)
+                        .unwrap_or_default()
+                        .to_owned(),
+                );
             }
-            Ok(Described { columns: session.columns(&compiled)?, parameters, is_read_only: compiled.readonly() })
+            Ok(Described {
+                columns: session.columns(&compiled)?,
+                parameters,
+                is_read_only: compiled.readonly(),
+            })
         })
     }
 
     /// Runs a whole request, like [`Databases::execute`](crate::Databases::execute).
     pub fn execute(&mut self, request: Request<'_>) -> Result<Vec<ResultSet>, Failure> {
-        let foreign_keys = request.schema.is_some_and(|schema| schema.has_foreign_keys(&self.entry));
+        let foreign_keys = request
+            .schema
+            .is_some_and(|schema| schema.has_foreign_keys(&self.entry));
         let limits = self.limits.scaled_to(self.size_bytes());
         self.with_connection(&limits, request.killed, |connection, running, _, limits| {
             let session = Session::new(connection, running, limits).with_options(
@@ -243,9 +305,22 @@ impl PrivateCopy {
         let temporary = self
             .connection
             .filter(|_| self.state.has_temporary)
-            .map(|connection| TemporaryTables { connection, held_bytes });
-        let File::Pages(pages) = self.file else { return (None, temporary) };
-        (PendingChange::new(self.snapshot, self.id, (self.before, self.entry), pages.into_written()), temporary)
+            .map(|connection| TemporaryTables {
+                connection,
+                held_bytes,
+            });
+        let File::Pages(pages) = self.file else {
+            return (None, temporary);
+        };
+        (
+            PendingChange::new(
+                self.snapshot,
+                self.id,
+                (self.before, self.entry),
+                pages.into_written(),
+            ),
+            temporary,
+        )
     }
 
     fn enter<R>(
@@ -264,7 +339,12 @@ impl PrivateCopy {
         &mut self,
         limits: &SqlLimits,
         killed: &AtomicBool,
-        work: impl FnOnce(&mut Connection, &Running<'_>, &mut ConnectionState, &SqlLimits) -> Result<R, Failure>,
+        work: impl FnOnce(
+            &mut Connection,
+            &Running<'_>,
+            &mut ConnectionState,
+            &SqlLimits,
+        ) -> Result<R, Failure>,
     ) -> Result<R, Failure> {
         let running = Running {
             reads: &Committed(&*self.snapshot),
@@ -274,9 +354,14 @@ impl PrivateCopy {
             now_ms: self.now_ms,
             spent: Cell::default(),
         };
-        let allowance = Allowance::begin(limits.memory_bytes.saturating_sub(self.held_bytes.max(0) as usize));
+        let allowance = Allowance::begin(
+            limits
+                .memory_bytes
+                .saturating_sub(self.held_bytes.max(0) as usize),
+        );
         let connected = || {
-            let open = || connection::open(self.entry.page_bytes as usize, Purpose::Requests, limits);
+            let open =
+                || connection::open(self.entry.page_bytes as usize, Purpose::Requests, limits);
             let connection = self
                 .connection
                 .take()
@@ -285,8 +370,12 @@ impl PrivateCopy {
             let connection = self.connection.insert(connection);
             work(connection, &running, &mut self.state, limits)
         };
-        let outcome = catch_unwind(AssertUnwindSafe(|| run(&running, connected)))
-            .unwrap_or_else(|_| Err(Failure::internal("the request hit a fault in the SQL runtime")));
+        let outcome =
+            catch_unwind(AssertUnwindSafe(|| run(&running, connected))).unwrap_or_else(|_| {
+                Err(Failure::internal(
+                    "the request hit a fault in the SQL runtime",
+                ))
+            });
         self.held_bytes += allowance.held();
         self.file = running.file.into_inner();
         self.is_broken |= outcome.as_ref().is_err_and(errors::spoils_connection);

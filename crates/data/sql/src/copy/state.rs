@@ -22,7 +22,9 @@ pub struct TemporaryTables {
 
 impl TemporaryTables {
     pub(super) fn copy_to(&self, next: &mut Connection) -> rusqlite::Result<()> {
-        Backup::new_with_names(&self.connection, TEMP_DB, next, TEMP_DB)?.step(-1).map(drop)
+        Backup::new_with_names(&self.connection, TEMP_DB, next, TEMP_DB)?
+            .step(-1)
+            .map(drop)
     }
 }
 
@@ -55,9 +57,12 @@ impl ConnectionState {
             session.internal(&format!("PRAGMA {name} = {value}"))?;
         }
         set_last_insert_rowid(session.connection(), state.last_insert_rowid);
-        let (earlier_changes, earlier_total) = (Arc::new(AtomicI64::new(state.changes)), state.total_changes);
+        let (earlier_changes, earlier_total) =
+            (Arc::new(AtomicI64::new(state.changes)), state.total_changes);
         let earlier = earlier_changes.clone();
-        redefine(session, "changes", move |connection| changes(connection, &earlier))?;
+        redefine(session, "changes", move |connection| {
+            changes(connection, &earlier)
+        })?;
         redefine(session, "total_changes", move |connection| {
             earlier_total.saturating_add_unsigned(connection.total_changes())
         })?;
@@ -84,11 +89,16 @@ impl ConnectionState {
         }
         remembered.last_insert_rowid = connection.last_insert_rowid();
         remembered.changes = changes(connection, &self.earlier_changes);
-        remembered.total_changes = self.earlier_total.saturating_add_unsigned(connection.total_changes());
+        remembered.total_changes = self
+            .earlier_total
+            .saturating_add_unsigned(connection.total_changes());
         // SQLite resets `defer_foreign_keys` when a transaction ends.
         if noticed.pragma || remembered.pragmas.get("defer_foreign_keys") == Some(&1) {
             for &name in CONNECTION_PRAGMAS {
-                let value = session.rows(&format!("PRAGMA {name}"), [], |row| row.get(0))?.pop().unwrap_or(0);
+                let value = session
+                    .rows(&format!("PRAGMA {name}"), [], |row| row.get(0))?
+                    .pop()
+                    .unwrap_or(0);
                 if value != i64::from(name == "foreign_keys" && self.default_foreign_keys)
                     || remembered.pragmas.contains_key(name)
                 {
@@ -106,7 +116,11 @@ impl ConnectionState {
 }
 
 fn changes(connection: &Connection, earlier: &AtomicI64) -> i64 {
-    if connection.total_changes() == 0 { earlier.load(Relaxed) } else { connection.changes() as i64 }
+    if connection.total_changes() == 0 {
+        earlier.load(Relaxed)
+    } else {
+        connection.changes() as i64
+    }
 }
 
 /// SQLite has no way to set its counts of changes.
@@ -122,5 +136,8 @@ fn redefine(
         Ok(count(&connection))
     };
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
-    session.connection().create_scalar_function(name, 0, flags, function).map_err(|error| session.failure(&error))
+    session
+        .connection()
+        .create_scalar_function(name, 0, flags, function)
+        .map_err(|error| session.failure(&error))
 }

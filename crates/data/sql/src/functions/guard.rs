@@ -31,11 +31,17 @@ impl<'a> Arguments<'a> {
         let value = *self.0.get(index)?;
         // SAFETY: SQLite passed valid values. Their contents stay where they are until they are converted, which nothing here does.
         unsafe {
-            matches!(ffi::sqlite3_value_type(value), ffi::SQLITE_TEXT | ffi::SQLITE_BLOB).then(|| {
+            matches!(
+                ffi::sqlite3_value_type(value),
+                ffi::SQLITE_TEXT | ffi::SQLITE_BLOB
+            )
+            .then(|| {
                 let start = ffi::sqlite3_value_blob(value).cast::<u8>();
                 match start.is_null() {
                     true => &[][..],
-                    false => std::slice::from_raw_parts(start, ffi::sqlite3_value_bytes(value) as usize),
+                    false => {
+                        std::slice::from_raw_parts(start, ffi::sqlite3_value_bytes(value) as usize)
+                    }
                 }
             })
         }
@@ -58,7 +64,12 @@ impl<'a> Arguments<'a> {
 pub(super) fn install(connection: &Connection) -> Result<()> {
     // SAFETY: the connection is open. SQLite copies the name, and only our hook reads the pointer, as a function of this type.
     match unsafe {
-        ffi::sqlite3_set_clientdata(connection.handle(), c"cirrus_guard".as_ptr(), guard as *mut c_void, None)
+        ffi::sqlite3_set_clientdata(
+            connection.handle(),
+            c"cirrus_guard".as_ptr(),
+            guard as *mut c_void,
+            None,
+        )
     } {
         ffi::SQLITE_OK => Ok(()),
         code => Err(Error::SqliteFailure(ffi::Error::new(code), None)),
@@ -66,9 +77,18 @@ pub(super) fn install(connection: &Connection) -> Result<()> {
 }
 
 #[allow(unsafe_code)]
-unsafe extern "C" fn guard(name: *const c_char, count: c_int, arguments: *mut *mut ffi::sqlite3_value) -> c_int {
+unsafe extern "C" fn guard(
+    name: *const c_char,
+    count: c_int,
+    arguments: *mut *mut ffi::sqlite3_value,
+) -> c_int {
     // SAFETY: the hook passes a C string, and an array of `count` values, at least one.
-    let (name, arguments) = unsafe { (CStr::from_ptr(name), std::slice::from_raw_parts(arguments, count as usize)) };
+    let (name, arguments) = unsafe {
+        (
+            CStr::from_ptr(name),
+            std::slice::from_raw_parts(arguments, count as usize),
+        )
+    };
     let decide = || decide(name.to_str().unwrap_or_default(), &Arguments(arguments));
     catch_unwind(AssertUnwindSafe(decide)).unwrap_or(ffi::SQLITE_INTERNAL)
 }
@@ -78,7 +98,11 @@ fn decide(name: &str, arguments: &Arguments<'_>) -> c_int {
     if must_stop() {
         return ffi::SQLITE_INTERRUPT;
     }
-    match if name.is_empty() { Some(Bound::Path) } else { bound_of(name) } {
+    match if name.is_empty() {
+        Some(Bound::Path)
+    } else {
+        bound_of(name)
+    } {
         Some(Bound::Pattern) => match_long_text(name, arguments).unwrap_or(PROCEED),
         Some(Bound::Format) => {
             let format = arguments.bytes(0).unwrap_or_default();
@@ -88,12 +112,20 @@ fn decide(name: &str, arguments: &Arguments<'_>) -> c_int {
         }
         Some(Bound::Path) => {
             // In the functions that change JSON, each path is followed by a value.
-            let has_values = ["_insert", "_replace", "_set"].iter().any(|end| name.ends_with(end));
-            let paths =
-                (1..arguments.0.len()).step_by(1 + usize::from(has_values)).filter_map(|at| arguments.bytes(at));
-            let line_breaks =
-                paths.flat_map(|path| path.windows(2)).filter(|pair| matches!(pair, [b'\\', b'\n' | b'\r' | 0xe2]));
-            at_most(line_breaks.count(), LINE_BREAKS_MAX, "escaped line breaks in JSON paths")
+            let has_values = ["_insert", "_replace", "_set"]
+                .iter()
+                .any(|end| name.ends_with(end));
+            let paths = (1..arguments.0.len())
+                .step_by(1 + usize::from(has_values))
+                .filter_map(|at| arguments.bytes(at));
+            let line_breaks = paths
+                .flat_map(|path| path.windows(2))
+                .filter(|pair| matches!(pair, [b'\\', b'\n' | b'\r' | 0xe2]));
+            at_most(
+                line_breaks.count(),
+                LINE_BREAKS_MAX,
+                "escaped line breaks in JSON paths",
+            )
         }
         Some(Bound::Linear | Bound::Replaced | Bound::Index | Bound::Refused) | None => PROCEED,
     }
@@ -104,13 +136,19 @@ fn match_long_text(name: &str, arguments: &Arguments<'_>) -> Option<c_int> {
     let (text, pattern) = (arguments.bytes(1)?, arguments.text(0)?);
     // Without a `%` or a `*`, the text is compared only once.
     let searches = pattern.iter().any(|byte| matches!(byte, b'%' | b'*'));
-    if !searches || pattern.len() > PATTERN_BYTES_MAX || text.len() * pattern.len() <= PATTERN_STEPS_MAX {
+    if !searches
+        || pattern.len() > PATTERN_BYTES_MAX
+        || text.len() * pattern.len() <= PATTERN_STEPS_MAX
+    {
         return None;
     }
     let pattern = match (name, arguments.0.len()) {
         ("glob", _) => Pattern::glob(pattern),
         (_, 2) => Pattern::like(pattern, None),
-        _ => match code_points(until_nul(arguments.text(2)?)).take(2).collect::<Vec<_>>()[..] {
+        _ => match code_points(until_nul(arguments.text(2)?))
+            .take(2)
+            .collect::<Vec<_>>()[..]
+        {
             [escape] => Pattern::like(pattern, Some(escape)),
             _ => return None,
         },
@@ -126,6 +164,10 @@ fn at_most(actual: usize, limit: usize, what: &str) -> c_int {
     if actual <= limit {
         return PROCEED;
     }
-    ask(|running| running.authorizer.refuse(format!("{actual} {what}, above the limit of {limit}")));
+    ask(|running| {
+        running
+            .authorizer
+            .refuse(format!("{actual} {what}, above the limit of {limit}"))
+    });
     ffi::SQLITE_TOOBIG
 }

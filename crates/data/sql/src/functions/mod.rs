@@ -36,15 +36,25 @@ const JSON_SUBTYPE: u32 = b'J' as u32;
 
 /// Defines the functions on a connection whose values are at most `value_bytes` bytes long.
 pub(crate) fn define(connection: &Connection, value_bytes: usize) -> Result<()> {
-    let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_INNOCUOUS;
+    let flags = FunctionFlags::SQLITE_UTF8
+        | FunctionFlags::SQLITE_DETERMINISTIC
+        | FunctionFlags::SQLITE_INNOCUOUS;
     connection.create_scalar_function(c"instr", 2, flags, instr)?;
-    connection
-        .create_scalar_function(c"replace", 3, flags, move |context: &mut Context<'_>| replace(context, value_bytes))?;
-    for (name, start, end) in [(c"trim", true, true), (c"ltrim", true, false), (c"rtrim", false, true)] {
+    connection.create_scalar_function(c"replace", 3, flags, move |context: &mut Context<'_>| {
+        replace(context, value_bytes)
+    })?;
+    for (name, start, end) in [
+        (c"trim", true, true),
+        (c"ltrim", true, false),
+        (c"rtrim", false, true),
+    ] {
         for arguments in [1, 2] {
-            connection.create_scalar_function(name, arguments, flags, move |context: &mut Context<'_>| {
-                trim(context, start, end)
-            })?;
+            connection.create_scalar_function(
+                name,
+                arguments,
+                flags,
+                move |context: &mut Context<'_>| trim(context, start, end),
+            )?;
         }
     }
     connection.create_scalar_function(c"unhex", 2, flags, unhex)?;
@@ -72,9 +82,13 @@ impl ToSql for Text {
 fn instr(context: &mut Context<'_>) -> Result<Option<i64>> {
     let (haystack, needle) = (context.get_raw(0), context.get_raw(1));
     if let (ValueRef::Blob(haystack), ValueRef::Blob(needle)) = (haystack, needle) {
-        return Ok(Some(memmem::find(haystack, needle).map_or(0, |offset| offset as i64 + 1)));
+        return Ok(Some(
+            memmem::find(haystack, needle).map_or(0, |offset| offset as i64 + 1),
+        ));
     }
-    let (Some(haystack), Some(needle)) = (text(haystack)?, text(needle)?) else { return Ok(None) };
+    let (Some(haystack), Some(needle)) = (text(haystack)?, text(needle)?) else {
+        return Ok(None);
+    };
     // SQLite only looks at the start of the text, and at positions where a character begins. A needle that begins within a character is
     // therefore only found at the start.
     let found = match needle.first() {
@@ -84,17 +98,28 @@ fn instr(context: &mut Context<'_>) -> Result<Option<i64>> {
     Ok(Some(match found {
         None => 0,
         Some(0) => 1,
-        Some(offset) => 2 + haystack[1..offset].iter().filter(|byte| !continues(**byte)).count() as i64,
+        Some(offset) => {
+            2 + haystack[1..offset]
+                .iter()
+                .filter(|byte| !continues(**byte))
+                .count() as i64
+        }
     }))
 }
 
 fn replace(context: &mut Context<'_>, value_bytes: usize) -> Result<Option<Text>> {
-    let Some(subject) = text(context.get_raw(0))? else { return Ok(None) };
-    let Some(pattern) = text(context.get_raw(1))? else { return Ok(None) };
+    let Some(subject) = text(context.get_raw(0))? else {
+        return Ok(None);
+    };
+    let Some(pattern) = text(context.get_raw(1))? else {
+        return Ok(None);
+    };
     if matches!(pattern.first(), None | Some(0)) {
         return Ok(Some(Text(subject.into_owned())));
     }
-    let Some(replacement) = text(context.get_raw(2))? else { return Ok(None) };
+    let Some(replacement) = text(context.get_raw(2))? else {
+        return Ok(None);
+    };
     let mut replaced = Vec::with_capacity(subject.len());
     let mut rest = &subject[..];
     while let Some(offset) = memmem::find(rest, &pattern) {
@@ -110,7 +135,9 @@ fn replace(context: &mut Context<'_>, value_bytes: usize) -> Result<Option<Text>
 }
 
 fn trim(context: &mut Context<'_>, start: bool, end: bool) -> Result<Option<Text>> {
-    let Some(subject) = text(context.get_raw(0))? else { return Ok(None) };
+    let Some(subject) = text(context.get_raw(0))? else {
+        return Ok(None);
+    };
     let set = match context.len() {
         1 => Cow::Borrowed(&b" "[..]),
         _ => match text(context.get_raw(1))? {
@@ -130,8 +157,17 @@ fn trim(context: &mut Context<'_>, start: bool, end: bool) -> Result<Option<Text
     // If several characters match, SQLite uses the one that comes first in the set. In valid UTF-8, only one can match.
     let matching = |rest: &[u8], at_end: bool| {
         let lengths = 1..=CHARACTER_BYTES_MAX.min(rest.len());
-        let place = |length| places.get(if at_end { &rest[rest.len() - length..] } else { &rest[..length] });
-        lengths.filter_map(|length| Some((*place(length)?, length))).min().map(|(_, length)| length)
+        let place = |length| {
+            places.get(if at_end {
+                &rest[rest.len() - length..]
+            } else {
+                &rest[..length]
+            })
+        };
+        lengths
+            .filter_map(|length| Some((*place(length)?, length)))
+            .min()
+            .map(|(_, length)| length)
     };
     let mut trimmed = 0;
     if start {
@@ -153,14 +189,19 @@ fn trim(context: &mut Context<'_>, start: bool, end: bool) -> Result<Option<Text
 
 /// Decodes pairs of hexadecimal digits, between which the characters of the second argument may stand.
 fn unhex(context: &mut Context<'_>) -> Result<Option<Vec<u8>>> {
-    let (Some(hex), Some(ignored)) = (text(context.get_raw(0))?, text(context.get_raw(1))?) else { return Ok(None) };
+    let (Some(hex), Some(ignored)) = (text(context.get_raw(0))?, text(context.get_raw(1))?) else {
+        return Ok(None);
+    };
     let mut set = BTreeSet::new();
     for (place, character) in pattern::code_points(&ignored).enumerate() {
         poll(place)?;
         set.insert(character);
     }
     let digit = |character: u32| char::from_u32(character)?.to_digit(16);
-    let (mut characters, mut bytes) = (pattern::code_points(pattern::until_nul(&hex)).enumerate(), Vec::new());
+    let (mut characters, mut bytes) = (
+        pattern::code_points(pattern::until_nul(&hex)).enumerate(),
+        Vec::new(),
+    );
     while let Some((place, character)) = characters.next() {
         poll(place)?;
         match digit(character) {
@@ -187,9 +228,19 @@ fn poll(done: usize) -> Result<()> {
 /// Calls SQLite's own function if its arguments are short enough.
 fn bounded(context: &mut Context<'_>, sql: &str) -> Result<Value> {
     let values = [context.get_raw(0), context.get_raw(1)];
-    let bytes: usize = values.iter().map(|value| value.as_bytes_or_null().ok().flatten().map_or(0, <[u8]>::len)).sum();
+    let bytes: usize = values
+        .iter()
+        .map(|value| {
+            value
+                .as_bytes_or_null()
+                .ok()
+                .flatten()
+                .map_or(0, <[u8]>::len)
+        })
+        .sum();
     if bytes > QUADRATIC_BYTES_MAX {
-        let problem = format!("JSON to patch of {bytes} bytes, above the limit of {QUADRATIC_BYTES_MAX}");
+        let problem =
+            format!("JSON to patch of {bytes} bytes, above the limit of {QUADRATIC_BYTES_MAX}");
         return Err(Error::UserFunctionError(problem.into()));
     }
     if bytes > QUADRATIC_BYTES_MAX / 4 {
@@ -198,7 +249,11 @@ fn bounded(context: &mut Context<'_>, sql: &str) -> Result<Value> {
     if must_stop() {
         return Err(interrupted());
     }
-    plain(|connection| connection.prepare_cached(sql)?.query_row(values.map(ToSqlOutput::Borrowed), |row| row.get(0)))
+    plain(|connection| {
+        connection
+            .prepare_cached(sql)?
+            .query_row(values.map(ToSqlOutput::Borrowed), |row| row.get(0))
+    })
 }
 
 /// Converts a value to text as SQLite does.
@@ -213,7 +268,11 @@ fn text(value: ValueRef<'_>) -> Result<Option<Cow<'_, [u8]>>> {
 
 /// Formats a number as SQLite does.
 pub(crate) fn real_as_text(real: f64) -> Result<String> {
-    plain(|connection| connection.prepare_cached("SELECT CAST(?1 AS TEXT)")?.query_row([real], |row| row.get(0)))
+    plain(|connection| {
+        connection
+            .prepare_cached("SELECT CAST(?1 AS TEXT)")?
+            .query_row([real], |row| row.get(0))
+    })
 }
 
 /// Runs `work` on this thread's connection to an empty database, which still has SQLite's original functions.
@@ -242,7 +301,11 @@ fn split_characters(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = text;
     std::iter::from_fn(move || {
         let (first, more) = rest.split_first()?;
-        let continued = if *first < 0xc0 { 0 } else { more.iter().take_while(|byte| continues(**byte)).count() };
+        let continued = if *first < 0xc0 {
+            0
+        } else {
+            more.iter().take_while(|byte| continues(**byte)).count()
+        };
         let (character, left) = rest.split_at(1 + continued);
         rest = left;
         Some(character)
@@ -261,8 +324,11 @@ mod tests {
             (-20i64..200).prop_map(Value::Integer),
             (-3.0f64..3.0).prop_map(Value::Real),
             "[ab é€😀]{0,8}".prop_map(Value::Text),
-            proptest::collection::vec(prop_oneof![Just(b'a'), Just(0), Just(0xc3), Just(0xa9)], 0..5)
-                .prop_map(Value::Blob),
+            proptest::collection::vec(
+                prop_oneof![Just(b'a'), Just(0), Just(0xc3), Just(0xa9)],
+                0..5
+            )
+            .prop_map(Value::Blob),
         ]
     }
 
@@ -289,7 +355,11 @@ mod tests {
         crate::initialize().unwrap();
         let connection = Connection::open_in_memory().unwrap();
         define(&connection, 1_000_000).unwrap();
-        let ask = |sql: &str| connection.query_row(sql, [], |row| row.get::<_, String>(0)).unwrap();
+        let ask = |sql: &str| {
+            connection
+                .query_row(sql, [], |row| row.get::<_, String>(0))
+                .unwrap()
+        };
         assert_eq!(ask("SELECT hex(ltrim(x'c3a961', x'c3a9c3'))"), "61");
         assert_eq!(ask("SELECT hex(ltrim(x'c3a961', x'c3c3a9'))"), "A961");
     }
@@ -304,9 +374,19 @@ mod tests {
             ask(r#"SELECT json_array(json_patch('{"a":1,"b":2}', '{"a":null,"c":3.0}'))"#).unwrap(),
             r#"[{"b":2,"c":3.0}]"#
         );
-        assert_eq!(ask(r#"SELECT json(jsonb_patch('{"a":1}', '{"b":2}'))"#).unwrap(), r#"{"a":1,"b":2}"#);
-        assert!(ask("SELECT json_patch('{', '{}')").unwrap_err().to_string().contains("malformed JSON"));
-        let long = ask("SELECT json_patch('[]', json_quote(hex(zeroblob(40000))))").unwrap_err().to_string();
+        assert_eq!(
+            ask(r#"SELECT json(jsonb_patch('{"a":1}', '{"b":2}'))"#).unwrap(),
+            r#"{"a":1,"b":2}"#
+        );
+        assert!(
+            ask("SELECT json_patch('{', '{}')")
+                .unwrap_err()
+                .to_string()
+                .contains("malformed JSON")
+        );
+        let long = ask("SELECT json_patch('[]', json_quote(hex(zeroblob(40000))))")
+            .unwrap_err()
+            .to_string();
         assert!(long.contains("above the limit of 65536"), "{long}");
     }
 
@@ -321,12 +401,18 @@ mod tests {
             "SELECT instr(zeroblob(1000000), CAST(zeroblob(499999) || x'01' AS BLOB))",
             "SELECT length(replace(hex(zeroblob(500000)), hex(zeroblob(250000)) || '1', ''))",
             "SELECT length(trim(hex(zeroblob(500000)), hex(zeroblob(500000))))",
-            "SELECT length(rtrim(hex(zeroblob(500000)), replace(hex(zeroblob(200000)), '00', 'é')))",
+            "SELECT length(rtrim(hex(zeroblob(500000)), replace(hex(zeroblob(200000)), '00', \
+             'é')))",
         ] {
-            connection.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
+            connection
+                .query_row(sql, [], |row| row.get::<_, i64>(0))
+                .unwrap();
         }
-        let grown =
-            connection.query_row("SELECT replace(hex(zeroblob(500000)), '0', hex(zeroblob(500000)))", [], |_| Ok(()));
+        let grown = connection.query_row(
+            "SELECT replace(hex(zeroblob(500000)), '0', hex(zeroblob(500000)))",
+            [],
+            |_| Ok(()),
+        );
         assert!(grown.unwrap_err().to_string().contains("too big"));
     }
 }

@@ -34,8 +34,14 @@ pub(super) fn code_points(text: &[u8]) -> impl Iterator<Item = u32> {
     super::split_characters(text).map(|character| match *character {
         [first, ref more @ ..] if first >= 0xc0 => {
             let high = u32::from(first) & (0x7f >> first.leading_ones());
-            let point = more.iter().fold(high, |point, byte| point << 6 | u32::from(byte & 0x3f));
-            if point < 0x80 || (0xd800..0xe000).contains(&point) { 0xfffd } else { point }
+            let point = more
+                .iter()
+                .fold(high, |point, byte| point << 6 | u32::from(byte & 0x3f));
+            if point < 0x80 || (0xd800..0xe000).contains(&point) {
+                0xfffd
+            } else {
+                point
+            }
         }
         _ => u32::from(character[0]),
     })
@@ -54,13 +60,18 @@ impl Pattern {
         let mut characters = code_points(until_nul(pattern));
         let parts = std::iter::from_fn(|| {
             Some(match characters.next()? {
-                first if Some(first) == escape => characters.next().map(|escaped| Part::Character(lowercase(escaped))),
+                first if Some(first) == escape => characters
+                    .next()
+                    .map(|escaped| Part::Character(lowercase(escaped))),
                 first if is(first, b'%') => Some(Part::Anything),
                 first if is(first, b'_') => Some(Part::AnyCharacter),
                 first => Some(Part::Character(lowercase(first))),
             })
         });
-        Pattern { parts: parts.collect(), ignores_case: true }
+        Pattern {
+            parts: parts.collect(),
+            ignores_case: true,
+        }
     }
 
     pub(super) fn glob(pattern: &[u8]) -> Pattern {
@@ -73,13 +84,24 @@ impl Pattern {
                 first => Some(Part::Character(first)),
             })
         });
-        Pattern { parts: parts.collect(), ignores_case: false }
+        Pattern {
+            parts: parts.collect(),
+            ignores_case: false,
+        }
     }
 
     /// Whether the text matches. Returns `None` once `must_stop` says so.
     pub(super) fn matches(&self, text: &[u8], must_stop: impl Fn() -> bool) -> Option<bool> {
-        let Some(parts) = &self.parts else { return Some(false) };
-        let fold = |character| if self.ignores_case { lowercase(character) } else { character };
+        let Some(parts) = &self.parts else {
+            return Some(false);
+        };
+        let fold = |character| {
+            if self.ignores_case {
+                lowercase(character)
+            } else {
+                character
+            }
+        };
         let text: Vec<u32> = code_points(until_nul(text)).map(fold).collect();
         // After a mismatch, the last `Anything` takes one more character. Earlier ones never need to.
         let (mut part, mut at, mut retry, mut steps) = (0, 0, None, 0u32);
@@ -96,8 +118,14 @@ impl Pattern {
                 }
                 Some(Part::AnyCharacter) => true,
                 Some(Part::Character(wanted)) => wanted == character,
-                Some(Part::Set { ranges, is_inverted }) => {
-                    ranges.iter().any(|(low, high)| (low..=high).contains(&character)) != *is_inverted
+                Some(Part::Set {
+                    ranges,
+                    is_inverted,
+                }) => {
+                    ranges
+                        .iter()
+                        .any(|(low, high)| (low..=high).contains(&character))
+                        != *is_inverted
                 }
                 None => false,
             };
@@ -110,19 +138,32 @@ impl Pattern {
                 None => return Some(false),
             };
         }
-        Some(parts[part..].iter().all(|part| matches!(part, Part::Anything)))
+        Some(
+            parts[part..]
+                .iter()
+                .all(|part| matches!(part, Part::Anything)),
+        )
     }
 }
 
 /// Parses a set after its `[`. Returns `None` if it does not end.
 fn set(characters: &mut std::iter::Peekable<impl Iterator<Item = u32>>) -> Option<Part> {
     let is_inverted = characters.next_if(|first| is(*first, b'^')).is_some();
-    let mut ranges = Vec::from_iter(characters.next_if(|first| is(*first, b']')).map(|bracket| (bracket, bracket)));
+    let mut ranges = Vec::from_iter(
+        characters
+            .next_if(|first| is(*first, b']'))
+            .map(|bracket| (bracket, bracket)),
+    );
     let mut previous = None;
     loop {
         let character = characters.next()?;
         match previous.take() {
-            _ if is(character, b']') => return Some(Part::Set { ranges, is_inverted }),
+            _ if is(character, b']') => {
+                return Some(Part::Set {
+                    ranges,
+                    is_inverted,
+                });
+            }
             Some(low) if is(character, b'-') && !is(*characters.peek()?, b']') => {
                 ranges.push((low, characters.next()?))
             }

@@ -28,7 +28,16 @@ pub(crate) fn define(connection: &Connection, flags: FunctionFlags) -> Result<()
         ("percentile_disc", Some(1.0), true),
     ] {
         let arguments = 1 + i32::from(scale.is_some());
-        connection.create_window_function(name, arguments, flags, Percentile { name, scale, discrete })?;
+        connection.create_window_function(
+            name,
+            arguments,
+            flags,
+            Percentile {
+                name,
+                scale,
+                discrete,
+            },
+        )?;
     }
     Ok(())
 }
@@ -49,22 +58,32 @@ impl Inputs {
     }
 
     fn place(&self, value: f64) -> usize {
-        self.values.partition_point(|other| other.total_cmp(&value).is_lt())
+        self.values
+            .partition_point(|other| other.total_cmp(&value).is_lt())
     }
 }
 
 impl Percentile {
     fn fraction(&self, context: &Context<'_>) -> Result<f64> {
-        let Some(scale) = self.scale else { return Ok(0.5) };
+        let Some(scale) = self.scale else {
+            return Ok(0.5);
+        };
         let given = match context.get_raw(1) {
             ValueRef::Integer(integer) => Some(integer as f64),
             ValueRef::Real(real) => Some(real),
-            ValueRef::Text(text) => str::from_utf8(text).ok().and_then(|text| text.trim().parse().ok()),
+            ValueRef::Text(text) => str::from_utf8(text)
+                .ok()
+                .and_then(|text| text.trim().parse().ok()),
             ValueRef::Null | ValueRef::Blob(_) => None,
         };
-        let fraction = given.map(|given| given / scale).filter(|fraction| (0.0..=1.0).contains(fraction));
+        let fraction = given
+            .map(|given| given / scale)
+            .filter(|fraction| (0.0..=1.0).contains(fraction));
         fraction.ok_or_else(|| {
-            refused(format!("the fraction argument to {}() is not between 0.0 and {scale:.1}", self.name))
+            refused(format!(
+                "the fraction argument to {}() is not between 0.0 and {scale:.1}",
+                self.name
+            ))
         })
     }
 
@@ -74,14 +93,21 @@ impl Percentile {
             ValueRef::Integer(integer) => Ok(Some(integer as f64)),
             ValueRef::Real(real) if real.is_finite() => Ok(Some(real)),
             ValueRef::Real(_) => Err(refused(format!("Inf input to {}()", self.name))),
-            ValueRef::Text(_) | ValueRef::Blob(_) => Err(refused(format!("input to {}() is not numeric", self.name))),
+            ValueRef::Text(_) | ValueRef::Blob(_) => {
+                Err(refused(format!("input to {}() is not numeric", self.name)))
+            }
         }
     }
 }
 
 impl Aggregate<Inputs, Option<f64>> for Percentile {
     fn init(&self, context: &mut Context<'_>) -> Result<Inputs> {
-        Ok(Inputs { fraction: self.fraction(context)?, values: Vec::new(), sorted: false, memory: Reserved::default() })
+        Ok(Inputs {
+            fraction: self.fraction(context)?,
+            values: Vec::new(),
+            sorted: false,
+            memory: Reserved::default(),
+        })
     }
 
     fn step(&self, context: &mut Context<'_>, inputs: &mut Inputs) -> Result<()> {
@@ -91,15 +117,24 @@ impl Aggregate<Inputs, Option<f64>> for Percentile {
                 self.name
             )));
         }
-        let Some(value) = self.input(context)? else { return Ok(()) };
+        let Some(value) = self.input(context)? else {
+            return Ok(());
+        };
         if inputs.values.len() == inputs.values.capacity() {
             let more = inputs.values.len().max(16);
             if !inputs.memory.grow(more * size_of::<f64>()) {
-                return Err(Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_NOMEM), None));
+                return Err(Error::SqliteFailure(
+                    ffi::Error::new(ffi::SQLITE_NOMEM),
+                    None,
+                ));
             }
             inputs.values.reserve_exact(more);
         }
-        let place = if inputs.sorted { inputs.place(value) } else { inputs.values.len() };
+        let place = if inputs.sorted {
+            inputs.place(value)
+        } else {
+            inputs.values.len()
+        };
         inputs.values.insert(place, value);
         Ok(())
     }
@@ -111,15 +146,26 @@ impl Aggregate<Inputs, Option<f64>> for Percentile {
 
 impl WindowAggregate<Inputs, Option<f64>> for Percentile {
     fn value(&self, inputs: Option<&mut Inputs>) -> Result<Option<f64>> {
-        let Some(inputs) = inputs.filter(|inputs| !inputs.values.is_empty()) else { return Ok(None) };
+        let Some(inputs) = inputs.filter(|inputs| !inputs.values.is_empty()) else {
+            return Ok(None);
+        };
         inputs.sort();
         let place = inputs.fraction * (inputs.values.len() - 1) as f64;
-        let (below, above) = (inputs.values[place.floor() as usize], inputs.values[place.ceil() as usize]);
-        Ok(Some(if self.discrete { below } else { below + (above - below) * place.fract() }))
+        let (below, above) = (
+            inputs.values[place.floor() as usize],
+            inputs.values[place.ceil() as usize],
+        );
+        Ok(Some(if self.discrete {
+            below
+        } else {
+            below + (above - below) * place.fract()
+        }))
     }
 
     fn inverse(&self, context: &mut Context<'_>, inputs: &mut Inputs) -> Result<()> {
-        let Some(value) = self.input(context)? else { return Ok(()) };
+        let Some(value) = self.input(context)? else {
+            return Ok(());
+        };
         inputs.sort();
         let place = inputs.place(value);
         if inputs.values.get(place) == Some(&value) {

@@ -56,7 +56,10 @@ pub(super) struct Identified {
 impl Incoming {
     /// Parses a body. Every body gets an answer, even an invalid one.
     pub fn parse(body: &[u8]) -> Incoming {
-        let single = |one: Identified| Incoming { calls: vec![one], is_batch: false };
+        let single = |one: Identified| Incoming {
+            calls: vec![one],
+            is_batch: false,
+        };
         let refused = |message: String| Identified {
             id: Value::Null,
             version_2: false,
@@ -71,14 +74,19 @@ impl Incoming {
                 "invalid json stream, a batch of {} calls, above the limit of {BATCH_CALLS_MAX}",
                 calls.len()
             ))),
-            Ok(Value::Array(calls)) => Incoming { calls: calls.into_iter().map(identified).collect(), is_batch: true },
+            Ok(Value::Array(calls)) => Incoming {
+                calls: calls.into_iter().map(identified).collect(),
+                is_batch: true,
+            },
             Ok(call) => single(identified(call)),
         }
     }
 
     /// Returns the valid calls, in order.
     pub fn calls(&self) -> impl Iterator<Item = &Call> {
-        self.calls.iter().filter_map(|identified| identified.call.as_ref().ok())
+        self.calls
+            .iter()
+            .filter_map(|identified| identified.call.as_ref().ok())
     }
 }
 
@@ -106,34 +114,69 @@ fn invalid(field: &str) -> Failure {
 fn identified(request: Value) -> Identified {
     Identified {
         id: request.get("id").cloned().unwrap_or(Value::Null),
-        version_2: request.get("jsonrpc").is_some_and(|version| version == "2.0"),
+        version_2: request
+            .get("jsonrpc")
+            .is_some_and(|version| version == "2.0"),
         call: call(&request),
     }
 }
 
 fn call(request: &Value) -> Result<Call, RpcError> {
-    let invalid_request =
-        |field: &str| RpcError::new(INVALID_REQUEST, format!("invalid json stream, not {field} property"));
-    let invalid_params = |field: &str| RpcError::new(INVALID_PARAMS, format!("invalid params, not {field} property"));
+    let invalid_request = |field: &str| {
+        RpcError::new(
+            INVALID_REQUEST,
+            format!("invalid json stream, not {field} property"),
+        )
+    };
+    let invalid_params = |field: &str| {
+        RpcError::new(
+            INVALID_PARAMS,
+            format!("invalid params, not {field} property"),
+        )
+    };
 
-    let method = request.get("method").and_then(Value::as_str).ok_or_else(|| invalid_request("method"))?;
-    let params = request.get("params").and_then(Value::as_array).ok_or_else(|| invalid_request("params"))?;
+    let method = request
+        .get("method")
+        .and_then(Value::as_str)
+        .ok_or_else(|| invalid_request("method"))?;
+    let params = request
+        .get("params")
+        .and_then(Value::as_array)
+        .ok_or_else(|| invalid_request("params"))?;
     let executes = method.eq_ignore_ascii_case("execute");
     if !executes && !method.eq_ignore_ascii_case("remove") {
         return Err(RpcError::new(METHOD_NOT_FOUND, "Method not found."));
     }
     let params = params.first().unwrap_or(&Value::Null);
-    let text = |field: &str| params.get(field).and_then(Value::as_str).ok_or_else(|| invalid_params(field));
-    let dbfile = params.get("dbfile").and_then(Value::as_u64).ok_or_else(|| invalid_params("dbfile"))?;
+    let text = |field: &str| {
+        params
+            .get(field)
+            .and_then(Value::as_str)
+            .ok_or_else(|| invalid_params(field))
+    };
+    let dbfile = params
+        .get("dbfile")
+        .and_then(Value::as_u64)
+        .ok_or_else(|| invalid_params("dbfile"))?;
     let (user, dbname) = (text("user")?, text("dbname")?);
     let dbfile = u32::try_from(dbfile).map_err(|_| RpcError::from(invalid("dbfile")))?;
     let database = DatabaseId::new(dbfile, user.to_owned(), dbname);
     if !executes {
         return Ok(Call::Remove { database });
     }
-    let sql = params.get("sql").and_then(Value::as_array).filter(|sql| !sql.is_empty());
+    let sql = params
+        .get("sql")
+        .and_then(Value::as_array)
+        .filter(|sql| !sql.is_empty());
     let sql = sql.ok_or_else(|| invalid_params("sql"))?;
-    let statement = |sql: &Value| sql.as_str().map(Statement::script).ok_or_else(|| invalid_params("sql"));
+    let statement = |sql: &Value| {
+        sql.as_str()
+            .map(Statement::script)
+            .ok_or_else(|| invalid_params("sql"))
+    };
     let statements = sql.iter().map(statement).collect::<Result<_, _>>()?;
-    Ok(Call::Execute { database, statements })
+    Ok(Call::Execute {
+        database,
+        statements,
+    })
 }

@@ -63,22 +63,37 @@ struct ErrorData {
 
 impl RpcError {
     pub(super) fn new(code: i64, message: impl Into<String>) -> RpcError {
-        RpcError { code, message: message.into(), data: None }
+        RpcError {
+            code,
+            message: message.into(),
+            data: None,
+        }
     }
 }
 
 impl From<Failure> for RpcError {
     fn from(failure: Failure) -> RpcError {
-        let code = failure.metadata.get(SQLITE_CODE).and_then(|code| code.parse().ok());
+        let code = failure
+            .metadata
+            .get(SQLITE_CODE)
+            .and_then(|code| code.parse().ok());
         // For requests that Cirrus itself refuses, its messages are better than SQLite's "not authorized" or "interrupted".
         let from_sqlite = matches!(failure.reason, Reason::SqlInvalid | Reason::SqlConstraint);
         let message = match failure.metadata.get(SQLITE_MESSAGE) {
             Some(message) if from_sqlite => message.clone(),
             _ => without_position(&failure.message).to_owned(),
         };
-        let code = code.unwrap_or(if failure.reason == Reason::SqlInvalid { 1 } else { -1 });
+        let code = code.unwrap_or(if failure.reason == Reason::SqlInvalid {
+            1
+        } else {
+            -1
+        });
         let data = Some(ErrorData { code, message });
-        RpcError { code: INTERNAL_ERROR, message: "Internal error.".to_owned(), data }
+        RpcError {
+            code: INTERNAL_ERROR,
+            message: "Internal error.".to_owned(),
+            data,
+        }
     }
 }
 
@@ -86,14 +101,30 @@ impl Incoming {
     /// Returns the body of the answer. `outcomes` contains the outcome of each of [`Incoming::calls`], in order. A call without an outcome
     /// is reported as failed.
     pub fn answer(&self, outcomes: impl IntoIterator<Item = Result<Answer, Failure>>) -> Vec<u8> {
-        self.join(outcomes.into_iter().enumerate().map(|(nth, outcome)| self.answer_call(nth, outcome)).collect())
+        self.join(
+            outcomes
+                .into_iter()
+                .enumerate()
+                .map(|(nth, outcome)| self.answer_call(nth, outcome))
+                .collect(),
+        )
     }
 
     /// Returns the answer to one of [`Incoming::calls`], counted from 0, as a part for [`Incoming::join`].
     pub fn answer_call(&self, nth: usize, outcome: Result<Answer, Failure>) -> Vec<u8> {
-        let mut valid = self.calls.iter().filter_map(|one| Some((one, one.call.as_ref().ok()?)));
-        let Some((one, call)) = valid.nth(nth) else { return Vec::new() };
-        response(one, outcome.and_then(|answer| written(call, answer)).map_err(RpcError::from))
+        let mut valid = self
+            .calls
+            .iter()
+            .filter_map(|one| Some((one, one.call.as_ref().ok()?)));
+        let Some((one, call)) = valid.nth(nth) else {
+            return Vec::new();
+        };
+        response(
+            one,
+            outcome
+                .and_then(|answer| written(call, answer))
+                .map_err(RpcError::from),
+        )
     }
 
     /// Returns the body of the answer, from the answers to [`Incoming::calls`] in order. A call without one is reported as failed.
@@ -125,7 +156,9 @@ impl Incoming {
 impl Answer {
     /// Returns about how many bytes the answer takes as JSON, in which one byte of a value may take six.
     pub fn json_bytes(&self) -> usize {
-        let Answer::Executed(results) = self else { return 0 };
+        let Answer::Executed(results) = self else {
+            return 0;
+        };
         let escaped = |bytes: &[u8], is_text: bool| {
             let width = |byte: &u8| match byte {
                 0..0x20 => 6,
@@ -141,26 +174,42 @@ impl Answer {
             Cell::Text(text) => escaped(text.as_bytes(), true),
             Cell::Blob(blob) => escaped(blob, false),
         };
-        let names =
-            results.iter().flat_map(|result| &result.columns).map(|column| escaped(column.name.as_bytes(), true));
-        results.iter().flat_map(|result| &result.rows).flatten().map(cell).chain(names).sum()
+        let names = results
+            .iter()
+            .flat_map(|result| &result.columns)
+            .map(|column| escaped(column.name.as_bytes(), true));
+        results
+            .iter()
+            .flat_map(|result| &result.rows)
+            .flatten()
+            .map(cell)
+            .chain(names)
+            .sum()
     }
 }
 
-fn response(Identified { id, version_2, .. }: &Identified, outcome: Result<Outcome, RpcError>) -> Vec<u8> {
+fn response(
+    Identified { id, version_2, .. }: &Identified,
+    outcome: Result<Outcome, RpcError>,
+) -> Vec<u8> {
     let (result, error) = match outcome {
         Ok(result) => (Some(result), None),
         Err(error) => (None, Some(error)),
     };
-    let response = Response { jsonrpc: version_2.then_some("2.0"), result, error, id };
+    let response = Response {
+        jsonrpc: version_2.then_some("2.0"),
+        result,
+        error,
+        id,
+    };
     serde_json::to_vec(&response).expect("strings, numbers and lists of them can be written")
 }
 
 fn written(call: &Call, answer: Answer) -> Result<Outcome, Failure> {
     match (call, answer) {
-        (Call::Execute { .. }, Answer::Executed(results)) => {
-            Ok(Outcome::Results(results.into_iter().map(table).collect::<Result<_, _>>()?))
-        }
+        (Call::Execute { .. }, Answer::Executed(results)) => Ok(Outcome::Results(
+            results.into_iter().map(table).collect::<Result<_, _>>()?,
+        )),
         (Call::Remove { .. }, Answer::Removed) => Ok(Outcome::Removed(0)),
         _ => Err(Failure::internal("the call was answered as another")),
     }
@@ -172,16 +221,28 @@ fn table(result: ResultSet) -> Result<Table, Failure> {
         return Ok(Table {
             name: strings(["affected", "last_insert_rowid"]),
             r#type: strings(["int", "int"]),
-            row: vec![vec![result.affected_rows.into(), result.last_insert_rowid.into()]],
+            row: vec![vec![
+                result.affected_rows.into(),
+                result.last_insert_rowid.into(),
+            ]],
         });
     }
     let (name, r#type) = result
         .columns
         .into_iter()
-        .map(|column| (column.name, column.declared_type.unwrap_or_else(|| "null".to_owned())))
+        .map(|column| {
+            (
+                column.name,
+                column.declared_type.unwrap_or_else(|| "null".to_owned()),
+            )
+        })
         .unzip();
     let row = |row: Vec<Cell>| row.into_iter().map(value).collect::<Result<_, _>>();
-    Ok(Table { name, r#type, row: result.rows.into_iter().map(row).collect::<Result<_, _>>()? })
+    Ok(Table {
+        name,
+        r#type,
+        row: result.rows.into_iter().map(row).collect::<Result<_, _>>()?,
+    })
 }
 
 /// Returns the cell as text, in SQLite's format.
@@ -197,7 +258,9 @@ fn value(cell: Cell) -> Result<Value, Failure> {
 
 /// Returns the message without a leading position such as "statements[2]: ".
 fn without_position(message: &str) -> &str {
-    let rest = message.strip_prefix("statements[").and_then(|rest| rest.split_once("]: "));
+    let rest = message
+        .strip_prefix("statements[")
+        .and_then(|rest| rest.split_once("]: "));
     match rest {
         Some((position, rest)) if position.bytes().all(|byte| byte.is_ascii_digit()) => rest,
         _ => message,

@@ -64,7 +64,10 @@ impl<'a> Budget<'a> {
 
     /// Makes the request yield once this much time has elapsed.
     pub(crate) fn with_slice(self, slice: Option<Duration>) -> Self {
-        Budget { yields_at: slice.map(|slice| self.began.get() + slice), ..self }
+        Budget {
+            yields_at: slice.map(|slice| self.began.get() + slice),
+            ..self
+        }
     }
 
     /// Starts the budget again with another limit. A request that was stopped remains stopped.
@@ -128,7 +131,10 @@ impl<'a> Budget<'a> {
     fn check(&self) -> bool {
         let (now, cpu, limit) = (Instant::now(), thread_cpu(), self.limit.get());
         let elapsed = now - self.began.get();
-        let cpu_began = self.cpu_began.get().unwrap_or_else(|| cpu.saturating_sub(elapsed.min(limit / FREE_SHARE)));
+        let cpu_began = self
+            .cpu_began
+            .get()
+            .unwrap_or_else(|| cpu.saturating_sub(elapsed.min(limit / FREE_SHARE)));
         self.cpu_began.set(Some(cpu_began));
         let left = limit.saturating_sub(cpu.saturating_sub(cpu_began));
         let wall_left = limit.saturating_mul(WALL_FACTOR).saturating_sub(elapsed);
@@ -139,7 +145,9 @@ impl<'a> Budget<'a> {
 
 /// Returns the CPU time that the calling thread has used since it started.
 fn thread_cpu() -> Duration {
-    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).expect("every thread has a CPU clock").into()
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)
+        .expect("every thread has a CPU clock")
+        .into()
 }
 
 #[cfg(test)]
@@ -155,7 +163,10 @@ mod tests {
             assert!(start.elapsed() < Duration::from_secs(10), "never exhausted");
         }
         assert!(start.elapsed() >= Duration::from_millis(5));
-        assert_eq!((budget.is_exhausted(), budget.stopped()), (true, Some(Stop::Time)));
+        assert_eq!(
+            (budget.is_exhausted(), budget.stopped()),
+            (true, Some(Stop::Time))
+        );
     }
 
     #[test]
@@ -165,6 +176,9 @@ mod tests {
         std::thread::sleep(Duration::from_millis(250));
         assert!(!budget.is_exhausted(), "waiting is not CPU time");
         killed.store(true, Relaxed);
-        assert_eq!((budget.is_exhausted(), budget.stopped()), (true, Some(Stop::Killed)));
+        assert_eq!(
+            (budget.is_exhausted(), budget.stopped()),
+            (true, Some(Stop::Killed))
+        );
     }
 }

@@ -44,7 +44,10 @@ impl Allowance {
         ALLOCATIONS.set(0);
         let began = NET.get();
         let limit = i64::try_from(bytes).map_or(i64::MAX, |bytes| began.saturating_add(bytes));
-        Allowance { began, outer_limit: LIMIT.replace(limit) }
+        Allowance {
+            began,
+            outer_limit: LIMIT.replace(limit),
+        }
     }
 
     /// Returns the bytes allocated minus the bytes freed since `begin`.
@@ -112,12 +115,23 @@ pub(crate) fn install() -> Result<(), c_int> {
     };
     // SAFETY: the option takes a pointer to a structure that it fills.
     succeeded(unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut methods) })?;
-    let (Some(malloc), Some(free), Some(realloc), Some(size)) =
-        (methods.xMalloc, methods.xFree, methods.xRealloc, methods.xSize)
-    else {
+    let (Some(malloc), Some(free), Some(realloc), Some(size)) = (
+        methods.xMalloc,
+        methods.xFree,
+        methods.xRealloc,
+        methods.xSize,
+    ) else {
         return Err(ffi::SQLITE_INTERNAL);
     };
-    if INNER.set(Inner { malloc, free, realloc, size }).is_err() {
+    if INNER
+        .set(Inner {
+            malloc,
+            free,
+            realloc,
+            size,
+        })
+        .is_err()
+    {
         return Err(ffi::SQLITE_MISUSE);
     }
     methods.xMalloc = Some(counted_malloc);
@@ -130,15 +144,27 @@ pub(crate) fn install() -> Result<(), c_int> {
     // takes an integer.
     succeeded(unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0 as c_int) })?;
     // SAFETY: the option takes two integers.
-    succeeded(unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_LOOKASIDE, LOOKASIDE_BYTES, LOOKASIDE_SLOTS) })
+    succeeded(unsafe {
+        ffi::sqlite3_config(
+            ffi::SQLITE_CONFIG_LOOKASIDE,
+            LOOKASIDE_BYTES,
+            LOOKASIDE_SLOTS,
+        )
+    })
 }
 
 fn succeeded(code: c_int) -> Result<(), c_int> {
-    if code == ffi::SQLITE_OK { Ok(()) } else { Err(code) }
+    if code == ffi::SQLITE_OK {
+        Ok(())
+    } else {
+        Err(code)
+    }
 }
 
 fn inner() -> &'static Inner {
-    INNER.get().expect("the counting functions are known to SQLite only once this is set")
+    INNER
+        .get()
+        .expect("the counting functions are known to SQLite only once this is set")
 }
 
 /// Whether SQLite may allocate this many more bytes.
@@ -146,7 +172,9 @@ fn allows(bytes: c_int) -> bool {
     cirrus_guarded_stack::safepoint();
     let (limit, count) = (LIMIT.get(), ALLOCATIONS.get().wrapping_add(1));
     ALLOCATIONS.set(count);
-    let is_due = bytes >= CHECKED_BYTES || count.is_multiple_of(ALLOCATIONS_BETWEEN_CHECKS) || depth::is_exceeded();
+    let is_due = bytes >= CHECKED_BYTES
+        || count.is_multiple_of(ALLOCATIONS_BETWEEN_CHECKS)
+        || depth::is_exceeded();
     let is_checked = is_due && limit != i64::MAX;
     NET.get().saturating_add(i64::from(bytes)) <= limit && !(is_checked && must_stop())
 }

@@ -33,9 +33,14 @@ pub(crate) fn run(session: &Session<'_>, sql: &str) -> Result<bool, Failure> {
     if words.next().is_some_and(|word| word.is("drop"))
         && let Some(table) = words.nth(1).and_then(Token::name)
     {
-        let copy: String = "_alembic_tmp_".chars().chain(table.chars()).take(50).collect();
+        let copy: String = "_alembic_tmp_"
+            .chars()
+            .chain(table.chars())
+            .take(50)
+            .collect();
         if statements(sql).len() == 1 && !introspection::columns(session, &copy)?.is_empty() {
-            return without_foreign_keys(session, || session.batch(sql, Mode::Connection)).map(|()| true);
+            return without_foreign_keys(session, || session.batch(sql, Mode::Connection))
+                .map(|()| true);
         }
     }
     Ok(false)
@@ -53,52 +58,83 @@ pub(super) fn without_foreign_keys(
 impl<'s> AlterColumn<'s> {
     fn parse(sql: &'s str) -> Option<Self> {
         let mut words = tokens(sql);
-        let mut name_after =
-            |what: &str| (words.next()?.is("alter") && words.next()?.is(what)).then(|| words.next()?.name())?;
+        let mut name_after = |what: &str| {
+            (words.next()?.is("alter") && words.next()?.is(what)).then(|| words.next()?.name())?
+        };
         let (table, column) = (name_after("table")?, name_after("column")?);
         words.next().filter(|word| word.is("to"))?;
         let (rest, mut length) = (words.rest, 0);
         while words.next().is_some_and(|word| word != Token::Symbol(b';')) {
             length = rest.len() - words.rest.len();
         }
-        words.next().is_none().then(|| AlterColumn { table, column, definition: &rest[..length] })
+        words.next().is_none().then(|| AlterColumn {
+            table,
+            column,
+            definition: &rest[..length],
+        })
     }
 
     /// libSQL only changes the table's text, and leaves rows and indexes that contradict it. This rebuilds the table.
     fn run(&self, session: &Session<'_>) -> Result<(), Failure> {
         let script = self.script(session)?;
-        let legacy: i64 = session.rows("PRAGMA legacy_alter_table", [], |row| row.get(0))?.pop().unwrap_or(0);
+        let legacy: i64 = session
+            .rows("PRAGMA legacy_alter_table", [], |row| row.get(0))?
+            .pop()
+            .unwrap_or(0);
         // With this pragma, views and other tables go on referring to the table's own name.
         session.internal(&format!("SAVEPOINT {OLD}; PRAGMA legacy_alter_table = 1"))?;
         let outcome = session.batch(&script, Mode::Connection);
-        let undo = if outcome.is_err() { format!("ROLLBACK TO {OLD};") } else { String::new() };
-        let ended = session.internal(&format!("PRAGMA legacy_alter_table = {legacy}; {undo} RELEASE {OLD}"));
+        let undo = if outcome.is_err() {
+            format!("ROLLBACK TO {OLD};")
+        } else {
+            String::new()
+        };
+        let ended = session.internal(&format!(
+            "PRAGMA legacy_alter_table = {legacy}; {undo} RELEASE {OLD}"
+        ));
         outcome.and(ended)
     }
 
     fn script(&self, session: &Session<'_>) -> Result<String, Failure> {
         let invalid = |problem: String| Failure::new(Reason::SqlInvalid, problem);
-        let find = "SELECT name, sql FROM sqlite_schema WHERE tbl_name = ?1 COLLATE NOCASE AND sql NOT NULL ORDER BY type <> 'table', rowid";
-        let objects: Vec<(String, String)> = session.rows(find, [self.table], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        let find = "SELECT name, sql FROM sqlite_schema WHERE tbl_name = ?1 COLLATE NOCASE AND \
+                    sql NOT NULL ORDER BY type <> 'table', rowid";
+        let objects: Vec<(String, String)> =
+            session.rows(find, [self.table], |row| Ok((row.get(0)?, row.get(1)?)))?;
         let table = objects
             .first()
             .filter(|(_, sql)| is_ordinary_table(sql))
             .and_then(|(name, sql)| Some((name, definitions(sql)?)));
-        let (name, (mut parts, options)) = table.ok_or_else(|| invalid(format!("no such table: {}", self.table)))?;
+        let (name, (mut parts, options)) =
+            table.ok_or_else(|| invalid(format!("no such table: {}", self.table)))?;
         let columns = introspection::columns(session, name)?;
-        let index = columns.iter().position(|(name, _)| name.eq_ignore_ascii_case(self.column));
+        let index = columns
+            .iter()
+            .position(|(name, _)| name.eq_ignore_ascii_case(self.column));
         let part = index
             .and_then(|index| parts.get_mut(index))
             .ok_or_else(|| invalid(format!("no such column: {}", self.column)))?;
         let has = |text: &str, keyword: &str| tokens(text).any(|word| word.is(keyword));
-        let keeps_name = tokens(self.definition).next().is_some_and(|first| first.names(self.column));
+        let keeps_name = tokens(self.definition)
+            .next()
+            .is_some_and(|first| first.names(self.column));
         if !keeps_name || has(part, "primary") != has(self.definition, "primary") {
-            return Err(invalid("ALTER COLUMN can change neither a name nor the primary key".to_owned()));
+            return Err(invalid(
+                "ALTER COLUMN can change neither a name nor the primary key".to_owned(),
+            ));
         }
         self.definition.clone_into(part);
         let rowid = (!has(options, "rowid")).then(|| "_rowid_".to_owned());
-        let copied = columns.iter().filter(|(_, is_hidden)| !is_hidden).map(|(name, _)| quoted(name)).chain(rowid);
-        let (table, parts, copied) = (quoted(name), parts.join(","), copied.collect::<Vec<_>>().join(", "));
+        let copied = columns
+            .iter()
+            .filter(|(_, is_hidden)| !is_hidden)
+            .map(|(name, _)| quoted(name))
+            .chain(rowid);
+        let (table, parts, copied) = (
+            quoted(name),
+            parts.join(","),
+            copied.collect::<Vec<_>>().join(", "),
+        );
         let mut script = format!(
             "ALTER TABLE main.{table} RENAME TO {OLD}; CREATE TABLE {table} ({parts}){options};
              INSERT OR ABORT INTO main.{table} ({copied}) SELECT {copied} FROM main.{OLD};"
@@ -106,12 +142,13 @@ impl<'s> AlterColumn<'s> {
         if has(&parts, "autoincrement") {
             let is_table = format!("name = '{}'", name.replace('\'', "''"));
             script += &format!(
-                "DELETE FROM sqlite_sequence WHERE {is_table}; UPDATE sqlite_sequence SET {is_table} WHERE name = '{OLD}';"
+                "DELETE FROM sqlite_sequence WHERE {is_table}; UPDATE sqlite_sequence SET \
+                 {is_table} WHERE name = '{OLD}';"
             );
         }
-        Ok(objects
-            .iter()
-            .skip(1)
-            .fold(format!("{script} DROP TABLE main.{OLD};"), |script, (_, sql)| script + sql + "\n;"))
+        Ok(objects.iter().skip(1).fold(
+            format!("{script} DROP TABLE main.{OLD};"),
+            |script, (_, sql)| script + sql + "\n;",
+        ))
     }
 }

@@ -13,9 +13,22 @@ pub(crate) fn of_step(version: u64, step: &str, cause: Failure) -> Failure {
     if cause.reason == Reason::Internal {
         return cause;
     }
-    let (message, reason) = (format!("{step} of schema version {version} failed: {}", cause.message), cause.reason);
-    let failure = Failure { reason: Reason::SchemaUpgradeFailed, message, ..cause };
-    failure.with("schema_version", version).with("step", step).with("cause", reason.as_str())
+    let (message, reason) = (
+        format!(
+            "{step} of schema version {version} failed: {}",
+            cause.message
+        ),
+        cause.reason,
+    );
+    let failure = Failure {
+        reason: Reason::SchemaUpgradeFailed,
+        message,
+        ..cause
+    };
+    failure
+        .with("schema_version", version)
+        .with("step", step)
+        .with("cause", reason.as_str())
 }
 
 pub(crate) fn record(failure: &Failure, generation: u64, now_ms: u64) -> StoredSchemaFailure {
@@ -31,16 +44,26 @@ pub(crate) fn record(failure: &Failure, generation: u64, now_ms: u64) -> StoredS
 
 /// Returns how the upgrade to this version has failed, unless it is worth another try.
 pub(crate) fn recent(entry: &StoredDatabase, version: u64, now_ms: u64) -> Option<Failure> {
-    let stored = entry.schema_failure.as_ref().filter(|stored| stored.schema_version == version)?;
-    (stored.generation == entry.generation && now_ms < stored.failed_at_ms + RETRY_AFTER_MS).then(|| {
-        Failure::new(Reason::SchemaUpgradeFailed, &stored.message)
-            .with("schema_version", version)
-            .with("step", &stored.step)
-    })
+    let stored = entry
+        .schema_failure
+        .as_ref()
+        .filter(|stored| stored.schema_version == version)?;
+    (stored.generation == entry.generation && now_ms < stored.failed_at_ms + RETRY_AFTER_MS).then(
+        || {
+            Failure::new(Reason::SchemaUpgradeFailed, &stored.message)
+                .with("schema_version", version)
+                .with("step", &stored.step)
+        },
+    )
 }
 
 /// Returns the error for a statement that has failed on the old version: that of the upgrade, if the statement may need it.
 pub fn blame_upgrade(upgrade: Failure, statement: Failure) -> Failure {
-    let lacks_object = statement.reason == Reason::SqlInvalid && !statement.message.contains("syntax error");
-    if statement.reason == Reason::SqlReadOnly || lacks_object { upgrade } else { statement }
+    let lacks_object =
+        statement.reason == Reason::SqlInvalid && !statement.message.contains("syntax error");
+    if statement.reason == Reason::SqlReadOnly || lacks_object {
+        upgrade
+    } else {
+        statement
+    }
 }

@@ -23,7 +23,10 @@ pub(super) fn run(session: &Session<'_>, script: &str) -> Result<(), Failure> {
         }
     }
     if session.connection().is_autocommit() != was_autocommit {
-        return Err(Failure::new(Reason::SqlInvalid, "its BEGIN and COMMIT do not match"));
+        return Err(Failure::new(
+            Reason::SqlInvalid,
+            "its BEGIN and COMMIT do not match",
+        ));
     }
     reset_connection(session)
 }
@@ -34,7 +37,9 @@ fn reset_connection(session: &Session<'_>) -> Result<(), Failure> {
         session.internal(&format!("PRAGMA {name} = 0"))?;
     }
     let temporary = "SELECT type, name FROM temp.sqlite_schema WHERE name NOT GLOB 'sqlite_*'";
-    for (kind, name) in session.rows(temporary, [], |row| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?)))? {
+    for (kind, name) in session.rows(temporary, [], |row| {
+        Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?))
+    })? {
         session.internal(&format!("DROP {kind} IF EXISTS temp.{}", quoted(&name)))?;
     }
     set_last_insert_rowid(session.connection(), 0);

@@ -47,19 +47,29 @@ impl Schema {
         migrations: Vec<SqlMigration>,
         limits: &SqlLimits,
     ) -> Result<Schema, Failure> {
-        let request = SqlPutSchemaRequest { ddl: ddl.to_owned(), migrations, ..Default::default() };
+        let request = SqlPutSchemaRequest {
+            ddl: ddl.to_owned(),
+            migrations,
+            ..Default::default()
+        };
         Schema::load(next_version(None, &request, version, limits)?, limits)
     }
 
     /// Takes a stored version. Only one without a plan needs SQLite, and can fail with `SCHEMA_INVALID`.
     pub fn load(stored: SqlSchema, limits: &SqlLimits) -> Result<Schema, Failure> {
-        Ok(Schema { stored: planning::with_plan(stored, limits)?, rolling_out: None })
+        Ok(Schema {
+            stored: planning::with_plan(stored, limits)?,
+            rolling_out: None,
+        })
     }
 
     /// Adds the version that is being rolled out.
     #[must_use]
     pub fn with_rollout(self, next: Arc<Schema>) -> Schema {
-        Schema { rolling_out: Some(next), ..self }
+        Schema {
+            rolling_out: Some(next),
+            ..self
+        }
     }
 
     /// Returns the version that is being rolled out, or else this one.
@@ -74,8 +84,14 @@ impl Schema {
 
     /// Returns the names of the DDL's tables.
     pub fn tables(&self) -> impl Iterator<Item = &str> {
-        let objects = self.stored.plan.iter().flat_map(|plan: &SqlUpgradePlan| &plan.objects);
-        objects.filter(|object| object.kind == "table").map(|table| &table.name[..])
+        let objects = self
+            .stored
+            .plan
+            .iter()
+            .flat_map(|plan: &SqlUpgradePlan| &plan.objects);
+        objects
+            .filter(|object| object.kind == "table")
+            .map(|table| &table.name[..])
     }
 
     /// Whether a database is large, and has an upgrade before it that is worth a try.
@@ -85,22 +101,31 @@ impl Schema {
 
     /// Whether a reader must have the upgrade stored first, instead of running it for itself. A migration may give other rows each time.
     pub fn needs_stored_upgrade(&self, entry: &StoredDatabase, now_ms: u64) -> bool {
-        let migrates = entry.page_count > 0 && entry.migration < upgrade::last_migration(&self.stored);
+        let migrates =
+            entry.page_count > 0 && entry.migration < upgrade::last_migration(&self.stored);
         migrates && self.is_due(entry, now_ms) || self.needs_large_upgrade(entry, now_ms)
     }
 
     fn is_due(&self, entry: &StoredDatabase, now_ms: u64) -> bool {
-        entry.schema_version < self.version() && failure::recent(entry, self.version(), now_ms).is_none()
+        entry.schema_version < self.version()
+            && failure::recent(entry, self.version(), now_ms).is_none()
     }
 
     /// Whether foreign keys are on for a database.
     pub(crate) fn has_foreign_keys(&self, entry: &StoredDatabase) -> bool {
-        let next = self.rolling_out.as_deref().filter(|_| entry.schema_version > self.version());
+        let next = self
+            .rolling_out
+            .as_deref()
+            .filter(|_| entry.schema_version > self.version());
         next.unwrap_or(self).stored.foreign_keys
     }
 
     /// Upgrades the session's database. If this fails with `SCHEMA_UPGRADE_FAILED`, the written pages must be dropped.
-    pub(crate) fn upgrade(&self, session: &Session<'_>, entry: &StoredDatabase) -> Result<(), Failure> {
+    pub(crate) fn upgrade(
+        &self,
+        session: &Session<'_>,
+        entry: &StoredDatabase,
+    ) -> Result<(), Failure> {
         Upgrade::new(session, &self.stored).run(entry.schema_version, entry.migration)
     }
 

@@ -27,11 +27,23 @@ const READING_PRAGMAS: &[&str] = &[
 ];
 
 /// Pragmas that read without an argument. With one, they would change settings that requests must not change.
-const PRAGMAS_WITHOUT_ARGUMENT: &[&str] =
-    &["data_version", "encoding", "freelist_count", "max_page_count", "page_count", "page_size", "schema_version"];
+const PRAGMAS_WITHOUT_ARGUMENT: &[&str] = &[
+    "data_version",
+    "encoding",
+    "freelist_count",
+    "max_page_count",
+    "page_count",
+    "page_size",
+    "schema_version",
+];
 
 /// Pragmas that change the database or the transaction.
-const WRITING_PRAGMAS: &[&str] = &["application_id", "defer_foreign_keys", "optimize", "user_version"];
+const WRITING_PRAGMAS: &[&str] = &[
+    "application_id",
+    "defer_foreign_keys",
+    "optimize",
+    "user_version",
+];
 
 /// Pragmas that a connection remembers. Each has a number as its value, which is 0 by default.
 pub(crate) const CONNECTION_PRAGMAS: &[&str] = &[
@@ -69,8 +81,17 @@ const TUNING_PRAGMAS: &[&str] = &[
 ];
 
 /// Virtual tables that store their contents in the database, or that have no contents of their own.
-const MODULES: &[&str] =
-    &["dbstat", "fts3", "fts3tokenize", "fts4", "fts4aux", "fts5", "fts5vocab", "rtree", "rtree_i32"];
+const MODULES: &[&str] = &[
+    "dbstat",
+    "fts3",
+    "fts3tokenize",
+    "fts4",
+    "fts4aux",
+    "fts5",
+    "fts5vocab",
+    "rtree",
+    "rtree_i32",
+];
 
 /// Functions that load code, or that use a memory address.
 pub(crate) const REFUSED_FUNCTIONS: &[&str] = &["load_extension", "fts3_tokenizer"];
@@ -146,7 +167,10 @@ impl Authorizer {
     pub(crate) fn next_statement(&self) {
         self.refused.take();
         self.is_running.set(false);
-        self.noticed.set(Noticed { temporary: self.noticed.get().temporary, ..Noticed::default() });
+        self.noticed.set(Noticed {
+            temporary: self.noticed.get().temporary,
+            ..Noticed::default()
+        });
     }
 
     /// Must be called between compiling a client's statement and running it.
@@ -169,8 +193,13 @@ impl Authorizer {
 
     pub(crate) fn decide(&self, context: &AuthContext<'_>) -> Authorization {
         // `CREATE TABLE temp.t` is announced like any other table, except for the database's name.
-        if context.database_name == Some("temp") && matches!(context.action, AuthAction::Insert { .. }) {
-            self.noticed.set(Noticed { temporary: true, ..self.noticed.get() });
+        if context.database_name == Some("temp")
+            && matches!(context.action, AuthAction::Insert { .. })
+        {
+            self.noticed.set(Noticed {
+                temporary: true,
+                ..self.noticed.get()
+            });
         }
         let refused = match self.mode.get() {
             Mode::Internal => None,
@@ -192,21 +221,41 @@ impl Authorizer {
 
     /// Decides about what only a connection may do.
     fn decide_for_connection(&self, action: &AuthAction<'_>) -> Option<Authorization> {
-        let AuthAction::Pragma { pragma_name, pragma_value } = *action else {
-            return matches!(action, AuthAction::Transaction { .. }).then_some(Authorization::Allow);
+        let AuthAction::Pragma {
+            pragma_name,
+            pragma_value,
+        } = *action
+        else {
+            return matches!(action, AuthAction::Transaction { .. })
+                .then_some(Authorization::Allow);
         };
-        let among = |names: &[&'static str]| names.iter().copied().find(|name| name.eq_ignore_ascii_case(pragma_name));
+        let among = |names: &[&'static str]| {
+            names
+                .iter()
+                .copied()
+                .find(|name| name.eq_ignore_ascii_case(pragma_name))
+        };
         let tuning = among(TUNING_PRAGMAS);
         tuning.or_else(|| among(CONNECTION_PRAGMAS))?;
-        self.noticed.set(Noticed { pragma: true, tuning, ..self.noticed.get() });
-        Some(if tuning.is_some() && pragma_value.is_some() { Authorization::Ignore } else { Authorization::Allow })
+        self.noticed.set(Noticed {
+            pragma: true,
+            tuning,
+            ..self.noticed.get()
+        });
+        Some(if tuning.is_some() && pragma_value.is_some() {
+            Authorization::Ignore
+        } else {
+            Authorization::Allow
+        })
     }
 
     fn check(&self, action: &AuthAction<'_>, read_only: bool) -> Option<String> {
         let mut noticed = self.noticed.get();
         let refused = match *action {
             AuthAction::Attach { filename: "" } | AuthAction::Detach { .. } => Some(
-                "VACUUM, ATTACH and DETACH are refused: a request has one database, and one transaction".to_owned(),
+                "VACUUM, ATTACH and DETACH are refused: a request has one database, and one \
+                 transaction"
+                    .to_owned(),
             ),
             AuthAction::Attach { .. } => {
                 Some("ATTACH and VACUUM INTO are refused: a request has one database".to_owned())
@@ -218,10 +267,14 @@ impl Authorizer {
                     _ => "COMMIT",
                 };
                 Some(format!(
-                    "{statement} is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection"
+                    "{statement} is refused: all statements of this request are one transaction; \
+                     use SAVEPOINT, or a connection"
                 ))
             }
-            AuthAction::Pragma { pragma_name, pragma_value } => {
+            AuthAction::Pragma {
+                pragma_name,
+                pragma_value,
+            } => {
                 noticed.pragma = true;
                 let name = pragma_name.to_ascii_lowercase();
                 if name == "foreign_keys" && pragma_value.is_some() {
@@ -234,11 +287,15 @@ impl Authorizer {
             }
             AuthAction::CreateVtable { module_name, .. } => {
                 noticed.virtual_table = true;
-                let known = MODULES.iter().any(|known| known.eq_ignore_ascii_case(module_name));
+                let known = MODULES
+                    .iter()
+                    .any(|known| known.eq_ignore_ascii_case(module_name));
                 (!known).then(|| format!("virtual tables of the module {module_name} are refused"))
             }
             AuthAction::Function { function_name } => {
-                let refused = REFUSED_FUNCTIONS.iter().any(|refused| refused.eq_ignore_ascii_case(function_name));
+                let refused = REFUSED_FUNCTIONS
+                    .iter()
+                    .any(|refused| refused.eq_ignore_ascii_case(function_name));
                 refused.then(|| format!("the function {function_name} is refused"))
             }
             AuthAction::CreateTempTable { .. }
@@ -248,7 +305,9 @@ impl Authorizer {
                 noticed.temporary = true;
                 None
             }
-            AuthAction::Unknown { code, .. } => Some(format!("an action that is not known here, {code}, is refused")),
+            AuthAction::Unknown { code, .. } => Some(format!(
+                "an action that is not known here, {code}, is refused"
+            )),
             _ => None,
         };
         self.noticed.set(noticed);
@@ -268,12 +327,16 @@ impl Authorizer {
         }
         if WRITING_PRAGMAS.contains(&name) {
             let writes = has_argument || name == "optimize";
-            return (writes && read_only).then(|| format!("PRAGMA {name} is refused in a query, which only reads"));
+            return (writes && read_only)
+                .then(|| format!("PRAGMA {name} is refused in a query, which only reads"));
         }
         if name == "foreign_keys" {
-            let late =
-                has_argument && !(self.before_transaction.get() && matches!(self.mode.get(), Mode::Client { .. }));
-            return late.then(|| "PRAGMA foreign_keys is refused but as a request's first statement".to_owned());
+            let late = has_argument
+                && !(self.before_transaction.get()
+                    && matches!(self.mode.get(), Mode::Client { .. }));
+            return late.then(|| {
+                "PRAGMA foreign_keys is refused but as a request's first statement".to_owned()
+            });
         }
         Some(format!("PRAGMA {name} is refused"))
     }

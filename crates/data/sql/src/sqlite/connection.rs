@@ -28,7 +28,10 @@ const LIMITS: &[(Limit, i32)] = &[
     (Limit::SQLITE_LIMIT_COMPOUND_SELECT, 500),
     (Limit::SQLITE_LIMIT_VDBE_OP, 1_000_000),
     (Limit::SQLITE_LIMIT_FUNCTION_ARG, 127),
-    (Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, functions::PATTERN_BYTES_MAX as i32),
+    (
+        Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH,
+        functions::PATTERN_BYTES_MAX as i32,
+    ),
     (Limit::SQLITE_LIMIT_VARIABLE_NUMBER, 32_766),
     (Limit::SQLITE_LIMIT_TRIGGER_DEPTH, 100),
     (Limit::SQLITE_LIMIT_WORKER_THREADS, 0),
@@ -75,17 +78,30 @@ impl Drop for OwnedConnection {
 }
 
 /// Opens the running request's file. `page_bytes` is the size of its pages if it is new.
-pub(crate) fn open(page_bytes: usize, purpose: Purpose, limits: &SqlLimits) -> Result<OwnedConnection> {
+pub(crate) fn open(
+    page_bytes: usize,
+    purpose: Purpose,
+    limits: &SqlLimits,
+) -> Result<OwnedConnection> {
     // Only one thread at a time uses a connection, so SQLite need not lock it.
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
+        | OpenFlags::SQLITE_OPEN_CREATE
+        | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags_and_vfs("database", flags, vfs::NAME)?;
     configure(connection, page_bytes, purpose, limits).map(OwnedConnection::from)
 }
 
 /// Opens an empty database in memory, with the same limits.
 pub(crate) fn open_empty(limits: &SqlLimits) -> Result<Connection> {
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    configure(Connection::open_in_memory_with_flags(flags)?, limits.page_bytes, Purpose::Requests, limits)
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
+        | OpenFlags::SQLITE_OPEN_CREATE
+        | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    configure(
+        Connection::open_in_memory_with_flags(flags)?,
+        limits.page_bytes,
+        Purpose::Requests,
+        limits,
+    )
 }
 
 fn configure(
@@ -146,4 +162,7 @@ pub(crate) fn set_last_insert_rowid(connection: &Connection, rowid: i64) {
     unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), rowid) };
 }
 
-const _: () = assert!(size_of::<c_int>() == size_of::<i32>(), "limits are C's integers");
+const _: () = assert!(
+    size_of::<c_int>() == size_of::<i32>(),
+    "limits are C's integers"
+);

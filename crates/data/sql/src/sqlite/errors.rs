@@ -24,13 +24,20 @@ pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) 
     let mut failure = match running.budget.stopped() {
         Some(Stop::Time) => {
             let limit_ms = running.budget.limit().as_millis();
-            Failure::new(Reason::SqlTimeout, format!("the statements used more than {limit_ms} ms of CPU time"))
-                .with("limit", limit_ms)
+            Failure::new(
+                Reason::SqlTimeout,
+                format!("the statements used more than {limit_ms} ms of CPU time"),
+            )
+            .with("limit", limit_ms)
         }
         Some(Stop::Depth) => {
-            let problem =
-                format!("the statement is nested too deeply: it used more than {STACK_BYTES_MAX} bytes of stack");
-            Failure::new(Reason::SqlMemory, problem).with("field", "stack").with("limit", STACK_BYTES_MAX)
+            let problem = format!(
+                "the statement is nested too deeply: it used more than {STACK_BYTES_MAX} bytes of \
+                 stack"
+            );
+            Failure::new(Reason::SqlMemory, problem)
+                .with("field", "stack")
+                .with("limit", STACK_BYTES_MAX)
         }
         Some(Stop::Killed) => Failure::new(Reason::SqlKilled, "the request was killed"),
         Some(Stop::Yielded) => yielded(),
@@ -41,22 +48,35 @@ pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) 
             (ffi::SQLITE_CONSTRAINT, None) => Failure::new(Reason::SqlConstraint, message.clone()),
             (ffi::SQLITE_NOMEM, None) => Failure::new(
                 Reason::SqlMemory,
-                format!("the statements used more than {} bytes of memory", limits.memory_bytes),
+                format!(
+                    "the statements used more than {} bytes of memory",
+                    limits.memory_bytes
+                ),
             )
             .with("limit", limits.memory_bytes),
-            (ffi::SQLITE_TOOBIG, None) => {
-                Failure::new(Reason::SqlTooLarge, format!("{message}: above the limit of {} bytes", limits.value_bytes))
-                    .with("limit", limits.value_bytes)
-            }
+            (ffi::SQLITE_TOOBIG, None) => Failure::new(
+                Reason::SqlTooLarge,
+                format!("{message}: above the limit of {} bytes", limits.value_bytes),
+            )
+            .with("limit", limits.value_bytes),
             (ffi::SQLITE_FULL, None) => Failure::new(
                 Reason::DatabaseTooLarge,
-                format!("the database would be larger than the limit of {} bytes", limits.database_bytes),
+                format!(
+                    "the database would be larger than the limit of {} bytes",
+                    limits.database_bytes
+                ),
             )
             .with("limit", limits.database_bytes),
-            (ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB, None) => Failure::new(Reason::DatabaseDamaged, message.clone()),
-            (ffi::SQLITE_IOERR | ffi::SQLITE_CANTOPEN | ffi::SQLITE_INTERNAL | ffi::SQLITE_MISUSE, None) => {
-                Failure::internal(format!("SQLite failed: {message} ({extended_code})"))
+            (ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB, None) => {
+                Failure::new(Reason::DatabaseDamaged, message.clone())
             }
+            (
+                ffi::SQLITE_IOERR
+                | ffi::SQLITE_CANTOPEN
+                | ffi::SQLITE_INTERNAL
+                | ffi::SQLITE_MISUSE,
+                None,
+            ) => Failure::internal(format!("SQLite failed: {message} ({extended_code})")),
             (_, None) => Failure::new(Reason::SqlInvalid, message.clone()),
         },
     };
@@ -65,7 +85,10 @@ pub(crate) fn failure(error: &Error, running: &Running<'_>, limits: &SqlLimits) 
     {
         failure = failure.with("offset", offset);
     }
-    failure.with(SQLITE_CODE, code).with("sqlite_extended_code", extended_code).with(SQLITE_MESSAGE, message)
+    failure
+        .with(SQLITE_CODE, code)
+        .with("sqlite_extended_code", extended_code)
+        .with(SQLITE_MESSAGE, message)
 }
 
 /// Returns the failure of a request whose time slice has ended. Its client never sees it.
@@ -77,7 +100,10 @@ pub(crate) fn yielded() -> Failure {
 pub(crate) fn spoils_connection(failure: &Failure) -> bool {
     use Reason::{DatabaseDamaged, Internal, SqlKilled, SqlMemory, SqlTimeout};
     // A request may be stopped by failing its allocations.
-    matches!(failure.reason, Internal | DatabaseDamaged | SqlMemory | SqlTimeout | SqlKilled)
+    matches!(
+        failure.reason,
+        Internal | DatabaseDamaged | SqlMemory | SqlTimeout | SqlKilled
+    )
 }
 
 /// Returns the error of work that was stopped because the request must end.
@@ -95,7 +121,9 @@ fn codes(error: &Error) -> (i32, i32) {
 
 fn message(error: &Error) -> String {
     match error {
-        Error::SqliteFailure(_, Some(message)) | Error::SqlInputError { msg: message, .. } => message.clone(),
+        Error::SqliteFailure(_, Some(message)) | Error::SqlInputError { msg: message, .. } => {
+            message.clone()
+        }
         Error::SqliteFailure(error, None) => ffi::code_to_str(error.extended_code).to_owned(),
         other => other.to_string(),
     }

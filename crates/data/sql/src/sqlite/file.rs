@@ -48,9 +48,15 @@ pub(crate) struct Written {
 
 impl Written {
     /// Whether the pages surely fit into a write set of this size, together with the entry and the removal of pages after the new end.
-    pub(crate) fn fits(&self, id: &DatabaseId, before: &StoredDatabase, write_set_bytes: usize) -> bool {
+    pub(crate) fn fits(
+        &self,
+        id: &DatabaseId,
+        before: &StoredDatabase,
+        write_set_bytes: usize,
+    ) -> bool {
         let key_bytes = 24 + 2 * (id.user.len() + id.dbname.len());
-        let count = self.pages.len() + before.page_count.saturating_sub(self.page_count) as usize + 4;
+        let count =
+            self.pages.len() + before.page_count.saturating_sub(self.page_count) as usize + 4;
         count * (before.page_bytes as usize + key_bytes) <= write_set_bytes
     }
 }
@@ -65,7 +71,15 @@ pub(crate) struct Unreadable;
 impl File {
     pub(crate) fn pages(prefix: Vec<u8>, page_bytes: usize, page_count: u32) -> File {
         let (stored_count, written, stored) = (page_count, BTreeMap::new(), BTreeMap::new());
-        File::Pages(Pages { prefix, page_bytes, page_count, stored_count, written, stored, fault: None })
+        File::Pages(Pages {
+            prefix,
+            page_bytes,
+            page_count,
+            stored_count,
+            written,
+            stored,
+            fault: None,
+        })
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -85,7 +99,12 @@ impl File {
 
     /// Fills `buffer` with the file's contents from `offset` on. Returns the number of bytes read, which is smaller than the buffer at the
     /// end of the file.
-    pub(crate) fn read(&mut self, reads: &dyn Reads, offset: usize, buffer: &mut [u8]) -> Result<usize, Unreadable> {
+    pub(crate) fn read(
+        &mut self,
+        reads: &dyn Reads,
+        offset: usize,
+        buffer: &mut [u8],
+    ) -> Result<usize, Unreadable> {
         let length = buffer.len().min(self.bytes().saturating_sub(offset));
         let buffer = &mut buffer[..length];
         match self {
@@ -134,7 +153,12 @@ impl File {
 }
 
 impl Pages {
-    fn read(&mut self, reads: &dyn Reads, offset: usize, buffer: &mut [u8]) -> Result<(), Unreadable> {
+    fn read(
+        &mut self,
+        reads: &dyn Reads,
+        offset: usize,
+        buffer: &mut [u8],
+    ) -> Result<(), Unreadable> {
         let mut offset = offset;
         let mut buffer = buffer;
         while !buffer.is_empty() {
@@ -154,7 +178,12 @@ impl Pages {
         Ok(())
     }
 
-    fn read_page(&mut self, reads: &dyn Reads, number: u32, page: &mut [u8]) -> Result<(), Unreadable> {
+    fn read_page(
+        &mut self,
+        reads: &dyn Reads,
+        number: u32,
+        page: &mut [u8],
+    ) -> Result<(), Unreadable> {
         if let Some(written) = self.written.get(&number) {
             page.copy_from_slice(written);
             return Ok(());
@@ -176,7 +205,9 @@ impl Pages {
                 }
                 return Ok(());
             }
-            Ok(Some(_)) => Failure::internal(format!("page {number} of a database is not stored as a page")),
+            Ok(Some(_)) => Failure::internal(format!(
+                "page {number} of a database is not stored as a page"
+            )),
             Ok(None) => Failure::internal(format!("page {number} of a database is not stored")),
             Err(failure) => failure,
         };
@@ -202,9 +233,15 @@ impl Pages {
     /// Returns the written pages, including zeros for pages that SQLite skipped.
     pub(crate) fn into_written(mut self) -> Written {
         for number in self.stored_count + 1..=self.page_count {
-            self.written.entry(number).or_insert_with(|| vec![0; self.page_bytes].into());
+            self.written
+                .entry(number)
+                .or_insert_with(|| vec![0; self.page_bytes].into());
         }
-        Written { page_count: self.page_count, pages: self.written, stored: self.stored }
+        Written {
+            page_count: self.page_count,
+            pages: self.written,
+            stored: self.stored,
+        }
     }
 }
 
@@ -250,17 +287,29 @@ mod tests {
 
         file.write(4, &[7; 4]).unwrap();
         file.write(16, &[8; 4]).unwrap();
-        assert_eq!(read(&mut file, &stored, 0, 20), [[1; 4], [7; 4], [3; 4], [0; 4], [8; 4]].concat());
+        assert_eq!(
+            read(&mut file, &stored, 0, 20),
+            [[1; 4], [7; 4], [3; 4], [0; 4], [8; 4]].concat()
+        );
         assert!(file.write(2, &[0; 4]).is_err());
         assert!(file.write(4, &[0; 3]).is_err());
 
         file.truncate(4).unwrap();
         file.write(8, &[6; 4]).unwrap();
-        assert_eq!(read(&mut file, &stored, 0, 12), [[1; 4], [0; 4], [6; 4]].concat(), "what was cut off is gone");
-        let File::Pages(pages) = file else { unreachable!() };
+        assert_eq!(
+            read(&mut file, &stored, 0, 12),
+            [[1; 4], [0; 4], [6; 4]].concat(),
+            "what was cut off is gone"
+        );
+        let File::Pages(pages) = file else {
+            unreachable!()
+        };
         let written = pages.into_written();
         assert_eq!(written.page_count, 3);
-        assert_eq!(written.pages.into_iter().collect::<Vec<_>>(), [(2, [0; 4].into()), (3, [6; 4].into())]);
+        assert_eq!(
+            written.pages.into_iter().collect::<Vec<_>>(),
+            [(2, [0; 4].into()), (3, [6; 4].into())]
+        );
     }
 
     #[test]
@@ -275,9 +324,14 @@ mod tests {
         read(&mut file, &stored, 0, 160);
         assert_eq!(stored.1.borrow().len(), 40);
         file.write(0, &[7; 4]).unwrap();
-        let File::Pages(pages) = file else { unreachable!() };
+        let File::Pages(pages) = file else {
+            unreachable!()
+        };
         let written = pages.into_written();
-        assert_eq!((written.stored.len(), &written.stored[&1]), (STORED_KEPT, &page::encode(&[1; 4])));
+        assert_eq!(
+            (written.stored.len(), &written.stored[&1]),
+            (STORED_KEPT, &page::encode(&[1; 4]))
+        );
     }
 
     #[test]
@@ -285,7 +339,10 @@ mod tests {
         let stored = Stored(1, RefCell::default());
         let mut file = File::pages(b"p".to_vec(), 4, 2);
         assert!(file.read(&stored, 4, &mut [0; 4]).is_err());
-        assert_eq!(file.take_fault().unwrap().message, "page 2 of a database is not stored");
+        assert_eq!(
+            file.take_fault().unwrap().message,
+            "page 2 of a database is not stored"
+        );
         assert_eq!(file.take_fault(), None);
     }
 

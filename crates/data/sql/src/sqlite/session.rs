@@ -46,7 +46,11 @@ pub(crate) struct Session<'s> {
 }
 
 impl<'s> Session<'s> {
-    pub(crate) fn new(connection: &'s Connection, running: &'s Running<'s>, limits: &'s SqlLimits) -> Self {
+    pub(crate) fn new(
+        connection: &'s Connection,
+        running: &'s Running<'s>,
+        limits: &'s SqlLimits,
+    ) -> Self {
         Session {
             connection,
             running,
@@ -62,8 +66,18 @@ impl<'s> Session<'s> {
     }
 
     /// Applies the options of a client's request.
-    pub(crate) fn with_options(self, types_as_written: bool, distinct_columns: bool, spent: Spent) -> Self {
-        Session { types_as_written, distinct_columns, reply_before: (spent.rows, spent.bytes), ..self }
+    pub(crate) fn with_options(
+        self,
+        types_as_written: bool,
+        distinct_columns: bool,
+        spent: Spent,
+    ) -> Self {
+        Session {
+            types_as_written,
+            distinct_columns,
+            reply_before: (spent.rows, spent.bytes),
+            ..self
+        }
     }
 
     /// Returns the number of rows and bytes in the results so far.
@@ -72,7 +86,10 @@ impl<'s> Session<'s> {
     }
 
     pub(crate) fn with_parts(self, parts: Option<&'s mut TakeParts<'s>>) -> Self {
-        Session { parts: parts.map(RefCell::new), ..self }
+        Session {
+            parts: parts.map(RefCell::new),
+            ..self
+        }
     }
 
     pub(crate) fn connection(&self) -> &Connection {
@@ -82,24 +99,46 @@ impl<'s> Session<'s> {
     /// Switches foreign keys on or off, even within a transaction. Returns whether they were on.
     pub(crate) fn enforce_foreign_keys(&self, enforced: bool) -> Result<bool, Failure> {
         let setting = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
-        let switch = |before| self.connection.set_db_config(setting, enforced).map(|_| before);
-        self.connection.db_config(setting).and_then(switch).map_err(|error| self.failure(&error))
+        let switch = |before| {
+            self.connection
+                .set_db_config(setting, enforced)
+                .map(|_| before)
+        };
+        self.connection
+            .db_config(setting)
+            .and_then(switch)
+            .map_err(|error| self.failure(&error))
     }
 
     /// Runs a statement of a client's connection, without a transaction around it.
-    pub(crate) fn run_alone(&self, statement: &Statement, read_only: bool) -> Result<ResultSet, Failure> {
+    pub(crate) fn run_alone(
+        &self,
+        statement: &Statement,
+        read_only: bool,
+    ) -> Result<ResultSet, Failure> {
         self.running.authorizer.enter(Mode::Connection);
         let result = self.one(statement, read_only)?;
         // Virtual tables run pragmas, too.
-        match self.running.authorizer.noticed().tuning.filter(|_| begins_with_pragma(&statement.sql)) {
-            Some(name) if result.columns.is_empty() => self.one(&Statement::new(format!("PRAGMA {name}")), false),
+        match self
+            .running
+            .authorizer
+            .noticed()
+            .tuning
+            .filter(|_| begins_with_pragma(&statement.sql))
+        {
+            Some(name) if result.columns.is_empty() => {
+                self.one(&Statement::new(format!("PRAGMA {name}")), false)
+            }
             _ => Ok(result),
         }
     }
 
     /// Rebuilds the database, in a second one that is attached in memory.
     pub(crate) fn vacuum(&self) -> Result<(), Failure> {
-        let attach = |count| self.connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, count);
+        let attach = |count| {
+            self.connection
+                .set_limit(Limit::SQLITE_LIMIT_ATTACHED, count)
+        };
         attach(1).map_err(|error| self.failure(&error))?;
         let outcome = self.internal("VACUUM");
         attach(0).map_err(|error| self.failure(&error)).and(outcome)
@@ -132,20 +171,26 @@ impl<'s> Session<'s> {
                 } else {
                     self.one(statement, read_only)
                 };
-                results.push(result.map_err(|failure| at_statement(index, statements.len(), failure))?);
+                results.push(
+                    result.map_err(|failure| at_statement(index, statements.len(), failure))?,
+                );
             }
             Ok(results)
         })
     }
 
     /// Runs `work` as a transaction, which is rolled back if it fails.
-    pub(crate) fn transaction<R>(&self, work: impl FnOnce() -> Result<R, Failure>) -> Result<R, Failure> {
+    pub(crate) fn transaction<R>(
+        &self,
+        work: impl FnOnce() -> Result<R, Failure>,
+    ) -> Result<R, Failure> {
         self.internal("BEGIN")?;
         self.running.authorizer.transaction_began();
         let outcome = work().and_then(|result| self.internal("COMMIT").map(|()| result));
         if outcome.is_err() && !self.connection.is_autocommit() {
             // After a stop, the rollback may be stopped as well. The connection is then closed instead.
-            self.internal("ROLLBACK").or_else(|failure| self.running.budget.stopped().map(drop).ok_or(failure))?;
+            self.internal("ROLLBACK")
+                .or_else(|failure| self.running.budget.stopped().map(drop).ok_or(failure))?;
         }
         outcome
     }
@@ -166,7 +211,9 @@ impl<'s> Session<'s> {
     /// Runs this crate's own statements.
     pub(crate) fn internal(&self, sql: &str) -> Result<(), Failure> {
         self.running.authorizer.enter(Mode::Internal);
-        self.connection.execute_batch(sql).map_err(|error| self.failure(&error))
+        self.connection
+            .execute_batch(sql)
+            .map_err(|error| self.failure(&error))
     }
 
     /// Runs one of this crate's own statements, and returns its rows.
@@ -177,7 +224,12 @@ impl<'s> Session<'s> {
         row: impl FnMut(&Row<'_>) -> rusqlite::Result<R>,
     ) -> Result<Vec<R>, Failure> {
         self.running.authorizer.enter(Mode::Internal);
-        let rows = || self.connection.prepare(sql)?.query_map(parameters, row)?.collect::<rusqlite::Result<Vec<R>>>();
+        let rows = || {
+            self.connection
+                .prepare(sql)?
+                .query_map(parameters, row)?
+                .collect::<rusqlite::Result<Vec<R>>>()
+        };
         rows().map_err(|error| self.failure(&error))
     }
 
@@ -202,9 +254,10 @@ impl<'s> Session<'s> {
         let switched = self.running.authorizer.noticed().switches_foreign_keys;
         if switched {
             compiled.map_err(|error| match error {
-                Error::MultipleStatement => {
-                    Failure::new(Reason::SqlInvalid, "PRAGMA foreign_keys stands alone in its text")
-                }
+                Error::MultipleStatement => Failure::new(
+                    Reason::SqlInvalid,
+                    "PRAGMA foreign_keys stands alone in its text",
+                ),
                 error => self.failure(&error),
             })?;
         }
@@ -215,14 +268,16 @@ impl<'s> Session<'s> {
         self.running.authorizer.next_statement();
         let compiled = self.connection.prepare_cached(&statement.sql);
         let mut compiled = compiled.map_err(|error| match error {
-            Error::MultipleStatement => {
-                Failure::new(Reason::SqlInvalid, "one statement is expected, and there are several")
-            }
+            Error::MultipleStatement => Failure::new(
+                Reason::SqlInvalid,
+                "one statement is expected, and there are several",
+            ),
             Error::Empty => Failure::new(Reason::SqlInvalid, "there is no statement"),
             error => self.failure(&error),
         })?;
-        let outcome =
-            self.bind(&mut compiled, &statement.parameters).and_then(|()| self.step(&mut compiled, read_only));
+        let outcome = self
+            .bind(&mut compiled, &statement.parameters)
+            .and_then(|()| self.step(&mut compiled, read_only));
         // Do not cache a pragma, since it may take effect when it is compiled, not when it runs.
         if self.running.authorizer.noticed().pragma || outcome.is_err() {
             compiled.discard();
@@ -243,7 +298,10 @@ impl<'s> Session<'s> {
             Ok(())
         })?;
         // SPHiveDB's clients expect the number of rows that an earlier statement changed, even if a CREATE TABLE follows it.
-        Ok(ResultSet { affected_rows: self.changes.get(), ..result.unwrap_or_default() })
+        Ok(ResultSet {
+            affected_rows: self.changes.get(),
+            ..result.unwrap_or_default()
+        })
     }
 
     /// Compiles the statements in `sql` one by one. Each is compiled only after `act` has run the previous one, which may create a table
@@ -256,12 +314,18 @@ impl<'s> Session<'s> {
         let mut batch = Batch::new(self.connection, sql);
         loop {
             self.running.authorizer.next_statement();
-            let Some(mut statement) = batch.next().map_err(|error| self.failure(&error))? else { return Ok(()) };
+            let Some(mut statement) = batch.next().map_err(|error| self.failure(&error))? else {
+                return Ok(());
+            };
             act(&mut statement)?;
         }
     }
 
-    fn bind(&self, statement: &mut rusqlite::Statement<'_>, parameters: &Parameters) -> Result<(), Failure> {
+    fn bind(
+        &self,
+        statement: &mut rusqlite::Statement<'_>,
+        parameters: &Parameters,
+    ) -> Result<(), Failure> {
         let expected = statement.parameter_count();
         let wrong = |problem: String| Failure::new(Reason::SqlInvalid, problem);
         match parameters {
@@ -274,7 +338,9 @@ impl<'s> Session<'s> {
                     )));
                 }
                 for (index, cell) in cells.iter().enumerate() {
-                    statement.raw_bind_parameter(index + 1, cell).map_err(|error| self.failure(&error))?;
+                    statement
+                        .raw_bind_parameter(index + 1, cell)
+                        .map_err(|error| self.failure(&error))?;
                 }
             }
             Parameters::Named(cells) => {
@@ -283,14 +349,27 @@ impl<'s> Session<'s> {
                     // SQLite searches all names for each one.
                     self.check_time()?;
                     let find = |name: &str| statement.parameter_index(name).ok().flatten();
-                    let index = find(name).or_else(|| ":@$".chars().find_map(|sign| find(&format!("{sign}{name}"))));
-                    let index = index.ok_or_else(|| wrong(format!("the statement has no parameter {name:?}")))?;
-                    statement.raw_bind_parameter(index, cell).map_err(|error| self.failure(&error))?;
+                    let index = find(name).or_else(|| {
+                        ":@$"
+                            .chars()
+                            .find_map(|sign| find(&format!("{sign}{name}")))
+                    });
+                    let index = index
+                        .ok_or_else(|| wrong(format!("the statement has no parameter {name:?}")))?;
+                    statement
+                        .raw_bind_parameter(index, cell)
+                        .map_err(|error| self.failure(&error))?;
                     bound[index - 1] = true;
                 }
                 if let Some(unbound) = bound.iter().position(|bound| !bound) {
-                    let name = statement.parameter_name(unbound + 1).unwrap_or("?").to_owned();
-                    return Err(wrong(format!("no cell is given for parameter {} ({name})", unbound + 1)));
+                    let name = statement
+                        .parameter_name(unbound + 1)
+                        .unwrap_or("?")
+                        .to_owned();
+                    return Err(wrong(format!(
+                        "no cell is given for parameter {} ({name})",
+                        unbound + 1
+                    )));
                 }
             }
         }
@@ -298,17 +377,36 @@ impl<'s> Session<'s> {
     }
 
     /// Runs one compiled statement completely.
-    fn step(&self, statement: &mut rusqlite::Statement<'_>, read_only: bool) -> Result<ResultSet, Failure> {
+    fn step(
+        &self,
+        statement: &mut rusqlite::Statement<'_>,
+        read_only: bool,
+    ) -> Result<ResultSet, Failure> {
         // SQLite counts these two as writes, even if they only ask.
-        let only_asks = || matches!(self.running.authorizer.noticed().tuning, Some("journal_mode" | "wal_checkpoint"));
+        let only_asks = || {
+            matches!(
+                self.running.authorizer.noticed().tuning,
+                Some("journal_mode" | "wal_checkpoint")
+            )
+        };
         if read_only && !statement.readonly() && !only_asks() {
-            return Err(Failure::new(Reason::SqlReadOnly, "a query only reads, and the statement writes"));
+            return Err(Failure::new(
+                Reason::SqlReadOnly,
+                "a query only reads, and the statement writes",
+            ));
         }
         if self.running.authorizer.noticed().virtual_table {
-            let (actual, limit) =
-                (statement.expanded_sql().map_or(usize::MAX, |sql| sql.len()), VIRTUAL_TABLE_BYTES_MAX);
+            let (actual, limit) = (
+                statement.expanded_sql().map_or(usize::MAX, |sql| sql.len()),
+                VIRTUAL_TABLE_BYTES_MAX,
+            );
             if actual > limit {
-                return Err(Failure::too_large(Reason::SqlTooLarge, "CREATE VIRTUAL TABLE", actual, limit));
+                return Err(Failure::too_large(
+                    Reason::SqlTooLarge,
+                    "CREATE VIRTUAL TABLE",
+                    actual,
+                    limit,
+                ));
             }
         }
         // Each statement may be too short to reach a check of its own.
@@ -349,17 +447,25 @@ impl<'s> Session<'s> {
 
     /// Passes a part of the results to the callback, if there is one. The time in the callback is not charged to the request.
     fn pass(&self, part: impl FnOnce() -> Part) -> Result<(), Failure> {
-        let Some(parts) = &self.parts else { return Ok(()) };
+        let Some(parts) = &self.parts else {
+            return Ok(());
+        };
         let began = Instant::now();
         let taken = (*parts.borrow_mut())(part());
         self.running.budget.excuse(began.elapsed());
         if taken.is_break() {
-            return Err(Failure::new(Reason::DeadlineExceeded, "nobody takes the rows any more"));
+            return Err(Failure::new(
+                Reason::DeadlineExceeded,
+                "nobody takes the rows any more",
+            ));
         }
         Ok(())
     }
 
-    pub(crate) fn columns(&self, statement: &rusqlite::Statement<'_>) -> Result<Vec<Column>, Failure> {
+    pub(crate) fn columns(
+        &self,
+        statement: &rusqlite::Statement<'_>,
+    ) -> Result<Vec<Column>, Failure> {
         if self.distinct_columns {
             check_distinct(statement)?;
         }
@@ -376,8 +482,12 @@ impl<'s> Session<'s> {
         let sql = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ?1 COLLATE NOCASE";
         let mut texts: HashMap<String, Vec<String>> = HashMap::new();
         for (column, origin) in columns.iter_mut().zip(statement.columns_with_metadata()) {
-            let standard = column.declared_type.as_deref().filter(|declared| STANDARD_TYPES.contains(declared));
-            let (Some(standard), Some(table), Some(name)) = (standard, origin.table_name(), origin.origin_name())
+            let standard = column
+                .declared_type
+                .as_deref()
+                .filter(|declared| STANDARD_TYPES.contains(declared));
+            let (Some(standard), Some(table), Some(name)) =
+                (standard, origin.table_name(), origin.origin_name())
             else {
                 continue;
             };
@@ -385,7 +495,10 @@ impl<'s> Session<'s> {
                 Entry::Occupied(read) => read.into_mut(),
                 Entry::Vacant(unread) => unread.insert(self.rows(sql, [table], |row| row.get(0))?),
             };
-            if let Some(written) = texts.first().and_then(|text| type_as_written(text, name, standard)) {
+            if let Some(written) = texts
+                .first()
+                .and_then(|text| type_as_written(text, name, standard))
+            {
                 column.declared_type = Some(written);
             }
         }
@@ -395,11 +508,20 @@ impl<'s> Session<'s> {
 
     /// Counts the columns' names and types towards the reply. Unlike its rows, a stream keeps them until it ends.
     fn count_columns(&self, statement: &rusqlite::Statement<'_>) -> Result<(), Failure> {
-        let of_column = |column: rusqlite::Column<'_>| column.name().len() + column.decl_type().map_or(0, str::len);
-        let (more, (rows, bytes)) = (statement.columns().map(of_column).sum::<usize>(), self.reply.get());
+        let of_column = |column: rusqlite::Column<'_>| {
+            column.name().len() + column.decl_type().map_or(0, str::len)
+        };
+        let (more, (rows, bytes)) = (
+            statement.columns().map(of_column).sum::<usize>(),
+            self.reply.get(),
+        );
         self.reply.set((rows, bytes + more));
         self.column_bytes.set(self.column_bytes.get() + more);
-        self.check_reply_bytes(if self.parts.is_some() { self.column_bytes.get() } else { bytes + more })
+        self.check_reply_bytes(if self.parts.is_some() {
+            self.column_bytes.get()
+        } else {
+            bytes + more
+        })
     }
 
     fn check_reply_bytes(&self, bytes: usize) -> Result<(), Failure> {
@@ -407,7 +529,10 @@ impl<'s> Session<'s> {
         if self.reply_before.1 + bytes <= limit {
             return Ok(());
         }
-        let failure = Failure::new(Reason::SqlReplyTooLarge, format!("the results have more than {limit} bytes"));
+        let failure = Failure::new(
+            Reason::SqlReplyTooLarge,
+            format!("the results have more than {limit} bytes"),
+        );
         Err(failure.with("field", "bytes").with("limit", limit))
     }
 
@@ -417,7 +542,10 @@ impl<'s> Session<'s> {
         rows += 1;
         if collected && self.reply_before.0 + rows > self.limits.reply_rows {
             let limit = self.limits.reply_rows;
-            let failure = Failure::new(Reason::SqlReplyTooLarge, format!("the results have more than {limit} rows"));
+            let failure = Failure::new(
+                Reason::SqlReplyTooLarge,
+                format!("the results have more than {limit} rows"),
+            );
             return Err(failure.with("field", "rows").with("limit", limit));
         }
         let mut cells = Vec::with_capacity(count);
@@ -441,7 +569,10 @@ fn check_distinct(statement: &rusqlite::Statement<'_>) -> Result<(), Failure> {
     match names.windows(2).find(|pair| pair[0] == pair[1]) {
         None => Ok(()),
         Some(pair) => {
-            let problem = format!("two columns are named {:?}: give them different names with AS", pair[0]);
+            let problem = format!(
+                "two columns are named {:?}: give them different names with AS",
+                pair[0]
+            );
             Err(Failure::new(Reason::SqlInvalid, problem))
         }
     }
@@ -449,7 +580,11 @@ fn check_distinct(statement: &rusqlite::Statement<'_>) -> Result<(), Failure> {
 
 /// Adds the position of the failed statement to the message, if there are several statements.
 fn at_statement(index: usize, count: usize, failure: Failure) -> Failure {
-    let message = if count > 1 { format!("statements[{index}]: {}", failure.message) } else { failure.message };
+    let message = if count > 1 {
+        format!("statements[{index}]: {}", failure.message)
+    } else {
+        failure.message
+    };
     Failure { message, ..failure }.with("statement", index)
 }
 
@@ -459,7 +594,9 @@ fn check_creates(sql: &str) -> Result<(), Failure> {
     if word == "CREATE" {
         return Ok(());
     }
-    let problem = format!("{word} is refused in a schema's DDL, which creates tables, indexes, views and triggers");
+    let problem = format!(
+        "{word} is refused in a schema's DDL, which creates tables, indexes, views and triggers"
+    );
     Err(Failure::new(Reason::SqlNotAllowed, problem))
 }
 

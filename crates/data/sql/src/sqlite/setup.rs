@@ -27,18 +27,26 @@ fn check_patches() -> Result<(), Failure> {
     match has_compile_option(cirrus_sqlite::PATCHES_OPTION) {
         Ok(true) => Ok(()),
         Ok(false) => Err(Failure::internal(format!(
-            "this program's SQLite {} lacks the patches in crates/data/sqlite/patches: build it with scripts/build",
+            "this program's SQLite {} lacks the patches in crates/data/sqlite/patches: build it \
+             with scripts/build",
             rusqlite::version()
         ))),
-        Err(error) => Err(Failure::internal(format!("asking for SQLite's options failed: {error}"))),
+        Err(error) => Err(Failure::internal(format!(
+            "asking for SQLite's options failed: {error}"
+        ))),
     }
 }
 
 fn has_compile_option(option: &str) -> rusqlite::Result<bool> {
     let connection = Connection::open_in_memory()?;
-    connection.query_row("SELECT sqlite_compileoption_used(?)", [option], |row| row.get(0))
+    connection.query_row("SELECT sqlite_compileoption_used(?)", [option], |row| {
+        row.get(0)
+    })
 }
 
 fn failed(what: &str, code: i32) -> Failure {
-    Failure::internal(format!("{what} failed: {} ({code})", ffi::code_to_str(code)))
+    Failure::internal(format!(
+        "{what} failed: {} ({code})",
+        ffi::code_to_str(code)
+    ))
 }

@@ -37,7 +37,11 @@ impl Vfs for RequestVfs {
     type Handle = Database;
 
     fn open(&self, _: Option<&str>, options: OpenOpts) -> VfsResult<Database> {
-        if options.kind() == OpenKind::MainDb { Ok(Database) } else { Err(vars::SQLITE_CANTOPEN) }
+        if options.kind() == OpenKind::MainDb {
+            Ok(Database)
+        } else {
+            Err(vars::SQLITE_CANTOPEN)
+        }
     }
 
     fn delete(&self, _: &str) -> VfsResult<()> {
@@ -49,23 +53,43 @@ impl Vfs for RequestVfs {
     }
 
     fn file_size(&self, _: &mut Database) -> VfsResult<usize> {
-        answer(vars::SQLITE_IOERR_FSTAT, |running| Ok(running.file.borrow().bytes()))
+        answer(vars::SQLITE_IOERR_FSTAT, |running| {
+            Ok(running.file.borrow().bytes())
+        })
     }
 
     fn truncate(&self, _: &mut Database, bytes: usize) -> VfsResult<()> {
         const FAILED: c_int = vars::SQLITE_IOERR_TRUNCATE;
-        answer(FAILED, |running| running.file.borrow_mut().truncate(bytes).map_err(|_| FAILED))
+        answer(FAILED, |running| {
+            running
+                .file
+                .borrow_mut()
+                .truncate(bytes)
+                .map_err(|_| FAILED)
+        })
     }
 
     fn write(&self, _: &mut Database, offset: usize, data: &[u8]) -> VfsResult<usize> {
         const FAILED: c_int = vars::SQLITE_IOERR_WRITE;
-        answer(FAILED, |running| running.file.borrow_mut().write(offset, data).map_err(|_| FAILED))?;
+        answer(FAILED, |running| {
+            running
+                .file
+                .borrow_mut()
+                .write(offset, data)
+                .map_err(|_| FAILED)
+        })?;
         Ok(data.len())
     }
 
     fn read(&self, _: &mut Database, offset: usize, buffer: &mut [u8]) -> VfsResult<usize> {
         const FAILED: c_int = vars::SQLITE_IOERR_READ;
-        answer(FAILED, |running| running.file.borrow_mut().read(running.reads, offset, buffer).map_err(|_| FAILED))
+        answer(FAILED, |running| {
+            running
+                .file
+                .borrow_mut()
+                .read(running.reads, offset, buffer)
+                .map_err(|_| FAILED)
+        })
     }
 
     // No lock is needed, since only one request at a time uses the file.
@@ -88,18 +112,28 @@ impl Vfs for RequestVfs {
 
 /// Answers a callback. Catches panics, since they must not unwind through SQLite's C code.
 fn answer<R>(failed: c_int, question: impl FnOnce(&Running<'_>) -> VfsResult<R>) -> VfsResult<R> {
-    catch_unwind(AssertUnwindSafe(|| ask(question))).unwrap_or_default().unwrap_or(Err(failed))
+    catch_unwind(AssertUnwindSafe(|| ask(question)))
+        .unwrap_or_default()
+        .unwrap_or(Err(failed))
 }
 
 /// Registers the file system with SQLite. Call it once per process.
 #[allow(unsafe_code)]
 pub(crate) fn register() -> Result<(), c_int> {
-    register_static(NAME.to_owned(), RequestVfs, RegisterOpts { make_default: false })?;
+    register_static(
+        NAME.to_owned(),
+        RequestVfs,
+        RegisterOpts {
+            make_default: false,
+        },
+    )?;
     // SAFETY: the name is a C string, and SQLite allows looking up file systems at any time.
     let registered = unsafe { ffi::sqlite3_vfs_find(NAME.as_ptr()) };
     // SAFETY: this is the structure that was just registered. It lives as long as the process, and no connection uses it before this
     // function returns.
-    let Some(vfs) = (unsafe { registered.as_mut() }) else { return Err(vars::SQLITE_NOTFOUND) };
+    let Some(vfs) = (unsafe { registered.as_mut() }) else {
+        return Err(vars::SQLITE_NOTFOUND);
+    };
     // Replace the functions that return the time, since those of `sqlite-plugin` read the machine's clock.
     vfs.xCurrentTime = None;
     vfs.xCurrentTimeInt64 = Some(current_time);
@@ -108,9 +142,16 @@ pub(crate) fn register() -> Result<(), c_int> {
 
 /// Returns the time of the running request, in SQLite's format.
 #[allow(unsafe_code)]
-unsafe extern "C" fn current_time(_: *mut ffi::sqlite3_vfs, time: *mut ffi::sqlite3_int64) -> c_int {
-    let Some(now_ms) = ask(|running| running.now_ms) else { return vars::SQLITE_ERROR };
-    let Ok(julian_ms) = i64::try_from(now_ms.saturating_add(UNIX_EPOCH_JULIAN_MS)) else { return vars::SQLITE_ERROR };
+unsafe extern "C" fn current_time(
+    _: *mut ffi::sqlite3_vfs,
+    time: *mut ffi::sqlite3_int64,
+) -> c_int {
+    let Some(now_ms) = ask(|running| running.now_ms) else {
+        return vars::SQLITE_ERROR;
+    };
+    let Ok(julian_ms) = i64::try_from(now_ms.saturating_add(UNIX_EPOCH_JULIAN_MS)) else {
+        return vars::SQLITE_ERROR;
+    };
     // SAFETY: SQLite passes a valid pointer to the variable that receives the time.
     unsafe { *time = julian_ms };
     vars::SQLITE_OK

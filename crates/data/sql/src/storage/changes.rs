@@ -18,7 +18,10 @@ pub struct Change {
 }
 
 /// Returns the databases that were changed after the savepoint.
-pub fn changed_databases(transaction: &Transaction<'_>, savepoint: Savepoint) -> BTreeMap<DatabaseId, Change> {
+pub fn changed_databases(
+    transaction: &Transaction<'_>,
+    savepoint: Savepoint,
+) -> BTreeMap<DatabaseId, Change> {
     let mut changes: BTreeMap<DatabaseId, Change> = BTreeMap::new();
     for (key, value) in transaction.written_after(savepoint, Table::Sql) {
         let page = database_of_page(key);

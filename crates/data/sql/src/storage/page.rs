@@ -27,9 +27,17 @@ pub(crate) fn encode(page: &[u8]) -> Bytes {
 /// Decodes a stored page into `page`. Returns false if the stored bytes are invalid or do not fit.
 #[must_use]
 pub(crate) fn decode(stored: &[u8], page: &mut [u8]) -> bool {
-    let Some((length, rest)) = stored.split_first_chunk::<LENGTH>() else { return false };
-    let Some((head, tail)) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length))) else { return false };
-    let Some(tail_start) = page.len().checked_sub(tail.len()).filter(|start| *start >= head.len()) else {
+    let Some((length, rest)) = stored.split_first_chunk::<LENGTH>() else {
+        return false;
+    };
+    let Some((head, tail)) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length))) else {
+        return false;
+    };
+    let Some(tail_start) = page
+        .len()
+        .checked_sub(tail.len())
+        .filter(|start| *start >= head.len())
+    else {
         return false;
     };
     page[..head.len()].copy_from_slice(head);

@@ -26,29 +26,46 @@ pub struct Stored {
 
 /// Returns the database's entry, even if the database is being imported or removed.
 pub(crate) fn entry(reads: &dyn Reads, id: &DatabaseId) -> Result<Option<StoredDatabase>, Failure> {
-    reads.get(&entry_key(id))?.map(|stored| decode_entry(&stored)).transpose()
+    reads
+        .get(&entry_key(id))?
+        .map(|stored| decode_entry(&stored))
+        .transpose()
 }
 
 /// Decodes a database's entry.
 pub fn decode_entry(stored: &[u8]) -> Result<StoredDatabase, Failure> {
-    StoredDatabase::decode(stored)
-        .map_err(|error| Failure::internal(format!("the entry of a database cannot be decoded: {error}")))
+    StoredDatabase::decode(stored).map_err(|error| {
+        Failure::internal(format!(
+            "the entry of a database cannot be decoded: {error}"
+        ))
+    })
 }
 
 /// Returns the entry of a usable database; `None` if it does not exist.
-pub(crate) fn live_entry(reads: &dyn Reads, id: &DatabaseId) -> Result<Option<StoredDatabase>, Failure> {
-    let Some(entry) = entry(reads, id)? else { return Ok(None) };
+pub(crate) fn live_entry(
+    reads: &dyn Reads,
+    id: &DatabaseId,
+) -> Result<Option<StoredDatabase>, Failure> {
+    let Some(entry) = entry(reads, id)? else {
+        return Ok(None);
+    };
     let doing = match entry.stage() {
         DatabaseStage::Unspecified | DatabaseStage::Live => return Ok(Some(entry)),
         DatabaseStage::Importing => "imported",
         DatabaseStage::Removing => "removed",
     };
-    Err(Failure::new(Reason::DatabaseBusy, format!("the database is being {doing}")))
+    Err(Failure::new(
+        Reason::DatabaseBusy,
+        format!("the database is being {doing}"),
+    ))
 }
 
 /// Returns the entry for a database that does not exist yet.
 pub(crate) fn new_entry(limits: &SqlLimits) -> StoredDatabase {
-    StoredDatabase { page_bytes: limits.page_bytes as u32, ..StoredDatabase::default() }
+    StoredDatabase {
+        page_bytes: limits.page_bytes as u32,
+        ..StoredDatabase::default()
+    }
 }
 
 /// Returns the size of a database as a file, in bytes.
@@ -60,7 +77,10 @@ pub(crate) fn not_found(id: &DatabaseId) -> Failure {
     let user = String::from_utf8_lossy(&id.user);
     Failure::new(
         Reason::DatabaseNotFound,
-        format!("there is no database {:?} of user {user:?} in dbfile {}", id.dbname, id.dbfile),
+        format!(
+            "there is no database {:?} of user {user:?} in dbfile {}",
+            id.dbname, id.dbfile
+        ),
     )
 }
 
@@ -104,7 +124,13 @@ pub(crate) fn store(
     let pages = changes.writes.len();
     let same_entry = match before {
         Some(before) => *before == entry,
-        None => entry == StoredDatabase { page_bytes: entry.page_bytes, ..StoredDatabase::default() },
+        None => {
+            entry
+                == StoredDatabase {
+                    page_bytes: entry.page_bytes,
+                    ..StoredDatabase::default()
+                }
+        }
     };
     if pages == 0 && same_entry {
         return Ok((entry.generation, Stored::default()));
@@ -112,7 +138,9 @@ pub(crate) fn store(
     if pages > 0 || before.is_none() {
         entry.generation = generation.unwrap_or_else(new_generation);
     }
-    entry.stored_bytes = entry.stored_bytes.saturating_add_signed(changes.stored_bytes);
+    entry.stored_bytes = entry
+        .stored_bytes
+        .saturating_add_signed(changes.stored_bytes);
     entry.changed_at_ms = transaction.now_ms();
     if before.is_none() {
         entry.created_at_ms = transaction.now_ms();
@@ -120,10 +148,21 @@ pub(crate) fn store(
         transaction.note_new_database(id.slot());
     }
     let generation = entry.generation;
-    changes.add(entry_key(id).into(), None, Some(entry.encode_to_vec().into()));
+    changes.add(
+        entry_key(id).into(),
+        None,
+        Some(entry.encode_to_vec().into()),
+    );
     let bytes = changes.bytes;
     changes.write(transaction)?;
-    Ok((generation, Stored { created: before.is_none(), pages, bytes }))
+    Ok((
+        generation,
+        Stored {
+            created: before.is_none(),
+            pages,
+            bytes,
+        },
+    ))
 }
 
 /// Writes that take effect either all together or not at all.
@@ -137,7 +176,10 @@ pub(crate) struct Changes {
 
 impl Changes {
     pub(crate) fn add(&mut self, key: Bytes, old: Option<&Bytes>, new: Option<Bytes>) {
-        let (old_bytes, new_bytes) = (old.map_or(0, Bytes::len), new.as_ref().map_or(0, Bytes::len));
+        let (old_bytes, new_bytes) = (
+            old.map_or(0, Bytes::len),
+            new.as_ref().map_or(0, Bytes::len),
+        );
         self.bytes += key.len() + new_bytes;
         self.stored_bytes += new_bytes as i64 - old_bytes as i64;
         self.writes.push((key, new));
@@ -150,7 +192,8 @@ impl Changes {
 
     pub(crate) fn write(self, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
         // Use a savepoint only if a write may fail, since a savepoint makes the write set keep older writes to the same keys.
-        let fits = transaction.write_set_bytes() + self.bytes <= transaction.limits().write_set_bytes;
+        let fits =
+            transaction.write_set_bytes() + self.bytes <= transaction.limits().write_set_bytes;
         let savepoint = (!fits).then(|| transaction.savepoint());
         for (key, value) in self.writes {
             let outcome = match value {

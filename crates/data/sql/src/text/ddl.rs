@@ -7,10 +7,14 @@
 /// returns its standard types in capitals, however they were written.
 pub(crate) fn type_as_written(create_table: &str, column: &str, standard: &str) -> Option<String> {
     let columns = column_definitions(create_table)?;
-    let column = columns.iter().find(|defined| defined.name.eq_ignore_ascii_case(column))?;
+    let column = columns
+        .iter()
+        .find(|defined| defined.name.eq_ignore_ascii_case(column))?;
     let mut words = Tokens(&column.text).filter(|token| !token.trim().is_empty());
     let written = words.nth(1)?;
-    written.eq_ignore_ascii_case(standard).then(|| written.to_owned())
+    written
+        .eq_ignore_ascii_case(standard)
+        .then(|| written.to_owned())
 }
 
 /// The definition of a column in its CREATE TABLE.
@@ -26,7 +30,13 @@ const TABLE_CONSTRAINTS: &[&str] = &["constraint", "primary", "unique", "check",
 
 /// Returns the columns of `CREATE TABLE name(…)`; `None` if the text has no list of columns.
 pub(crate) fn column_definitions(sql: &str) -> Option<Vec<ColumnDefinition>> {
-    Some(definitions(sql)?.0.iter().filter_map(|text| column(text)).collect())
+    Some(
+        definitions(sql)?
+            .0
+            .iter()
+            .filter_map(|text| column(text))
+            .collect(),
+    )
 }
 
 /// Whether the statement, as SQLite stores it, creates a table that is not virtual.
@@ -38,14 +48,27 @@ pub(crate) fn is_ordinary_table(sql: &str) -> bool {
 /// the order of a table's columns and constraints.
 pub(crate) fn normalized(sql: &str) -> Vec<String> {
     let words = |text: &str| {
-        let word =
-            |token: &str| if token.starts_with('\'') { token.to_owned() } else { unquoted(token).to_ascii_lowercase() };
-        Tokens(text).filter(|token| !is_space(token)).map(word).collect::<Vec<_>>().join(" ")
+        let word = |token: &str| {
+            if token.starts_with('\'') {
+                token.to_owned()
+            } else {
+                unquoted(token).to_ascii_lowercase()
+            }
+        };
+        Tokens(text)
+            .filter(|token| !is_space(token))
+            .map(word)
+            .collect::<Vec<_>>()
+            .join(" ")
     };
     let Some((definitions, options)) = definitions(sql).filter(|_| is_ordinary_table(sql)) else {
         return vec![words(sql)];
     };
-    let mut parts: Vec<String> = definitions.iter().map(|text| words(text)).chain([words(options)]).collect();
+    let mut parts: Vec<String> = definitions
+        .iter()
+        .map(|text| words(text))
+        .chain([words(options)])
+        .collect();
     parts.retain(|part| !part.is_empty());
     parts.sort();
     parts
@@ -82,7 +105,11 @@ pub(crate) fn definitions(sql: &str) -> Option<(Vec<String>, &str)> {
         if depth > 0
             && let Some(definition) = definitions.last_mut()
         {
-            definition.push_str(if token.starts_with("--") || token.starts_with("/*") { " " } else { token });
+            definition.push_str(if token.starts_with("--") || token.starts_with("/*") {
+                " "
+            } else {
+                token
+            });
         }
     }
     None
@@ -91,10 +118,16 @@ pub(crate) fn definitions(sql: &str) -> Option<(Vec<String>, &str)> {
 fn column(text: &str) -> Option<ColumnDefinition> {
     let text = text.trim();
     let first = Tokens(text).next()?;
-    if TABLE_CONSTRAINTS.iter().any(|word| word.eq_ignore_ascii_case(first)) {
+    if TABLE_CONSTRAINTS
+        .iter()
+        .any(|word| word.eq_ignore_ascii_case(first))
+    {
         return None;
     }
-    Some(ColumnDefinition { name: unquoted(first), text: text.to_owned() })
+    Some(ColumnDefinition {
+        name: unquoted(first),
+        text: text.to_owned(),
+    })
 }
 
 /// Removes the quotes around a name.
@@ -119,7 +152,9 @@ pub(crate) fn quoted(name: &str) -> String {
 
 /// Returns the statement's first word, after comments and white space.
 pub(crate) fn first_word(sql: &str) -> &str {
-    Tokens(sql).find(|token| !is_space(token)).unwrap_or_default()
+    Tokens(sql)
+        .find(|token| !is_space(token))
+        .unwrap_or_default()
 }
 
 /// Splits text into words, quoted names and strings, comments, white space, and single other characters.
@@ -130,16 +165,25 @@ impl<'a> Iterator for Tokens<'a> {
 
     fn next(&mut self) -> Option<&'a str> {
         let first = self.0.chars().next()?;
-        let word = |character: char| character.is_alphanumeric() || character == '_' || character == '$';
+        let word =
+            |character: char| character.is_alphanumeric() || character == '_' || character == '$';
         let length = match first {
             '\'' | '"' | '`' => quoted_length(self.0, first),
             '[' => self.0.find(']').map_or(self.0.len(), |end| end + 1),
-            '-' if self.0.starts_with("--") => self.0.find('\n').map_or(self.0.len(), |end| end + 1),
-            '/' if self.0.starts_with("/*") => self.0[2..].find("*/").map_or(self.0.len(), |end| end + 4),
-            _ if first.is_whitespace() => {
-                self.0.find(|character: char| !character.is_whitespace()).unwrap_or(self.0.len())
+            '-' if self.0.starts_with("--") => {
+                self.0.find('\n').map_or(self.0.len(), |end| end + 1)
             }
-            _ if word(first) => self.0.find(|character| !word(character)).unwrap_or(self.0.len()),
+            '/' if self.0.starts_with("/*") => {
+                self.0[2..].find("*/").map_or(self.0.len(), |end| end + 4)
+            }
+            _ if first.is_whitespace() => self
+                .0
+                .find(|character: char| !character.is_whitespace())
+                .unwrap_or(self.0.len()),
+            _ if word(first) => self
+                .0
+                .find(|character| !word(character))
+                .unwrap_or(self.0.len()),
             _ => first.len_utf8(),
         };
         let (token, rest) = self.0.split_at(length);
@@ -180,8 +224,24 @@ mod tests {
         ) WITHOUT ROWID, STRICT"#;
         let columns = column_definitions(sql).unwrap();
         let names: Vec<&str> = columns.iter().map(|column| &column.name[..]).collect();
-        assert_eq!(names, ["id", "quo\"ted, name", "in brackets", "tick", "string", "plain", "check", "größe", "g"]);
-        assert_eq!(columns[1].text, r#""quo""ted, name" varchar(64, 2) NOT NULL DEFAULT 'it''s, (here'"#);
+        assert_eq!(
+            names,
+            [
+                "id",
+                "quo\"ted, name",
+                "in brackets",
+                "tick",
+                "string",
+                "plain",
+                "check",
+                "größe",
+                "g"
+            ]
+        );
+        assert_eq!(
+            columns[1].text,
+            r#""quo""ted, name" varchar(64, 2) NOT NULL DEFAULT 'it''s, (here'"#
+        );
         assert_eq!(columns[3].text, "`tick` DEFAULT (1 + (2 * 3))");
         assert_eq!(columns[8].text, "g AS (id * 2) STORED");
     }
@@ -200,7 +260,15 @@ mod tests {
 
     #[test]
     fn broken_texts_end() {
-        for sql in ["", "CREATE TABLE t", "CREATE TABLE t(a, 'b", "t(a, [b", "t(a /* b", "(((", "t(a, \"b\"\""] {
+        for sql in [
+            "",
+            "CREATE TABLE t",
+            "CREATE TABLE t(a, 'b",
+            "t(a, [b",
+            "t(a /* b",
+            "(((",
+            "t(a, \"b\"\"",
+        ] {
             assert_eq!(column_definitions(sql), None, "{sql}");
         }
         assert_eq!(column_definitions("t()"), Some(vec![]));

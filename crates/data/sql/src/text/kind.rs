@@ -27,9 +27,14 @@ impl StatementKind {
     /// Returns the kind of one statement.
     pub fn of(sql: &str) -> StatementKind {
         let mut words = leading_tokens(sql);
-        let Some(first) = words.next() else { return StatementKind::Other };
+        let Some(first) = words.next() else {
+            return StatementKind::Other;
+        };
         let mut rest = words.filter(|word| !word.is("transaction"));
-        if first.is("begin") && rest.next().is_some_and(|word| word.is("readonly")) && rest.next().is_none() {
+        if first.is("begin")
+            && rest.next().is_some_and(|word| word.is("readonly"))
+            && rest.next().is_none()
+        {
             StatementKind::BeginReadOnly
         } else if first.is_any(&["begin", "savepoint"]) {
             StatementKind::Begin
@@ -39,7 +44,10 @@ impl StatementKind {
             StatementKind::Release
         } else if first.is("rollback") && !rest.any(|word| word.is("to")) {
             StatementKind::Rollback
-        } else if first.is("vacuum") && rest.next().is_none_or(|word| word.names("main")) && rest.next().is_none() {
+        } else if first.is("vacuum")
+            && rest.next().is_none_or(|word| word.names("main"))
+            && rest.next().is_none()
+        {
             StatementKind::Vacuum
         } else if first.is_any(&["insert", "update", "delete", "replace"]) {
             StatementKind::Modification

@@ -73,7 +73,10 @@ fn is_change<'a>(first: Token<'a>, rest: impl Iterator<Item = Token<'a>>) -> boo
     }
 
     let is_schema_pragma = |token: &Token<'_>| SCHEMA_PRAGMAS.iter().any(|name| token.names(name));
-    let pragma: Vec<Token<'a>> = rest.take_while(|token| *token != SEMICOLON).take(PRAGMA_TOKENS_MAX + 1).collect();
+    let pragma: Vec<Token<'a>> = rest
+        .take_while(|token| *token != SEMICOLON)
+        .take(PRAGMA_TOKENS_MAX + 1)
+        .collect();
     if pragma.len() > PRAGMA_TOKENS_MAX {
         return true;
     }
@@ -82,6 +85,8 @@ fn is_change<'a>(first: Token<'a>, rest: impl Iterator<Item = Token<'a>>) -> boo
     if pragma.iter().any(|token| token.names("optimize")) {
         return true;
     }
-    let mut from_name = pragma.into_iter().skip_while(|token| !is_schema_pragma(token));
+    let mut from_name = pragma
+        .into_iter()
+        .skip_while(|token| !is_schema_pragma(token));
     from_name.any(|token| matches!(token, Token::Symbol(b'=' | b'(')))
 }

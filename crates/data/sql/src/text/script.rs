@@ -99,16 +99,34 @@ mod tests {
             ("SELECT 1", &[], "SELECT 1"),
             ("SELECT 1; SELECT 2;", &["SELECT 1", "SELECT 2"], ""),
             (";;", &[], ""),
-            ("SELECT ';', \"a;b\", [c;d], `e;f`; x", &["SELECT ';', \"a;b\", [c;d], `e;f`"], " x"),
-            ("SELECT 'it''s;'; SELECT 'open;", &["SELECT 'it''s;'"], " SELECT 'open;"),
-            ("SELECT 1 -- a; b\n;", &["SELECT 1 -- a; b"], ""),
-            ("SELECT /* ; */ 2; /* open ;", &["SELECT /* ; */ 2"], " /* open ;"),
-            ("-- only a comment\n;", &[], ""),
-            ("CREATE TABLE trigger_log (end INT);", &["CREATE TABLE trigger_log (end INT)"], ""),
             (
-                "CREATE TRIGGER t AFTER INSERT ON a BEGIN SELECT CASE WHEN 1 THEN 2 END; DELETE FROM b; END; SELECT 3;",
+                "SELECT ';', \"a;b\", [c;d], `e;f`; x",
+                &["SELECT ';', \"a;b\", [c;d], `e;f`"],
+                " x",
+            ),
+            (
+                "SELECT 'it''s;'; SELECT 'open;",
+                &["SELECT 'it''s;'"],
+                " SELECT 'open;",
+            ),
+            ("SELECT 1 -- a; b\n;", &["SELECT 1 -- a; b"], ""),
+            (
+                "SELECT /* ; */ 2; /* open ;",
+                &["SELECT /* ; */ 2"],
+                " /* open ;",
+            ),
+            ("-- only a comment\n;", &[], ""),
+            (
+                "CREATE TABLE trigger_log (end INT);",
+                &["CREATE TABLE trigger_log (end INT)"],
+                "",
+            ),
+            (
+                "CREATE TRIGGER t AFTER INSERT ON a BEGIN SELECT CASE WHEN 1 THEN 2 END; DELETE \
+                 FROM b; END; SELECT 3;",
                 &[
-                    "CREATE TRIGGER t AFTER INSERT ON a BEGIN SELECT CASE WHEN 1 THEN 2 END; DELETE FROM b; END",
+                    "CREATE TRIGGER t AFTER INSERT ON a BEGIN SELECT CASE WHEN 1 THEN 2 END; \
+                     DELETE FROM b; END",
                     "SELECT 3",
                 ],
                 "",

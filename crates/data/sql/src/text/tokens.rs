@@ -40,7 +40,8 @@ impl<'a> Token<'a> {
 
     /// Whether this is the name, with or without quotes.
     pub fn names(self, name: &str) -> bool {
-        self.name().is_some_and(|own| own.eq_ignore_ascii_case(name))
+        self.name()
+            .is_some_and(|own| own.eq_ignore_ascii_case(name))
     }
 }
 

@@ -17,7 +17,11 @@ use crate::storage::stored::new_generation;
 use crate::text::ddl::quoted;
 
 /// Returns the contents of `image`, whose pages have `page_bytes`, as a new file without deleted data.
-pub(crate) fn convert(image: Vec<u8>, page_bytes: usize, limits: &SqlLimits) -> Result<Vec<u8>, Failure> {
+pub(crate) fn convert(
+    image: Vec<u8>,
+    page_bytes: usize,
+    limits: &SqlLimits,
+) -> Result<Vec<u8>, Failure> {
     let killed = AtomicBool::new(false);
     let cpu = Duration::from_millis(limits.scaled_to(image.len()).import_cpu_ms);
     let running = Running::without_shard(image, Budget::new(cpu, &killed));
@@ -36,7 +40,12 @@ pub(crate) fn convert(image: Vec<u8>, page_bytes: usize, limits: &SqlLimits) -> 
             file = copy(&session, page_bytes)?;
         }
         if file.len() > limits.database_bytes {
-            return Err(Failure::too_large(Reason::DatabaseTooLarge, "database", file.len(), limits.database_bytes));
+            return Err(Failure::too_large(
+                Reason::DatabaseTooLarge,
+                "database",
+                file.len(),
+                limits.database_bytes,
+            ));
         }
         Ok(file)
     })
@@ -48,19 +57,33 @@ fn copy(session: &Session<'_>, page_bytes: usize) -> Result<Vec<u8>, Failure> {
     // All connections that open this name share one file in memory, which exists until the last of them is closed.
     let name = format!("file:/import-{}?vfs=memdb", new_generation());
     let mut target = Connection::open(&name).map_err(|error| session.failure(&error))?;
-    session.internal(&format!("PRAGMA auto_vacuum = NONE; PRAGMA page_size = {page_bytes}; VACUUM INTO '{name}'"))?;
+    session.internal(&format!(
+        "PRAGMA auto_vacuum = NONE; PRAGMA page_size = {page_bytes}; VACUUM INTO '{name}'"
+    ))?;
     // Without enough memory, SQLite would return zeros for some pages. The file's size is already bounded.
     let _unlimited = Allowance::begin(usize::MAX);
-    target.serialize(MAIN_DB).map(|file| file.to_vec()).map_err(|error| session.failure(&error))
+    target
+        .serialize(MAIN_DB)
+        .map(|file| file.to_vec())
+        .map_err(|error| session.failure(&error))
 }
 
 /// Refuses a virtual table that no statement could have created here, before anything opens it.
 fn check_virtual_tables(session: &Session<'_>) -> Result<(), Failure> {
-    let sql = "SELECT coalesce(max(octet_length(sql)), 0) FROM sqlite_schema WHERE type LIKE 'table' AND coalesce(rootpage, 0) = 0";
-    match session.rows(sql, [], |row| row.get::<_, u32>(0))?.into_iter().max().unwrap_or(0) as usize {
-        actual if actual > VIRTUAL_TABLE_BYTES_MAX => {
-            Err(Failure::too_large(Reason::SqlTooLarge, "CREATE VIRTUAL TABLE", actual, VIRTUAL_TABLE_BYTES_MAX))
-        }
+    let sql = "SELECT coalesce(max(octet_length(sql)), 0) FROM sqlite_schema WHERE type LIKE \
+               'table' AND coalesce(rootpage, 0) = 0";
+    match session
+        .rows(sql, [], |row| row.get::<_, u32>(0))?
+        .into_iter()
+        .max()
+        .unwrap_or(0) as usize
+    {
+        actual if actual > VIRTUAL_TABLE_BYTES_MAX => Err(Failure::too_large(
+            Reason::SqlTooLarge,
+            "CREATE VIRTUAL TABLE",
+            actual,
+            VIRTUAL_TABLE_BYTES_MAX,
+        )),
         _ => Ok(()),
     }
 }
@@ -78,27 +101,48 @@ fn check_integrity(session: &Session<'_>) -> Result<(), Failure> {
 }
 
 fn is_about_external_content(session: &Session<'_>, finding: &str) -> Result<bool, Failure> {
-    let Some((_, named)) = finding.split_once(" inverted index for FTS4 table main.") else { return Ok(false) };
-    let without_content = "SELECT 1 FROM sqlite_schema t WHERE t.rootpage = 0 AND (?1 = t.name OR instr(?1, t.name || ': ') = 1) \
-                           AND t.name || '_content' NOT IN (SELECT name FROM sqlite_schema)";
-    Ok(!session.rows(without_content, [named], |_| Ok(()))?.is_empty())
+    let Some((_, named)) = finding.split_once(" inverted index for FTS4 table main.") else {
+        return Ok(false);
+    };
+    let without_content = "SELECT 1 FROM sqlite_schema t WHERE t.rootpage = 0 AND (?1 = t.name OR \
+                           instr(?1, t.name || ': ') = 1) AND t.name || '_content' NOT IN (SELECT \
+                           name FROM sqlite_schema)";
+    Ok(!session
+        .rows(without_content, [named], |_| Ok(()))?
+        .is_empty())
 }
 
 /// Refuses a file if one of its values is too long for statements on this cluster.
 fn check_values(session: &Session<'_>, limits: &SqlLimits) -> Result<(), Failure> {
     let mut columns = Vec::new();
-    for table in
-        introspection::tables(session, &["table", "shadow"])?.into_iter().filter(|name| name != "sqlite_schema")
+    for table in introspection::tables(session, &["table", "shadow"])?
+        .into_iter()
+        .filter(|name| name != "sqlite_schema")
     {
-        let stored = introspection::columns(session, &table)?.into_iter().filter(|(_, is_hidden)| !is_hidden);
+        let stored = introspection::columns(session, &table)?
+            .into_iter()
+            .filter(|(_, is_hidden)| !is_hidden);
         columns.extend(stored.map(|(column, _)| (table.clone(), column)));
     }
     for (table, column) in columns {
-        let sql = format!("SELECT coalesce(max(octet_length({})), 0) FROM {}", quoted(&column), quoted(&table));
-        let longest = session.rows(&sql, [], |row| row.get::<_, u32>(0))?.into_iter().max().unwrap_or(0) as usize;
+        let sql = format!(
+            "SELECT coalesce(max(octet_length({})), 0) FROM {}",
+            quoted(&column),
+            quoted(&table)
+        );
+        let longest = session
+            .rows(&sql, [], |row| row.get::<_, u32>(0))?
+            .into_iter()
+            .max()
+            .unwrap_or(0) as usize;
         if longest > limits.value_bytes {
             let field = format!("a value of column {column} of table {table}");
-            return Err(Failure::too_large(Reason::SqlTooLarge, &field, longest, limits.value_bytes));
+            return Err(Failure::too_large(
+                Reason::SqlTooLarge,
+                &field,
+                longest,
+                limits.value_bytes,
+            ));
         }
     }
     Ok(())

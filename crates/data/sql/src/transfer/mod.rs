@@ -58,11 +58,16 @@ pub fn export(
     for number in 1..=entry.page_count {
         let stored = reads.get(&page_key(&prefix, number))?;
         if !stored.is_some_and(|stored| page::decode(&stored, &mut page)) {
-            return Err(Failure::internal(format!("page {number} of a database is not stored as a page")));
+            return Err(Failure::internal(format!(
+                "page {number} of a database is not stored as a page"
+            )));
         }
         if number == 1 {
             // Other programs only trust the header's page count if these two counters are equal.
-            page.copy_within(CHANGE_COUNTER_AT..CHANGE_COUNTER_AT + 4, VERSION_VALID_FOR_AT);
+            page.copy_within(
+                CHANGE_COUNTER_AT..CHANGE_COUNTER_AT + 4,
+                VERSION_VALID_FOR_AT,
+            );
             page[PAGE_COUNT_AT..PAGE_COUNT_AT + 4].copy_from_slice(&entry.page_count.to_be_bytes());
         }
         if visit(&page).is_break() {
@@ -101,7 +106,11 @@ pub struct ImportPart {
 
 impl fmt::Debug for Import {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Import { image, page_bytes, token } = self;
+        let Import {
+            image,
+            page_bytes,
+            token,
+        } = self;
         f.debug_struct("Import")
             .field("bytes", &image.len())
             .field("page_bytes", page_bytes)
@@ -121,7 +130,12 @@ impl Import {
         crate::initialize()?;
         let (actual, limit) = (file.len(), limits.database_bytes);
         if actual > limit {
-            return Err(Failure::too_large(Reason::DatabaseTooLarge, "file", actual, limit));
+            return Err(Failure::too_large(
+                Reason::DatabaseTooLarge,
+                "file",
+                actual,
+                limit,
+            ));
         }
         let file = without_excess(file);
         let page_bytes = check_header(file)?;
@@ -130,7 +144,11 @@ impl Import {
         image[READ_VERSION_AT] = ROLLBACK_JOURNAL;
         let image = convert(image, page_bytes, limits).map_err(as_invalid)?;
         let page_bytes = check_header(&image).map_err(Failure::internal)?;
-        Ok(Import { image: image.into(), page_bytes, token: new_generation() })
+        Ok(Import {
+            image: image.into(),
+            page_bytes,
+            token: new_generation(),
+        })
     }
 
     /// Returns the database's size, in bytes.
@@ -149,7 +167,9 @@ impl Import {
                 page_bytes: self.page_bytes as u32,
                 page_count: page_count as u32,
                 first_page: first as u32 + 1,
-                pages: self.image.slice(first * self.page_bytes..end * self.page_bytes),
+                pages: self
+                    .image
+                    .slice(first * self.page_bytes..end * self.page_bytes),
                 schema_version: 0,
                 migration: 0,
             }
@@ -178,15 +198,29 @@ impl Databases {
                 created_at_ms: transaction.now_ms(),
                 ..StoredDatabase::default()
             },
-            Some(entry) if entry.stage() == DatabaseStage::Importing && entry.generation == part.token => entry,
-            Some(entry) if matches!(entry.stage(), DatabaseStage::Importing | DatabaseStage::Removing) => {
+            Some(entry)
+                if entry.stage() == DatabaseStage::Importing && entry.generation == part.token =>
+            {
+                entry
+            }
+            Some(entry)
+                if matches!(
+                    entry.stage(),
+                    DatabaseStage::Importing | DatabaseStage::Removing
+                ) =>
+            {
                 let idle_ms = transaction.now_ms().saturating_sub(entry.changed_at_ms);
                 let problem = "the database is being imported or removed already";
                 return Err(Failure::new(Reason::DatabaseBusy, problem)
                     .with(IDLE_MS, idle_ms)
                     .with(GENERATION, entry.generation));
             }
-            Some(_) => return Err(Failure::new(Reason::DatabaseExists, "the database is there; remove it first")),
+            Some(_) => {
+                return Err(Failure::new(
+                    Reason::DatabaseExists,
+                    "the database is there; remove it first",
+                ));
+            }
         };
         if part.first_page != entry.page_count + 1 {
             let problem = format!(
@@ -199,11 +233,15 @@ impl Databases {
         transaction.note_new_database(id.slot());
         let prefix = page_prefix(id, entry.page_set);
         let mut changes = Changes::default();
-        for (number, page) in (part.first_page..).zip(part.pages.chunks_exact(part.page_bytes as usize)) {
+        for (number, page) in
+            (part.first_page..).zip(part.pages.chunks_exact(part.page_bytes as usize))
+        {
             changes.add(page_key(&prefix, number), None, Some(page::encode(page)));
             entry.page_count = number;
         }
-        entry.stored_bytes = entry.stored_bytes.saturating_add_signed(changes.stored_bytes());
+        entry.stored_bytes = entry
+            .stored_bytes
+            .saturating_add_signed(changes.stored_bytes());
         entry.changed_at_ms = transaction.now_ms();
         if entry.page_count == part.page_count {
             entry.set_stage(DatabaseStage::Live);
@@ -212,7 +250,11 @@ impl Databases {
         } else {
             entry.set_stage(DatabaseStage::Importing);
         }
-        changes.add(entry_key(id).into(), None, Some(entry.encode_to_vec().into()));
+        changes.add(
+            entry_key(id).into(),
+            None,
+            Some(entry.encode_to_vec().into()),
+        );
         changes.write(transaction)
     }
 }
@@ -220,20 +262,34 @@ impl Databases {
 fn check_part(part: &ImportPart, limits: &SqlLimits) -> Result<(), Failure> {
     let page_bytes = part.page_bytes as usize;
     if !page_bytes.is_power_of_two() || !(512..=65_536).contains(&page_bytes) {
-        return Err(Failure::invalid_field("page_bytes", format!("{page_bytes} is no size of a page")));
+        return Err(Failure::invalid_field(
+            "page_bytes",
+            format!("{page_bytes} is no size of a page"),
+        ));
     }
     let bytes = page_bytes * part.page_count as usize;
     if bytes > limits.database_bytes {
-        return Err(Failure::too_large(Reason::DatabaseTooLarge, "database", bytes, limits.database_bytes));
+        return Err(Failure::too_large(
+            Reason::DatabaseTooLarge,
+            "database",
+            bytes,
+            limits.database_bytes,
+        ));
     }
     if part.pages.is_empty() || !part.pages.len().is_multiple_of(page_bytes) {
-        return Err(Failure::invalid_field("pages", "must be one or more whole pages"));
+        return Err(Failure::invalid_field(
+            "pages",
+            "must be one or more whole pages",
+        ));
     }
     let after = part.first_page as usize + part.pages.len() / page_bytes;
     if after > part.page_count as usize + 1 {
         return Err(Failure::invalid_field(
             "pages",
-            format!("there are more than the {} of the database", part.page_count),
+            format!(
+                "there are more than the {} of the database",
+                part.page_count
+            ),
         ));
     }
     Ok(())
@@ -244,7 +300,9 @@ fn without_excess(file: &[u8]) -> &[u8] {
     let field = |at: usize| Some(u32::from_be_bytes(*file.get(at..)?.first_chunk()?));
     let is_counted = field(CHANGE_COUNTER_AT) == field(VERSION_VALID_FOR_AT);
     let page_count = field(PAGE_COUNT_AT).filter(|count| is_counted && *count > 0);
-    let counted = page_count.zip(page_bytes(file)).and_then(|(count, bytes)| file.get(..count as usize * bytes));
+    let counted = page_count
+        .zip(page_bytes(file))
+        .and_then(|(count, bytes)| file.get(..count as usize * bytes));
     counted.unwrap_or(file)
 }
 
@@ -252,13 +310,20 @@ fn without_excess(file: &[u8]) -> &[u8] {
 fn check_header(file: &[u8]) -> Result<usize, Failure> {
     let invalid = |problem: String| Failure::new(Reason::DatabaseInvalid, problem);
     if file.len() < HEADER_BYTES || !file.starts_with(MAGIC) {
-        return Err(invalid("the file does not begin as a SQLite database does".to_owned()));
+        return Err(invalid(
+            "the file does not begin as a SQLite database does".to_owned(),
+        ));
     }
     let Some(page_bytes) = page_bytes(file) else {
-        return Err(invalid("the file's header gives an impossible size of pages".to_owned()));
+        return Err(invalid(
+            "the file's header gives an impossible size of pages".to_owned(),
+        ));
     };
     if !file.len().is_multiple_of(page_bytes) {
-        return Err(invalid(format!("the file has {} bytes, which are not whole pages of {page_bytes}", file.len())));
+        return Err(invalid(format!(
+            "the file has {} bytes, which are not whole pages of {page_bytes}",
+            file.len()
+        )));
     }
     Ok(page_bytes)
 }
@@ -276,11 +341,17 @@ pub fn page_bytes(file: &[u8]) -> Option<usize> {
 /// Converts errors that a damaged file can cause, so that they blame the file, not the node.
 fn as_invalid(failure: Failure) -> Failure {
     match failure.reason {
-        Reason::SqlTimeout | Reason::SqlMemory | Reason::SqlTooLarge | Reason::DatabaseTooLarge => failure,
-        // An import's statements are allowed everything, unless SQLite's question cannot be read.
-        Reason::SqlNotAllowed => {
-            Failure::new(Reason::DatabaseInvalid, "the name of a table, column, index or view is not UTF-8")
+        Reason::SqlTimeout | Reason::SqlMemory | Reason::SqlTooLarge | Reason::DatabaseTooLarge => {
+            failure
         }
-        _ => Failure { reason: Reason::DatabaseInvalid, ..failure },
+        // An import's statements are allowed everything, unless SQLite's question cannot be read.
+        Reason::SqlNotAllowed => Failure::new(
+            Reason::DatabaseInvalid,
+            "the name of a table, column, index or view is not UTF-8",
+        ),
+        _ => Failure {
+            reason: Reason::DatabaseInvalid,
+            ..failure
+        },
     }
 }

@@ -11,35 +11,56 @@ use crate::shard::{AMPLE, Shard, book};
 fn many(expression: &str) -> String {
     let column = format!("max({})", vec![expression; 100].join(","));
     format!(
-        "SELECT {} FROM (SELECT printf('%.*c', 999000, '1') a, printf('%.*c', 999000, '1') b, \
-         '%' || printf('%.*c', 250, '1') || '2' p LIMIT 1)",
+        "SELECT {} FROM (SELECT printf('%.*c', 999000, '1') a, printf('%.*c', 999000, '1') b, '%' \
+         || printf('%.*c', 250, '1') || '2' p LIMIT 1)",
         vec![column; (900_000 / 100 / (expression.len() + 2)).min(900)].join(",")
     )
 }
 
 #[test]
 fn a_statement_is_stopped_wherever_it_is() {
-    let mut statements =
-        ["a+b", "length(a)", "a LIKE p", "quote(a)<1", "trim(a,b)", "a=b COLLATE NOCASE", "unicode(upper(a))"]
-            .map(many)
-            .to_vec();
+    let mut statements = [
+        "a+b",
+        "length(a)",
+        "a LIKE p",
+        "quote(a)<1",
+        "trim(a,b)",
+        "a=b COLLATE NOCASE",
+        "unicode(upper(a))",
+    ]
+    .map(many)
+    .to_vec();
     statements.extend([
         many("unhex(replace(a,'1','z'),substr(b,9)||'z')"),
         "SELECT length(hex(zeroblob(400000)));".repeat(25_000),
-        "CREATE VIRTUAL TABLE w USING fts5(t); INSERT INTO w VALUES (replace(hex(zeroblob(100000)), '0', 'a '));\
-         SELECT snippet(w, 0, '', '', '', 5) FROM w('a')"
+        "CREATE VIRTUAL TABLE w USING fts5(t); INSERT INTO w VALUES \
+         (replace(hex(zeroblob(100000)), '0', 'a '));SELECT snippet(w, 0, '', '', '', 5) FROM \
+         w('a')"
             .to_owned(),
     ]);
     let wide = format!(
         "CREATE TABLE t ({}); CREATE TABLE u (z);",
         Vec::from_iter((0..999).map(|nth| format!("c{nth}"))).join(",")
     );
-    let names = format!("SELECT 1 FROM {}u WHERE 1 IN ({}z)", "t,".repeat(190), "z,".repeat(100_000));
-    let sums = Vec::from_iter((0..1000).map(|nth| format!("sum({}z+{nth})", "z+".repeat(20)))).join(",");
-    let sums = format!("SELECT 1 IN ({sums},{}1) FROM u", format!("sum({}z+999),", "z+".repeat(20)).repeat(15_000));
-    let text =
-        "CREATE VIRTUAL TABLE w USING fts4(t); INSERT INTO w VALUES (replace(hex(zeroblob(200000)), '0', 'a '));";
-    let search = |function: &str| format!("{text} SELECT {function} FROM w WHERE w MATCH '{}'", "a ".repeat(60));
+    let names = format!(
+        "SELECT 1 FROM {}u WHERE 1 IN ({}z)",
+        "t,".repeat(190),
+        "z,".repeat(100_000)
+    );
+    let sums =
+        Vec::from_iter((0..1000).map(|nth| format!("sum({}z+{nth})", "z+".repeat(20)))).join(",");
+    let sums = format!(
+        "SELECT 1 IN ({sums},{}1) FROM u",
+        format!("sum({}z+999),", "z+".repeat(20)).repeat(15_000)
+    );
+    let text = "CREATE VIRTUAL TABLE w USING fts4(t); INSERT INTO w VALUES \
+                (replace(hex(zeroblob(200000)), '0', 'a '));";
+    let search = |function: &str| {
+        format!(
+            "{text} SELECT {function} FROM w WHERE w MATCH '{}'",
+            "a ".repeat(60)
+        )
+    };
     statements.extend([
         format!("{wide} {names}"),
         format!("{wide} CREATE VIEW v AS {names}; SELECT * FROM v"),
@@ -48,8 +69,14 @@ fn a_statement_is_stopped_wherever_it_is() {
         search("snippet(w, '', '', '', -1, 64)"),
     ]);
     for sql in statements {
-        let mut shard = Shard::with_limits(SqlLimits { cpu_ms: 500, memory_bytes: 512 << 20, ..AMPLE });
-        let failure = shard.execute(&book(), &[Statement::script(&sql)]).unwrap_err();
+        let mut shard = Shard::with_limits(SqlLimits {
+            cpu_ms: 500,
+            memory_bytes: 512 << 20,
+            ..AMPLE
+        });
+        let failure = shard
+            .execute(&book(), &[Statement::script(&sql)])
+            .unwrap_err();
         let used = shard.databases.spent().cpu;
         if std::env::var_os("CIRRUS_SHOW_TIMES").is_some() {
             eprintln!("{used:>12.1?}  {sql:.60}");
@@ -63,8 +90,17 @@ fn a_statement_is_stopped_wherever_it_is() {
 #[test]
 fn the_names_of_columns_count_towards_the_size_of_a_reply() {
     let mut shard = Shard::new();
-    shard.sql(&book(), &format!("CREATE TABLE w (\"{}\")", "x".repeat(500_000))).unwrap();
-    let mut select = |count| shard.execute(&book(), &vec![Statement::new("SELECT * FROM w"); count]).map(drop);
+    shard
+        .sql(
+            &book(),
+            &format!("CREATE TABLE w (\"{}\")", "x".repeat(500_000)),
+        )
+        .unwrap();
+    let mut select = |count| {
+        shard
+            .execute(&book(), &vec![Statement::new("SELECT * FROM w"); count])
+            .map(drop)
+    };
     select(2).unwrap();
     assert_eq!(select(200).unwrap_err().reason, Reason::SqlReplyTooLarge);
 }
@@ -76,10 +112,16 @@ fn what_could_not_be_stopped_is_refused() {
         format!("SELECT json_extract('{{}}', {path})"),
         format!("SELECT * FROM json_each('{{}}', {path})"),
         "SELECT printf(replace(hex(zeroblob(1000)), '0', '%.999999g'))".to_owned(),
-        format!("CREATE VIRTUAL TABLE w USING fts5(t, tokenize = \"unicode61 tokenchars '{}'\")", "é".repeat(20_000)),
+        format!(
+            "CREATE VIRTUAL TABLE w USING fts5(t, tokenize = \"unicode61 tokenchars '{}'\")",
+            "é".repeat(20_000)
+        ),
     ] {
         let failure = Shard::new().sql(&book(), &sql).unwrap_err();
-        assert!(failure.reason == Reason::SqlTooLarge && failure.message.contains("limit of"), "{sql:.60}: {failure}");
+        assert!(
+            failure.reason == Reason::SqlTooLarge && failure.message.contains("limit of"),
+            "{sql:.60}: {failure}"
+        );
     }
 }
 

@@ -24,8 +24,12 @@ const EXPRESSIONS: &[&str] = &[
     "@ IN (1,2)",
     "@+x",
 ];
-const SELECTS: &[&str] =
-    &["SELECT * FROM(@)", "@ UNION ALL SELECT 1", "@ UNION SELECT 1", "SELECT max(x) OVER() x FROM(@)"];
+const SELECTS: &[&str] = &[
+    "SELECT * FROM(@)",
+    "@ UNION ALL SELECT 1",
+    "@ UNION SELECT 1",
+    "SELECT max(x) OVER() x FROM(@)",
+];
 
 /// How SQL can refer to other SQL, so that SQLite's limits on each part multiply.
 #[derive(Clone, Copy, Debug)]
@@ -52,9 +56,13 @@ fn chain(link: Link, length: usize, expression: &str, select: &str) -> Chain {
     let part = |at: usize| match link {
         Link::TableExpression => format!(",t{at} AS ({})", query(at - 1)),
         Link::View => format!("CREATE VIEW t{at} AS {};", query(at - 1)),
-        Link::GeneratedColumn => format!(",c{at} AS ({})", expression.replace('x', &format!("c{}", at - 1))),
+        Link::GeneratedColumn => format!(
+            ",c{at} AS ({})",
+            expression.replace('x', &format!("c{}", at - 1))
+        ),
         Link::Trigger => format!(
-            "CREATE TABLE t{at}(x); CREATE TRIGGER r{at} AFTER INSERT ON t{at} BEGIN INSERT INTO t{} {}; END;",
+            "CREATE TABLE t{at}(x); CREATE TRIGGER r{at} AFTER INSERT ON t{at} BEGIN INSERT INTO \
+             t{} {}; END;",
             at - 1,
             query(at)
         ),
@@ -67,7 +75,9 @@ fn chain(link: Link, length: usize, expression: &str, select: &str) -> Chain {
         Link::GeneratedColumn => format!("CREATE TABLE t0(c0{parts})"),
     };
     let statement = match link {
-        Link::TableExpression => format!("WITH unused AS (SELECT 1){parts} SELECT x FROM t{length}"),
+        Link::TableExpression => {
+            format!("WITH unused AS (SELECT 1){parts} SELECT x FROM t{length}")
+        }
         Link::View => format!("SELECT x FROM t{length}"),
         Link::GeneratedColumn => format!("SELECT c{length} FROM t0"),
         Link::Trigger => format!("INSERT INTO t{length} VALUES (1)"),
@@ -78,21 +88,45 @@ fn chain(link: Link, length: usize, expression: &str, select: &str) -> Chain {
 fn generate(link: Link, random: &mut StdRng) -> Chain {
     let mut expression = "x".to_owned();
     for _ in 0..2 {
-        expression = nested(EXPRESSIONS.choose(random).unwrap(), *[0, 1, 20, 450].choose(random).unwrap(), &expression);
+        expression = nested(
+            EXPRESSIONS.choose(random).unwrap(),
+            *[0, 1, 20, 450].choose(random).unwrap(),
+            &expression,
+        );
     }
-    let select = nested(SELECTS.choose(random).unwrap(), *[0, 2, 200].choose(random).unwrap(), "@");
+    let select = nested(
+        SELECTS.choose(random).unwrap(),
+        *[0, 2, 200].choose(random).unwrap(),
+        "@",
+    );
     let length_max = AMPLE.sql_bytes / (2 * expression.len() + select.len() + 200);
-    chain(link, length_max.min(*[3, 90, 900].choose(random).unwrap()), &expression, &select)
+    chain(
+        link,
+        length_max.min(*[3, 90, 900].choose(random).unwrap()),
+        &expression,
+        &select,
+    )
 }
 
 fn run(shard: &mut Shard, chain: &Chain) -> Result<(), Failure> {
-    shard.execute(&book(), &[Statement { script: true, ..Statement::new(&chain.ddl) }])?;
+    shard.execute(
+        &book(),
+        &[Statement {
+            script: true,
+            ..Statement::new(&chain.ddl)
+        }],
+    )?;
     shard.databases.close_all();
     shard.sql(&book(), &chain.statement).map(drop)
 }
 
 fn on_a_small_stack(test: fn()) {
-    std::thread::Builder::new().stack_size(192 << 10).spawn(test).unwrap().join().unwrap();
+    std::thread::Builder::new()
+        .stack_size(192 << 10)
+        .spawn(test)
+        .unwrap()
+        .join()
+        .unwrap();
 }
 
 #[test]
@@ -101,11 +135,18 @@ fn sql_that_is_too_deep_fails_and_leaves_its_database_usable() {
         let mut shard = Shard::new();
         shard.sql(&book(), "CREATE TABLE kept AS SELECT 7").unwrap();
 
-        let failure = run(&mut shard, &chain(Link::GeneratedColumn, 300, &nested("~@", 900, "x"), "@")).unwrap_err();
+        let failure = run(
+            &mut shard,
+            &chain(Link::GeneratedColumn, 300, &nested("~@", 900, "x"), "@"),
+        )
+        .unwrap_err();
         assert_eq!(failure.reason, Reason::SqlMemory, "{failure}");
         assert!(failure.message.contains("nested too deeply"), "{failure}");
 
-        assert_eq!(shard.query(&book(), "SELECT * FROM kept").unwrap().rows, [[Cell::Integer(7)]]);
+        assert_eq!(
+            shard.query(&book(), "SELECT * FROM kept").unwrap().rows,
+            [[Cell::Integer(7)]]
+        );
         shard.sql(&book(), "DROP TABLE kept").unwrap();
     });
 }
@@ -113,18 +154,34 @@ fn sql_that_is_too_deep_fails_and_leaves_its_database_usable() {
 #[test]
 fn generated_sql_runs_or_meets_a_limit() {
     on_a_small_stack(|| {
-        let limits = SqlLimits { cpu_ms: 200, upgrade_cpu_ms: 50, ..AMPLE };
+        let limits = SqlLimits {
+            cpu_ms: 200,
+            upgrade_cpu_ms: 50,
+            ..AMPLE
+        };
         let expected = [Reason::SqlInvalid, Reason::SqlMemory, Reason::SqlTimeout];
-        for link in [Link::TableExpression, Link::View, Link::GeneratedColumn, Link::Trigger] {
+        for link in [
+            Link::TableExpression,
+            Link::View,
+            Link::GeneratedColumn,
+            Link::Trigger,
+        ] {
             run(&mut Shard::new(), &chain(link, 3, "~x", SELECTS[0])).unwrap();
 
             for seed in 0..12 {
                 let chain = generate(link, &mut StdRng::seed_from_u64(seed));
                 if let Err(failure) = run(&mut Shard::with_limits(limits), &chain) {
-                    assert!(expected.contains(&failure.reason), "{link:?}, seed {seed}: {failure}");
+                    assert!(
+                        expected.contains(&failure.reason),
+                        "{link:?}, seed {seed}: {failure}"
+                    );
                 }
                 if let Err(failure) = Schema::declare(1, &chain.ddl, Vec::new(), &limits) {
-                    assert_eq!(failure.reason, Reason::SchemaInvalid, "{link:?}, seed {seed}: {failure}");
+                    assert_eq!(
+                        failure.reason,
+                        Reason::SchemaInvalid,
+                        "{link:?}, seed {seed}: {failure}"
+                    );
                 }
             }
         }
@@ -132,7 +189,9 @@ fn generated_sql_runs_or_meets_a_limit() {
 }
 
 fn cpu_time() -> Duration {
-    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap().into()
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)
+        .unwrap()
+        .into()
 }
 
 /// Flattening these takes a moment. Generating their code and choosing their index took many seconds, without a look at the clock.
@@ -144,8 +203,18 @@ fn compiling_a_flattened_expression_is_stopped() {
         chain.statement += " WHERE x";
 
         let began = cpu_time();
-        let failure = run(&mut Shard::with_limits(SqlLimits { cpu_ms: 500, ..AMPLE }), &chain).unwrap_err();
-        assert!(matches!(failure.reason, Reason::SqlTimeout | Reason::SqlMemory), "{template}: {failure}");
+        let failure = run(
+            &mut Shard::with_limits(SqlLimits {
+                cpu_ms: 500,
+                ..AMPLE
+            }),
+            &chain,
+        )
+        .unwrap_err();
+        assert!(
+            matches!(failure.reason, Reason::SqlTimeout | Reason::SqlMemory),
+            "{template}: {failure}"
+        );
         assert!(cpu_time() - began < Duration::from_secs(3), "{template}");
     }
 }
@@ -158,7 +227,17 @@ fn matching_many_similar_terms_is_stopped() {
     chain.statement = format!("SELECT {} ORDER BY {}", terms(2), terms(3));
 
     let began = cpu_time();
-    let failure = run(&mut Shard::with_limits(SqlLimits { cpu_ms: 500, ..AMPLE }), &chain).unwrap_err();
-    assert!(matches!(failure.reason, Reason::SqlTimeout | Reason::SqlMemory), "{failure}");
+    let failure = run(
+        &mut Shard::with_limits(SqlLimits {
+            cpu_ms: 500,
+            ..AMPLE
+        }),
+        &chain,
+    )
+    .unwrap_err();
+    assert!(
+        matches!(failure.reason, Reason::SqlTimeout | Reason::SqlMemory),
+        "{failure}"
+    );
     assert!(cpu_time() - began < Duration::from_secs(2));
 }

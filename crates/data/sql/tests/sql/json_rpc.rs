@@ -7,9 +7,14 @@ use cirrus_sql::{Removal, Request, SphivedbConfig};
 
 use crate::shard::Shard;
 
-const CONFIG: &str = "[Database]\nDBFileBegin = 0\nDBFileEnd = 9\n\
-    [ddl.addrbook]\ncreate table addrbook ( id int, addr varchar(64), unique(addr) );\n\
-    [ddl.notes]\ncreate table note ( id INTEGER PRIMARY KEY, body, score REAL DEFAULT 0.5 );\n";
+const CONFIG: &str = "[Database]\n\
+                      DBFileBegin = 0\n\
+                      DBFileEnd = 9\n\
+                      [ddl.addrbook]\n\
+                      create table addrbook ( id int, addr varchar(64), unique(addr) );\n\
+                      [ddl.notes]\n\
+                      create table note ( id INTEGER PRIMARY KEY, body, score REAL DEFAULT 0.5 \
+                      );\n";
 
 /// Answers a request body as the server does.
 fn post(shard: &mut Shard, body: &str) -> String {
@@ -22,19 +27,27 @@ fn post(shard: &mut Shard, body: &str) -> String {
         .map(|call| {
             check_offered(call, &config.dbfiles, |dbname| schemas.contains_key(dbname))?;
             match call {
-                Call::Execute { database, statements } => {
+                Call::Execute {
+                    database,
+                    statements,
+                } => {
                     let schema = schemas.get(&database.dbname.to_ascii_lowercase());
                     shard
                         .commit(|databases, transaction| {
                             databases.execute(
                                 transaction,
-                                Request { schema, types_as_written: true, ..Request::new(database, statements) },
+                                Request {
+                                    schema,
+                                    types_as_written: true,
+                                    ..Request::new(database, statements)
+                                },
                             )
                         })
                         .map(|executed| Answer::Executed(executed.results))
                 }
                 Call::Remove { database } => {
-                    while shard.commit(|databases, transaction| databases.remove(transaction, database))?
+                    while shard
+                        .commit(|databases, transaction| databases.remove(transaction, database))?
                         == Removal::More
                     {}
                     Ok(Answer::Removed)
@@ -48,7 +61,9 @@ fn post(shard: &mut Shard, body: &str) -> String {
 /// Returns a request that executes statements in one of the databases of the user "u".
 fn execute(dbname: &str, sql: &[&str]) -> String {
     let sql = serde_json::to_string(sql).unwrap();
-    format!(r#"{{"method":"execute","params":[{{"dbfile":0,"user":"u","dbname":"{dbname}","sql":{sql}}}],"id":1}}"#)
+    format!(
+        r#"{{"method":"execute","params":[{{"dbfile":0,"user":"u","dbname":"{dbname}","sql":{sql}}}],"id":1}}"#
+    )
 }
 
 fn table(body: &[(&str, &str)]) {
@@ -88,23 +103,54 @@ fn requests_that_are_none() {
     };
     let mut shard = Shard::new();
     for (request, expected) in [
-        (r#"{"params":[],"id":1}"#, error(-32600, "invalid json stream, not method property", "1")),
-        (r#"{"method":7,"params":[],"id":1}"#, error(-32600, "invalid json stream, not method property", "1")),
+        (
+            r#"{"params":[],"id":1}"#,
+            error(-32600, "invalid json stream, not method property", "1"),
+        ),
+        (
+            r#"{"method":7,"params":[],"id":1}"#,
+            error(-32600, "invalid json stream, not method property", "1"),
+        ),
         (
             r#"{"method":"execute","id":[1,{"a":null}]}"#,
-            error(-32600, "invalid json stream, not params property", r#"[1,{"a":null}]"#),
+            error(
+                -32600,
+                "invalid json stream, not params property",
+                r#"[1,{"a":null}]"#,
+            ),
         ),
         (
             r#"{"method":"execute","params":{"dbfile":0}}"#,
             error(-32600, "invalid json stream, not params property", "null"),
         ),
-        ("7", error(-32600, "invalid json stream, not method property", "null")),
-        ("null", error(-32600, "invalid json stream, not method property", "null")),
-        ("[]", error(-32600, "invalid json stream, an empty batch", "null")),
-        (r#"{"method":"drop","params":[],"id":"x"}"#, error(-32601, "Method not found.", r#""x""#)),
-        (r#"{"method":"","params":[],"id":2.5}"#, error(-32601, "Method not found.", "2.5")),
-        (r#"{"method":"execute","params":[],"id":1}"#, error(-32602, "invalid params, not dbfile property", "1")),
-        (r#"{"method":"execute","params":[7],"id":1}"#, error(-32602, "invalid params, not dbfile property", "1")),
+        (
+            "7",
+            error(-32600, "invalid json stream, not method property", "null"),
+        ),
+        (
+            "null",
+            error(-32600, "invalid json stream, not method property", "null"),
+        ),
+        (
+            "[]",
+            error(-32600, "invalid json stream, an empty batch", "null"),
+        ),
+        (
+            r#"{"method":"drop","params":[],"id":"x"}"#,
+            error(-32601, "Method not found.", r#""x""#),
+        ),
+        (
+            r#"{"method":"","params":[],"id":2.5}"#,
+            error(-32601, "Method not found.", "2.5"),
+        ),
+        (
+            r#"{"method":"execute","params":[],"id":1}"#,
+            error(-32602, "invalid params, not dbfile property", "1"),
+        ),
+        (
+            r#"{"method":"execute","params":[7],"id":1}"#,
+            error(-32602, "invalid params, not dbfile property", "1"),
+        ),
         (
             r#"{"method":"execute","params":[{"dbfile":"0"}],"id":1}"#,
             error(-32602, "invalid params, not dbfile property", "1"),
@@ -149,12 +195,28 @@ fn requests_that_are_none() {
         assert_eq!(post(&mut shard, request), expected, "to {request}");
     }
     for (request, message) in [
-        ("", "invalid json stream, EOF while parsing a value at line 1 column 0"),
-        ("{", "invalid json stream, EOF while parsing an object at line 1 column 1"),
-        ("{\"method\":\"execute\",}", "invalid json stream, trailing comma at line 1 column 21"),
-        ("{} {}", "invalid json stream, trailing characters at line 1 column 4"),
+        (
+            "",
+            "invalid json stream, EOF while parsing a value at line 1 column 0",
+        ),
+        (
+            "{",
+            "invalid json stream, EOF while parsing an object at line 1 column 1",
+        ),
+        (
+            "{\"method\":\"execute\",}",
+            "invalid json stream, trailing comma at line 1 column 21",
+        ),
+        (
+            "{} {}",
+            "invalid json stream, trailing characters at line 1 column 4",
+        ),
     ] {
-        assert_eq!(post(&mut shard, request), error(-32600, message, "null"), "to {request}");
+        assert_eq!(
+            post(&mut shard, request),
+            error(-32600, message, "null"),
+            "to {request}"
+        );
     }
     let deep = format!("{}{}", "[".repeat(100_000), "]".repeat(100_000));
     assert!(post(&mut shard, &deep).contains("recursion limit exceeded"));
@@ -175,12 +237,27 @@ fn databases_that_are_not_offered() {
         )
     };
     for (request, expected) in [
-        (call("execute", "10", "u", "addrbook"), refused(-1, "invalid dbfile")),
-        (call("remove", "10", "u", "addrbook"), refused(-1, "invalid dbfile")),
-        (call("execute", "5000000000", "u", "addrbook"), refused(-1, "invalid dbfile")),
-        (call("execute", "0", "u", "nothing"), refused(-1, "invalid dbname")),
+        (
+            call("execute", "10", "u", "addrbook"),
+            refused(-1, "invalid dbfile"),
+        ),
+        (
+            call("remove", "10", "u", "addrbook"),
+            refused(-1, "invalid dbfile"),
+        ),
+        (
+            call("execute", "5000000000", "u", "addrbook"),
+            refused(-1, "invalid dbfile"),
+        ),
+        (
+            call("execute", "0", "u", "nothing"),
+            refused(-1, "invalid dbname"),
+        ),
         (call("remove", "0", "u", ""), refused(-1, "invalid dbname")),
-        (call("execute", "0", "", "addrbook"), refused(-1, "user: must not be empty")),
+        (
+            call("execute", "0", "", "addrbook"),
+            refused(-1, "user: must not be empty"),
+        ),
     ] {
         assert_eq!(post(&mut shard, &request), expected, "to {request}");
     }
@@ -192,10 +269,13 @@ fn databases_that_are_not_offered() {
 
 #[test]
 fn statements_and_their_answers() {
-    const WROTE_1_1: &str = r#"{"name":["affected","last_insert_rowid"],"type":["int","int"],"row":[[1,1]]}"#;
+    const WROTE_1_1: &str =
+        r#"{"name":["affected","last_insert_rowid"],"type":["int","int"],"row":[[1,1]]}"#;
     let result = |tables: &[&str]| format!(r#"{{"result":[{}],"id":1}}"#, tables.join(","));
     let wrote = |affected: i64, rowid: i64| {
-        format!(r#"{{"name":["affected","last_insert_rowid"],"type":["int","int"],"row":[[{affected},{rowid}]]}}"#)
+        format!(
+            r#"{{"name":["affected","last_insert_rowid"],"type":["int","int"],"row":[[{affected},{rowid}]]}}"#
+        )
     };
     let failed = |code: i32, message: &str| {
         format!(
@@ -208,30 +288,56 @@ fn statements_and_their_answers() {
         // A SELECT without rows still returns its columns.
         (
             vec!["select * from note"],
-            result(&[r#"{"name":["id","body","score"],"type":["INTEGER","null","REAL"],"row":[]}"#]),
+            result(&[
+                r#"{"name":["id","body","score"],"type":["INTEGER","null","REAL"],"row":[]}"#,
+            ]),
         ),
-        (vec!["insert into note(body) values ('hello')"], result(&[WROTE_1_1])),
+        (
+            vec!["insert into note(body) values ('hello')"],
+            result(&[WROTE_1_1]),
+        ),
         (
             vec!["SELECT id, body FROM note"],
             result(&[r#"{"name":["id","body"],"type":["INTEGER","null"],"row":[["1","hello"]]}"#]),
         ),
         (
             vec!["  select score, body || '!' as b, 1 from note"],
-            result(&[r#"{"name":["score","b","1"],"type":["REAL","null","null"],"row":[["0.5","hello!","1"]]}"#]),
+            result(&[
+                r#"{"name":["score","b","1"],"type":["REAL","null","null"],"row":[["0.5","hello!","1"]]}"#,
+            ]),
         ),
-        (vec!["update note set body = null where id = 1"], result(&[&wrote(1, 0)])),
-        (vec!["select body from note"], result(&[r#"{"name":["body"],"type":["null"],"row":[[null]]}"#])),
-        (vec!["update note set body = 'x' where id = 77"], result(&[&wrote(0, 0)])),
         (
-            vec!["insert into note(body) values ('b'), ('c')", "delete from note where id > 1"],
+            vec!["update note set body = null where id = 1"],
+            result(&[&wrote(1, 0)]),
+        ),
+        (
+            vec!["select body from note"],
+            result(&[r#"{"name":["body"],"type":["null"],"row":[[null]]}"#]),
+        ),
+        (
+            vec!["update note set body = 'x' where id = 77"],
+            result(&[&wrote(0, 0)]),
+        ),
+        (
+            vec![
+                "insert into note(body) values ('b'), ('c')",
+                "delete from note where id > 1",
+            ],
             result(&[&wrote(2, 3), &wrote(2, 3)]),
         ),
         (
-            vec!["create table extra(v)", "insert into extra values (1)", "drop table extra"],
+            vec![
+                "create table extra(v)",
+                "insert into extra values (1)",
+                "drop table extra",
+            ],
             result(&[&wrote(0, 0), WROTE_1_1, &wrote(0, 1)]),
         ),
         // Quotes in SQL and in JSON.
-        (vec!["insert into note values (10, 'it''s \"quoted\" \\ and / \t\u{1}\n', 1e100)"], result(&[&wrote(1, 10)])),
+        (
+            vec!["insert into note values (10, 'it''s \"quoted\" \\ and / \t\u{1}\n', 1e100)"],
+            result(&[&wrote(1, 10)]),
+        ),
         (
             vec!["select * from note where id = 10"],
             result(&[
@@ -257,14 +363,20 @@ fn statements_and_their_answers() {
         ),
         (
             vec!["select max(id) from note"],
-            result(&[&format!(r#"{{"name":["max(id)"],"type":["null"],"row":[["{big}"]]}}"#)]),
+            result(&[&format!(
+                r#"{{"name":["max(id)"],"type":["null"],"row":[["{big}"]]}}"#
+            )]),
         ),
-        (vec!["delete from note where id = 9223372036854775807"], result(&[&wrote(1, 0)])),
+        (
+            vec!["delete from note where id = 9223372036854775807"],
+            result(&[&wrote(1, 0)]),
+        ),
         // Blobs are returned as text, even if they are not UTF-8.
         (
             vec!["select x'616263' as a, x'ff00' as b, x'' as c"],
             result(&[
-                "{\"name\":[\"a\",\"b\",\"c\"],\"type\":[\"null\",\"null\",\"null\"],\"row\":[[\"abc\",\"\u{fffd}\\u0000\",\"\"]]}",
+                "{\"name\":[\"a\",\"b\",\"c\"],\"type\":[\"null\",\"null\",\"null\"],\"row\":[[\"\
+                 abc\",\"\u{fffd}\\u0000\",\"\"]]}",
             ]),
         ),
         (
@@ -280,22 +392,43 @@ fn statements_and_their_answers() {
             vec!["with t(x) as (values (1), (2)) select x from t"],
             result(&[r#"{"name":["x"],"type":["null"],"row":[["1"],["2"]]}"#]),
         ),
-        (vec!["pragma user_version"], result(&[r#"{"name":["user_version"],"type":["null"],"row":[["0"]]}"#])),
+        (
+            vec!["pragma user_version"],
+            result(&[r#"{"name":["user_version"],"type":["null"],"row":[["0"]]}"#]),
+        ),
         // Several statements in one string, and strings without statements.
         (
-            vec!["delete from note; insert into note(body) values ('one'); insert into note(body) values ('two')"],
+            vec![
+                "delete from note; insert into note(body) values ('one'); insert into note(body) \
+                 values ('two')",
+            ],
             result(&[&wrote(1, 2)]),
         ),
         (
             vec!["select count(*) from note; delete from note where id = 2"],
             result(&[r#"{"name":["count(*)"],"type":["null"],"row":[["2"]]}"#]),
         ),
-        (vec!["", " ; -- nothing"], result(&[&wrote(0, 0), &wrote(0, 0)])),
-        (vec!["select count(*) as n from note"], result(&[r#"{"name":["n"],"type":["null"],"row":[["1"]]}"#])),
+        (
+            vec!["", " ; -- nothing"],
+            result(&[&wrote(0, 0), &wrote(0, 0)]),
+        ),
+        (
+            vec!["select count(*) as n from note"],
+            result(&[r#"{"name":["n"],"type":["null"],"row":[["1"]]}"#]),
+        ),
         // A failed request has no effect, whichever statement failed.
-        (vec!["selec 1"], failed(1, r#"near \"selec\": syntax error"#)),
-        (vec!["select missing from note"], failed(1, "no such column: missing")),
-        (vec!["insert into note(id) values (1)"], failed(19, "UNIQUE constraint failed: note.id")),
+        (
+            vec!["selec 1"],
+            failed(1, r#"near \"selec\": syntax error"#),
+        ),
+        (
+            vec!["select missing from note"],
+            failed(1, "no such column: missing"),
+        ),
+        (
+            vec!["insert into note(id) values (1)"],
+            failed(19, "UNIQUE constraint failed: note.id"),
+        ),
         (
             vec![
                 "insert into note(body) values ('lost')",
@@ -305,25 +438,54 @@ fn statements_and_their_answers() {
             ],
             failed(1, "no such table: nowhere"),
         ),
-        (vec!["delete from note", "insert into note(id) values ('x')"], failed(20, "datatype mismatch")),
-        (vec!["delete from note; select * from nowhere"], failed(1, "no such table: nowhere")),
+        (
+            vec!["delete from note", "insert into note(id) values ('x')"],
+            failed(20, "datatype mismatch"),
+        ),
+        (
+            vec!["delete from note; select * from nowhere"],
+            failed(1, "no such table: nowhere"),
+        ),
         (
             vec!["begin", "select 1"],
             failed(
                 23,
-                "BEGIN is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection",
+                "BEGIN is refused: all statements of this request are one transaction; use \
+                 SAVEPOINT, or a connection",
             ),
         ),
-        (vec!["attach '/tmp/x' as y"], failed(23, "ATTACH and VACUUM INTO are refused: a request has one database")),
-        (vec!["select zeroblob(2000000)"], failed(18, "string or blob too big: above the limit of 1048576 bytes")),
-        (vec!["select 'never ending", "select 1"], failed(1, r#"unrecognized token: \"'never ending\""#)),
-        (vec!["select ?"], result(&[r#"{"name":["?"],"type":["null"],"row":[[null]]}"#])),
+        (
+            vec!["attach '/tmp/x' as y"],
+            failed(
+                23,
+                "ATTACH and VACUUM INTO are refused: a request has one database",
+            ),
+        ),
+        (
+            vec!["select zeroblob(2000000)"],
+            failed(
+                18,
+                "string or blob too big: above the limit of 1048576 bytes",
+            ),
+        ),
+        (
+            vec!["select 'never ending", "select 1"],
+            failed(1, r#"unrecognized token: \"'never ending\""#),
+        ),
+        (
+            vec!["select ?"],
+            result(&[r#"{"name":["?"],"type":["null"],"row":[[null]]}"#]),
+        ),
         (
             vec!["select id, body from note"],
             result(&[r#"{"name":["id","body"],"type":["INTEGER","null"],"row":[["1","one"]]}"#]),
         ),
     ] {
-        assert_eq!(post(&mut shard, &execute("notes", &sql)), expected, "to {sql:?}");
+        assert_eq!(
+            post(&mut shard, &execute("notes", &sql)),
+            expected,
+            "to {sql:?}"
+        );
     }
 }
 
@@ -332,8 +494,10 @@ fn several_requests_in_one_body() {
     let mut shard = Shard::new();
     let insert = execute("notes", &["insert into note(body) values ('a')"]);
     let select = execute("notes", &["select count(*) as n from note"]);
-    let answer =
-        post(&mut shard, &format!(r#"[{insert},7,{{"method":"fly","params":[],"id":"f"}},{insert},{select}]"#));
+    let answer = post(
+        &mut shard,
+        &format!(r#"[{insert},7,{{"method":"fly","params":[],"id":"f"}},{insert},{select}]"#),
+    );
     let wrote = |rowid: u32| {
         format!(
             r#"{{"result":[{{"name":["affected","last_insert_rowid"],"type":["int","int"],"row":[[1,{rowid}]]}}],"id":1}}"#

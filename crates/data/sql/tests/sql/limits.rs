@@ -14,7 +14,12 @@ use crate::shard::{AMPLE, Shard, book};
 fn shard(limits: SqlLimits) -> Shard {
     let mut shard = Shard::with_limits(limits);
     let rows = "INSERT INTO t(v) VALUES ('one'), ('two'), ('three')";
-    shard.execute(&book(), &["CREATE TABLE t(id INTEGER PRIMARY KEY, v)", rows].map(Statement::new)).unwrap();
+    shard
+        .execute(
+            &book(),
+            &["CREATE TABLE t(id INTEGER PRIMARY KEY, v)", rows].map(Statement::new),
+        )
+        .unwrap();
     shard
 }
 
@@ -29,81 +34,179 @@ fn refused(shard: &mut Shard, statements: &[Statement]) -> Failure {
         "INSERT INTO t(v) VALUES ('x')",
         "DELETE FROM t WHERE v = 'x'",
     ];
-    let results = shard.execute(&book(), &check.map(Statement::new)).unwrap().results;
+    let results = shard
+        .execute(&book(), &check.map(Statement::new))
+        .unwrap()
+        .results;
     assert_eq!(results[0].rows, [[Cell::Integer(3)]], "after {failure}");
-    assert_eq!(results[1].rows, [[Cell::Text("ok".to_owned())]], "after {failure}");
+    assert_eq!(
+        results[1].rows,
+        [[Cell::Text("ok".to_owned())]],
+        "after {failure}"
+    );
     failure
 }
 
 fn refused_sql(shard: &mut Shard, sql: &str) -> Failure {
-    refused(shard, &[Statement::new("UPDATE t SET v = 'changed'"), Statement::new(sql)])
+    refused(
+        shard,
+        &[
+            Statement::new("UPDATE t SET v = 'changed'"),
+            Statement::new(sql),
+        ],
+    )
 }
 
 #[test]
 fn what_no_request_may_do_is_refused_by_name() {
     let mut shard = shard(AMPLE);
     for (sql, message) in [
-        ("ATTACH '/etc/passwd' AS x", "ATTACH and VACUUM INTO are refused: a request has one database"),
-        ("ATTACH ':memory:' AS x", "ATTACH and VACUUM INTO are refused: a request has one database"),
+        (
+            "ATTACH '/etc/passwd' AS x",
+            "ATTACH and VACUUM INTO are refused: a request has one database",
+        ),
+        (
+            "ATTACH ':memory:' AS x",
+            "ATTACH and VACUUM INTO are refused: a request has one database",
+        ),
         (
             "BEGIN",
-            "BEGIN is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection",
+            "BEGIN is refused: all statements of this request are one transaction; use SAVEPOINT, \
+             or a connection",
         ),
         (
             "BEGIN IMMEDIATE",
-            "BEGIN is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection",
+            "BEGIN is refused: all statements of this request are one transaction; use SAVEPOINT, \
+             or a connection",
         ),
         (
             "COMMIT",
-            "COMMIT is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection",
+            "COMMIT is refused: all statements of this request are one transaction; use \
+             SAVEPOINT, or a connection",
         ),
         (
             "END",
-            "COMMIT is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection",
+            "COMMIT is refused: all statements of this request are one transaction; use \
+             SAVEPOINT, or a connection",
         ),
         (
             "ROLLBACK",
-            "ROLLBACK is refused: all statements of this request are one transaction; use SAVEPOINT, or a connection",
+            "ROLLBACK is refused: all statements of this request are one transaction; use \
+             SAVEPOINT, or a connection",
         ),
-        ("SELECT load_extension('/tmp/x.so')", "the function load_extension is refused"),
-        ("SELECT fts3_tokenizer('simple')", "the function fts3_tokenizer is refused"),
-        ("CREATE VIRTUAL TABLE c USING csv(filename='/etc/passwd')", "virtual tables of the module csv are refused"),
-        ("PRAGMA writable_schema = ON", "PRAGMA writable_schema is refused"),
-        ("PRAGMA journal_mode = WAL", "PRAGMA journal_mode is refused"),
+        (
+            "SELECT load_extension('/tmp/x.so')",
+            "the function load_extension is refused",
+        ),
+        (
+            "SELECT fts3_tokenizer('simple')",
+            "the function fts3_tokenizer is refused",
+        ),
+        (
+            "CREATE VIRTUAL TABLE c USING csv(filename='/etc/passwd')",
+            "virtual tables of the module csv are refused",
+        ),
+        (
+            "PRAGMA writable_schema = ON",
+            "PRAGMA writable_schema is refused",
+        ),
+        (
+            "PRAGMA journal_mode = WAL",
+            "PRAGMA journal_mode is refused",
+        ),
         ("PRAGMA journal_mode", "PRAGMA journal_mode is refused"),
-        ("PRAGMA main.locking_mode = NORMAL", "PRAGMA locking_mode is refused"),
-        ("PRAGMA page_size = 4096", "PRAGMA page_size is refused with an argument"),
-        ("PRAGMA max_page_count(1000000)", "PRAGMA max_page_count is refused with an argument"),
-        ("PRAGMA encoding = 'UTF-16'", "PRAGMA encoding is refused with an argument"),
-        ("PRAGMA schema_version = 7", "PRAGMA schema_version is refused with an argument"),
+        (
+            "PRAGMA main.locking_mode = NORMAL",
+            "PRAGMA locking_mode is refused",
+        ),
+        (
+            "PRAGMA page_size = 4096",
+            "PRAGMA page_size is refused with an argument",
+        ),
+        (
+            "PRAGMA max_page_count(1000000)",
+            "PRAGMA max_page_count is refused with an argument",
+        ),
+        (
+            "PRAGMA encoding = 'UTF-16'",
+            "PRAGMA encoding is refused with an argument",
+        ),
+        (
+            "PRAGMA schema_version = 7",
+            "PRAGMA schema_version is refused with an argument",
+        ),
         ("PRAGMA temp_store = FILE", "PRAGMA temp_store is refused"),
-        ("PRAGMA temp_store_directory = '/tmp'", "PRAGMA temp_store_directory is refused"),
-        ("PRAGMA cache_size = 1000000", "PRAGMA cache_size is refused"),
+        (
+            "PRAGMA temp_store_directory = '/tmp'",
+            "PRAGMA temp_store_directory is refused",
+        ),
+        (
+            "PRAGMA cache_size = 1000000",
+            "PRAGMA cache_size is refused",
+        ),
         ("PRAGMA mmap_size = 1000000", "PRAGMA mmap_size is refused"),
-        ("PRAGMA trusted_schema = ON", "PRAGMA trusted_schema is refused"),
-        ("PRAGMA hard_heap_limit = 1", "PRAGMA hard_heap_limit is refused"),
+        (
+            "PRAGMA trusted_schema = ON",
+            "PRAGMA trusted_schema is refused",
+        ),
+        (
+            "PRAGMA hard_heap_limit = 1",
+            "PRAGMA hard_heap_limit is refused",
+        ),
         ("PRAGMA threads = 8", "PRAGMA threads is refused"),
         ("PRAGMA wal_checkpoint", "PRAGMA wal_checkpoint is refused"),
         ("PRAGMA shrink_memory", "PRAGMA shrink_memory is refused"),
-        ("PRAGMA incremental_vacuum", "PRAGMA incremental_vacuum is refused"),
-        ("PRAGMA foreign_keys = ON", "PRAGMA foreign_keys is refused but as a request's first statement"),
-        ("SELECT * FROM pragma_optimize(65538)", "the table pragma_optimize is refused: send PRAGMA optimize"),
+        (
+            "PRAGMA incremental_vacuum",
+            "PRAGMA incremental_vacuum is refused",
+        ),
+        (
+            "PRAGMA foreign_keys = ON",
+            "PRAGMA foreign_keys is refused but as a request's first statement",
+        ),
+        (
+            "SELECT * FROM pragma_optimize(65538)",
+            "the table pragma_optimize is refused: send PRAGMA optimize",
+        ),
         ("PRAGMA no_such_pragma", "PRAGMA no_such_pragma is refused"),
     ] {
         let failure = refused_sql(&mut shard, sql);
         assert_eq!(failure.reason, Reason::SqlNotAllowed, "{sql}: {failure}");
-        assert_eq!(failure.message, format!("statements[1]: {message}"), "{sql}");
+        assert_eq!(
+            failure.message,
+            format!("statements[1]: {message}"),
+            "{sql}"
+        );
     }
     for (sql, message) in [
         ("VACUUM", "cannot VACUUM from within a transaction"),
-        ("VACUUM INTO '/tmp/cirrus-stolen.db'", "cannot VACUUM from within a transaction"),
-        ("UPDATE sqlite_schema SET sql = 'x'", "table sqlite_master may not be modified"),
-        ("INSERT INTO sqlite_dbpage VALUES (1, 1)", "no such table: sqlite_dbpage"),
-        ("SELECT readfile('/etc/passwd')", "no such function: readfile"),
-        ("DROP TABLE sqlite_schema", "table sqlite_master may not be dropped"),
+        (
+            "VACUUM INTO '/tmp/cirrus-stolen.db'",
+            "cannot VACUUM from within a transaction",
+        ),
+        (
+            "UPDATE sqlite_schema SET sql = 'x'",
+            "table sqlite_master may not be modified",
+        ),
+        (
+            "INSERT INTO sqlite_dbpage VALUES (1, 1)",
+            "no such table: sqlite_dbpage",
+        ),
+        (
+            "SELECT readfile('/etc/passwd')",
+            "no such function: readfile",
+        ),
+        (
+            "DROP TABLE sqlite_schema",
+            "table sqlite_master may not be dropped",
+        ),
     ] {
         let failure = refused_sql(&mut shard, sql);
-        assert_eq!(failure.message, format!("statements[1]: {message}"), "{sql}");
+        assert_eq!(
+            failure.message,
+            format!("statements[1]: {message}"),
+            "{sql}"
+        );
     }
     assert!(!std::path::Path::new("/tmp/cirrus-stolen.db").exists());
 }
@@ -147,28 +250,46 @@ fn what_is_useful_is_allowed() {
         "INSERT INTO places VALUES (1, 0.5, 1.5)",
         "SELECT value FROM json_each('[1,2]')",
         "CREATE TEMP TABLE scratch AS SELECT * FROM t",
-        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 10) SELECT sum(i) FROM n",
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 10) SELECT sum(i) \
+         FROM n",
         "SELECT name, sql FROM sqlite_master",
         "DELETE FROM t WHERE id = 1 RETURNING v",
     ] {
-        shard.sql(&book(), sql).unwrap_or_else(|failure| panic!("{sql}: {failure}"));
+        shard
+            .sql(&book(), sql)
+            .unwrap_or_else(|failure| panic!("{sql}: {failure}"));
     }
-    let highlighted =
-        shard.sql(&book(), "SELECT highlight(words, 0, '[', ']') FROM words WHERE words MATCH 'brown'").unwrap();
-    assert_eq!(highlighted.rows, [[Cell::Text("the quick [brown] fox".to_owned())]]);
+    let highlighted = shard
+        .sql(
+            &book(),
+            "SELECT highlight(words, 0, '[', ']') FROM words WHERE words MATCH 'brown'",
+        )
+        .unwrap();
+    assert_eq!(
+        highlighted.rows,
+        [[Cell::Text("the quick [brown] fox".to_owned())]]
+    );
 }
 
 /// SQLite compares names 450 million times for this. One value is missing, which only shows once all others are bound.
 #[test]
 fn binding_many_named_parameters_is_stopped() {
-    let names: Vec<String> = (1..=30_000).map(|number| format!("?{number:025}")).collect();
-    let values = names[1..].iter().map(|name| (name.clone(), Cell::Null)).collect();
+    let names: Vec<String> = (1..=30_000)
+        .map(|number| format!("?{number:025}"))
+        .collect();
+    let values = names[1..]
+        .iter()
+        .map(|name| (name.clone(), Cell::Null))
+        .collect();
     let statement = Statement {
         parameters: Parameters::Named(values),
         ..Statement::new(format!("SELECT 1 WHERE 0 AND 1 IN ({})", names.join(",")))
     };
 
-    let mut shard = Shard::with_limits(SqlLimits { cpu_ms: 200, ..AMPLE });
+    let mut shard = Shard::with_limits(SqlLimits {
+        cpu_ms: 200,
+        ..AMPLE
+    });
     let failure = shard.execute(&book(), &[statement]).unwrap_err();
     assert_eq!(failure.reason, Reason::SqlTimeout, "{failure}");
 }
@@ -186,46 +307,90 @@ fn a_query_only_reads() {
         "ANALYZE",
         "SELECT 1; DELETE FROM t",
     ] {
-        let failure =
-            shard.databases.query(&shard.state, 0, Request::new(&book(), &[Statement::script(sql)])).unwrap_err();
-        assert!(matches!(failure.reason, Reason::SqlReadOnly | Reason::SqlNotAllowed), "{sql}: {failure}");
-        assert_eq!(shard.query(&book(), "SELECT count(*) FROM t").unwrap().rows, [[Cell::Integer(3)]], "{sql}");
+        let failure = shard
+            .databases
+            .query(
+                &shard.state,
+                0,
+                Request::new(&book(), &[Statement::script(sql)]),
+            )
+            .unwrap_err();
+        assert!(
+            matches!(failure.reason, Reason::SqlReadOnly | Reason::SqlNotAllowed),
+            "{sql}: {failure}"
+        );
+        assert_eq!(
+            shard.query(&book(), "SELECT count(*) FROM t").unwrap().rows,
+            [[Cell::Integer(3)]],
+            "{sql}"
+        );
     }
 }
 
 #[test]
 fn what_never_ends_is_stopped() {
-    let mut shard = shard(SqlLimits { cpu_ms: 500, ..SqlLimits::DEFAULT });
+    let mut shard = shard(SqlLimits {
+        cpu_ms: 500,
+        ..SqlLimits::DEFAULT
+    });
     for sql in [
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n",
-        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) INSERT INTO t(v) SELECT 1 FROM n WHERE i < 0",
-        "SELECT count(*) FROM t a, t b, t c, t d, t e, t f, t g, t h, t i, t j, t k, t l, t m, t n, t o, t p, t q",
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) INSERT INTO t(v) SELECT \
+         1 FROM n WHERE i < 0",
+        "SELECT count(*) FROM t a, t b, t c, t d, t e, t f, t g, t h, t i, t j, t k, t l, t m, t \
+         n, t o, t p, t q",
     ] {
         let failure = refused_sql(&mut shard, sql);
         assert_eq!(failure.reason, Reason::SqlTimeout, "{sql}: {failure}");
-        assert_eq!(failure.message, "statements[1]: the statements used more than 500 ms of CPU time");
+        assert_eq!(
+            failure.message,
+            "statements[1]: the statements used more than 500 ms of CPU time"
+        );
         assert_eq!(failure.metadata["limit"], "500");
     }
     // Each view joins the previous one with itself, so SQLite would have to compile a million tables.
-    shard.sql(&book(), "CREATE VIEW w0 AS SELECT v FROM t").unwrap();
+    shard
+        .sql(&book(), "CREATE VIEW w0 AS SELECT v FROM t")
+        .unwrap();
     for n in 1..20 {
         let before = n - 1;
-        shard.sql(&book(), &format!("CREATE VIEW w{n} AS SELECT a.v FROM w{before} a, w{before} b")).unwrap();
+        shard
+            .sql(
+                &book(),
+                &format!("CREATE VIEW w{n} AS SELECT a.v FROM w{before} a, w{before} b"),
+            )
+            .unwrap();
     }
     let failure = refused_sql(&mut shard, "SELECT * FROM w19");
-    assert!(matches!(failure.reason, Reason::SqlTimeout | Reason::SqlMemory | Reason::SqlInvalid), "{failure}");
+    assert!(
+        matches!(
+            failure.reason,
+            Reason::SqlTimeout | Reason::SqlMemory | Reason::SqlInvalid
+        ),
+        "{failure}"
+    );
     // A procedure's statements can use only the remaining time of the call.
-    let endless =
-        [Statement::new("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n")];
+    let endless = [Statement::new(
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n",
+    )];
     let id = book();
-    let request = Request { cpu: Some(Duration::from_millis(5)), ..Request::new(&id, &endless) };
+    let request = Request {
+        cpu: Some(Duration::from_millis(5)),
+        ..Request::new(&id, &endless)
+    };
     let failure = shard.databases.query(&shard.state, 0, request).unwrap_err();
-    assert_eq!(failure.message, "the statements used more than 5 ms of CPU time");
+    assert_eq!(
+        failure.message,
+        "the statements used more than 5 ms of CPU time"
+    );
 }
 
 #[test]
 fn a_request_can_be_killed() {
-    let mut shard = shard(SqlLimits { cpu_ms: 60_000, ..SqlLimits::DEFAULT });
+    let mut shard = shard(SqlLimits {
+        cpu_ms: 60_000,
+        ..SqlLimits::DEFAULT
+    });
     let killed = std::sync::Arc::new(AtomicBool::new(false));
     let (started, wait_for_start) = mpsc::channel();
     let killer = std::thread::spawn({
@@ -237,19 +402,33 @@ fn a_request_can_be_killed() {
     });
     let statements = [
         Statement::new("UPDATE t SET v = 'half'"),
-        Statement::new("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"),
+        Statement::new(
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM \
+             n",
+        ),
     ];
     let began = Instant::now();
     let failure = shard
         .commit(|databases, transaction| {
             started.send(()).unwrap();
-            databases.execute(transaction, Request { killed: &killed, ..Request::new(&book(), &statements) })
+            databases.execute(
+                transaction,
+                Request {
+                    killed: &killed,
+                    ..Request::new(&book(), &statements)
+                },
+            )
         })
         .unwrap_err();
     killer.join().unwrap();
     assert_eq!(failure.reason, Reason::SqlKilled, "{failure}");
-    assert!(began.elapsed() < Duration::from_secs(30), "long before its CPU time is used up");
-    let values = shard.query(&book(), "SELECT v FROM t WHERE v = 'half'").unwrap();
+    assert!(
+        began.elapsed() < Duration::from_secs(30),
+        "long before its CPU time is used up"
+    );
+    let values = shard
+        .query(&book(), "SELECT v FROM t WHERE v = 'half'")
+        .unwrap();
     assert_eq!(values.rows.len(), 0);
 }
 
@@ -273,9 +452,21 @@ fn sizes_are_bounded() {
             Reason::SqlTooLarge,
             "string or blob too big: above the limit of 100000 bytes",
         ),
-        (Statement::new("SELECT randomblob(2000000000)"), Reason::SqlTooLarge, "string or blob too big"),
-        (Statement::new("SELECT printf('%*d', 2000000000, 1)"), Reason::SqlTooLarge, "string or blob too big"),
-        (Statement::new("SELECT printf('%.*c', 2000000000, 'x')"), Reason::SqlTooLarge, "string or blob too big"),
+        (
+            Statement::new("SELECT randomblob(2000000000)"),
+            Reason::SqlTooLarge,
+            "string or blob too big",
+        ),
+        (
+            Statement::new("SELECT printf('%*d', 2000000000, 1)"),
+            Reason::SqlTooLarge,
+            "string or blob too big",
+        ),
+        (
+            Statement::new("SELECT printf('%.*c', 2000000000, 'x')"),
+            Reason::SqlTooLarge,
+            "string or blob too big",
+        ),
         (
             Statement::new("SELECT replace(hex(zeroblob(40000)), '0', 'xxxxx')"),
             Reason::SqlTooLarge,
@@ -286,7 +477,11 @@ fn sizes_are_bounded() {
             Reason::SqlTooLarge,
             "string or blob too big",
         ),
-        (Statement::with_parameters("SELECT ?", [Cell::Text(long)]), Reason::SqlTooLarge, "string or blob too big"),
+        (
+            Statement::with_parameters("SELECT ?", [Cell::Text(long)]),
+            Reason::SqlTooLarge,
+            "string or blob too big",
+        ),
         (
             Statement::new(format!("SELECT '{}'", "x".repeat(50_000))),
             Reason::SqlTooLarge,
@@ -303,12 +498,16 @@ fn sizes_are_bounded() {
             "the results have more than 50000 bytes",
         ),
         (
-            Statement::new(format!("{numbers} SELECT count(*) FROM (SELECT i, randomblob(100) r FROM n ORDER BY r)")),
+            Statement::new(format!(
+                "{numbers} SELECT count(*) FROM (SELECT i, randomblob(100) r FROM n ORDER BY r)"
+            )),
             Reason::SqlMemory,
             "the statements used more than 4194304 bytes of memory",
         ),
         (
-            Statement::new(format!("{numbers} SELECT count(DISTINCT randomblob(100)) FROM n")),
+            Statement::new(format!(
+                "{numbers} SELECT count(DISTINCT randomblob(100)) FROM n"
+            )),
             Reason::SqlMemory,
             "the statements used more than 4194304 bytes of memory",
         ),
@@ -342,10 +541,17 @@ fn sizes_are_bounded() {
             Reason::SqlInvalid,
             "LIKE or GLOB pattern too complex",
         ),
-        (Statement::new("SELECT ?99999"), Reason::SqlInvalid, "variable number must be between ?1 and ?32766"),
+        (
+            Statement::new("SELECT ?99999"),
+            Reason::SqlInvalid,
+            "variable number must be between ?1 and ?32766",
+        ),
     ] {
         let sql: String = statement.sql.chars().take(80).collect();
-        let failure = refused(&mut shard, &[Statement::new("UPDATE t SET v = 'changed'"), statement]);
+        let failure = refused(
+            &mut shard,
+            &[Statement::new("UPDATE t SET v = 'changed'"), statement],
+        );
         assert_eq!(failure.reason, reason, "{sql}: {failure}");
         assert!(failure.message.contains(message), "{sql}: {failure}");
     }
@@ -353,17 +559,28 @@ fn sizes_are_bounded() {
     assert_eq!(failure.message, "6 statements, above the limit of 5");
     let failure = refused(&mut shard, &[]);
     assert_eq!(failure.message, "statements: a request needs at least one");
-    let failure = shard.sql(&DatabaseId::new(0, "", "d"), "SELECT 1").unwrap_err();
+    let failure = shard
+        .sql(&DatabaseId::new(0, "", "d"), "SELECT 1")
+        .unwrap_err();
     assert_eq!(failure.message, "user: must not be empty");
 }
 
 #[test]
 fn a_database_grows_to_its_limit_and_not_past_it() {
-    let mut shard = shard(SqlLimits { database_bytes: 100 * 1024, ..AMPLE });
-    let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 80) INSERT INTO t(v) SELECT zeroblob(1000) FROM n";
+    let mut shard = shard(SqlLimits {
+        database_bytes: 100 * 1024,
+        ..AMPLE
+    });
+    let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 80) INSERT \
+                INTO t(v) SELECT zeroblob(1000) FROM n";
     let failure = refused(&mut shard, &[Statement::new(fill), Statement::new(fill)]);
     assert_eq!(failure.reason, Reason::DatabaseTooLarge, "{failure}");
-    assert!(failure.message.contains("the database would be larger than the limit of 102400 bytes"), "{failure}");
+    assert!(
+        failure
+            .message
+            .contains("the database would be larger than the limit of 102400 bytes"),
+        "{failure}"
+    );
     for _ in 0..3 {
         shard.sql(&book(), fill).unwrap();
         shard.sql(&book(), "DELETE FROM t WHERE id > 3").unwrap();
@@ -373,30 +590,36 @@ fn a_database_grows_to_its_limit_and_not_past_it() {
 #[test]
 fn a_write_set_is_bounded() {
     let mut shard = shard(AMPLE);
-    let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 6000) \
-               INSERT INTO t(v) SELECT randomblob(900) FROM n";
+    let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 6000) INSERT \
+               INTO t(v) SELECT randomblob(900) FROM n";
     let failure = refused_sql(&mut shard, sql);
     assert_eq!(failure.reason, Reason::WriteSetTooLarge, "{failure}");
 }
 
 #[test]
 fn deep_expressions_fit_a_small_stack() {
-    let worker = std::thread::Builder::new().stack_size(1024 * 1024).spawn(|| {
-        let mut shard = shard(AMPLE);
-        let deep = format!("SELECT 1{}", " + (1".repeat(490) + &")".repeat(490));
-        assert!(shard.sql(&book(), &deep).is_ok());
-        let nested = format!("SELECT {}1{}", "(SELECT ".repeat(90), ")".repeat(90));
-        let answered = shard.sql(&book(), &nested);
-        assert!(answered.is_ok() || answered.unwrap_err().reason == Reason::SqlInvalid);
-        for sql in [
-            format!("SELECT {}1", "NOT ".repeat(5000)),
-            format!("SELECT {}", "CASE WHEN 1 THEN ".repeat(2000)),
-            format!("SELECT json('{}')", "[".repeat(100_000)),
-            format!("SELECT * FROM {}t{}", "(SELECT * FROM ".repeat(500), ")".repeat(500)),
-        ] {
-            assert!(shard.sql(&book(), &sql).is_err());
-        }
-    });
+    let worker = std::thread::Builder::new()
+        .stack_size(1024 * 1024)
+        .spawn(|| {
+            let mut shard = shard(AMPLE);
+            let deep = format!("SELECT 1{}", " + (1".repeat(490) + &")".repeat(490));
+            assert!(shard.sql(&book(), &deep).is_ok());
+            let nested = format!("SELECT {}1{}", "(SELECT ".repeat(90), ")".repeat(90));
+            let answered = shard.sql(&book(), &nested);
+            assert!(answered.is_ok() || answered.unwrap_err().reason == Reason::SqlInvalid);
+            for sql in [
+                format!("SELECT {}1", "NOT ".repeat(5000)),
+                format!("SELECT {}", "CASE WHEN 1 THEN ".repeat(2000)),
+                format!("SELECT json('{}')", "[".repeat(100_000)),
+                format!(
+                    "SELECT * FROM {}t{}",
+                    "(SELECT * FROM ".repeat(500),
+                    ")".repeat(500)
+                ),
+            ] {
+                assert!(shard.sql(&book(), &sql).is_err());
+            }
+        });
     worker.unwrap().join().unwrap();
 }
 
@@ -404,16 +627,30 @@ fn deep_expressions_fit_a_small_stack() {
 fn a_read_gets_time_by_the_size_of_its_database_unless_the_shard_waits_for_it() {
     let mut shard = shard(AMPLE);
     for _ in 0..6 {
-        shard.sql(&book(), "INSERT INTO t(v) VALUES (randomblob(900000))").unwrap();
+        shard
+            .sql(&book(), "INSERT INTO t(v) VALUES (randomblob(900000))")
+            .unwrap();
     }
-    shard.databases = cirrus_sql::Databases::new(SqlLimits { cpu_ms: 10, ..AMPLE }).unwrap();
-    let endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n";
+    shard.databases = cirrus_sql::Databases::new(SqlLimits {
+        cpu_ms: 10,
+        ..AMPLE
+    })
+    .unwrap();
+    let endless =
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n";
 
     let alone = shard.query(&book(), endless).unwrap_err();
-    assert_eq!(alone.message, "the statements used more than 20 ms of CPU time");
+    assert_eq!(
+        alone.message,
+        "the statements used more than 20 ms of CPU time"
+    );
 
     let statements = [Statement::new(endless)];
-    let within =
-        shard.commit(|databases, transaction| databases.query_within(transaction, Request::new(&book(), &statements)));
-    assert_eq!(within.unwrap_err().message, "the statements used more than 10 ms of CPU time");
+    let within = shard.commit(|databases, transaction| {
+        databases.query_within(transaction, Request::new(&book(), &statements))
+    });
+    assert_eq!(
+        within.unwrap_err().message,
+        "the statements used more than 10 ms of CPU time"
+    );
 }

@@ -19,9 +19,7 @@ enum Step {
         fate: Fate,
     },
     /// Closes all databases of an executor, as when its node stops leading the shard.
-    Close {
-        executor: usize,
-    },
+    Close { executor: usize },
 }
 
 /// What happens to an evaluated request.
@@ -44,8 +42,9 @@ fn any_cell() -> impl Strategy<Value = Cell> {
         (-2.0f64..2.0).prop_map(Cell::Real),
         "[a-d]{0,3}".prop_map(Cell::Text),
         // These are long enough for separate pages, and some exceed what SQLite keeps in memory.
-        prop_oneof![8 => 1usize..5000, 1 => 100_000usize..400_000]
-            .prop_flat_map(|length| any::<u8>().prop_map(move |byte| Cell::Blob(vec![byte; length].into()))),
+        prop_oneof![8 => 1usize..5000, 1 => 100_000usize..400_000].prop_flat_map(|length| {
+            any::<u8>().prop_map(move |byte| Cell::Blob(vec![byte; length].into()))
+        }),
     ]
 }
 
@@ -104,10 +103,16 @@ type Answer = Result<Vec<Answered>, Refused>;
 
 fn plain_request(connection: &Connection, statements: &[Statement], fate: Fate) -> Answer {
     connection.execute_batch("BEGIN").unwrap();
-    let answer =
-        statements.iter().map(|statement| plain_statement(connection, statement)).collect::<Result<Vec<_>, _>>();
+    let answer = statements
+        .iter()
+        .map(|statement| plain_statement(connection, statement))
+        .collect::<Result<Vec<_>, _>>();
     if !connection.is_autocommit() {
-        let end = if answer.is_ok() && fate == Fate::Applied { "COMMIT" } else { "ROLLBACK" };
+        let end = if answer.is_ok() && fate == Fate::Applied {
+            "COMMIT"
+        } else {
+            "ROLLBACK"
+        };
         connection.execute_batch(end).unwrap();
     }
     answer
@@ -115,7 +120,9 @@ fn plain_request(connection: &Connection, statements: &[Statement], fate: Fate) 
 
 fn plain_statement(connection: &Connection, statement: &Statement) -> Result<Answered, Refused> {
     let failed = |error: rusqlite::Error| {
-        let code = error.sqlite_error().map_or(1, |error| error.extended_code & 0xff);
+        let code = error
+            .sqlite_error()
+            .map_or(1, |error| error.extended_code & 0xff);
         let message = match &error {
             rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
             rusqlite::Error::SqliteFailure(_, Some(message)) => message.clone(),
@@ -142,7 +149,11 @@ fn plain_statement(connection: &Connection, statement: &Statement) -> Result<Ans
     let mut found = Vec::new();
     let mut rows = compiled.raw_query();
     while let Some(row) = rows.next().map_err(failed)? {
-        found.push((0..count).map(|index| cell(row.get_ref(index).unwrap())).collect());
+        found.push(
+            (0..count)
+                .map(|index| cell(row.get_ref(index).unwrap()))
+                .collect(),
+        );
     }
     drop(rows);
     let changed = connection.total_changes() != changes_before;
@@ -162,27 +173,43 @@ fn cell(value: ValueRef<'_>) -> Cell {
 /// Creates a plain database with SQLite's original settings, some of which have other defaults in this build.
 fn plain() -> Connection {
     let connection = Connection::open_in_memory().unwrap();
-    connection.execute_batch("PRAGMA foreign_keys = OFF; PRAGMA page_size = 1024").unwrap();
+    connection
+        .execute_batch("PRAGMA foreign_keys = OFF; PRAGMA page_size = 1024")
+        .unwrap();
     connection
 }
 
 fn run(steps: &[Step]) -> Result<(), TestCaseError> {
     // Of the four databases, only two can stay open.
-    let limits = SqlLimits { open_databases: 2, ..AMPLE };
+    let limits = SqlLimits {
+        open_databases: 2,
+        ..AMPLE
+    };
     let mut shard = Shard::with_limits(limits);
     let mut other = Databases::new(limits).unwrap();
-    let ids: Vec<DatabaseId> =
-        (0..DATABASES as u32).map(|n| DatabaseId::new(n % 2, format!("user{}", n / 2), "d")).collect();
+    let ids: Vec<DatabaseId> = (0..DATABASES as u32)
+        .map(|n| DatabaseId::new(n % 2, format!("user{}", n / 2), "d"))
+        .collect();
     let plains: Vec<Connection> = (0..DATABASES).map(|_| plain()).collect();
     for step in steps {
         match step {
             Step::Close { executor: 0 } => shard.databases.close_all(),
             Step::Close { .. } => other.close_all(),
-            Step::Request { database, executor, statements, fate } => {
-                let databases = if *executor == 0 { &mut shard.databases } else { &mut other };
+            Step::Request {
+                database,
+                executor,
+                statements,
+                fate,
+            } => {
+                let databases = if *executor == 0 {
+                    &mut shard.databases
+                } else {
+                    &mut other
+                };
                 let mut transaction = Transaction::new(&shard.state, shard.head, &Limits::DEFAULT);
                 let before = transaction.savepoint();
-                let answer = databases.execute(&mut transaction, Request::new(&ids[*database], statements));
+                let answer =
+                    databases.execute(&mut transaction, Request::new(&ids[*database], statements));
                 if *fate == Fate::RolledBack {
                     transaction.rollback_to(before);
                 }
@@ -190,10 +217,17 @@ fn run(steps: &[Step]) -> Result<(), TestCaseError> {
                 let failed = answer.is_err();
                 let answer: Answer = answer
                     .map(|executed| {
-                        executed.results.into_iter().map(|result| (result.rows, result.affected_rows)).collect()
+                        executed
+                            .results
+                            .into_iter()
+                            .map(|result| (result.rows, result.affected_rows))
+                            .collect()
                     })
                     .map_err(|failure| {
-                        (failure.metadata["sqlite_code"].clone(), failure.metadata["sqlite_message"].clone())
+                        (
+                            failure.metadata["sqlite_code"].clone(),
+                            failure.metadata["sqlite_message"].clone(),
+                        )
                     });
                 prop_assert_eq!(answer, expected, "{:?}", step);
                 let (effects, head) = transaction.finish();
@@ -216,17 +250,31 @@ fn run(steps: &[Step]) -> Result<(), TestCaseError> {
             "SELECT type, name, sql FROM sqlite_schema ORDER BY name",
             "PRAGMA user_version",
         ];
-        let tables =
-            plain_statement(plain, &Statement::new("SELECT name FROM sqlite_schema WHERE type = 'table'")).unwrap().0;
+        let tables = plain_statement(
+            plain,
+            &Statement::new("SELECT name FROM sqlite_schema WHERE type = 'table'"),
+        )
+        .unwrap()
+        .0;
         let tables = tables.iter().map(|row| match &row[0] {
             Cell::Text(name) => Statement::new(format!("SELECT * FROM {name} ORDER BY 1")),
             other => unreachable!("{other:?}"),
         });
-        let statements: Vec<Statement> = dump.map(Statement::new).into_iter().chain(tables).collect();
+        let statements: Vec<Statement> =
+            dump.map(Statement::new).into_iter().chain(tables).collect();
         let dumped = shard.execute(id, &statements).unwrap();
-        let dumped: Vec<_> = dumped.results.into_iter().map(|result| (result.rows, result.affected_rows)).collect();
+        let dumped: Vec<_> = dumped
+            .results
+            .into_iter()
+            .map(|result| (result.rows, result.affected_rows))
+            .collect();
         prop_assert_eq!(&dumped[0].0, &[[Cell::Text("ok".to_owned())]]);
-        prop_assert_eq!(Ok(dumped), plain_request(plain, &statements, Fate::Applied), "{:?}", id);
+        prop_assert_eq!(
+            Ok(dumped),
+            plain_request(plain, &statements, Fate::Applied),
+            "{:?}",
+            id
+        );
     }
     Ok(())
 }

@@ -12,13 +12,21 @@ use crate::shard::{AMPLE, Shard, book};
 /// A command with two requests, the second of which depends on the first.
 fn command(databases: &mut Databases, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
     let statements = [Statement::new("INSERT INTO t SELECT count(*) FROM t")];
-    (0..2).try_for_each(|_| databases.execute(transaction, Request::new(&book(), &statements)).map(drop))
+    (0..2).try_for_each(|_| {
+        databases
+            .execute(transaction, Request::new(&book(), &statements))
+            .map(drop)
+    })
 }
 
 fn prepare(shard: &Shard) -> Prepared {
     let mut databases = Databases::new(AMPLE).unwrap();
     databases.begin_preparing();
-    command(&mut databases, &mut Transaction::new(&shard.state, shard.head, &Limits::DEFAULT)).unwrap();
+    command(
+        &mut databases,
+        &mut Transaction::new(&shard.state, shard.head, &Limits::DEFAULT),
+    )
+    .unwrap();
     databases.take_prepared()
 }
 
@@ -28,7 +36,9 @@ fn a_prepared_outcome_is_used_only_if_the_database_is_unchanged() {
     shard.sql(&book(), "CREATE TABLE t (n)").unwrap();
     // Without any time, a command can only succeed if nothing has to run.
     let attempt = |shard: &mut Shard, prepared| {
-        shard.databases.begin_command(Some(Duration::ZERO), prepared);
+        shard
+            .databases
+            .begin_command(Some(Duration::ZERO), prepared);
         let outcome = (shard.commit(command).is_ok(), shard.databases.has_yielded());
         shard.databases.begin_command(None, None);
         outcome
@@ -37,5 +47,8 @@ fn a_prepared_outcome_is_used_only_if_the_database_is_unchanged() {
     let (first, outdated) = (prepare(&shard), prepare(&shard));
     assert_eq!(attempt(&mut shard, Some(first)), (true, false));
     assert_eq!(attempt(&mut shard, Some(outdated)), (false, true));
-    assert_eq!(shard.sql(&book(), "SELECT n FROM t").unwrap().rows, [[Cell::Integer(0)], [Cell::Integer(1)]]);
+    assert_eq!(
+        shard.sql(&book(), "SELECT n FROM t").unwrap().rows,
+        [[Cell::Integer(0)], [Cell::Integer(1)]]
+    );
 }

@@ -15,8 +15,12 @@ pub(crate) struct Shard {
 }
 
 /// Limits with enough time for any correct request, even on a slow and busy machine.
-pub(crate) const AMPLE: SqlLimits =
-    SqlLimits { cpu_ms: 60_000, upgrade_cpu_ms: 60_000, import_cpu_ms: 60_000, ..SqlLimits::DEFAULT };
+pub(crate) const AMPLE: SqlLimits = SqlLimits {
+    cpu_ms: 60_000,
+    upgrade_cpu_ms: 60_000,
+    import_cpu_ms: 60_000,
+    ..SqlLimits::DEFAULT
+};
 
 impl Shard {
     pub(crate) fn new() -> Shard {
@@ -46,8 +50,14 @@ impl Shard {
         Ok(result)
     }
 
-    pub(crate) fn execute(&mut self, id: &DatabaseId, statements: &[Statement]) -> Result<Executed, Failure> {
-        self.commit(|databases, transaction| databases.execute(transaction, Request::new(id, statements)))
+    pub(crate) fn execute(
+        &mut self,
+        id: &DatabaseId,
+        statements: &[Statement],
+    ) -> Result<Executed, Failure> {
+        self.commit(|databases, transaction| {
+            databases.execute(transaction, Request::new(id, statements))
+        })
     }
 
     /// Executes a statement without parameters.
@@ -57,7 +67,14 @@ impl Shard {
 
     pub(crate) fn query(&mut self, id: &DatabaseId, sql: &str) -> Result<ResultSet, Failure> {
         let statements = [Statement::new(sql)];
-        Ok(self.databases.query(&self.state, self.head.clock_ms, Request::new(id, &statements))?.remove(0))
+        Ok(self
+            .databases
+            .query(
+                &self.state,
+                self.head.clock_ms,
+                Request::new(id, &statements),
+            )?
+            .remove(0))
     }
 
     pub(crate) fn advance_to(&mut self, now_ms: u64) {

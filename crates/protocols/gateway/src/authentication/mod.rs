@@ -132,50 +132,94 @@ impl Authenticator {
     /// Keeps the identity provider's keys current, until the node stops.
     pub(crate) async fn follow_provider(&self) {
         if let Some(provider) = &self.provider {
-            provider.follow(|| self.verified.write().retain(|_, caller| caller.kind() != CallerKind::Jwt)).await;
+            provider
+                .follow(|| {
+                    self.verified
+                        .write()
+                        .retain(|_, caller| caller.kind() != CallerKind::Jwt)
+                })
+                .await;
         }
     }
 
     /// Returns `None` if a password must be verified.
-    pub(crate) fn try_client(&self, shown: &impl Credentials, request: &str) -> Result<Option<Authenticated>, Failure> {
-        self.noted(request, self.identify(shown))?.map(|caller| self.accept(caller, request)).transpose()
+    pub(crate) fn try_client(
+        &self,
+        shown: &impl Credentials,
+        request: &str,
+    ) -> Result<Option<Authenticated>, Failure> {
+        self.noted(request, self.identify(shown))?
+            .map(|caller| self.accept(caller, request))
+            .transpose()
     }
 
-    pub(crate) async fn client(&self, shown: &impl Credentials, request: &str) -> Result<Authenticated, Failure> {
+    pub(crate) async fn client(
+        &self,
+        shown: &impl Credentials,
+        request: &str,
+    ) -> Result<Authenticated, Failure> {
         if let Some(client) = self.try_client(shown, request)? {
             return Ok(client);
         }
         let header = shown.authorization().unwrap_or_default();
-        let caller = self.noted(request, self.passwords.verify(header, &self.rights().policy()).await)?;
+        let caller = self.noted(
+            request,
+            self.passwords.verify(header, &self.rights().policy()).await,
+        )?;
         self.accept(self.remember(header, caller), request)
     }
 
-    pub(crate) fn stranger(&self, shown: Option<&impl Credentials>, request: &str) -> Result<Authenticated, Failure> {
-        self.noted(request, shown.map_or(Ok(()), |shown| self.check_transport(shown)))?;
-        Ok(Authenticated { caller: Caller::default(), tenant: Tenant::UNAUTHENTICATED })
+    pub(crate) fn stranger(
+        &self,
+        shown: Option<&impl Credentials>,
+        request: &str,
+    ) -> Result<Authenticated, Failure> {
+        self.noted(
+            request,
+            shown.map_or(Ok(()), |shown| self.check_transport(shown)),
+        )?;
+        Ok(Authenticated {
+            caller: Caller::default(),
+            tenant: Tenant::UNAUTHENTICATED,
+        })
     }
 
-    pub(crate) fn peer(&self, shown: &impl Credentials, peer: Peer, request: &str) -> Result<(), Failure> {
+    pub(crate) fn peer(
+        &self,
+        shown: &impl Credentials,
+        peer: Peer,
+        request: &str,
+    ) -> Result<(), Failure> {
         self.noted(request, self.check_node(shown, peer))
     }
 
     fn accept(&self, caller: Caller, request: &str) -> Result<Authenticated, Failure> {
-        match self.rights().check_caller(&self.rights().policy(), &caller, request) {
+        match self
+            .rights()
+            .check_caller(&self.rights().policy(), &caller, request)
+        {
             // The operation decides: two of them work before the node has the cluster's roles.
             Err(failure) if failure.reason == Reason::NotReady && !caller.is_anonymous() => {}
             checked => checked?,
         }
-        Ok(Authenticated { tenant: Tenant::of_caller(&caller), caller })
+        Ok(Authenticated {
+            tenant: Tenant::of_caller(&caller),
+            caller,
+        })
     }
 
     fn noted<T>(&self, request: &str, outcome: Result<T, Failure>) -> Result<T, Failure> {
-        outcome.inspect_err(|failure| self.rights().note_refused(&Caller::default(), request, failure))
+        outcome.inspect_err(|failure| {
+            self.rights()
+                .note_refused(&Caller::default(), request, failure)
+        })
     }
 
     fn check_transport(&self, shown: &impl Credentials) -> Result<(), Failure> {
         if self.config.needs_tls && !shown.is_encrypted() {
             return Err(unauthenticated(
-                "this node needs TLS. For `cirrus`, set CIRRUS_CREDENTIALS to a directory with the cluster's ca.crt",
+                "this node needs TLS. For `cirrus`, set CIRRUS_CREDENTIALS to a directory with \
+                 the cluster's ca.crt",
             ));
         }
         Ok(())
@@ -183,11 +227,14 @@ impl Authenticator {
 
     /// Returns the holder of the connection's certificate, if it belongs to this cluster.
     fn holder<'c>(&self, shown: &'c impl Credentials) -> Result<Option<&'c Holder>, Failure> {
-        let Some((cluster_id, holder)) = shown.certificate().and_then(|own| own.names.as_ref()) else {
+        let Some((cluster_id, holder)) = shown.certificate().and_then(|own| own.names.as_ref())
+        else {
             return Ok(None);
         };
         if Some(cluster_id) != self.config.cluster_id.as_ref() {
-            return Err(unauthenticated(format!("the certificate is for cluster {cluster_id}")));
+            return Err(unauthenticated(format!(
+                "the certificate is for cluster {cluster_id}"
+            )));
         }
         Ok(Some(holder))
     }
@@ -198,9 +245,17 @@ impl Authenticator {
         let node_id = match self.holder(shown)? {
             Some(Holder::Node(node_id)) => *node_id,
             _ if !self.config.needs_tls => return Ok(()),
-            _ => return Err(Failure::new(Reason::PermissionDenied, "this method is only for the cluster's nodes")),
+            _ => {
+                return Err(Failure::new(
+                    Reason::PermissionDenied,
+                    "this method is only for the cluster's nodes",
+                ));
+            }
         };
-        if shown.stated_node_id().is_some_and(|stated| node_id_in(stated) != Some(node_id)) {
+        if shown
+            .stated_node_id()
+            .is_some_and(|stated| node_id_in(stated) != Some(node_id))
+        {
             return Err(Failure::new(
                 Reason::PermissionDenied,
                 format!("the certificate is that of node {node_id}, not of the sender"),
@@ -209,10 +264,15 @@ impl Authenticator {
         let passes = match peer {
             Peer::Candidate => true,
             Peer::Member => self.cluster.is_member(node_id),
-            Peer::MemberOrRemoved => self.cluster.was_removed(node_id) || self.cluster.is_member(node_id),
+            Peer::MemberOrRemoved => {
+                self.cluster.was_removed(node_id) || self.cluster.is_member(node_id)
+            }
         };
         if !passes {
-            return Err(Failure::new(Reason::WrongCluster, format!("node {node_id} is no member of this cluster")));
+            return Err(Failure::new(
+                Reason::WrongCluster,
+                format!("node {node_id} is no member of this cluster"),
+            ));
         }
         Ok(())
     }
@@ -221,47 +281,80 @@ impl Authenticator {
     fn identify(&self, shown: &impl Credentials) -> Result<Option<Caller>, Failure> {
         self.check_transport(shown)?;
         // Without a token, libSQL's driver for Python still sends the header.
-        if let Some(header) = shown.authorization().filter(|header| header.trim_ascii() != b"Bearer") {
+        if let Some(header) = shown
+            .authorization()
+            .filter(|header| header.trim_ascii() != b"Bearer")
+        {
             return self.identify_by_header(header);
         }
         let node_id = match self.holder(shown)? {
             Some(Holder::Account { name, epoch }) => {
                 let expires_at_ms = shown.certificate().map_or(0, |own| own.expires_at_ms);
-                return Ok(Some(Caller { epoch: *epoch, expires_at_ms, ..Caller::account(name) }));
+                return Ok(Some(Caller {
+                    epoch: *epoch,
+                    expires_at_ms,
+                    ..Caller::account(name)
+                }));
             }
-            Some(Holder::Node(node_id)) => self.check_node(shown, Peer::Member).map(|()| Some(*node_id))?,
+            Some(Holder::Node(node_id)) => self
+                .check_node(shown, Peer::Member)
+                .map(|()| Some(*node_id))?,
             _ if self.config.needs_tls => None,
             _ => shown.stated_node_id().and_then(node_id_in),
         };
-        let Some(node_id) = node_id else { return Ok(Some(Caller::default())) };
-        Ok(Some(shown.forwarded_caller()?.unwrap_or_else(|| Caller::node(node_id))))
+        let Some(node_id) = node_id else {
+            return Ok(Some(Caller::default()));
+        };
+        Ok(Some(
+            shown
+                .forwarded_caller()?
+                .unwrap_or_else(|| Caller::node(node_id)),
+        ))
     }
 
     fn identify_by_header(&self, header: &[u8]) -> Result<Option<Caller>, Failure> {
         let after = |scheme: &[u8]| {
-            header.split_at_checked(scheme.len()).filter(|(start, _)| start.eq_ignore_ascii_case(scheme))
+            header
+                .split_at_checked(scheme.len())
+                .filter(|(start, _)| start.eq_ignore_ascii_case(scheme))
         };
         let known = self.verified.read().get(&sha256(header)).cloned();
         if after(b"basic ").is_some() {
             // The account may have been given the same password again.
-            return Ok(known.filter(|caller| self.rights().policy().check_caller(caller, || 0).is_ok()));
+            return Ok(
+                known.filter(|caller| self.rights().policy().check_caller(caller, || 0).is_ok())
+            );
         }
-        let (_, token) = after(b"bearer ")
-            .ok_or_else(|| unauthenticated("the header authorization must begin with Bearer or Basic"))?;
+        let (_, token) = after(b"bearer ").ok_or_else(|| {
+            unauthenticated("the header authorization must begin with Bearer or Basic")
+        })?;
         known
-            .map_or_else(|| Ok(self.remember(header, self.verify_token(String::from_utf8_lossy(token).trim())?)), Ok)
+            .map_or_else(
+                || {
+                    Ok(self.remember(
+                        header,
+                        self.verify_token(String::from_utf8_lossy(token).trim())?,
+                    ))
+                },
+                Ok,
+            )
             .map(Some)
     }
 
     /// Returns the caller of one of the cluster's tokens, or of a JWT.
     pub(crate) fn verify_token(&self, text: &str) -> Result<Caller, Failure> {
         match &self.provider {
-            Some(provider) if !text.starts_with(TOKEN_PREFIX) => provider.verify(text, self.cluster.now_ms()),
+            Some(provider) if !text.starts_with(TOKEN_PREFIX) => {
+                provider.verify(text, self.cluster.now_ms())
+            }
             _ => {
                 let secrets = self.records.secrets()?;
                 // After a crash, the node's catalog may be empty until it has a leader. A client would not retry a refusal.
                 if secrets.token_key.is_empty() && self.status.not_ready().is_some() {
-                    let failure = Failure::new(Reason::NotReady, "this node does not have the key for tokens yet");
+                    let failure = Failure::new(
+                        Reason::NotReady,
+                        "this node does not have the key for tokens yet",
+                    );
                     return Err(failure.retry_after(Duration::from_millis(100)));
                 }
                 token::verify(&secrets, text)

@@ -26,21 +26,31 @@ pub(super) struct Passwords {
 
 impl Passwords {
     pub(super) fn new() -> Passwords {
-        Passwords { waiting: Limiter::with_metric("password checks", WAITING_MAX), turn: Arc::default() }
+        Passwords {
+            waiting: Limiter::with_metric("password checks", WAITING_MAX),
+            turn: Arc::default(),
+        }
     }
 
     /// Verifies the value of a header that begins with "Basic ".
     pub(super) async fn verify(&self, header: &[u8], policy: &Policy) -> Result<Caller, Failure> {
-        let decoded = header
-            .get("Basic ".len()..)
-            .and_then(|text| String::from_utf8(BASE64_STANDARD.decode(text.trim_ascii()).ok()?).ok());
+        let decoded = header.get("Basic ".len()..).and_then(|text| {
+            String::from_utf8(BASE64_STANDARD.decode(text.trim_ascii()).ok()?).ok()
+        });
         let parts = decoded.as_ref().and_then(|decoded| decoded.split_once(':'));
-        let (name, given) =
-            parts.ok_or_else(|| unauthenticated("Basic must be followed by ACCOUNT:PASSWORD in Base64"))?;
+        let (name, given) = parts.ok_or_else(|| {
+            unauthenticated("Basic must be followed by ACCOUNT:PASSWORD in Base64")
+        })?;
         let account = policy.account(name.as_bytes()).cloned().unwrap_or_default();
-        let caller = Caller { epoch: account.epoch, password_epoch: account.password_epoch, ..Caller::account(name) };
-        let (_waiting, right) =
-            (self.waiting.try_acquire(Tenant::NONE)?, Some((cirrus_auth::sha256(header), caller.clone())));
+        let caller = Caller {
+            epoch: account.epoch,
+            password_epoch: account.password_epoch,
+            ..Caller::account(name)
+        };
+        let (_waiting, right) = (
+            self.waiting.try_acquire(Tenant::NONE)?,
+            Some((cirrus_auth::sha256(header), caller.clone())),
+        );
         let (mut turn, given) = (self.turn.clone().lock_owned().await, given.to_owned());
         if *turn == right {
             return Ok(caller);
@@ -56,7 +66,10 @@ impl Passwords {
             }
             matches
         };
-        match threads::spawn_blocking(verify).await.map_err(Failure::internal)? {
+        match threads::spawn_blocking(verify)
+            .await
+            .map_err(Failure::internal)?
+        {
             true => Ok(caller),
             false => Err(unauthenticated(format!(
                 "the password is wrong, or there is no account {:?}",

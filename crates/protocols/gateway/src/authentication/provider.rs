@@ -23,13 +23,22 @@ pub(super) struct IdentityProvider {
 impl IdentityProvider {
     /// `source` is the file or the URL with the keys.
     pub(super) fn new(provider: Provider, source: String) -> IdentityProvider {
-        IdentityProvider { provider, source, keys: RwLock::default() }
+        IdentityProvider {
+            provider,
+            source,
+            keys: RwLock::default(),
+        }
     }
 
     pub(super) fn verify(&self, jwt: &str, now_ms: u64) -> Result<Caller, Failure> {
-        let waits =
-            || Failure::new(Reason::NotReady, "this node has not read the identity provider's keys yet: see its log");
-        self.provider.verify(self.keys.read().as_ref().ok_or_else(waits)?, jwt, now_ms)
+        let waits = || {
+            Failure::new(
+                Reason::NotReady,
+                "this node has not read the identity provider's keys yet: see its log",
+            )
+        };
+        self.provider
+            .verify(self.keys.read().as_ref().ok_or_else(waits)?, jwt, now_ms)
     }
 
     /// Reads the keys regularly, and calls `changed` after they have changed. If that fails, the earlier keys stay in use.
@@ -40,10 +49,16 @@ impl IdentityProvider {
             let read = if is_url {
                 self.fetch().await
             } else {
-                tokio::fs::read(&self.source).await.map_err(|error| error.to_string())
+                tokio::fs::read(&self.source)
+                    .await
+                    .map_err(|error| error.to_string())
             };
             if last.as_ref() != Some(&read) {
-                match read.as_ref().map_err(String::clone).and_then(|json| PublicKeys::parse(json)) {
+                match read
+                    .as_ref()
+                    .map_err(String::clone)
+                    .and_then(|json| PublicKeys::parse(json))
+                {
                     Ok(keys) => {
                         *self.keys.write() = Some(keys);
                         changed();
@@ -66,9 +81,17 @@ impl IdentityProvider {
     async fn fetch(&self) -> Result<Vec<u8>, String> {
         let text = |error: reqwest::Error| error.without_url().to_string();
         cirrus_tls::install_provider();
-        let client = reqwest::Client::builder().timeout(FETCH_BOUND).https_only(true).build().map_err(text)?;
-        let mut answer =
-            client.get(&self.source).send().await.and_then(reqwest::Response::error_for_status).map_err(text)?;
+        let client = reqwest::Client::builder()
+            .timeout(FETCH_BOUND)
+            .https_only(true)
+            .build()
+            .map_err(text)?;
+        let mut answer = client
+            .get(&self.source)
+            .send()
+            .await
+            .and_then(reqwest::Response::error_for_status)
+            .map_err(text)?;
         let mut json = Vec::new();
         while let Some(chunk) = answer.chunk().await.map_err(text)? {
             json.extend_from_slice(&chunk);

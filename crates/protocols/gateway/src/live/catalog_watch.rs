@@ -14,11 +14,22 @@ pub(super) struct CatalogWatch {
 }
 
 impl CatalogWatch {
-    pub(super) fn new(services: &Services, call: Option<&CallRequest>, databases: &[SqlDatabase]) -> CatalogWatch {
+    pub(super) fn new(
+        services: &Services,
+        call: Option<&CallRequest>,
+        databases: &[SqlDatabase],
+    ) -> CatalogWatch {
         // The index comes first, so that a change in between causes another look.
         let read_at = services.cluster.read_at();
-        let digest = services.shards.evaluators().digest_of_definitions(call, databases);
-        CatalogWatch { read_at, digest, is_unconfirmed: false }
+        let digest = services
+            .shards
+            .evaluators()
+            .digest_of_definitions(call, databases);
+        CatalogWatch {
+            read_at,
+            digest,
+            is_unconfirmed: false,
+        }
     }
 
     /// Looks at the catalog, if that has changed. Returns whether the query must run again.
@@ -31,15 +42,26 @@ impl CatalogWatch {
         let was_unconfirmed = std::mem::take(&mut self.is_unconfirmed);
         if services.cluster.read_at() != self.read_at {
             let now = CatalogWatch::new(services, call, databases);
-            *self = CatalogWatch { is_unconfirmed: now.digest != self.digest, ..now };
+            *self = CatalogWatch {
+                is_unconfirmed: now.digest != self.digest,
+                ..now
+            };
         }
         was_unconfirmed || self.is_unconfirmed
     }
 
     /// Begins anew, for a query that now reads other databases.
-    pub(super) fn reset(&mut self, services: &Services, call: Option<&CallRequest>, databases: &[SqlDatabase]) {
+    pub(super) fn reset(
+        &mut self,
+        services: &Services,
+        call: Option<&CallRequest>,
+        databases: &[SqlDatabase],
+    ) {
         let now = CatalogWatch::new(services, call, databases);
         // A change that was still to be noticed cannot be told from the new list's digest.
-        *self = CatalogWatch { is_unconfirmed: self.is_unconfirmed || now.read_at != self.read_at, ..now };
+        *self = CatalogWatch {
+            is_unconfirmed: self.is_unconfirmed || now.read_at != self.read_at,
+            ..now
+        };
     }
 }

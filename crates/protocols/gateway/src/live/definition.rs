@@ -19,11 +19,22 @@ pub(super) struct Definition {
 }
 
 impl Definition {
-    pub(super) fn new(live: &LiveQuery, shards: &Shards, limits: &SqlLimits) -> Result<Definition, Failure> {
-        let refused = |field| Err(Failure::invalid_field(field, "must not be set in a live query"));
+    pub(super) fn new(
+        live: &LiveQuery,
+        shards: &Shards,
+        limits: &SqlLimits,
+    ) -> Result<Definition, Failure> {
+        let refused = |field| {
+            Err(Failure::invalid_field(
+                field,
+                "must not be set in a live query",
+            ))
+        };
         let kind = match &live.query {
             None => return Err(Failure::invalid_field("query", "must be sql or call")),
-            Some(live_query::Query::Sql(request)) if request.consistency != 0 => return refused("consistency"),
+            Some(live_query::Query::Sql(request)) if request.consistency != 0 => {
+                return refused("consistency");
+            }
             Some(live_query::Query::Sql(request)) => {
                 cirrus_kv::statements(&request.statements, &shards.limits())?;
                 database_id(cirrus_kv::named_database(request.database.as_ref())?).check(limits)?;
@@ -40,14 +51,25 @@ impl Definition {
                 if let Some((field, _)) = others.into_iter().find(|(_, is_set)| *is_set) {
                     return refused(field);
                 }
-                cirrus_kv::validate(&Command::own(command::Kind::Call(request.clone())), &shards.limits())?;
+                cirrus_kv::validate(
+                    &Command::own(command::Kind::Call(request.clone())),
+                    &shards.limits(),
+                )?;
                 // A procedure that fails has read something, too, and may succeed once that changes.
-                query::Kind::Call(CallRequest { failure_in_response: true, ..request.clone() })
+                query::Kind::Call(CallRequest {
+                    failure_in_response: true,
+                    ..request.clone()
+                })
             }
         };
-        let query = Query { reports_reads: true, ..Query::own(kind, ReadConsistency::Linearizable) };
+        let query = Query {
+            reports_reads: true,
+            ..Query::own(kind, ReadConsistency::Linearizable)
+        };
         // Decoded anew, since slices of the request would keep all its other queries in memory.
-        Ok(Definition { query: Query::decode(&query.encode_to_vec()[..]).map_err(Failure::internal)? })
+        Ok(Definition {
+            query: Query::decode(&query.encode_to_vec()[..]).map_err(Failure::internal)?,
+        })
     }
 
     /// Returns bytes that are equal for equal definitions.
@@ -72,11 +94,19 @@ impl Definition {
             Some(query::Kind::SqlQuery(request)) => Code::Sql(&request.statements),
             _ => unreachable!("a live query is a call or SQL"),
         };
-        Suspect { code, caller: Some(caller), user: self.user() }
+        Suspect {
+            code,
+            caller: Some(caller),
+            user: self.user(),
+        }
     }
 
     pub(super) fn call(&self) -> Option<&CallRequest> {
-        if let Some(query::Kind::Call(request)) = &self.query.kind { Some(request) } else { None }
+        if let Some(query::Kind::Call(request)) = &self.query.kind {
+            Some(request)
+        } else {
+            None
+        }
     }
 
     /// Returns the query in a caller's name, and its shard.
@@ -85,17 +115,28 @@ impl Definition {
             Some(request) => shards.router().shard_of(&request.key)?,
             None => shards.router().shard_of_user(self.user())?,
         };
-        Ok((Query { caller: Some(caller.clone()), ..self.query.clone() }, shard_id))
+        Ok((
+            Query {
+                caller: Some(caller.clone()),
+                ..self.query.clone()
+            },
+            shard_id,
+        ))
     }
 
     /// Returns what the first run will probably read. For SQL, that is certain.
     pub(super) fn expected_reads(&self) -> ReadSet {
         match &self.query.kind {
-            Some(query::Kind::SqlQuery(request)) => {
-                ReadSet { databases: request.database.iter().cloned().collect(), ..ReadSet::default() }
-            }
+            Some(query::Kind::SqlQuery(request)) => ReadSet {
+                databases: request.database.iter().cloned().collect(),
+                ..ReadSet::default()
+            },
             _ => ReadSet {
-                keys: self.call().map(|request| request.key.clone()).into_iter().collect(),
+                keys: self
+                    .call()
+                    .map(|request| request.key.clone())
+                    .into_iter()
+                    .collect(),
                 ..ReadSet::default()
             },
         }

@@ -35,32 +35,65 @@ enum Source {
 
 impl Source {
     fn of_range(KeyRange { start, end }: &KeyRange) -> Source {
-        match Footprint::of_scan(start, Some(&end[..]).filter(|end| !end.is_empty())).users.pop_first() {
+        match Footprint::of_scan(start, Some(&end[..]).filter(|end| !end.is_empty()))
+            .users
+            .pop_first()
+        {
             Some(user) => Source::User(user),
-            None => {
-                Source::Prefix(start.slice(..start.iter().zip(end).take_while(|(one, other)| one == other).count()))
-            }
+            None => Source::Prefix(
+                start.slice(
+                    ..start
+                        .iter()
+                        .zip(end)
+                        .take_while(|(one, other)| one == other)
+                        .count(),
+                ),
+            ),
         }
     }
 
     fn request(&self) -> FollowRequest {
         match self.clone() {
             // Such a feed has more than is needed, which `concerns` leaves out.
-            Source::User(name) | Source::Prefix(name) if name.len() > NAME_BYTES_MAX => FollowRequest::default(),
-            Source::User(user) => FollowRequest { user, ..FollowRequest::default() },
-            Source::Prefix(prefix) => FollowRequest { prefix, ..FollowRequest::default() },
-            Source::Database(dbfile, user, dbname) => {
-                FollowRequest { database: Some(SqlDatabase { dbfile, user, dbname }), ..FollowRequest::default() }
+            Source::User(name) | Source::Prefix(name) if name.len() > NAME_BYTES_MAX => {
+                FollowRequest::default()
             }
+            Source::User(user) => FollowRequest {
+                user,
+                ..FollowRequest::default()
+            },
+            Source::Prefix(prefix) => FollowRequest {
+                prefix,
+                ..FollowRequest::default()
+            },
+            Source::Database(dbfile, user, dbname) => FollowRequest {
+                database: Some(SqlDatabase {
+                    dbfile,
+                    user,
+                    dbname,
+                }),
+                ..FollowRequest::default()
+            },
         }
     }
 }
 
 fn sources_of(reads: &ReadSet) -> BTreeSet<Source> {
-    let of_keys = reads.keys.iter().map(|key| Bytes::copy_from_slice(routing_key(key)));
-    let mut sources: BTreeSet<Source> = of_keys.chain(reads.users.iter().cloned()).map(Source::User).collect();
+    let of_keys = reads
+        .keys
+        .iter()
+        .map(|key| Bytes::copy_from_slice(routing_key(key)));
+    let mut sources: BTreeSet<Source> = of_keys
+        .chain(reads.users.iter().cloned())
+        .map(Source::User)
+        .collect();
     sources.extend(reads.ranges.iter().map(Source::of_range));
-    for SqlDatabase { dbfile, user, dbname } in &reads.databases {
+    for SqlDatabase {
+        dbfile,
+        user,
+        dbname,
+    } in &reads.databases
+    {
         if !sources.contains(&Source::User(user.clone())) {
             sources.insert(Source::Database(*dbfile, user.clone(), dbname.clone()));
         }
@@ -70,15 +103,27 @@ fn sources_of(reads: &ReadSet) -> BTreeSet<Source> {
 
 /// Whether a change touches what was read. The keys and users in `reads` are sorted.
 fn concerns(change: &Change, reads: &ReadSet) -> bool {
-    let has = |sorted: &[Bytes], name: &[u8]| sorted.binary_search_by(|one| one[..].cmp(name)).is_ok();
+    let has =
+        |sorted: &[Bytes], name: &[u8]| sorted.binary_search_by(|one| one[..].cmp(name)).is_ok();
     let was_read = |key: &Bytes| {
         has(&reads.keys, key)
             || has(&reads.users, routing_key(key))
-            || reads.ranges.iter().any(|KeyRange { start, end }| start <= key && (end.is_empty() || key < end))
+            || reads
+                .ranges
+                .iter()
+                .any(|KeyRange { start, end }| start <= key && (end.is_empty() || key < end))
     };
-    let mut databases = change.databases.iter().filter_map(|changed| changed.database.as_ref());
-    change.keys.iter().filter_map(|changed| changed.pair.as_ref()).any(|pair| was_read(&pair.key))
-        || databases.any(|database| reads.databases.contains(database) || has(&reads.users, &database.user))
+    let mut databases = change
+        .databases
+        .iter()
+        .filter_map(|changed| changed.database.as_ref());
+    change
+        .keys
+        .iter()
+        .filter_map(|changed| changed.pair.as_ref())
+        .any(|pair| was_read(&pair.key))
+        || databases
+            .any(|database| reads.databases.contains(database) || has(&reads.users, &database.user))
 }
 
 struct Feed {
@@ -102,7 +147,11 @@ pub(super) struct Dependencies {
 
 impl Dependencies {
     pub(super) fn new(reads: ReadSet) -> Dependencies {
-        Dependencies { reads, feeds: BTreeMap::new(), messages: SelectAll::new() }
+        Dependencies {
+            reads,
+            feeds: BTreeMap::new(),
+            messages: SelectAll::new(),
+        }
     }
 
     pub(super) fn databases(&self) -> &[SqlDatabase] {
@@ -112,7 +161,9 @@ impl Dependencies {
     /// Takes what a run has read. Returns whether its feeds were open during that run. If not, a change may have been missed.
     pub(super) fn replace(&mut self, mut reads: ReadSet, limits: &SqlLimits) -> bool {
         // A procedure may try names that nothing can have, and catch the error.
-        reads.databases.retain(|database| database_id(database).check(limits).is_ok());
+        reads
+            .databases
+            .retain(|database| database_id(database).check(limits).is_ok());
         reads.users.retain(|user| !user.is_empty());
         let sources = sources_of(&reads);
         // The last feeds stay, since their messages are also what makes the runner look at the catalog.
@@ -128,23 +179,39 @@ impl Dependencies {
     ///
     /// # Errors
     /// RESULT_TOO_LARGE if there would be too many; TOO_MANY_REQUESTS, SHARE_EXCEEDED; those of the change feed.
-    pub(super) async fn open(&mut self, services: &Services, meter: &Meter, tenant: Tenant) -> Result<(), Failure> {
+    pub(super) async fn open(
+        &mut self,
+        services: &Services,
+        meter: &Meter,
+        tenant: Tenant,
+    ) -> Result<(), Failure> {
         let sources = sources_of(&self.reads);
         if sources.len() > FEEDS_MAX {
-            let text = format!("the live query reads the data of more than {FEEDS_MAX} users, which is the limit");
+            let text = format!(
+                "the live query reads the data of more than {FEEDS_MAX} users, which is the limit"
+            );
             return Err(Failure::new(Reason::ResultTooLarge, text).with("limit", FEEDS_MAX));
         }
         let open = |source: Source| async move {
-            let following = services.feed.follow(source.request(), true, None, Box::new(|| true));
+            let following = services
+                .feed
+                .follow(source.request(), true, None, Box::new(|| true));
             Ok::<_, Failure>((source, meter.measure_future(following).await?))
         };
-        let missing: Vec<_> = sources.into_iter().filter(|source| !self.feeds.contains_key(source)).map(open).collect();
+        let missing: Vec<_> = sources
+            .into_iter()
+            .filter(|source| !self.feeds.contains_key(source))
+            .map(open)
+            .collect();
         let mut opening = stream::iter(missing).buffer_unordered(OPENED_AT_ONCE);
         while let Some((source, subscription)) = opening.try_next().await? {
-            let _permit = (!self.feeds.is_empty()).then(|| services.watchers.try_acquire(tenant)).transpose()?;
+            let _permit = (!self.feeds.is_empty())
+                .then(|| services.watchers.try_acquire(tenant))
+                .transpose()?;
             let named = source.clone();
-            let messages =
-                metered(subscription, meter.clone()).map_ok(|(message, _)| message).map_err(move |failure| {
+            let messages = metered(subscription, meter.clone())
+                .map_ok(|(message, _)| message)
+                .map_err(move |failure| {
                     tracing::debug!(%failure, "a live query opens its feed again");
                     named.clone()
                 });
@@ -158,7 +225,10 @@ impl Dependencies {
     /// Waits for a message of any feed, which comes every few seconds. Returns whether the query must run again.
     pub(super) async fn next(&mut self) -> bool {
         match self.messages.next().await {
-            Some(Ok(message)) => message.changes.iter().any(|change| concerns(change, &self.reads)),
+            Some(Ok(message)) => message
+                .changes
+                .iter()
+                .any(|change| concerns(change, &self.reads)),
             Some(Err(failed)) => {
                 self.feeds.remove(&failed);
                 true
@@ -184,11 +254,18 @@ mod tests {
     use super::*;
 
     fn database(user: &'static str, dbname: &str) -> SqlDatabase {
-        SqlDatabase { dbfile: 0, user: user.into(), dbname: dbname.to_owned() }
+        SqlDatabase {
+            dbfile: 0,
+            user: user.into(),
+            dbname: dbname.to_owned(),
+        }
     }
 
     fn reads() -> ReadSet {
-        let range = |start: &'static str, end: &'static str| KeyRange { start: start.into(), end: end.into() };
+        let range = |start: &'static str, end: &'static str| KeyRange {
+            start: start.into(),
+            end: end.into(),
+        };
         ReadSet {
             keys: vec!["{ada}a".into(), "{ada}b".into()],
             users: vec!["eve".into()],
@@ -212,17 +289,48 @@ mod tests {
     #[test]
     fn only_a_change_of_what_was_read_counts() {
         let of_key = |key: &'static str| {
-            let pair = Some(KeyValuePair { key: key.into(), ..KeyValuePair::default() });
-            concerns(&Change { keys: vec![ChangedKey { pair, removed: true }], ..Change::default() }, &reads())
-        };
-        assert_eq!(["{ada}b", "{eve}z", "{bob}x1", "order4"].map(of_key), [true; 4]);
-        assert_eq!(["{ada}c", "{bob}y", "order5", "dan"].map(of_key), [false; 4]);
-        let of_database = |user, dbname| {
-            let databases = vec![ChangedDatabase { database: Some(database(user, dbname)), removed: false }];
-            concerns(&Change { databases, ..Change::default() }, &reads())
+            let pair = Some(KeyValuePair {
+                key: key.into(),
+                ..KeyValuePair::default()
+            });
+            concerns(
+                &Change {
+                    keys: vec![ChangedKey {
+                        pair,
+                        removed: true,
+                    }],
+                    ..Change::default()
+                },
+                &reads(),
+            )
         };
         assert_eq!(
-            [of_database("ada", "notes"), of_database("eve", "x"), of_database("ada", "x")],
+            ["{ada}b", "{eve}z", "{bob}x1", "order4"].map(of_key),
+            [true; 4]
+        );
+        assert_eq!(
+            ["{ada}c", "{bob}y", "order5", "dan"].map(of_key),
+            [false; 4]
+        );
+        let of_database = |user, dbname| {
+            let databases = vec![ChangedDatabase {
+                database: Some(database(user, dbname)),
+                removed: false,
+            }];
+            concerns(
+                &Change {
+                    databases,
+                    ..Change::default()
+                },
+                &reads(),
+            )
+        };
+        assert_eq!(
+            [
+                of_database("ada", "notes"),
+                of_database("eve", "x"),
+                of_database("ada", "x")
+            ],
             [true, true, false]
         );
     }

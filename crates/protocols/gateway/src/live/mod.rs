@@ -65,11 +65,15 @@ impl Services {
     fn check_right(&self, definition: &Definition, caller: &Caller) -> Result<(), Failure> {
         let rights = self.authorizer.rights();
         rights.check_quietly(&rights.policy(), caller, |check| definition.needs(check))?;
-        self.shards.evaluators().quarantine().check(&definition.suspect(caller))
+        self.shards
+            .evaluators()
+            .quarantine()
+            .check(&definition.suspect(caller))
     }
 
     fn idle_interval(&self) -> Duration {
-        (IDLE_INTERVAL_EACH * self.watchers.in_use() as u32).clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX)
+        (IDLE_INTERVAL_EACH * self.watchers.in_use() as u32)
+            .clamp(IDLE_INTERVAL_MIN, IDLE_INTERVAL_MAX)
     }
 }
 
@@ -99,10 +103,24 @@ impl LiveQueries {
         (watchers, memory): (Limiter, Limiter),
         stopping: Stopping,
     ) -> LiveQueries {
-        metrics::describe_counter!("cirrus_live_query_runs_total", "Runs of live queries. Equal ones share a run");
+        metrics::describe_counter!(
+            "cirrus_live_query_runs_total",
+            "Runs of live queries. Equal ones share a run"
+        );
         let (cluster, shards, feed) = (cluster.clone(), shards.clone(), feed.clone());
-        let services = Arc::new(Services { cluster, shards, feed, authorizer, watchers, memory });
-        LiveQueries { services, runners: Arc::default(), stopping }
+        let services = Arc::new(Services {
+            cluster,
+            shards,
+            feed,
+            authorizer,
+            watchers,
+            memory,
+        });
+        LiveQueries {
+            services,
+            runners: Arc::default(),
+            stopping,
+        }
     }
 
     /// Opens a stream. A query that is refused ends alone, unless all are.
@@ -111,54 +129,119 @@ impl LiveQueries {
         context: &RequestContext,
         request: SubscribeRequest,
     ) -> Result<Messages<SubscribeResponse>, Failure> {
-        let Services { cluster, shards, authorizer, watchers, .. } = &*self.services;
+        let Services {
+            cluster,
+            shards,
+            authorizer,
+            watchers,
+            ..
+        } = &*self.services;
         if !(1..=QUERIES_MAX).contains(&request.queries.len()) {
-            let problem = format!("are {}, and must be 1 to {QUERIES_MAX}", request.queries.len());
+            let problem = format!(
+                "are {}, and must be 1 to {QUERIES_MAX}",
+                request.queries.len()
+            );
             return Err(Failure::invalid_field("queries", problem));
         }
         cluster.check_speaks_for_cluster()?;
         // A new node assumes the first level until it has read the catalog. Its refusal must not end a query for good.
-        cluster.check_feature_level(feature_level::LAYOUT).map_err(|_| Failure::unknown_feature_level())?;
+        cluster
+            .check_feature_level(feature_level::LAYOUT)
+            .map_err(|_| Failure::unknown_feature_level())?;
         cluster.check_feature_level(feature_level::TRANSACTIONS)?;
-        let definitions: Vec<_> = request.queries.iter().map(|query| self.allowed(context, query)).collect();
-        let first = match definitions.iter().find_map(|definition| definition.as_ref().ok()) {
+        let definitions: Vec<_> = request
+            .queries
+            .iter()
+            .map(|query| self.allowed(context, query))
+            .collect();
+        let first = match definitions
+            .iter()
+            .find_map(|definition| definition.as_ref().ok())
+        {
             Some(first) => first,
             None => definitions[0].as_ref().map_err(Failure::clone)?,
         };
         // Whoever is denied here must not make the catalog's leader work. Each subscriber checks again before its first result.
         authorizer.learn_rights(&context.caller).await?;
-        drop(Meter::new(shards.evaluators(), &context.caller, first.user()).enter(context.deadline).await?);
+        drop(
+            Meter::new(shards.evaluators(), &context.caller, first.user())
+                .enter(context.deadline)
+                .await?,
+        );
         let mut outcomes = SelectAll::new();
-        for (index, (definition, query)) in (0..).zip(definitions.into_iter().zip(&request.queries)) {
+        for (index, (definition, query)) in (0..).zip(definitions.into_iter().zip(&request.queries))
+        {
             outcomes.push(match definition {
                 Ok(definition) => {
                     let permit = watchers.try_acquire(context.tenant)?;
                     let membership = self.runners.join(&self.services, definition, context)?;
-                    Subscriber::new(&self.services, membership, (index, &query.known_digest), permit).into_stream()
+                    Subscriber::new(
+                        &self.services,
+                        membership,
+                        (index, &query.known_digest),
+                        permit,
+                    )
+                    .into_stream()
                 }
-                Err(failure) => stream::iter([SubscribeResponse { index, ..ended(failure) }]).boxed(),
+                Err(failure) => stream::iter([SubscribeResponse {
+                    index,
+                    ..ended(failure)
+                }])
+                .boxed(),
             });
         }
-        let (services, stopping, origin) = (self.services.clone(), self.stopping.clone(), context.origin.clone());
+        let (services, stopping, origin) = (
+            self.services.clone(),
+            self.stopping.clone(),
+            context.origin.clone(),
+        );
         let due_after = services.idle_interval();
-        let established =
-            SubscribeResponse { next_within_ms: due_after.as_millis() as u32, ..SubscribeResponse::default() };
-        let open = Open { outcomes, services, stopping, origin, tenant: context.tenant.id(), due_after };
-        Ok(stream::iter([Ok(established)]).chain(stream::try_unfold(open, next)).boxed())
+        let established = SubscribeResponse {
+            next_within_ms: due_after.as_millis() as u32,
+            ..SubscribeResponse::default()
+        };
+        let open = Open {
+            outcomes,
+            services,
+            stopping,
+            origin,
+            tenant: context.tenant.id(),
+            due_after,
+        };
+        Ok(stream::iter([Ok(established)])
+            .chain(stream::try_unfold(open, next))
+            .boxed())
     }
 
     fn allowed(&self, context: &RequestContext, query: &LiveQuery) -> Result<Definition, Failure> {
-        let definition = Definition::new(query, &self.services.shards, self.services.cluster.sql_limits())?;
-        self.services.authorizer.rights().check(&context.caller, |check| definition.needs(check))?;
+        let definition = Definition::new(
+            query,
+            &self.services.shards,
+            self.services.cluster.sql_limits(),
+        )?;
+        self.services
+            .authorizer
+            .rights()
+            .check(&context.caller, |check| definition.needs(check))?;
         Ok(definition)
     }
 }
 
 async fn next(mut open: Open) -> Result<Option<(SubscribeResponse, Open)>, Failure> {
-    let Open { outcomes, origin, tenant, stopping, due_after, .. } = &mut open;
+    let Open {
+        outcomes,
+        origin,
+        tenant,
+        stopping,
+        due_after,
+        ..
+    } = &mut open;
     let outcome = async move {
         // A result is only copied once it can be sent. By then, a newer one may have replaced it.
-        while origin.as_ref().is_some_and(|origin| !origin.answers.has_room_for_change(*tenant)) {
+        while origin
+            .as_ref()
+            .is_some_and(|origin| !origin.answers.has_room_for_change(*tenant))
+        {
             tokio::time::sleep(ROOM_POLL).await;
         }
         outcomes.next().await
@@ -170,8 +253,15 @@ async fn next(mut open: Open) -> Result<Option<(SubscribeResponse, Open)>, Failu
         () = tokio::time::sleep(due_after.mul_f32(rand::random_range(0.75..=1.0))) => Some(SubscribeResponse::default()),
     };
     open.due_after = open.services.idle_interval();
-    Ok(message
-        .map(|message| (SubscribeResponse { next_within_ms: open.due_after.as_millis() as u32, ..message }, open)))
+    Ok(message.map(|message| {
+        (
+            SubscribeResponse {
+                next_within_ms: open.due_after.as_millis() as u32,
+                ..message
+            },
+            open,
+        )
+    }))
 }
 
 /// Returns the kibibytes that a message takes in memory, roughly.

@@ -80,7 +80,10 @@ impl Drop for Handle {
     fn drop(&mut self) {
         self.task.abort();
         let mut runners = self.runners.0.lock();
-        if runners.get(&self.key).is_some_and(|handle| handle.strong_count() == 0) {
+        if runners
+            .get(&self.key)
+            .is_some_and(|handle| handle.strong_count() == 0)
+        {
             runners.remove(&self.key);
         }
     }
@@ -106,7 +109,11 @@ impl Membership {
 
 impl Drop for Membership {
     fn drop(&mut self) {
-        self.handle.shared.subscribers.lock().retain(|context| !Arc::ptr_eq(context, &self.context));
+        self.handle
+            .shared
+            .subscribers
+            .lock()
+            .retain(|context| !Arc::ptr_eq(context, &self.context));
     }
 }
 
@@ -119,18 +126,33 @@ impl Runners {
         context: &RequestContext,
     ) -> Result<Membership, Failure> {
         let key: Arc<[u8]> = definition.key().into();
-        let context =
-            Arc::new(RequestContext { origin: None, holds_permit: false, is_forwarded: false, ..context.clone() });
+        let context = Arc::new(RequestContext {
+            origin: None,
+            holds_permit: false,
+            is_forwarded: false,
+            ..context.clone()
+        });
         // Declared before the guard, since dropping the last handle takes the lock.
         let found;
         let mut runners = self.0.lock();
         found = runners.get(&key).and_then(Weak::upgrade);
-        let has_ended = |handle: &Handle| handle.shared.outcome.borrow().as_ref().is_some_and(|last| last.has_ended);
+        let has_ended = |handle: &Handle| {
+            handle
+                .shared
+                .outcome
+                .borrow()
+                .as_ref()
+                .is_some_and(|last| last.has_ended)
+        };
         if let Some(handle) = found.as_ref().filter(|handle| !has_ended(handle)) {
             handle.shared.subscribers.lock().push_back(context.clone());
             let runs_before = handle.shared.runs_begun.load(SeqCst);
             handle.shared.joined.notify_one();
-            return Ok(Membership { handle: handle.clone(), context, runs_before });
+            return Ok(Membership {
+                handle: handle.clone(),
+                context,
+                runs_before,
+            });
         }
         let shared = Arc::new(Shared {
             definition,
@@ -138,14 +160,26 @@ impl Runners {
             subscribers: Mutex::new([context.clone()].into()),
             runs_begun: AtomicU64::new(0),
             joined: Notify::new(),
-            _memory: services.memory.try_acquire_many(context.tenant, (2 * key.len()).div_ceil(1024))?,
+            _memory: services
+                .memory
+                .try_acquire_many(context.tenant, (2 * key.len()).div_ceil(1024))?,
         });
         // The runner is created in its task, since that reads the catalog, and other subscribers wait for the lock.
         let (services, of_runner) = (services.clone(), shared.clone());
-        let task = tokio::spawn(async move { Runner::new(services, of_runner).serve().await }).abort_handle();
-        let handle = Arc::new(Handle { shared, task, runners: self.clone(), key: key.clone() });
+        let task = tokio::spawn(async move { Runner::new(services, of_runner).serve().await })
+            .abort_handle();
+        let handle = Arc::new(Handle {
+            shared,
+            task,
+            runners: self.clone(),
+            key: key.clone(),
+        });
         runners.insert(key, Arc::downgrade(&handle));
-        Ok(Membership { handle, context, runs_before: 0 })
+        Ok(Membership {
+            handle,
+            context,
+            runs_before: 0,
+        })
     }
 }
 
@@ -175,10 +209,24 @@ enum Interrupted {
 
 impl Runner {
     fn new(services: Arc<Services>, shared: Arc<Shared>) -> Runner {
-        let meter = Meter::new(services.shards.evaluators(), &Caller::default(), shared.definition.user());
+        let meter = Meter::new(
+            services.shards.evaluators(),
+            &Caller::default(),
+            shared.definition.user(),
+        );
         let dependencies = Dependencies::new(shared.definition.expected_reads());
-        let catalog = CatalogWatch::new(&services, shared.definition.call(), dependencies.databases());
-        Runner { services, shared, dependencies, meter, catalog }
+        let catalog = CatalogWatch::new(
+            &services,
+            shared.definition.call(),
+            dependencies.databases(),
+        );
+        Runner {
+            services,
+            shared,
+            dependencies,
+            meter,
+            catalog,
+        }
     }
 
     async fn serve(&mut self) {
@@ -192,10 +240,12 @@ impl Runner {
             let Some(context) = self.allowed_subscriber() else {
                 // This makes all subscribers check their rights.
                 self.shared.outcome.send_modify(|_| {});
-                let _ = tokio::time::timeout(SHORT_BACKOFF_MAX, self.shared.joined.notified()).await;
+                let _ =
+                    tokio::time::timeout(SHORT_BACKOFF_MAX, self.shared.joined.notified()).await;
                 continue;
             };
-            let backoff = (RETRY_PAUSE * (1 << attempts.min(10))).mul_f32(rand::random_range(0.5..=1.0));
+            let backoff =
+                (RETRY_PAUSE * (1 << attempts.min(10))).mul_f32(rand::random_range(0.5..=1.0));
             attempts += 1;
             // Boxed, since each idle query would otherwise keep the memory for this future.
             match Box::pin(self.run(run, &context)).await {
@@ -224,7 +274,11 @@ impl Runner {
                         failure.reason,
                         Reason::QuotaExceeded | Reason::ShareExceeded | Reason::TooManyRequests
                     );
-                    let pause = backoff.min(if is_limit { LONG_BACKOFF_MAX } else { SHORT_BACKOFF_MAX });
+                    let pause = backoff.min(if is_limit {
+                        LONG_BACKOFF_MAX
+                    } else {
+                        SHORT_BACKOFF_MAX
+                    });
                     let pause = pause.max(failure.retry_after.unwrap_or_default().min(FAILING_MAX));
                     if failure.advice() != Advice::FixRequest
                         && failing_since.get_or_insert(began).elapsed() >= FAILING_MAX
@@ -240,15 +294,21 @@ impl Runner {
     /// Returns the first subscriber who still has the right. Another one only leaves when its client reads on, which may be never.
     fn allowed_subscriber(&self) -> Option<Arc<RequestContext>> {
         let mut subscribers = self.shared.subscribers.lock();
-        let place = subscribers
-            .iter()
-            .position(|context| self.services.check_right(&self.shared.definition, &context.caller).is_ok())?;
+        let place = subscribers.iter().position(|context| {
+            self.services
+                .check_right(&self.shared.definition, &context.caller)
+                .is_ok()
+        })?;
         subscribers.rotate_left(place);
         subscribers.front().cloned()
     }
 
     fn put_last(&self, is_meant: impl Fn(&RequestContext) -> bool) {
-        self.shared.subscribers.lock().make_contiguous().sort_by_key(|context| is_meant(context));
+        self.shared
+            .subscribers
+            .lock()
+            .make_contiguous()
+            .sort_by_key(|context| is_meant(context));
     }
 
     async fn wait_for_change(&mut self) {
@@ -272,24 +332,44 @@ impl Runner {
     /// Runs the query, and publishes its outcome.
     async fn run(&mut self, run: u64, context: &RequestContext) -> Result<Next, Interrupted> {
         let deadline = Instant::now() + self.services.shards.deadlines().default;
-        let opening =
-            tokio::time::timeout_at(deadline, self.dependencies.open(&self.services, &self.meter, context.tenant));
-        match opening
-            .await
-            .unwrap_or_else(|_| Err(Failure::new(Reason::DeadlineExceeded, "the feed did not open in time")))
-        {
+        let opening = tokio::time::timeout_at(
+            deadline,
+            self.dependencies
+                .open(&self.services, &self.meter, context.tenant),
+        );
+        match opening.await.unwrap_or_else(|_| {
+            Err(Failure::new(
+                Reason::DeadlineExceeded,
+                "the feed did not open in time",
+            ))
+        }) {
             Ok(()) => {}
-            Err(failure) if matches!(failure.reason, Reason::ResultTooLarge | Reason::InvalidField) => {
+            Err(failure)
+                if matches!(
+                    failure.reason,
+                    Reason::ResultTooLarge | Reason::InvalidField
+                ) =>
+            {
                 return Err(Interrupted::Final(failure));
             }
             Err(failure) => return Err(Interrupted::Temporary(failure)),
         }
         metrics::counter!("cirrus_live_query_runs_total").increment(1);
-        let (outcome, is_settled) = match self.read(&RequestContext { deadline, ..context.clone() }).await {
+        let (outcome, is_settled) = match self
+            .read(&RequestContext {
+                deadline,
+                ..context.clone()
+            })
+            .await
+        {
             Ok(query_result::Kind::SqlQuery(response)) => (Outcome::Sql(response), true),
-            Ok(query_result::Kind::CallWithReads(CallWithReads { response: Some(response), reads })) => {
-                (outcome_of(response), self.depend_on(reads.unwrap_or_default()))
-            }
+            Ok(query_result::Kind::CallWithReads(CallWithReads {
+                response: Some(response),
+                reads,
+            })) => (
+                outcome_of(response),
+                self.depend_on(reads.unwrap_or_default()),
+            ),
             Ok(_) => return Err(Interrupted::Final(mismatched_reply())),
             Err(failure) => (self.outcome_of_failure(failure, context).await?, true),
         };
@@ -303,41 +383,74 @@ impl Runner {
             *last = None;
             false
         });
-        let memory =
-            self.services.memory.try_acquire_many(context.tenant, weight(&message)).map_err(Interrupted::Temporary)?;
+        let memory = self
+            .services
+            .memory
+            .try_acquire_many(context.tenant, weight(&message))
+            .map_err(Interrupted::Temporary)?;
         self.publish(run, message, Some(memory));
-        Ok(next.unwrap_or(if is_settled { Next::AfterChange } else { Next::Unsettled }))
+        Ok(next.unwrap_or(if is_settled {
+            Next::AfterChange
+        } else {
+            Next::Unsettled
+        }))
     }
 
     /// Takes what a call has read. Returns whether all of it had a feed.
     fn depend_on(&mut self, reads: ReadSet) -> bool {
         let before = self.dependencies.databases().to_vec();
-        let is_settled = self.dependencies.replace(reads, self.services.cluster.sql_limits());
+        let is_settled = self
+            .dependencies
+            .replace(reads, self.services.cluster.sql_limits());
         if self.dependencies.databases() != before {
-            self.catalog.reset(&self.services, self.shared.definition.call(), self.dependencies.databases());
+            self.catalog.reset(
+                &self.services,
+                self.shared.definition.call(),
+                self.dependencies.databases(),
+            );
         }
         is_settled
     }
 
     async fn read(&mut self, context: &RequestContext) -> Result<query_result::Kind, Failure> {
-        let (query, shard_id) = self.shared.definition.routed(&context.caller, &self.services.shards)?;
-        self.services.shards.read(context, shard_id, &query).await?.value.kind.ok_or_else(mismatched_reply)
+        let (query, shard_id) = self
+            .shared
+            .definition
+            .routed(&context.caller, &self.services.shards)?;
+        self.services
+            .shards
+            .read(context, shard_id, &query)
+            .await?
+            .value
+            .kind
+            .ok_or_else(mismatched_reply)
     }
 
     /// A failure is an outcome if another state of the data, or another version of the library, may end it.
-    async fn outcome_of_failure(&mut self, failure: Failure, context: &RequestContext) -> Result<Outcome, Interrupted> {
+    async fn outcome_of_failure(
+        &mut self,
+        failure: Failure,
+        context: &RequestContext,
+    ) -> Result<Outcome, Interrupted> {
         match failure.reason {
             Reason::Unauthenticated | Reason::PermissionDenied => {
                 let authorizer = &self.services.authorizer;
-                authorizer.learn_rights(&context.caller).await.map_err(Interrupted::Temporary)?;
-                match self.services.check_right(&self.shared.definition, &context.caller) {
+                authorizer
+                    .learn_rights(&context.caller)
+                    .await
+                    .map_err(Interrupted::Temporary)?;
+                match self
+                    .services
+                    .check_right(&self.shared.definition, &context.caller)
+                {
                     Ok(()) => Err(Interrupted::Final(failure)),
                     Err(_) => Err(Interrupted::Temporary(failure)),
                 }
             }
-            Reason::InvalidField | Reason::NotReadOnly | Reason::SqlReadOnly | Reason::SqlNotAllowed => {
-                Err(Interrupted::Final(failure))
-            }
+            Reason::InvalidField
+            | Reason::NotReadOnly
+            | Reason::SqlReadOnly
+            | Reason::SqlNotAllowed => Err(Interrupted::Final(failure)),
             _ if failure.advice() == Advice::FixRequest => Ok(Outcome::Failure(failure.into())),
             _ => Err(Interrupted::Temporary(failure)),
         }
@@ -345,25 +458,49 @@ impl Runner {
 
     fn publish(&self, run: u64, message: SubscribeResponse, _memory: Option<Permit>) {
         let encoded = self.meter.measure(|| message.encode_to_vec());
-        let published =
-            Published { run, digest: message.digest, has_ended: message.has_ended, message: encoded.into(), _memory };
+        let published = Published {
+            run,
+            digest: message.digest,
+            has_ended: message.has_ended,
+            message: encoded.into(),
+            _memory,
+        };
         self.shared.outcome.send_replace(Some(Arc::new(published)));
     }
 }
 
 /// Leaves out what differs from run to run.
-fn outcome_of(CallResponse { result, value, failure, .. }: CallResponse) -> Outcome {
-    failure.map_or_else(|| Outcome::Call(CallResponse { result, value, ..CallResponse::default() }), Outcome::Failure)
+fn outcome_of(
+    CallResponse {
+        result,
+        value,
+        failure,
+        ..
+    }: CallResponse,
+) -> Outcome {
+    failure.map_or_else(
+        || {
+            Outcome::Call(CallResponse {
+                result,
+                value,
+                ..CallResponse::default()
+            })
+        },
+        Outcome::Failure,
+    )
 }
 
 /// Returns what follows from a failure that does not simply depend on the data that was read.
 fn after_failure(failure: Failure) -> Result<Option<Next>, Interrupted> {
     match failure.reason {
         // An operator has stopped it, or it has not run at all.
-        Reason::CallKilled | Reason::SqlKilled | Reason::Quarantined | Reason::TransactionTooLarge => {
-            Err(Interrupted::Final(failure))
+        Reason::CallKilled
+        | Reason::SqlKilled
+        | Reason::Quarantined
+        | Reason::TransactionTooLarge => Err(Interrupted::Final(failure)),
+        Reason::CallTimeout | Reason::SqlTimeout | Reason::SchemaUpgradeFailed => {
+            Ok(Some(Next::Retry))
         }
-        Reason::CallTimeout | Reason::SqlTimeout | Reason::SchemaUpgradeFailed => Ok(Some(Next::Retry)),
         _ => Ok(None),
     }
 }
@@ -372,11 +509,17 @@ fn with_digest(outcome: Outcome) -> SubscribeResponse {
     let mut encoded = Vec::new();
     match &outcome {
         // The metadata has no fixed order.
-        Outcome::Failure(failure) => {
-            encoded.extend([&failure.reason, &failure.message].into_iter().flat_map(|text| text.bytes()))
-        }
+        Outcome::Failure(failure) => encoded.extend(
+            [&failure.reason, &failure.message]
+                .into_iter()
+                .flat_map(|text| text.bytes()),
+        ),
         other => other.encode(&mut encoded),
     }
     let digest = Bytes::copy_from_slice(&Sha256::digest(encoded)[..DIGEST_BYTES]);
-    SubscribeResponse { outcome: Some(outcome), digest, ..SubscribeResponse::default() }
+    SubscribeResponse {
+        outcome: Some(outcome),
+        digest,
+        ..SubscribeResponse::default()
+    }
 }

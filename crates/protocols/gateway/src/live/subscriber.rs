@@ -46,15 +46,27 @@ impl Subscriber {
         (index, known_digest): (u32, &[u8]),
         _permit: Permit,
     ) -> Subscriber {
-        let digest = Bytes::copy_from_slice(&known_digest[..known_digest.len().min(DIGEST_BYTES_MAX)]);
+        let digest =
+            Bytes::copy_from_slice(&known_digest[..known_digest.len().min(DIGEST_BYTES_MAX)]);
         let outcomes = membership.shared().outcome.subscribe();
-        Subscriber { services: services.clone(), membership, outcomes, index, digest, has_answered: false, _permit }
+        Subscriber {
+            services: services.clone(),
+            membership,
+            outcomes,
+            index,
+            digest,
+            has_answered: false,
+            _permit,
+        }
     }
 
     pub(super) fn into_stream(self) -> BoxStream<'static, SubscribeResponse> {
         let next = async |subscriber: Option<Subscriber>| {
             let mut subscriber = subscriber?;
-            let message = SubscribeResponse { index: subscriber.index, ..subscriber.next().await };
+            let message = SubscribeResponse {
+                index: subscriber.index,
+                ..subscriber.next().await
+            };
             let rest = (!message.has_ended).then_some(subscriber);
             Some((message, rest))
         };
@@ -64,7 +76,10 @@ impl Subscriber {
     async fn next(&mut self) -> SubscribeResponse {
         loop {
             let published = self.outcomes.borrow_and_update().clone();
-            match self.services.check_right(&self.membership.shared().definition, self.membership.caller()) {
+            match self.services.check_right(
+                &self.membership.shared().definition,
+                self.membership.caller(),
+            ) {
                 Ok(()) => {
                     if let Some(message) = published.and_then(|published| self.take(&published)) {
                         return message;
@@ -75,14 +90,26 @@ impl Subscriber {
                 Err(_) => drop(published),
             }
             // A token may also expire while nothing changes.
-            let _ = tokio::time::timeout(self.services.idle_interval(), self.outcomes.changed()).await;
+            let _ =
+                tokio::time::timeout(self.services.idle_interval(), self.outcomes.changed()).await;
         }
     }
 
     /// Returns the message for an outcome, unless that is too old or nothing new.
-    fn take(&mut self, Published { run, digest, has_ended, message, .. }: &Published) -> Option<SubscribeResponse> {
-        let decode =
-            || SubscribeResponse::decode(message.clone()).unwrap_or_else(|error| ended(Failure::internal(error)));
+    fn take(
+        &mut self,
+        Published {
+            run,
+            digest,
+            has_ended,
+            message,
+            ..
+        }: &Published,
+    ) -> Option<SubscribeResponse> {
+        let decode = || {
+            SubscribeResponse::decode(message.clone())
+                .unwrap_or_else(|error| ended(Failure::internal(error)))
+        };
         if *has_ended {
             return Some(decode());
         }
@@ -93,10 +120,19 @@ impl Subscriber {
         (self.digest, self.has_answered) = (digest.clone(), true);
         if is_known {
             let (outcome, digest) = (Some(Outcome::Unchanged(true)), self.digest.clone());
-            return Some(SubscribeResponse { outcome, digest, ..SubscribeResponse::default() });
+            return Some(SubscribeResponse {
+                outcome,
+                digest,
+                ..SubscribeResponse::default()
+            });
         }
         let user = self.membership.shared().definition.user();
-        Meter::new(self.services.shards.evaluators(), self.membership.caller(), user).charge_answer(message.len());
+        Meter::new(
+            self.services.shards.evaluators(),
+            self.membership.caller(),
+            user,
+        )
+        .charge_answer(message.len());
         Some(decode())
     }
 }

@@ -77,7 +77,11 @@ impl Answers {
 impl ConnectionAnswers {
     /// Begins to count for a new connection.
     pub fn new(answers: Arc<Answers>) -> ConnectionAnswers {
-        ConnectionAnswers { answers, bytes: AtomicUsize::new(0), reads: ReadQueue::default() }
+        ConnectionAnswers {
+            answers,
+            bytes: AtomicUsize::new(0),
+            reads: ReadQueue::default(),
+        }
     }
 
     /// Returns the number of waiting bytes.
@@ -101,8 +105,16 @@ impl ConnectionAnswers {
             return !self.is_full();
         }
         let mut exceeding = self.answers.exceeding.lock();
-        exceeding.retain(|_, connection| connection.upgrade().is_some_and(|connection| connection.bytes() > 0));
-        exceeding.entry(tenant).or_insert_with(|| Arc::downgrade(self)).as_ptr() == Arc::as_ptr(self)
+        exceeding.retain(|_, connection| {
+            connection
+                .upgrade()
+                .is_some_and(|connection| connection.bytes() > 0)
+        });
+        exceeding
+            .entry(tenant)
+            .or_insert_with(|| Arc::downgrade(self))
+            .as_ptr()
+            == Arc::as_ptr(self)
     }
 
     /// Returns a failure if too many bytes are already waiting, so that an answer of this size must be dropped.
@@ -111,17 +123,27 @@ impl ConnectionAnswers {
             return None;
         }
         let most = self.answers.connection_bytes_max;
-        let limit = if self.answers.is_full() { most } else { 2 * most };
+        let limit = if self.answers.is_full() {
+            most
+        } else {
+            2 * most
+        };
         let (bytes, answer_bytes) = (self.bytes(), answer_bytes());
         if bytes <= limit || answer_bytes < COUNTED_FROM_BYTES {
             return None;
         }
         let message = format!(
-            "the answer of {answer_bytes} bytes was dropped, since {bytes} bytes of answers wait for the client of this \
-             connection, above the limit of {limit}; what the request changed is done: take the answers, and send it again"
+            "the answer of {answer_bytes} bytes was dropped, since {bytes} bytes of answers wait \
+             for the client of this connection, above the limit of {limit}; what the request \
+             changed is done: take the answers, and send it again"
         );
         let failure = Failure::new(Reason::OutcomeUnknown, message);
-        Some(failure.with("limit", limit).with("actual", bytes).retry_after(Duration::from_secs(1)))
+        Some(
+            failure
+                .with("limit", limit)
+                .with("actual", bytes)
+                .retry_after(Duration::from_secs(1)),
+        )
     }
 
     fn add(&self, request: u64, bytes: usize) {
@@ -160,7 +182,10 @@ impl Origin {
             return bytes;
         }
         self.answers.add(self.number, bytes.len());
-        Bytes::from_owner(Held { bytes, origin: self.clone() })
+        Bytes::from_owner(Held {
+            bytes,
+            origin: self.clone(),
+        })
     }
 
     /// Whether a read must drop an answer of this size, and wait for room.
@@ -170,7 +195,10 @@ impl Origin {
 
     /// Waits until the request may produce a large answer. Keep the result while producing it.
     pub(crate) async fn room(&self) -> ReadPermit<'_> {
-        self.answers.reads.wait(self.number, || !self.answers.is_full()).await
+        self.answers
+            .reads
+            .wait(self.number, || !self.answers.is_full())
+            .await
     }
 
     /// Waits until the request may produce a large answer. Keep the result while producing it.
@@ -178,10 +206,15 @@ impl Origin {
     /// # Errors
     /// DEADLINE_EXCEEDED.
     pub async fn room_by(&self, deadline: Instant) -> Result<ReadPermit<'_>, Failure> {
-        tokio::time::timeout_at(deadline, self.room()).await.map_err(|_| {
-            let problem = format!("{} bytes of answers wait for the client of this connection", self.answers.bytes());
-            Failure::new(Reason::DeadlineExceeded, problem)
-        })
+        tokio::time::timeout_at(deadline, self.room())
+            .await
+            .map_err(|_| {
+                let problem = format!(
+                    "{} bytes of answers wait for the client of this connection",
+                    self.answers.bytes()
+                );
+                Failure::new(Reason::DeadlineExceeded, problem)
+            })
     }
 }
 
@@ -193,7 +226,9 @@ impl AsRef<[u8]> for Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.origin.answers.remove(self.origin.number, self.bytes.len());
+        self.origin
+            .answers
+            .remove(self.origin.number, self.bytes.len());
     }
 }
 
@@ -208,7 +243,10 @@ mod tests {
     }
 
     fn request(waiting: &Arc<ConnectionAnswers>) -> Origin {
-        Origin { answers: Arc::clone(waiting), number: 0 }
+        Origin {
+            answers: Arc::clone(waiting),
+            number: 0,
+        }
     }
 
     fn answer(waiting: &Arc<ConnectionAnswers>, bytes: usize) -> Bytes {
@@ -238,10 +276,14 @@ mod tests {
     fn a_tenants_watchers_exceed_the_nodes_limit_on_one_connection_at_a_time() {
         let answers = Answers::new(100_000, 15_000);
         let connections = [(); 10].map(|()| connection(&answers));
-        let send = |to: &Arc<ConnectionAnswers>| to.has_room_for_change(1).then(|| answer(to, 10_000));
+        let send =
+            |to: &Arc<ConnectionAnswers>| to.has_room_for_change(1).then(|| answer(to, 10_000));
         let mut sent: Vec<Bytes> = connections.iter().filter_map(send).collect();
         assert_eq!(sent.len(), 3);
-        assert!(connection(&answers).has_room_for_change(2), "another tenant does not wait");
+        assert!(
+            connection(&answers).has_room_for_change(2),
+            "another tenant does not wait"
+        );
         sent.pop();
         assert!(connections[9].has_room_for_change(1));
     }
@@ -267,6 +309,9 @@ mod tests {
         assert_eq!(waiting.dropped(|| 100), None, "small answers always go");
         let failure = waiting.dropped(|| 5_000).unwrap();
         assert_eq!(failure.reason, Reason::OutcomeUnknown);
-        assert!(failure.message.contains("25000 bytes") && failure.message.contains("limit of 20000"), "{failure}");
+        assert!(
+            failure.message.contains("25000 bytes") && failure.message.contains("limit of 20000"),
+            "{failure}"
+        );
     }
 }

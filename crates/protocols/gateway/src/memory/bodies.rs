@@ -80,7 +80,12 @@ pub struct ArrivingBody {
 impl Bodies {
     pub(crate) fn new(count_max: usize, bytes_max: usize, time_max: Duration) -> Arc<Bodies> {
         let limiter = Limiter::with_metric("arriving requests", count_max);
-        Arc::new(Bodies { bytes_max, time_max: time_max.max(GRACE), limiter, requests: Mutex::default() })
+        Arc::new(Bodies {
+            bytes_max,
+            time_max: time_max.max(GRACE),
+            limiter,
+            requests: Mutex::default(),
+        })
     }
 
     /// Registers a body that is beginning to arrive.
@@ -94,9 +99,28 @@ impl Bodies {
         let mut requests = self.requests.lock();
         let number = requests.next_number;
         requests.next_number += 1;
-        requests.by_number.insert(number, Request { tenant, bytes: 0, began, active: began, reader: None });
+        requests.by_number.insert(
+            number,
+            Request {
+                tenant,
+                bytes: 0,
+                began,
+                active: began,
+                reader: None,
+            },
+        );
         let (bodies, waited) = (Arc::clone(self), Duration::ZERO);
-        Ok(ArrivingBody { bodies, number, tenant, bytes: 0, began, waited, next_check: None, timer: None, _permit })
+        Ok(ArrivingBody {
+            bodies,
+            number,
+            tenant,
+            bytes: 0,
+            began,
+            waited,
+            next_check: None,
+            timer: None,
+            _permit,
+        })
     }
 }
 
@@ -104,7 +128,11 @@ impl Requests {
     fn remove(&mut self, number: u64) -> Option<Request> {
         let request = self.by_number.remove(&number)?;
         self.bytes -= request.bytes;
-        if let Some(own) = self.by_tenant.remove(&request.tenant).filter(|own| *own > request.bytes) {
+        if let Some(own) = self
+            .by_tenant
+            .remove(&request.tenant)
+            .filter(|own| *own > request.bytes)
+        {
             self.by_tenant.insert(request.tenant, own - request.bytes);
         }
         Some(request)
@@ -114,18 +142,31 @@ impl Requests {
     fn of_heavier_than(&self, tenant: u64) -> Option<u64> {
         let held = |tenant| self.by_tenant.get(&tenant).copied().unwrap_or(0);
         // Tenant 0 stands for the other nodes, or for all clients of a cluster without accounts.
-        let heaviest =
-            self.by_tenant.range(1..).map(|(_, bytes)| *bytes).max().filter(|most| *most > 2 * held(tenant))?;
-        let is_theirs =
-            |request: &Request| request.tenant != 0 && request.bytes > 0 && held(request.tenant) == heaviest;
-        self.by_number.iter().rfind(|(_, request)| is_theirs(request)).map(|(number, _)| *number)
+        let heaviest = self
+            .by_tenant
+            .range(1..)
+            .map(|(_, bytes)| *bytes)
+            .max()
+            .filter(|most| *most > 2 * held(tenant))?;
+        let is_theirs = |request: &Request| {
+            request.tenant != 0 && request.bytes > 0 && held(request.tenant) == heaviest
+        };
+        self.by_number
+            .iter()
+            .rfind(|(_, request)| is_theirs(request))
+            .map(|(number, _)| *number)
     }
 
     /// Returns a request whose client is silent or slow, if there is one.
     fn stalled(&self) -> Option<u64> {
-        let silent =
-            self.by_number.iter().find(|(_, request)| request.bytes > 0 && request.active.elapsed() >= SILENCE_MAX);
-        let slow = || self.oldest().filter(|(_, request)| request.began.elapsed() >= AGE_MAX);
+        let silent = self
+            .by_number
+            .iter()
+            .find(|(_, request)| request.bytes > 0 && request.active.elapsed() >= SILENCE_MAX);
+        let slow = || {
+            self.oldest()
+                .filter(|(_, request)| request.began.elapsed() >= AGE_MAX)
+        };
         silent.or_else(slow).map(|(number, _)| *number)
     }
 
@@ -141,7 +182,9 @@ impl ArrivingBody {
         self.bytes += bytes;
         let mut requests = self.bodies.requests.lock();
         // A cancelled request no longer counts.
-        let Some(request) = requests.by_number.get_mut(&self.number) else { return };
+        let Some(request) = requests.by_number.get_mut(&self.number) else {
+            return;
+        };
         request.bytes += bytes;
         request.active = Instant::now();
         requests.bytes += bytes;
@@ -158,7 +201,9 @@ impl ArrivingBody {
             let limit = self.bodies.bytes_max;
             let mut requests = self.bodies.requests.lock();
             while requests.bytes > limit
-                && let Some(cancelled) = requests.of_heavier_than(self.tenant).or_else(|| requests.stalled())
+                && let Some(cancelled) = requests
+                    .of_heavier_than(self.tenant)
+                    .or_else(|| requests.stalled())
                 && let Some(request) = requests.remove(cancelled)
             {
                 if let Some(reader) = request.reader {
@@ -167,11 +212,13 @@ impl ArrivingBody {
             }
             let may_read = requests.bytes <= limit
                 || self.bytes <= SMALL_BODY_BYTES
-                || requests.oldest().is_some_and(|(number, _)| *number == self.number);
+                || requests
+                    .oldest()
+                    .is_some_and(|(number, _)| *number == self.number);
             let Some(request) = requests.by_number.get_mut(&self.number) else {
                 let message = format!(
-                    "the request made way for others before it was whole: large requests that are arriving take more than \
-                     {limit} bytes, the node's limit"
+                    "the request made way for others before it was whole: large requests that are \
+                     arriving take more than {limit} bytes, the node's limit"
                 );
                 let failure = Failure::new(Reason::TooManyRequests, message).with("limit", limit);
                 return Poll::Ready(Err(failure.retry_after(SILENCE_MAX)));
@@ -197,13 +244,16 @@ impl ArrivingBody {
     pub fn poll_deadline(&mut self, context: &mut Context<'_>) -> Poll<Failure> {
         let allowed = time_allowed(self.bytes).min(self.bodies.time_max);
         let deadline = self.began + self.waited + allowed;
-        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
+        let timer = self
+            .timer
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
         if timer.deadline() != deadline {
             timer.as_mut().reset(deadline);
         }
         ready!(timer.as_mut().poll(context));
         let (bytes, limit_ms) = (self.bytes, allowed.as_millis());
-        let message = format!("only {bytes} bytes of the request arrived within {limit_ms} ms, the limit");
+        let message =
+            format!("only {bytes} bytes of the request arrived within {limit_ms} ms, the limit");
         Poll::Ready(Failure::new(Reason::DeadlineExceeded, message).with("limit", limit_ms))
     }
 }
@@ -231,7 +281,11 @@ mod tests {
     }
 
     fn begin(bodies: &Arc<Bodies>, user: u64) -> ArrivingBody {
-        let name = if user == 0 { String::new() } else { format!("user{user}") };
+        let name = if user == 0 {
+            String::new()
+        } else {
+            format!("user{user}")
+        };
         bodies.begin(Tenant::of_user(name.as_bytes())).unwrap()
     }
 
@@ -242,14 +296,23 @@ mod tests {
         older.add(50 * UNIT);
         newer.add(50 * UNIT);
         other.add(UNIT);
-        timeout(Duration::ZERO, room(&mut other)).await.unwrap().unwrap();
+        timeout(Duration::ZERO, room(&mut other))
+            .await
+            .unwrap()
+            .unwrap();
         assert!(room(&mut older).await.is_ok() && room(&mut newer).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_body_that_trickles_ends_at_its_deadline() {
         let (mut body, began) = (begin(&bodies(), 1), Instant::now());
-        while timeout(Duration::from_millis(500), poll_fn(|context| body.poll_deadline(context))).await.is_err() {
+        while timeout(
+            Duration::from_millis(500),
+            poll_fn(|context| body.poll_deadline(context)),
+        )
+        .await
+        .is_err()
+        {
             body.add(1);
             assert!(began.elapsed() < 2 * GRACE);
         }
@@ -267,7 +330,10 @@ mod tests {
         second.add(90 * UNIT);
         first.add(20 * UNIT);
         room(&mut first).await.unwrap();
-        assert!(timeout(SILENCE_MAX / 2, room(&mut second)).await.is_err(), "it waits");
+        assert!(
+            timeout(SILENCE_MAX / 2, room(&mut second)).await.is_err(),
+            "it waits"
+        );
         first.add(50 * UNIT);
         room(&mut first).await.unwrap();
         drop(first);
@@ -279,7 +345,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn who_is_silent_or_slow_makes_way() {
         let bodies = bodies();
-        let [mut silent, mut slow, mut last] = [begin(&bodies, 0), begin(&bodies, 0), begin(&bodies, 0)];
+        let [mut silent, mut slow, mut last] =
+            [begin(&bodies, 0), begin(&bodies, 0), begin(&bodies, 0)];
         silent.add(60 * UNIT);
         room(&mut silent).await.unwrap();
         slow.add(60 * UNIT);
@@ -287,7 +354,10 @@ mod tests {
         room(&mut last).await.unwrap();
         let failure = room(&mut silent).await.unwrap_err();
         assert_eq!(failure.reason, Reason::TooManyRequests);
-        assert!(failure.message.contains("more than 10000000 bytes"), "{failure}");
+        assert!(
+            failure.message.contains("more than 10000000 bytes"),
+            "{failure}"
+        );
         drop((silent, slow));
 
         let (mut slow, mut last) = (begin(&bodies, 0), begin(&bodies, 0));

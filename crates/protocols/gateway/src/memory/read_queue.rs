@@ -92,7 +92,11 @@ impl ReadQueue {
             let is_next = {
                 let mut state = self.state();
                 let is_next = state.reads.keys().next() == Some(&queued.key);
-                let is_oldest = state.answers.keys().next().is_none_or(|oldest| request < *oldest);
+                let is_oldest = state
+                    .answers
+                    .keys()
+                    .next()
+                    .is_none_or(|oldest| request < *oldest);
                 if is_next && !state.is_taken && (is_oldest || has_room()) {
                     state.is_taken = true;
                     return ReadPermit(self);
@@ -113,7 +117,11 @@ impl ReadQueue {
         let key = (request, state.next_ticket);
         state.next_ticket += 1;
         state.reads.insert(key, Arc::clone(&woken));
-        Queued { queue: self, key, woken }
+        Queued {
+            queue: self,
+            key,
+            woken,
+        }
     }
 }
 
@@ -128,17 +136,32 @@ mod tests {
         let queue = ReadQueue::default();
         queue.answer_waits(5);
         queue.answer_waits(5);
-        assert!(queue.wait(6, || false).now_or_never().is_none(), "an older answer waits");
-        assert!(queue.wait(5, || false).now_or_never().is_none(), "its own answer waits");
+        assert!(
+            queue.wait(6, || false).now_or_never().is_none(),
+            "an older answer waits"
+        );
+        assert!(
+            queue.wait(5, || false).now_or_never().is_none(),
+            "its own answer waits"
+        );
         let turn = queue.wait(4, || false).now_or_never();
-        assert!(turn.is_some(), "the client may wait for this answer before it takes the others");
-        assert!(queue.wait(3, || true).now_or_never().is_none(), "one read at a time");
+        assert!(
+            turn.is_some(),
+            "the client may wait for this answer before it takes the others"
+        );
+        assert!(
+            queue.wait(3, || true).now_or_never().is_none(),
+            "one read at a time"
+        );
         drop(turn);
         queue.answer_waits(4);
         assert!(queue.wait(6, || true).now_or_never().is_some());
         queue.answer_left(4);
         queue.answer_left(5);
-        assert!(queue.wait(6, || false).now_or_never().is_none(), "a part of an older answer still waits");
+        assert!(
+            queue.wait(6, || false).now_or_never().is_none(),
+            "a part of an older answer still waits"
+        );
         queue.answer_left(5);
         assert!(queue.wait(6, || false).now_or_never().is_some());
     }

@@ -50,14 +50,26 @@ operations! {
         |gateway, context, request| gateway.node.security().usage().get_usage(request, context.deadline).await;
 }
 
-async fn describe(gateway: &Gateway, context: &RequestContext) -> Result<v1::GetAccessResponse, Failure> {
-    gateway.node.security().records().learn_rights(context.deadline).await?;
+async fn describe(
+    gateway: &Gateway,
+    context: &RequestContext,
+) -> Result<v1::GetAccessResponse, Failure> {
+    gateway
+        .node
+        .security()
+        .records()
+        .learn_rights(context.deadline)
+        .await?;
     let policy = gateway.authorizer.rights().policy();
-    let accounts = policy.stored().accounts.iter().map(|(name, account)| Account {
-        name: name.clone(),
-        roles: account.roles.clone(),
-        has_password: !account.password_hash.is_empty(),
-    });
+    let accounts = policy
+        .stored()
+        .accounts
+        .iter()
+        .map(|(name, account)| Account {
+            name: name.clone(),
+            roles: account.roles.clone(),
+            has_password: !account.password_hash.is_empty(),
+        });
     Ok(v1::GetAccessResponse {
         roles: policy.roles(),
         accounts: accounts.collect(),
@@ -76,10 +88,22 @@ async fn impersonate(
 ) -> Result<Caller, Failure> {
     let authorizer = &gateway.authorizer;
     authorizer
-        .check_with_latest(&context.caller, Action::Access, Resource::Request(&format!("{purpose} for {name}")))
+        .check_with_latest(
+            &context.caller,
+            Action::Access,
+            Resource::Request(&format!("{purpose} for {name}")),
+        )
         .await?;
-    let epoch = authorizer.rights().policy().account(name.as_bytes()).ok_or_else(|| no_account(name))?.epoch;
-    Ok(Caller { epoch, ..Caller::account(name) })
+    let epoch = authorizer
+        .rights()
+        .policy()
+        .account(name.as_bytes())
+        .ok_or_else(|| no_account(name))?
+        .epoch;
+    Ok(Caller {
+        epoch,
+        ..Caller::account(name)
+    })
 }
 
 async fn sign(
@@ -94,27 +118,54 @@ async fn sign(
     };
     // A certificate from another authority has no epoch, but its tokens must be revocable with the account.
     if parent.epoch == 0 && parent.kind() == cirrus_proto::internal::v1::CallerKind::Account {
-        parent.epoch = policy.account(&parent.name).map_or(0, |account| account.epoch);
+        parent.epoch = policy
+            .account(&parent.name)
+            .map_or(0, |account| account.epoch);
     }
     let id = rand::random::<u64>().max(1);
     let caller = token::derive(&parent, &request, id, node.cluster().now_ms())?;
-    if let Some(role) =
-        request.only_roles.iter().find(|role| !gateway.authorizer.rights().policy().roles_of(&parent).contains(role))
-    {
+    if let Some(role) = request.only_roles.iter().find(|role| {
+        !gateway
+            .authorizer
+            .rights()
+            .policy()
+            .roles_of(&parent)
+            .contains(role)
+    }) {
         return Err(Failure::invalid_field(
             "only_roles",
-            format!("{} does not have the role {:?}", parent.label(), format!("{role:.64}")),
+            format!(
+                "{} does not have the role {:?}",
+                parent.label(),
+                format!("{role:.64}")
+            ),
         ));
     }
-    let token = token::sign(&node.security().access().signing_key(context.deadline).await?, &caller);
+    let token = token::sign(
+        &node
+            .security()
+            .access()
+            .signing_key(context.deadline)
+            .await?,
+        &caller,
+    );
     let user = if caller.only_user.is_empty() {
         String::new()
     } else {
         format!(" for user {}", caller.only_user.escape_ascii())
     };
     let made = format!("token {id:016x} of {}{user}", caller.label());
-    gateway.authorizer.note(AuditLevel::Writes, &context.caller, "create", Resource::Request(&made));
-    Ok(v1::CreateTokenResponse { token, id, expires_at_ms: caller.expires_at_ms })
+    gateway.authorizer.note(
+        AuditLevel::Writes,
+        &context.caller,
+        "create",
+        Resource::Request(&made),
+    );
+    Ok(v1::CreateTokenResponse {
+        token,
+        id,
+        expires_at_ms: caller.expires_at_ms,
+    })
 }
 
 async fn explain(
@@ -152,20 +203,32 @@ fn decide(
     subject: &Caller,
     request: &v1::TestAccessRequest,
 ) -> Result<(bool, String), Failure> {
-    let action = Action::parse(&request.action).map_err(|problem| Failure::invalid_field("action", problem))?;
+    let action = Action::parse(&request.action)
+        .map_err(|problem| Failure::invalid_field("action", problem))?;
     let resource = match &request.prefix {
         _ if action.is_administration() => Resource::Request(""),
         _ if action.is_implied() => needs::database(request.database.as_ref())?,
-        _ if request.database.is_some() && action != Action::Call => needs::database(request.database.as_ref())?,
+        _ if request.database.is_some() && action != Action::Call => {
+            needs::database(request.database.as_ref())?
+        }
         Some(prefix) if action == Action::Read => Resource::Prefix(prefix),
         _ if request.key.is_empty() => return Err(Failure::invalid_field("key", "must be set")),
-        _ if action == Action::Call && request.procedure == SCRIPT_PROCEDURE => Resource::Script(&request.key),
+        _ if action == Action::Call && request.procedure == SCRIPT_PROCEDURE => {
+            Resource::Script(&request.key)
+        }
         _ if action == Action::Call => {
-            let call =
-                CallRequest { procedure: request.procedure.clone(), key: request.key.clone(), ..Default::default() };
+            let call = CallRequest {
+                procedure: request.procedure.clone(),
+                key: request.key.clone(),
+                ..Default::default()
+            };
             cirrus_proto::name::ProcedureName::parse(&call.procedure)?;
             let read_only = gateway.node.evaluators().is_read_only(&call);
-            Resource::Call { procedure: &request.procedure, key: &request.key, read_only }
+            Resource::Call {
+                procedure: &request.procedure,
+                key: &request.key,
+                read_only,
+            }
         }
         _ => Resource::Key(&request.key),
     };

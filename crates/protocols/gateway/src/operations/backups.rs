@@ -66,7 +66,9 @@ fn start_restore(
             tracing::warn!(%failure, "a restore failed");
         }
         // If this fails, the client has left and needs no answer.
-        let _ = messages.send(outcome.map(|origin| report(Some(origin)))).await;
+        let _ = messages
+            .send(outcome.map(|origin| report(Some(origin))))
+            .await;
     });
     messages_of(stream)
 }

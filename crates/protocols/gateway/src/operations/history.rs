@@ -57,16 +57,29 @@ async fn begin_read(
     context: &RequestContext,
     resource: Resource<'_>,
 ) -> Result<(Meter, (Running, Permit)), Failure> {
-    gateway.authorizer.check_with_latest(&context.caller, Action::Read, resource).await?;
+    gateway
+        .authorizer
+        .check_with_latest(&context.caller, Action::Read, resource)
+        .await?;
     // A database's past is only read with SQL.
     if matches!(resource, Resource::Database(..)) {
-        gateway.authorizer.rights().check(&context.caller, |check| check(Action::Sql, resource))?;
+        gateway
+            .authorizer
+            .rights()
+            .check(&context.caller, |check| check(Action::Sql, resource))?;
     }
     gateway.node.cluster().check_speaks_for_cluster()?;
-    let meter = Meter::new(gateway.node.evaluators(), &context.caller, resource.user().unwrap_or_default());
+    let meter = Meter::new(
+        gateway.node.evaluators(),
+        &context.caller,
+        resource.user().unwrap_or_default(),
+    );
     // A user who waits for its debt to be paid holds none of the few permits meanwhile.
     let running = meter.enter(context.deadline).await?;
-    Ok((meter, (running, gateway.capacity.past.try_acquire(context.tenant)?)))
+    Ok((
+        meter,
+        (running, gateway.capacity.past.try_acquire(context.tenant)?),
+    ))
 }
 
 fn start_restore(
@@ -81,8 +94,9 @@ fn start_restore(
         // Ends when the restore has dropped `finished`, or the client has left or does not read. The restore then stops.
         let forwarding = async {
             let sign_of_life = |_| Some(RestoreUsersResponse::default());
-            while let Some(user) =
-                tokio::time::timeout(SIGN_OF_LIFE_INTERVAL, users.recv()).await.unwrap_or_else(sign_of_life)
+            while let Some(user) = tokio::time::timeout(SIGN_OF_LIFE_INTERVAL, users.recv())
+                .await
+                .unwrap_or_else(sign_of_life)
                 && messages.send_timeout(Ok(user), UNREAD_MAX).await.is_ok()
             {}
             users.close();

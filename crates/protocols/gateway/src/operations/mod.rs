@@ -105,7 +105,13 @@ macro_rules! operations {
 /// Takes one variant out of a shard's answer.
 macro_rules! answer_of {
     ($variant:path, $routed:expr) => {
-        crate::shards::fitting($routed, |answer| if let $variant(value) = answer { Some(value) } else { None })
+        crate::shards::fitting($routed, |answer| {
+            if let $variant(value) = answer {
+                Some(value)
+            } else {
+                None
+            }
+        })
     };
 }
 

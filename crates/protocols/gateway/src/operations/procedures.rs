@@ -88,13 +88,28 @@ async fn call(
         let command = Command::own(command::Kind::Call(request));
         cirrus_kv::validate(&command, &shards.limits())?;
         let shard_id = shards.router().shard_of_command(&command)?;
-        let Some(command::Kind::Call(validated)) = command.kind else { unreachable!("it was made from a call") };
+        let Some(command::Kind::Call(validated)) = command.kind else {
+            unreachable!("it was made from a call")
+        };
         request = validated;
-        match shards.query(context, shard_id, query::Kind::Call(request.clone()), consistency).await {
+        match shards
+            .query(
+                context,
+                shard_id,
+                query::Kind::Call(request.clone()),
+                consistency,
+            )
+            .await
+        {
             // This node's catalog is outdated: in the current version, the procedure is not declared read-only.
             Err(failure) if failure.reason == Reason::NotReadOnly && consistency == 0 => {}
             read => return answer_of!(query_result::Kind::Call, read?),
         }
     }
-    answer_of!(reply::Kind::Call, shards.command(context, command::Kind::Call(request)).await?)
+    answer_of!(
+        reply::Kind::Call,
+        shards
+            .command(context, command::Kind::Call(request))
+            .await?
+    )
 }

@@ -46,5 +46,7 @@ operations! {
 
 /// Records what exactly a request does. The check of its right has recorded only its method.
 fn note(authorizer: &Authorizer, caller: &Caller, what: &str) -> Result<(), Failure> {
-    authorizer.rights().check(caller, |check| check(Action::Access, Resource::Request(what)))
+    authorizer.rights().check(caller, |check| {
+        check(Action::Access, Resource::Request(what))
+    })
 }

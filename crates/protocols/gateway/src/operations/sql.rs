@@ -92,9 +92,15 @@ operations! {
 }
 
 /// Validates a read of one database, and returns its shard.
-fn shard_of(shards: &Shards, database: Option<&v1::SqlDatabase>, consistency: i32) -> Result<u32, Failure> {
+fn shard_of(
+    shards: &Shards,
+    database: Option<&v1::SqlDatabase>,
+    consistency: i32,
+) -> Result<u32, Failure> {
     check_consistency(consistency)?;
-    shards.router().shard_of_user(&cirrus_kv::named_database(database)?.user)
+    shards
+        .router()
+        .shard_of_user(&cirrus_kv::named_database(database)?.user)
 }
 
 async fn execute(
@@ -103,8 +109,17 @@ async fn execute(
     request: v1::SqlExecuteRequest,
     is_like_sphivedb: bool,
 ) -> Result<Routed<v1::SqlExecuteResponse>, Failure> {
-    let execute = SqlExecute { request: Some(request), scripts: is_like_sphivedb, types_as_written: is_like_sphivedb };
-    answer_of!(reply::Kind::SqlExecute, shards.command(context, command::Kind::SqlExecute(execute)).await?)
+    let execute = SqlExecute {
+        request: Some(request),
+        scripts: is_like_sphivedb,
+        types_as_written: is_like_sphivedb,
+    };
+    answer_of!(
+        reply::Kind::SqlExecute,
+        shards
+            .command(context, command::Kind::SqlExecute(execute))
+            .await?
+    )
 }
 
 /// An ORM does not retry, so this node finds out what has become of a statement whose leader has failed.
@@ -117,15 +132,32 @@ async fn run_on_connection(
     cluster.check_feature_level(feature_level::TRANSACTIONS)?;
     request.request_id.get_or_insert_with(|| {
         let client_id = rand::random::<[u8; 16]>().to_vec().into();
-        v1::RequestId { client_id, sequence: 1, acknowledged_below: 0, sent_at_ms: cluster.now_ms() }
+        v1::RequestId {
+            client_id,
+            sequence: 1,
+            acknowledged_below: 0,
+            sent_at_ms: cluster.now_ms(),
+        }
     });
-    let (context, mut unknown) =
-        (RequestContext { deadline: context.long_deadline(&gateway.shards.deadlines()), ..context.clone() }, None);
+    let (context, mut unknown) = (
+        RequestContext {
+            deadline: context.long_deadline(&gateway.shards.deadlines()),
+            ..context.clone()
+        },
+        None,
+    );
     loop {
-        match gateway.shards.command(&context, command::Kind::SqlRun(Box::new(request.clone()))).await {
-            Ok(routed) => return Ok(answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response)),
+        match gateway
+            .shards
+            .command(&context, command::Kind::SqlRun(Box::new(request.clone())))
+            .await
+        {
+            Ok(routed) => {
+                return Ok(answer_of!(reply::Kind::SqlRun, routed)?.map(|response| *response));
+            }
             Err(failure)
-                if failure.reason == Reason::OutcomeUnknown && Instant::now() + RETRY_PAUSE < context.deadline =>
+                if failure.reason == Reason::OutcomeUnknown
+                    && Instant::now() + RETRY_PAUSE < context.deadline =>
             {
                 unknown = Some(failure)
             }
@@ -152,7 +184,12 @@ async fn remove(
     let removed = gateway
         .node
         .databases()
-        .remove_database(&context.caller, request, context.deadline, !context.is_forwarded)
+        .remove_database(
+            &context.caller,
+            request,
+            context.deadline,
+            !context.is_forwarded,
+        )
         .await?;
     Ok(removed.map(|()| v1::SqlRemoveResponse {}))
 }
@@ -165,23 +202,45 @@ impl Operation for SphivedbCall {
     const NAME: &'static str = "sphivedb";
 
     fn method() -> &'static Method {
-        static METHOD: Method = Method { metrics: MethodMetrics::new(SphivedbCall::NAME), need: Need::Data };
+        static METHOD: Method = Method {
+            metrics: MethodMetrics::new(SphivedbCall::NAME),
+            need: Need::Data,
+        };
         &METHOD
     }
 
-    async fn run(self, gateway: &Gateway, context: &RequestContext) -> Result<Routed<Answer>, Failure> {
+    async fn run(
+        self,
+        gateway: &Gateway,
+        context: &RequestContext,
+    ) -> Result<Routed<Answer>, Failure> {
         let (call, id, rights) = (&self.0, self.0.database(), gateway.shards.rights());
-        let database =
-            v1::SqlDatabase { dbfile: id.dbfile, user: id.user.clone(), dbname: id.dbname.to_ascii_lowercase() };
-        if gateway.node.evaluators().sphivedb_offers(id.dbfile, &database.dbname) != Ok((true, true)) {
+        let database = v1::SqlDatabase {
+            dbfile: id.dbfile,
+            user: id.user.clone(),
+            dbname: id.dbname.to_ascii_lowercase(),
+        };
+        if gateway
+            .node
+            .evaluators()
+            .sphivedb_offers(id.dbfile, &database.dbname)
+            != Ok((true, true))
+        {
             // This node's catalog may lag. Asking the catalog's leader is work, so it needs a right and is charged.
             rights.check(&context.caller, |check| {
-                check(Action::Write, Resource::Database(&database.user, &database.dbname))
+                check(
+                    Action::Write,
+                    Resource::Database(&database.user, &database.dbname),
+                )
             })?;
-            let running =
-                Meter::new(gateway.node.evaluators(), &context.caller, &id.user).enter(context.deadline).await?;
-            let (has_dbfile, has_dbname) =
-                gateway.node.definitions().sphivedb_offers(id.dbfile, &database.dbname, context.deadline).await?;
+            let running = Meter::new(gateway.node.evaluators(), &context.caller, &id.user)
+                .enter(context.deadline)
+                .await?;
+            let (has_dbfile, has_dbname) = gateway
+                .node
+                .definitions()
+                .sphivedb_offers(id.dbfile, &database.dbname, context.deadline)
+                .await?;
             // `check_offered` expects the range of dbfiles that may be used: here only the request's, or only a different one.
             let offered = if has_dbfile { id.dbfile } else { !id.dbfile };
             check_offered(call, &(offered..=offered), |_| has_dbname)?;
@@ -189,17 +248,42 @@ impl Operation for SphivedbCall {
         }
         let answer = match self.0 {
             Call::Execute { statements, .. } => {
-                let statements =
-                    statements.into_iter().map(|one| v1::SqlStatement { sql: one.sql, ..Default::default() }).collect();
-                let request = v1::SqlExecuteRequest { database: Some(database), statements, request_id: None };
-                Answer::Executed(result_sets(execute(&gateway.shards, context, request, true).await?.value.results)?)
+                let statements = statements
+                    .into_iter()
+                    .map(|one| v1::SqlStatement {
+                        sql: one.sql,
+                        ..Default::default()
+                    })
+                    .collect();
+                let request = v1::SqlExecuteRequest {
+                    database: Some(database),
+                    statements,
+                    request_id: None,
+                };
+                Answer::Executed(result_sets(
+                    execute(&gateway.shards, context, request, true)
+                        .await?
+                        .value
+                        .results,
+                )?)
             }
             Call::Remove { .. } => {
-                match remove(gateway, context, v1::SqlRemoveRequest { database: Some(database), request_id: None })
-                    .await
+                match remove(
+                    gateway,
+                    context,
+                    v1::SqlRemoveRequest {
+                        database: Some(database),
+                        request_id: None,
+                    },
+                )
+                .await
                 {
                     // SPHiveDB also reported success if the database did not exist, and its Java client relies on that.
-                    Ok(_) | Err(Failure { reason: Reason::DatabaseNotFound, .. }) => Answer::Removed,
+                    Ok(_)
+                    | Err(Failure {
+                        reason: Reason::DatabaseNotFound,
+                        ..
+                    }) => Answer::Removed,
                     Err(failure) => return Err(failure),
                 }
             }

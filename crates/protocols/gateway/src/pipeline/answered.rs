@@ -12,7 +12,8 @@ pub(super) struct Answered(Vec<(u32, u64)>);
 
 impl Answered {
     pub(super) fn record(&mut self, slot: u32, number: u64) {
-        self.0.retain(|(other_slot, other)| *other_slot > slot || *other > number);
+        self.0
+            .retain(|(other_slot, other)| *other_slot > slot || *other > number);
         match self.0.get_mut(KEPT_MAX - 1) {
             // Merging two pairs may fail a request, but never reorders one.
             Some(last) => *last = (slot.max(last.0), number.max(last.1)),
@@ -22,7 +23,9 @@ impl Answered {
 
     /// Whether a request after `number` has been answered for `first_slot` or a higher one.
     pub(super) fn overtakes(&self, number: u64, first_slot: u32) -> bool {
-        self.0.iter().any(|(slot, answered)| *slot >= first_slot && *answered > number)
+        self.0
+            .iter()
+            .any(|(slot, answered)| *slot >= first_slot && *answered > number)
     }
 }
 

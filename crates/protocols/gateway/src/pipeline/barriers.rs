@@ -40,7 +40,10 @@ pub(super) struct Barriers<T> {
 
 impl<T> Default for Barriers<T> {
     fn default() -> Self {
-        Barriers { running: Vec::new(), waiting: VecDeque::new() }
+        Barriers {
+            running: Vec::new(),
+            waiting: VecDeque::new(),
+        }
     }
 }
 
@@ -52,8 +55,21 @@ impl<T> Barriers<T> {
 
     /// Adds a request, which waits until [`Barriers::take_ready`] returns it.
     pub(super) fn arrive(&mut self, number: u64, slots: Vec<u32>, request: T) {
-        let place = self.waiting.partition_point(|(earlier, _)| earlier.number < number);
-        self.waiting.insert(place, (Footprint { number, slots, shard_ids: BTreeSet::new(), shard_count: 0 }, request));
+        let place = self
+            .waiting
+            .partition_point(|(earlier, _)| earlier.number < number);
+        self.waiting.insert(
+            place,
+            (
+                Footprint {
+                    number,
+                    slots,
+                    shard_ids: BTreeSet::new(),
+                    shard_count: 0,
+                },
+                request,
+            ),
+        );
     }
 
     /// Lets requests pass the one with this number, if it is a barrier that has begun.
@@ -64,8 +80,12 @@ impl<T> Barriers<T> {
     /// Returns the requests that may begin now, in their order. `is_idle` says whether all requests to a shard that have begun were
     /// answered.
     pub(super) fn take_ready(&mut self, map: &ShardMap, is_idle: impl Fn(u32) -> bool) -> Vec<T> {
-        let mut closed: BTreeSet<u32> =
-            self.running.iter_mut().flat_map(|barrier| barrier.shard_ids(map)).copied().collect();
+        let mut closed: BTreeSet<u32> = self
+            .running
+            .iter_mut()
+            .flat_map(|barrier| barrier.shard_ids(map))
+            .copied()
+            .collect();
         let (mut ready, mut entered, mut place) = (Vec::new(), BTreeSet::new(), 0);
         while closed.len() < map.shard_count() as usize
             && let Some((footprint, _)) = self.waiting.get_mut(place)
@@ -73,8 +93,16 @@ impl<T> Barriers<T> {
             let shard_ids = footprint.shard_ids(map);
             let is_barrier = shard_ids.len() > 1;
             let must_wait = !shard_ids.is_disjoint(&closed)
-                || is_barrier && shard_ids.iter().any(|id| entered.contains(id) || !is_idle(*id));
-            if must_wait || is_barrier { &mut closed } else { &mut entered }.extend(shard_ids.iter().copied());
+                || is_barrier
+                    && shard_ids
+                        .iter()
+                        .any(|id| entered.contains(id) || !is_idle(*id));
+            if must_wait || is_barrier {
+                &mut closed
+            } else {
+                &mut entered
+            }
+            .extend(shard_ids.iter().copied());
             if must_wait {
                 place += 1;
             } else if let Some((footprint, request)) = self.waiting.remove(place) {
@@ -101,13 +129,18 @@ mod tests {
 
     fn barriers(requests: &[&[u32]]) -> Barriers<u64> {
         let mut barriers = Barriers::default();
-        (0..).zip(requests).for_each(|(number, slots)| barriers.arrive(number, slots.to_vec(), number));
+        (0..)
+            .zip(requests)
+            .for_each(|(number, slots)| barriers.arrive(number, slots.to_vec(), number));
         barriers
     }
 
     #[test]
     fn a_barrier_waits_for_earlier_requests_and_holds_later_ones_only_in_its_shards() {
-        let (map, mut barriers) = (ShardMap::even(4), barriers(&[&[B], &[A, B], &[B], &[A], &[C]]));
+        let (map, mut barriers) = (
+            ShardMap::even(4),
+            barriers(&[&[B], &[A, B], &[B], &[A], &[C]]),
+        );
         assert_eq!(barriers.take_ready(&map, |_| true), [0, 4]);
         assert_eq!(barriers.take_ready(&map, |shard_id| shard_id != 2), [0; 0]);
         assert_eq!(barriers.take_ready(&map, |shard_id| shard_id != 3), [1]);
@@ -120,7 +153,10 @@ mod tests {
 
     #[test]
     fn barriers_run_together_unless_they_share_a_shard() {
-        let (map, mut barriers) = (ShardMap::even(4), barriers(&[&[A, B], &[C, D], &[B, C], &[A]]));
+        let (map, mut barriers) = (
+            ShardMap::even(4),
+            barriers(&[&[A, B], &[C, D], &[B, C], &[A]]),
+        );
         assert_eq!(barriers.take_ready(&map, |_| true), [0, 1]);
         barriers.lift(0);
         assert_eq!(barriers.take_ready(&map, |_| true), [3]);
@@ -130,7 +166,10 @@ mod tests {
 
     #[test]
     fn a_barrier_follows_its_keys_into_a_new_shard() {
-        let (mut map, mut barriers) = (ShardMap::even(4), barriers(&[&[B, UPPER_A], &[UPPER_A], &[A]]));
+        let (mut map, mut barriers) = (
+            ShardMap::even(4),
+            barriers(&[&[B, UPPER_A], &[UPPER_A], &[A]]),
+        );
         assert_eq!(barriers.take_ready(&map, |_| true), [0]);
         map.split(1).unwrap();
         assert_eq!(barriers.take_ready(&map, |_| true), [2]);

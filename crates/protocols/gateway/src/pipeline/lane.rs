@@ -102,7 +102,11 @@ impl<T> Lane<T> {
             if !idle || self.relayed > 0 {
                 return None;
             }
-            if let Some(overtaken) = self.refused.iter().position(|(number, ..)| self.is_overtaken(*number, ANY_SLOT)) {
+            if let Some(overtaken) = self
+                .refused
+                .iter()
+                .position(|(number, ..)| self.is_overtaken(*number, ANY_SLOT))
+            {
                 return Some(Step::Overtaken(self.refused.swap_remove(overtaken).2));
             }
             self.refused.sort_by_key(|(number, ..)| *number);
@@ -125,7 +129,10 @@ impl<T> Lane<T> {
             Some(Runner::Executor) => self.commands += 1,
             None => {
                 self.relayed += 1;
-                return self.leader.clone().map(|leader| Step::Relay(leader, request));
+                return self
+                    .leader
+                    .clone()
+                    .map(|leader| Step::Relay(leader, request));
             }
         }
         runner.map(|runner| Step::Run(runner, request))
@@ -195,7 +202,9 @@ impl<T> Lane<T> {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.reads + self.commands + self.relayed == 0 && self.waiting.is_empty() && self.refused.is_empty()
+        self.reads + self.commands + self.relayed == 0
+            && self.waiting.is_empty()
+            && self.refused.is_empty()
     }
 
     /// Ends a pause.
@@ -217,11 +226,18 @@ mod tests {
     use super::*;
 
     fn other_node() -> Recipient {
-        Recipient { node_id: 2, address: "b".into() }
+        Recipient {
+            node_id: 2,
+            address: "b".into(),
+        }
     }
 
     fn lane(requests: &[(Access, u64)]) -> Lane<u64> {
-        let mut lane = Lane { accepting: Some(other_node()), is_accepting_here: true, ..Lane::default() };
+        let mut lane = Lane {
+            accepting: Some(other_node()),
+            is_accepting_here: true,
+            ..Lane::default()
+        };
         for (access, number) in requests {
             lane.arrive(*access, *number);
         }
@@ -239,7 +255,10 @@ mod tests {
     #[test]
     fn writes_do_not_wait_for_each_other() {
         let mut lane = lane(&[(Write, 1), (Write, 2), (Write, 3)]);
-        assert_eq!(steps(&mut lane), [Run(Executor, 1), Run(Executor, 2), Run(Executor, 3)]);
+        assert_eq!(
+            steps(&mut lane),
+            [Run(Executor, 1), Run(Executor, 2), Run(Executor, 3)]
+        );
     }
 
     #[test]
@@ -251,7 +270,10 @@ mod tests {
     #[test]
     fn a_read_after_a_write_joins_it_in_the_executor() {
         let mut lane = lane(&[(Write, 1), (Read, 2), (Write, 3)]);
-        assert_eq!(steps(&mut lane), [Run(Executor, 1), Run(Executor, 2), Run(Executor, 3)]);
+        assert_eq!(
+            steps(&mut lane),
+            [Run(Executor, 1), Run(Executor, 2), Run(Executor, 3)]
+        );
     }
 
     #[test]
@@ -267,12 +289,25 @@ mod tests {
         let mut lane = lane(&[(Write, 1), (Write, 2)]);
         assert_eq!(steps(&mut lane).len(), 2);
         lane.arrive(Write, 3);
-        assert_eq!(lane.refused(Executor, 2, Write, 2, Some(other_node())), Ok(()));
+        assert_eq!(
+            lane.refused(Executor, 2, Write, 2, Some(other_node())),
+            Ok(())
+        );
         assert_eq!(steps(&mut lane), [], "1 is under way here");
-        assert_eq!(lane.refused(Executor, 1, Write, 1, Some(other_node())), Ok(()));
+        assert_eq!(
+            lane.refused(Executor, 1, Write, 1, Some(other_node())),
+            Ok(())
+        );
         lane.arrive(Read, 4);
         let relayed = |number| Relay(other_node(), number);
-        assert_eq!(steps(&mut lane), [1, 2].map(relayed).into_iter().chain([3, 4].map(relayed)).collect::<Vec<_>>());
+        assert_eq!(
+            steps(&mut lane),
+            [1, 2]
+                .map(relayed)
+                .into_iter()
+                .chain([3, 4].map(relayed))
+                .collect::<Vec<_>>()
+        );
     }
 
     #[test]
@@ -280,7 +315,10 @@ mod tests {
         let mut lane = lane(&[(Write, 1), (Write, 2)]);
         assert_eq!(steps(&mut lane).len(), 2);
         lane.answered(Executor, 2, 0);
-        assert_eq!(lane.refused(Executor, 1, Write, 1, Some(other_node())), Err(1));
+        assert_eq!(
+            lane.refused(Executor, 1, Write, 1, Some(other_node())),
+            Err(1)
+        );
     }
 
     #[test]
@@ -292,7 +330,11 @@ mod tests {
         lane.arrive(Write, 3);
         assert_eq!(steps(&mut lane), []);
         lane.resume();
-        assert_eq!(steps(&mut lane), [Run(Executor, 1)], "this node may become the leader between two requests");
+        assert_eq!(
+            steps(&mut lane),
+            [Run(Executor, 1)],
+            "this node may become the leader between two requests"
+        );
         lane.answered(Executor, 1, 0);
         assert_eq!(steps(&mut lane), [Run(Executor, 2), Run(Executor, 3)]);
     }
@@ -301,9 +343,15 @@ mod tests {
     fn relaying() -> Lane<u64> {
         let mut lane = lane(&[(Write, 1)]);
         assert_eq!(steps(&mut lane).len(), 1);
-        assert_eq!(lane.refused(Executor, 1, Write, 1, Some(other_node())), Ok(()));
+        assert_eq!(
+            lane.refused(Executor, 1, Write, 1, Some(other_node())),
+            Ok(())
+        );
         lane.arrive(Write, 2);
-        assert_eq!(steps(&mut lane), [Relay(other_node(), 1), Relay(other_node(), 2)]);
+        assert_eq!(
+            steps(&mut lane),
+            [Relay(other_node(), 1), Relay(other_node(), 2)]
+        );
         lane
     }
 

@@ -56,8 +56,18 @@ impl Pipelines {
         stopping: Stopping,
     ) -> Pipelines {
         let (requests, bytes) = (settings.pipeline_requests, settings.pipeline_bytes);
-        let bounds = Bounds { requests, bytes, deadline: settings.deadlines.default, may_relay: true };
-        Pipelines { shards: shards.clone(), forwarder, bounds, stopping }
+        let bounds = Bounds {
+            requests,
+            bytes,
+            deadline: settings.deadlines.default,
+            may_relay: true,
+        };
+        Pipelines {
+            shards: shards.clone(),
+            forwarder,
+            bounds,
+            stopping,
+        }
     }
 
     /// Opens a pipeline for a stream of requests.
@@ -72,7 +82,10 @@ impl Pipelines {
         let (shards, caller) = (self.shards.clone(), context.caller.clone());
         let pipeline = PipelineId::unique();
         let run = move |job| run(&shards, &caller, pipeline, job);
-        let bounds = Bounds { may_relay: !context.is_forwarded, ..self.bounds };
+        let bounds = Bounds {
+            may_relay: !context.is_forwarded,
+            ..self.bounds
+        };
         let routes = Routes {
             shards: self.shards.clone(),
             forwarder: self.forwarder.clone(),
@@ -81,7 +94,13 @@ impl Pipelines {
         };
         let mut stopping = self.stopping.clone();
         let stopped = async move { drop(stopping.wait().await) };
-        Ok(Box::pin(OpenPipeline::new(requests, routes, run, bounds, Box::pin(stopped))))
+        Ok(Box::pin(OpenPipeline::new(
+            requests,
+            routes,
+            run,
+            bounds,
+            Box::pin(stopped),
+        )))
     }
 }
 
@@ -103,9 +122,9 @@ impl Routing for Routes {
             Operation::Command(command) => self.shards.check_command(&self.context.caller, command),
             Operation::Get(get) => {
                 let shard_id = self.shards.validate_get(get)?;
-                self.shards
-                    .rights()
-                    .check(&self.context.caller, |check| check(Action::Read, Resource::Key(&get.key)))?;
+                self.shards.rights().check(&self.context.caller, |check| {
+                    check(Action::Read, Resource::Key(&get.key))
+                })?;
                 Ok(shard_id)
             }
         }
@@ -131,19 +150,31 @@ impl Routing for Routes {
     }
 
     fn has_room(&self) -> bool {
-        self.context.origin.as_ref().is_none_or(|origin| !origin.answers.is_full())
+        self.context
+            .origin
+            .as_ref()
+            .is_none_or(|origin| !origin.answers.is_full())
     }
 
     fn has_share(&self) -> bool {
-        self.shards.evaluators().shares().has_room(&self.context.caller)
+        self.shards
+            .evaluators()
+            .shares()
+            .has_room(&self.context.caller)
     }
 
     fn waiting(&self) -> usize {
-        self.shards.evaluators().shares().waiting(&self.context.caller)
+        self.shards
+            .evaluators()
+            .shares()
+            .waiting(&self.context.caller)
     }
 
     fn queue_for_turn(&self) -> BoxFuture<'static, Turn> {
-        self.shards.evaluators().shares().queue_for_turn(&self.context.caller)
+        self.shards
+            .evaluators()
+            .shares()
+            .queue_for_turn(&self.context.caller)
     }
 
     fn open(
@@ -151,7 +182,8 @@ impl Routing for Routes {
         leader: &Recipient,
         requests: mpsc::UnboundedReceiver<PipelineRequest>,
     ) -> Opening<PipelineResponse> {
-        self.forwarder.pipeline(leader, &self.context.caller, requests)
+        self.forwarder
+            .pipeline(leader, &self.context.caller, requests)
     }
 }
 
@@ -164,16 +196,29 @@ fn run(
     job: Job,
 ) -> impl Future<Output = Outcome> + Send + use<> {
     let rpc = job.rpc();
-    let Job { pending, runner, operation, deadline } = job;
+    let Job {
+        pending,
+        runner,
+        operation,
+        deadline,
+    } = job;
     let kept = runner.map(|_| operation.clone());
     let shard_id = pending.shard_id;
     let shards = Arc::clone(shards);
     let running = match (operation, runner) {
-        (Operation::Command(command), _) => {
-            Running::Submitted(submit(&shards, rpc, shard_id, command, deadline, pipeline), response_of_reply)
-        }
+        (Operation::Command(command), _) => Running::Submitted(
+            submit(&shards, rpc, shard_id, command, deadline, pipeline),
+            response_of_reply,
+        ),
         (Operation::Get(get), Some(Runner::Executor)) => Running::Submitted(
-            submit(&shards, rpc, shard_id, Arc::new(ordered_read(caller, get)), deadline, pipeline),
+            submit(
+                &shards,
+                rpc,
+                shard_id,
+                Arc::new(ordered_read(caller, get)),
+                deadline,
+                pipeline,
+            ),
             response_of_ordered_read,
         ),
         (Operation::Get(get), _) => {
@@ -182,7 +227,14 @@ fn run(
             let (consistency, may_forward) = (get.consistency, runner.is_none());
             let query = Query::of(caller, query::Kind::Get(get), consistency);
             // Boxed, since the futures of all requests would otherwise be as large as that of a read.
-            Running::Read(Box::pin(read(Arc::clone(&shards), rpc, shard_id, query, deadline, may_forward)))
+            Running::Read(Box::pin(read(
+                Arc::clone(&shards),
+                rpc,
+                shard_id,
+                query,
+                deadline,
+                may_forward,
+            )))
         }
     };
     async move {
@@ -190,17 +242,23 @@ fn run(
             Running::Read(read) => read.await,
             Running::Submitted(Err(failure), _) => Err(failure),
             Running::Submitted(Ok(submitted), response_of) => match submitted.outcome().await {
-                Ok(executed) => {
-                    reply_kind(executed.reply).and_then(|reply| response_of(reply).ok_or_else(mismatched_reply))
+                Ok(executed) => reply_kind(executed.reply)
+                    .and_then(|reply| response_of(reply).ok_or_else(mismatched_reply)),
+                Err(failure) if failure.reason == Reason::NotLeader => {
+                    Err(shards.router().elsewhere(shard_id))
                 }
-                Err(failure) if failure.reason == Reason::NotLeader => Err(shards.router().elsewhere(shard_id)),
                 Err(failure) => {
                     shards.router().learn_split(&failure);
                     Err(failure)
                 }
             },
         };
-        Outcome { pending, runner, result, operation: kept }
+        Outcome {
+            pending,
+            runner,
+            result,
+            operation: kept,
+        }
     }
 }
 

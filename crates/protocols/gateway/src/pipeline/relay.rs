@@ -65,9 +65,18 @@ impl<T> Relay<T> {
     }
 
     /// Sends a request. If the stream has already broken, [`Relay::poll`] reports it.
-    pub(super) fn send(&mut self, number: u64, request: PipelineRequest, deadline: Instant, kept: T) {
+    pub(super) fn send(
+        &mut self,
+        number: u64,
+        request: PipelineRequest,
+        deadline: Instant,
+        kept: T,
+    ) {
         self.outstanding.insert(number, (deadline, kept));
-        let _ = self.requests.send(PipelineRequest { id: number, ..request });
+        let _ = self.requests.send(PipelineRequest {
+            id: number,
+            ..request
+        });
     }
 
     /// Waits for the next event. After [`Event::Broken`], drop the relay.
@@ -82,8 +91,12 @@ impl<T> Relay<T> {
         if std::mem::take(&mut self.has_new_answers) {
             self.answered = Some(Instant::now());
         }
-        let Some(first) = self.outstanding.first_entry() else { return Poll::Pending };
-        let due = self.answered.map_or(first.get().0, |answered| first.get().0.max(answered + SILENCE_MIN));
+        let Some(first) = self.outstanding.first_entry() else {
+            return Poll::Pending;
+        };
+        let due = self.answered.map_or(first.get().0, |answered| {
+            first.get().0.max(answered + SILENCE_MIN)
+        });
         // Setting the timer costs time, so it may fire early.
         while Instant::now() < due {
             if self.timer.is_elapsed() || due < self.timer.deadline() {
@@ -104,7 +117,10 @@ impl<T> Relay<T> {
                 },
                 State::Open(answers) => match answers.poll_next_unpin(context) {
                     Poll::Pending => return Poll::Pending,
-                    Poll::Ready(Some(Ok(PipelineResponse { id, response: Some(response) }))) => {
+                    Poll::Ready(Some(Ok(PipelineResponse {
+                        id,
+                        response: Some(response),
+                    }))) => {
                         self.has_new_answers = true;
                         // Ignore an answer that belongs to no request, or comes too late.
                         if let Some((_, kept)) = self.outstanding.remove(&id) {
@@ -112,8 +128,10 @@ impl<T> Relay<T> {
                         }
                     }
                     Poll::Ready(Some(Ok(PipelineResponse { id, response: None }))) => {
-                        let cause =
-                            BrokenStream { failure: None, message: format!("the leader's answer {id} is empty") };
+                        let cause = BrokenStream {
+                            failure: None,
+                            message: format!("the leader's answer {id} is empty"),
+                        };
                         return Poll::Ready(self.broken(cause));
                     }
                     Poll::Ready(Some(Err(cause))) => return Poll::Ready(self.broken(cause)),
@@ -129,7 +147,13 @@ impl<T> Relay<T> {
     }
 
     fn broken(&mut self, cause: BrokenStream) -> Event<T> {
-        Event::Broken(std::mem::take(&mut self.outstanding).into_values().map(|(_, kept)| kept).collect(), cause)
+        Event::Broken(
+            std::mem::take(&mut self.outstanding)
+                .into_values()
+                .map(|(_, kept)| kept)
+                .collect(),
+            cause,
+        )
     }
 }
 
@@ -137,13 +161,25 @@ impl<T> Relay<T> {
 pub(super) fn failure_of_broken(cause: &BrokenStream, is_read: bool) -> Failure {
     // These reasons mean that the other node refused the whole stream before it read any request.
     if let Some(failure) = &cause.failure
-        && matches!(failure.reason, Reason::TooManyRequests | Reason::ShareExceeded | Reason::Unauthenticated)
+        && matches!(
+            failure.reason,
+            Reason::TooManyRequests | Reason::ShareExceeded | Reason::Unauthenticated
+        )
     {
         return failure.clone();
     }
-    let message = format!("the connection to the shard's leader broke: {}", cause.message);
-    let was_turned_away =
-        cause.failure.as_ref().is_some_and(|failure| matches!(failure.reason, Reason::NoLeader | Reason::NotReady));
-    let reason = if is_read || was_turned_away { Reason::NoLeader } else { Reason::OutcomeUnknown };
+    let message = format!(
+        "the connection to the shard's leader broke: {}",
+        cause.message
+    );
+    let was_turned_away = cause
+        .failure
+        .as_ref()
+        .is_some_and(|failure| matches!(failure.reason, Reason::NoLeader | Reason::NotReady));
+    let reason = if is_read || was_turned_away {
+        Reason::NoLeader
+    } else {
+        Reason::OutcomeUnknown
+    };
     Failure::new(reason, message)
 }

@@ -69,8 +69,11 @@ pub(super) trait Routing: Send + Unpin + 'static {
     /// Takes a place behind them.
     fn queue_for_turn(&self) -> BoxFuture<'static, Turn>;
     /// Opens a pipeline to another node.
-    fn open(&self, leader: &Recipient, requests: mpsc::UnboundedReceiver<PipelineRequest>)
-    -> Opening<PipelineResponse>;
+    fn open(
+        &self,
+        leader: &Recipient,
+        requests: mpsc::UnboundedReceiver<PipelineRequest>,
+    ) -> Opening<PipelineResponse>;
 }
 
 /// A request that has not been answered.
@@ -174,7 +177,13 @@ where
     R: Fn(Job) -> F,
     F: Future<Output = Outcome>,
 {
-    pub(super) fn new(requests: I, shards: S, run: R, bounds: Bounds, stopping: BoxFuture<'static, ()>) -> Self {
+    pub(super) fn new(
+        requests: I,
+        shards: S,
+        run: R,
+        bounds: Bounds,
+        stopping: BoxFuture<'static, ()>,
+    ) -> Self {
         OpenPipeline {
             requests,
             map: shards.map(),
@@ -217,12 +226,24 @@ where
             Ok(routed) => routed,
             Err(failure) => {
                 let response = Some(response_of_failure(failure));
-                return self.ready.push_back(PipelineResponse { id: request.id, response });
+                return self.ready.push_back(PipelineResponse {
+                    id: request.id,
+                    response,
+                });
             }
         };
         let access = operation.access();
         let (span, kind, size) = (operation.slot_span(), operation.kind(), operation.size());
-        let pending = Pending { number, id: request.id, shard_id, span, kind, size, started: now, access };
+        let pending = Pending {
+            number,
+            id: request.id,
+            shard_id,
+            span,
+            kind,
+            size,
+            started: now,
+            access,
+        };
         self.in_flight += 1;
         self.in_flight_bytes += size;
         self.admit(pending, operation);
@@ -240,12 +261,16 @@ where
     fn advance(&mut self, shard_id: u32) {
         while let Some(step) = self.lane(shard_id).next() {
             match step {
-                Step::Run(runner, (pending, operation)) => self.run(Some(runner), pending, operation),
+                Step::Run(runner, (pending, operation)) => {
+                    self.run(Some(runner), pending, operation)
+                }
                 Step::Relay(_, (pending, operation)) if self.has_moved(&pending, &operation) => {
                     self.hold(None, pending, operation)
                 }
                 Step::Relay(leader, (pending, operation)) => self.relay(leader, pending, operation),
-                Step::Overtaken(request) if self.has_moved(&request.0, &request.1) => self.held.push(request),
+                Step::Overtaken(request) if self.has_moved(&request.0, &request.1) => {
+                    self.held.push(request)
+                }
                 Step::Overtaken((pending, _)) => self.answer_overtaken(pending),
             }
         }
@@ -253,13 +278,20 @@ where
 
     fn run(&mut self, runner: Option<Runner>, pending: Pending, operation: Operation) {
         let deadline = pending.started + self.bounds.deadline;
-        self.running.push((self.run)(Job { pending, runner, operation, deadline }));
+        self.running.push((self.run)(Job {
+            pending,
+            runner,
+            operation,
+            deadline,
+        }));
     }
 
     /// Returns whether there is room for answers. If not, the stream is polled again after a pause.
     fn poll_room(&mut self, context: &mut Context<'_>) -> bool {
         while !self.shards.has_room() {
-            let pause = self.room_pause.get_or_insert_with(|| Box::pin(tokio::time::sleep(ROOM_PAUSE)));
+            let pause = self
+                .room_pause
+                .get_or_insert_with(|| Box::pin(tokio::time::sleep(ROOM_PAUSE)));
             if pause.as_mut().poll(context).is_pending() {
                 return false;
             }
@@ -283,7 +315,12 @@ where
     }
 
     fn settle(&mut self, outcome: Outcome) {
-        let Outcome { pending, runner, result, operation } = outcome;
+        let Outcome {
+            pending,
+            runner,
+            result,
+            operation,
+        } = outcome;
         let shard_id = pending.shard_id;
         let (Some(runner), Some(access)) = (runner, pending.access) else {
             return self.answer(pending, result.unwrap_or_else(response_of_failure));
@@ -291,16 +328,26 @@ where
         let number = pending.number;
         let response = match (result, operation) {
             (Ok(response), _) => response,
-            (Err(Failure { reason: Reason::NoLeader | Reason::NotLeader, .. }), Some(operation))
-                if self.has_moved(&pending, &operation) =>
-            {
+            (
+                Err(Failure {
+                    reason: Reason::NoLeader | Reason::NotLeader,
+                    ..
+                }),
+                Some(operation),
+            ) if self.has_moved(&pending, &operation) => {
                 self.hold(Some(runner), pending, operation);
                 return self.advance(shard_id);
             }
             (Err(failure), Some(operation)) if self.may_try_again(&failure, &pending) => {
                 let leader = leader_of(&failure);
                 let leaderless = leader.is_none();
-                match self.lane(shard_id).refused(runner, number, access, (pending, operation), leader) {
+                match self.lane(shard_id).refused(
+                    runner,
+                    number,
+                    access,
+                    (pending, operation),
+                    leader,
+                ) {
                     Err((pending, _)) => self.answer(pending, response_of_failure(failure)),
                     Ok(()) if leaderless => self.pause(shard_id),
                     Ok(()) => {}
@@ -315,11 +362,18 @@ where
 
     /// Takes a request out of its lane, and answers it. It has no `runner` if it was relayed.
     fn conclude(&mut self, runner: Option<Runner>, pending: Pending, response: Response) {
-        let never_ran = [Reason::CrossShard, Reason::MailboxFull, Reason::DeadlineExceeded, Reason::QuotaExceeded];
+        let never_ran = [
+            Reason::CrossShard,
+            Reason::MailboxFull,
+            Reason::DeadlineExceeded,
+            Reason::QuotaExceeded,
+        ];
         let lane = self.lane(pending.shard_id);
         match runner {
             // Such a request overtakes no other.
-            _ if is_refusal(&response) || has_reason(&response, &never_ran) => lane.withdraw(runner),
+            _ if is_refusal(&response) || has_reason(&response, &never_ran) => {
+                lane.withdraw(runner)
+            }
             Some(runner) => lane.answered(runner, pending.number, pending.span.last),
             None => lane.relay_answered(pending.number, pending.span.last),
         }
@@ -336,19 +390,23 @@ where
     }
 
     fn may_wait(&self, pending: &Pending) -> bool {
-        pending.started.elapsed() + LEADER_PAUSE < self.bounds.deadline && self.shards.awaits_leader(pending.shard_id)
+        pending.started.elapsed() + LEADER_PAUSE < self.bounds.deadline
+            && self.shards.awaits_leader(pending.shard_id)
     }
 
     fn pause(&mut self, shard_id: u32) {
         if !self.paused.contains(&shard_id) {
             self.paused.push(shard_id);
         }
-        self.pause.get_or_insert_with(|| Box::pin(tokio::time::sleep(LEADER_PAUSE)));
+        self.pause
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(LEADER_PAUSE)));
     }
 
     /// Resumes the paused lanes if their pause is over. Returns whether it was.
     fn end_pause(&mut self, context: &mut Context<'_>) -> bool {
-        let Some(pause) = &mut self.pause else { return false };
+        let Some(pause) = &mut self.pause else {
+            return false;
+        };
         if pause.as_mut().poll(context).is_pending() {
             return false;
         }
@@ -375,13 +433,20 @@ where
         self.in_flight -= 1;
         self.in_flight_bytes -= pending.size;
         self.ready_bytes += value_bytes(&response);
-        self.ready.push_back(PipelineResponse { id: pending.id, response: Some(response) });
+        self.ready.push_back(PipelineResponse {
+            id: pending.id,
+            response: Some(response),
+        });
     }
 }
 
 /// Returns the size of the value that was read; 0 if the request was not a read.
 fn value_bytes(response: &Response) -> usize {
-    if let Response::Get(found) = response { found.value.len() } else { 0 }
+    if let Response::Get(found) = response {
+        found.value.len()
+    } else {
+        0
+    }
 }
 
 impl<I, S, R, F> Stream for OpenPipeline<I, S, R, F>
@@ -400,7 +465,8 @@ where
                 this.ready_bytes -= response.response.as_ref().map_or(0, value_bytes);
                 return Poll::Ready(Some(Ok(response)));
             }
-            let mut progress = this.poll_room(context) && (this.collect_local(context) | this.collect_relayed(context));
+            let mut progress = this.poll_room(context)
+                && (this.collect_local(context) | this.collect_relayed(context));
             progress |= this.end_pause(context) | this.release_held();
             // Send the answers before reading more requests.
             if this.ready.is_empty() {
@@ -432,7 +498,10 @@ fn leader_of(failure: &Failure) -> Option<Recipient> {
 }
 
 fn is_refusal(response: &Response) -> bool {
-    has_reason(response, &[Reason::NotLeader, Reason::NoLeader, Reason::ShuttingDown])
+    has_reason(
+        response,
+        &[Reason::NotLeader, Reason::NoLeader, Reason::ShuttingDown],
+    )
 }
 
 fn has_reason(response: &Response, reasons: &[Reason]) -> bool {

@@ -15,7 +15,9 @@ use cirrus_evaluator::Turn;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
-use cirrus_proto::v1::{GetRequest, GetResponse, PipelineRequest, PipelineResponse, PutRequest, PutResponse};
+use cirrus_proto::v1::{
+    GetRequest, GetResponse, PipelineRequest, PipelineResponse, PutRequest, PutResponse,
+};
 use cirrus_proto::{Failure, Reason, ShardMap};
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
@@ -135,17 +137,28 @@ impl Routing for Routes {
             return Box::pin(async { Ok(UnboundedReceiverStream::new(answers).boxed()) });
         }
         let answers = UnboundedReceiverStream::new(requests).map(move |request| {
-            let Some(Request::Put(put)) = request.request else { unreachable!("tests relay puts") };
+            let Some(Request::Put(put)) = request.request else {
+                unreachable!("tests relay puts")
+            };
             world.relayed.lock().unwrap().push(text(&put.key));
             if world.leader_breaks.load(Ordering::Relaxed) {
-                return Err(BrokenStream { failure: None, message: "connection reset".to_owned() });
+                return Err(BrokenStream {
+                    failure: None,
+                    message: "connection reset".to_owned(),
+                });
             }
             let response = if world.leader_refuses.load(Ordering::Relaxed) {
                 super::translate::response_of_failure(Failure::new(Reason::NotLeader, "deposed"))
             } else {
-                Response::Put(PutResponse { applied: true, version: 2 })
+                Response::Put(PutResponse {
+                    applied: true,
+                    version: 2,
+                })
             };
-            Ok(PipelineResponse { id: request.id, response: Some(response) })
+            Ok(PipelineResponse {
+                id: request.id,
+                response: Some(response),
+            })
         });
         Box::pin(async { Ok(answers.boxed()) })
     }
@@ -168,16 +181,32 @@ fn key_of(operation: &Operation) -> String {
 }
 
 async fn run(world: Arc<World>, job: Job) -> Outcome {
-    let Job { pending, runner, operation, .. } = job;
+    let Job {
+        pending,
+        runner,
+        operation,
+        ..
+    } = job;
     let kept = Some(operation.clone());
     if world.leaderless.load(Ordering::Relaxed) {
         let failure = Failure::new(Reason::NoLeader, "an election is under way");
-        return Outcome { pending, runner, result: Err(failure), operation: kept };
+        return Outcome {
+            pending,
+            runner,
+            result: Err(failure),
+            operation: kept,
+        };
     }
     if world.led_elsewhere.load(Ordering::Relaxed) {
-        let failure =
-            Failure::new(Reason::NotLeader, "not here").with("leader", "node-2:7100").with("leader_node_id", 2);
-        return Outcome { pending, runner, result: Err(failure), operation: kept };
+        let failure = Failure::new(Reason::NotLeader, "not here")
+            .with("leader", "node-2:7100")
+            .with("leader_node_id", 2);
+        return Outcome {
+            pending,
+            runner,
+            result: Err(failure),
+            operation: kept,
+        };
     }
     world.ran.lock().unwrap().push((key_of(&operation), runner));
     let running = world.running.fetch_add(1, Ordering::Relaxed) + 1;
@@ -187,13 +216,28 @@ async fn run(world: Arc<World>, job: Job) -> Outcome {
     }
     world.running.fetch_sub(1, Ordering::Relaxed);
     let response = match operation {
-        Operation::Get(_) => Response::Get(GetResponse { found: true, ..GetResponse::default() }),
-        Operation::Command(_) => Response::Put(PutResponse { applied: true, version: 1 }),
+        Operation::Get(_) => Response::Get(GetResponse {
+            found: true,
+            ..GetResponse::default()
+        }),
+        Operation::Command(_) => Response::Put(PutResponse {
+            applied: true,
+            version: 1,
+        }),
     };
-    Outcome { pending, runner, result: Ok(response), operation: kept }
+    Outcome {
+        pending,
+        runner,
+        result: Ok(response),
+        operation: kept,
+    }
 }
 
-fn open(world: &Arc<World>, bounds: Bounds, stopping: impl Future<Output = ()> + Send + 'static) -> Client {
+fn open(
+    world: &Arc<World>,
+    bounds: Bounds,
+    stopping: impl Future<Output = ()> + Send + 'static,
+) -> Client {
     let (requests, receiver) = mpsc::unbounded_channel();
     let for_runs = Arc::clone(world);
     let answers = OpenPipeline::new(
@@ -203,32 +247,54 @@ fn open(world: &Arc<World>, bounds: Bounds, stopping: impl Future<Output = ()> +
         bounds,
         Box::pin(stopping),
     );
-    Client { requests: Some(requests), answers: Box::pin(answers), next_id: 100 }
+    Client {
+        requests: Some(requests),
+        answers: Box::pin(answers),
+        next_id: 100,
+    }
 }
 
-const BOUNDS: Bounds = Bounds { requests: 64, bytes: 1 << 20, deadline: Duration::from_secs(5), may_relay: true };
+const BOUNDS: Bounds = Bounds {
+    requests: 64,
+    bytes: 1 << 20,
+    deadline: Duration::from_secs(5),
+    may_relay: true,
+};
 
 impl Client {
     fn send(&mut self, request: Request) -> u64 {
         self.next_id += 1;
-        let message = PipelineRequest { id: self.next_id, request: Some(request) };
+        let message = PipelineRequest {
+            id: self.next_id,
+            request: Some(request),
+        };
         self.requests.as_ref().unwrap().send(Ok(message)).unwrap();
         self.next_id
     }
 
     fn put(&mut self, key: &str) -> u64 {
-        self.send(Request::Put(PutRequest { key: key.to_owned().into(), ..PutRequest::default() }))
+        self.send(Request::Put(PutRequest {
+            key: key.to_owned().into(),
+            ..PutRequest::default()
+        }))
     }
 
     fn get(&mut self, key: &str) -> u64 {
-        self.send(Request::Get(GetRequest { key: key.to_owned().into(), ..GetRequest::default() }))
+        self.send(Request::Get(GetRequest {
+            key: key.to_owned().into(),
+            ..GetRequest::default()
+        }))
     }
 
     /// Closes the stream of requests, and reads all answers.
     async fn finish(mut self) -> HashMap<u64, Response> {
         self.requests = None;
         let answers: Vec<_> = self.answers.collect().await;
-        answers.into_iter().map(|answer| answer.unwrap()).map(|answer| (answer.id, answer.response.unwrap())).collect()
+        answers
+            .into_iter()
+            .map(|answer| answer.unwrap())
+            .map(|answer| (answer.id, answer.response.unwrap()))
+            .collect()
     }
 }
 
@@ -243,7 +309,9 @@ fn reason(response: &Response) -> &str {
 async fn every_request_is_answered_and_one_shards_writes_run_in_the_order_sent() {
     let world = Arc::new(World::default());
     let mut client = open(&world, BOUNDS, std::future::pending());
-    let mut ids: Vec<u64> = (0..1000).map(|number| client.put(&format!("{{a}}{number:04}"))).collect();
+    let mut ids: Vec<u64> = (0..1000)
+        .map(|number| client.put(&format!("{{a}}{number:04}")))
+        .collect();
     ids.push(client.get("{a}0000"));
     let answers = client.finish().await;
     assert_eq!(answers.len(), ids.len());
@@ -251,9 +319,16 @@ async fn every_request_is_answered_and_one_shards_writes_run_in_the_order_sent()
     let ran = world.ran.lock().unwrap();
     let keys: Vec<&String> = ran[..1000].iter().map(|(key, _)| key).collect();
     assert!(keys.is_sorted(), "{keys:?}");
-    assert_eq!(ran[1000], ("{a}0000".to_owned(), Some(Runner::Executor)), "a read joins the writes before it");
+    assert_eq!(
+        ran[1000],
+        ("{a}0000".to_owned(), Some(Runner::Executor)),
+        "a read joins the writes before it"
+    );
     let most = world.running_most.load(Ordering::Relaxed);
-    assert!((2..=BOUNDS.requests).contains(&most), "{most} were under way at a time");
+    assert!(
+        (2..=BOUNDS.requests).contains(&most),
+        "{most} were under way at a time"
+    );
 }
 
 #[tokio::test]
@@ -271,9 +346,17 @@ async fn requests_of_a_shard_led_elsewhere_go_there_in_order() {
     let world = Arc::new(World::default());
     world.led_elsewhere.store(true, Ordering::Relaxed);
     let mut client = open(&world, BOUNDS, std::future::pending());
-    let ids: Vec<u64> = (0..200).map(|number| client.put(&format!("{{a}}{number:03}"))).collect();
+    let ids: Vec<u64> = (0..200)
+        .map(|number| client.put(&format!("{{a}}{number:03}")))
+        .collect();
     let answers = client.finish().await;
-    let relayed = |id: &u64| answers[id] == Response::Put(PutResponse { applied: true, version: 2 });
+    let relayed = |id: &u64| {
+        answers[id]
+            == Response::Put(PutResponse {
+                applied: true,
+                version: 2,
+            })
+    };
     assert!(ids.iter().all(relayed));
     assert!(world.relayed.lock().unwrap().is_sorted());
     assert_eq!(world.relayed.lock().unwrap().len(), 200);
@@ -283,7 +366,14 @@ async fn requests_of_a_shard_led_elsewhere_go_there_in_order() {
 async fn what_was_forwarded_here_goes_no_further() {
     let world = Arc::new(World::default());
     world.led_elsewhere.store(true, Ordering::Relaxed);
-    let mut client = open(&world, Bounds { may_relay: false, ..BOUNDS }, std::future::pending());
+    let mut client = open(
+        &world,
+        Bounds {
+            may_relay: false,
+            ..BOUNDS
+        },
+        std::future::pending(),
+    );
     let id = client.put("k");
     assert_eq!(reason(&client.finish().await[&id]), "NOT_LEADER");
     assert!(world.relayed.lock().unwrap().is_empty());
@@ -302,7 +392,14 @@ async fn a_request_that_a_deposed_leader_refuses_goes_to_the_next_one() {
     let second = client.put("{a}2");
     let answers = client.finish().await;
     for id in [first, second] {
-        assert_eq!(answers[&id], Response::Put(PutResponse { applied: true, version: 1 }), "it ran here");
+        assert_eq!(
+            answers[&id],
+            Response::Put(PutResponse {
+                applied: true,
+                version: 1
+            }),
+            "it ran here"
+        );
     }
 }
 
@@ -322,11 +419,27 @@ async fn a_write_whose_relay_is_silent_is_answered_at_its_deadline() {
     world.led_elsewhere.store(true, Ordering::Relaxed);
     let (_silent, answers) = mpsc::unbounded_channel();
     *world.scripted.lock().unwrap() = Some(answers);
-    let mut client = open(&world, Bounds { deadline: Duration::from_millis(500), ..BOUNDS }, std::future::pending());
+    let mut client = open(
+        &world,
+        Bounds {
+            deadline: Duration::from_millis(500),
+            ..BOUNDS
+        },
+        std::future::pending(),
+    );
     let id = client.put("k");
-    let answers = tokio::time::timeout(Duration::from_secs(60), client.finish()).await.unwrap();
+    let answers = tokio::time::timeout(Duration::from_secs(60), client.finish())
+        .await
+        .unwrap();
     let was_sent = world.unanswered.lock().unwrap().is_some();
-    assert_eq!(reason(&answers[&id]), if was_sent { "OUTCOME_UNKNOWN" } else { "DEADLINE_EXCEEDED" });
+    assert_eq!(
+        reason(&answers[&id]),
+        if was_sent {
+            "OUTCOME_UNKNOWN"
+        } else {
+            "DEADLINE_EXCEEDED"
+        }
+    );
 }
 
 #[tokio::test]
@@ -334,13 +447,21 @@ async fn requests_wait_for_an_election_and_keep_their_order() {
     let world = Arc::new(World::default());
     world.leaderless.store(true, Ordering::Relaxed);
     let mut client = open(&world, BOUNDS, std::future::pending());
-    let ids: Vec<u64> = (0..50).map(|number| client.put(&format!("{{a}}{number:02}"))).collect();
+    let ids: Vec<u64> = (0..50)
+        .map(|number| client.put(&format!("{{a}}{number:02}")))
+        .collect();
     let none_yet = tokio::time::timeout(Duration::from_millis(200), client.answers.next()).await;
     assert!(none_yet.is_err(), "nobody leads, and the requests wait");
     world.leaderless.store(false, Ordering::Relaxed);
     let answers = client.finish().await;
     assert!(ids.iter().all(|id| matches!(answers[id], Response::Put(_))));
-    assert!(world.ran.lock().unwrap().is_sorted_by_key(|(key, _)| key.clone()));
+    assert!(
+        world
+            .ran
+            .lock()
+            .unwrap()
+            .is_sorted_by_key(|(key, _)| key.clone())
+    );
 }
 
 #[tokio::test]
@@ -359,10 +480,15 @@ async fn a_client_that_leaves_its_answers_lying_gets_no_more() {
 async fn a_pipeline_without_a_leader_answers_at_its_deadline() {
     let world = Arc::new(World::default());
     world.leaderless.store(true, Ordering::Relaxed);
-    let bounds = Bounds { deadline: Duration::from_millis(60), ..BOUNDS };
+    let bounds = Bounds {
+        deadline: Duration::from_millis(60),
+        ..BOUNDS
+    };
     let mut client = open(&world, bounds, std::future::pending());
     let id = client.put("k");
-    let answers = tokio::time::timeout(Duration::from_secs(5), client.finish()).await.unwrap();
+    let answers = tokio::time::timeout(Duration::from_secs(5), client.finish())
+        .await
+        .unwrap();
     assert_eq!(reason(&answers[&id]), "NO_LEADER");
 }
 
@@ -371,9 +497,18 @@ async fn a_pipeline_does_not_wait_for_a_leader_that_will_not_come() {
     let world = Arc::new(World::default());
     world.leaderless.store(true, Ordering::Relaxed);
     world.leader_is_overdue.store(true, Ordering::Relaxed);
-    let mut client = open(&world, Bounds { deadline: Duration::from_secs(600), ..BOUNDS }, std::future::pending());
+    let mut client = open(
+        &world,
+        Bounds {
+            deadline: Duration::from_secs(600),
+            ..BOUNDS
+        },
+        std::future::pending(),
+    );
     let id = client.put("k");
-    let answers = tokio::time::timeout(Duration::from_secs(60), client.finish()).await.unwrap();
+    let answers = tokio::time::timeout(Duration::from_secs(60), client.finish())
+        .await
+        .unwrap();
     assert_eq!(reason(&answers[&id]), "NO_LEADER");
 }
 
@@ -392,7 +527,10 @@ async fn a_node_that_stops_answers_what_it_read_and_ends_the_stream_with_the_rea
 
 #[tokio::test]
 async fn a_pipeline_whose_share_is_never_free_runs_one_request_in_each_turn() {
-    let world = Arc::new(World { is_share_taken: true.into(), ..World::default() });
+    let world = Arc::new(World {
+        is_share_taken: true.into(),
+        ..World::default()
+    });
     let mut client = open(&world, BOUNDS, std::future::pending());
     for number in 0..10 {
         client.put(&format!("{{a}}{number}"));
@@ -400,5 +538,13 @@ async fn a_pipeline_whose_share_is_never_free_runs_one_request_in_each_turn() {
 
     assert_eq!(client.finish().await.len(), 10);
     assert_eq!(world.turns.load(Ordering::Relaxed), 10);
-    assert!(world.ran.lock().unwrap().iter().map(|(key, _)| key).is_sorted());
+    assert!(
+        world
+            .ran
+            .lock()
+            .unwrap()
+            .iter()
+            .map(|(key, _)| key)
+            .is_sorted()
+    );
 }

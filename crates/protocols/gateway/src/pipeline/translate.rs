@@ -7,8 +7,8 @@ use cirrus_proto::internal::v1::{Caller, Command, command, reply};
 use cirrus_proto::v1::pipeline_request::Request;
 use cirrus_proto::v1::pipeline_response::Response;
 use cirrus_proto::v1::{
-    GetRequest, ReadConsistency, SlotRange, TransactOperation, TransactRequest, TransactResponse, transact_operation,
-    transact_result,
+    GetRequest, ReadConsistency, SlotRange, TransactOperation, TransactRequest, TransactResponse,
+    transact_operation, transact_result,
 };
 use cirrus_proto::{Failure, routing};
 
@@ -66,7 +66,10 @@ impl Operation {
         match self {
             Operation::Get(get) => SlotRange::of_key(&get.key),
             Operation::Command(command) => slots_of_command(command)
-                .reduce(|span, slots| SlotRange { first: span.first.min(slots.first), last: span.last.max(slots.last) })
+                .reduce(|span, slots| SlotRange {
+                    first: span.first.min(slots.first),
+                    last: span.last.max(slots.last),
+                })
                 .unwrap_or_default(),
         }
     }
@@ -75,7 +78,9 @@ impl Operation {
     pub(super) fn slots(&self) -> Vec<u32> {
         match self {
             Operation::Get(get) => vec![routing::slot(&get.key).into()],
-            Operation::Command(command) => slots_of_command(command).map(|slots| slots.first).collect(),
+            Operation::Command(command) => {
+                slots_of_command(command).map(|slots| slots.first).collect()
+            }
         }
     }
 
@@ -117,15 +122,25 @@ pub(crate) static METRICS: [MethodMetrics; 6] = [
 
 /// Converts a read into a command for the executor, which runs it after the earlier writes.
 pub(super) fn ordered_read(caller: &Caller, get: GetRequest) -> Command {
-    let get = GetRequest { consistency: ReadConsistency::Unspecified as i32, ..get };
-    let operation = TransactOperation { operation: Some(transact_operation::Operation::Get(get)) };
-    let transact = TransactRequest { success: vec![operation], ..TransactRequest::default() };
+    let get = GetRequest {
+        consistency: ReadConsistency::Unspecified as i32,
+        ..get
+    };
+    let operation = TransactOperation {
+        operation: Some(transact_operation::Operation::Get(get)),
+    };
+    let transact = TransactRequest {
+        success: vec![operation],
+        ..TransactRequest::default()
+    };
     Command::of(caller, command::Kind::Transact(transact))
 }
 
 /// Converts the reply to an [`ordered_read`] into an answer.
 pub(super) fn response_of_ordered_read(reply: reply::Kind) -> Option<Response> {
-    let reply::Kind::Transact(TransactResponse { mut results, .. }) = reply else { return None };
+    let reply::Kind::Transact(TransactResponse { mut results, .. }) = reply else {
+        return None;
+    };
     match results.pop()?.result? {
         transact_result::Result::Get(get) => Some(Response::Get(get)),
         _ => None,
@@ -164,10 +179,24 @@ mod tests {
     #[test]
     fn a_request_survives_the_way_to_a_command_and_back() {
         let requests = [
-            Request::Get(GetRequest { key: "k".into(), consistency: 2 }),
-            Request::Put(v1::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() }),
-            Request::Delete(v1::DeleteRequest { key: "k".into(), ..Default::default() }),
-            Request::Increment(v1::IncrementRequest { key: "k".into(), delta: -1, ..Default::default() }),
+            Request::Get(GetRequest {
+                key: "k".into(),
+                consistency: 2,
+            }),
+            Request::Put(v1::PutRequest {
+                key: "k".into(),
+                value: "v".into(),
+                ..Default::default()
+            }),
+            Request::Delete(v1::DeleteRequest {
+                key: "k".into(),
+                ..Default::default()
+            }),
+            Request::Increment(v1::IncrementRequest {
+                key: "k".into(),
+                delta: -1,
+                ..Default::default()
+            }),
             Request::Batch(v1::BatchRequest::default()),
             Request::Transact(v1::TransactRequest::default()),
         ];
@@ -176,31 +205,66 @@ mod tests {
             assert_eq!(operation.kind(), kind);
             assert_eq!(operation.into_request(), Some(request));
         }
-        assert_eq!(Operation::of(&Caller::default(), None).unwrap_err().reason, Reason::InvalidField);
+        assert_eq!(
+            Operation::of(&Caller::default(), None).unwrap_err().reason,
+            Reason::InvalidField
+        );
     }
 
     #[test]
     fn only_a_stale_read_asks_for_no_order() {
-        let access = |consistency| Operation::Get(GetRequest { key: "k".into(), consistency }).access();
-        assert_eq!(access(ReadConsistency::Unspecified as i32), Some(Access::Read));
+        let access = |consistency| {
+            Operation::Get(GetRequest {
+                key: "k".into(),
+                consistency,
+            })
+            .access()
+        };
+        assert_eq!(
+            access(ReadConsistency::Unspecified as i32),
+            Some(Access::Read)
+        );
         assert_eq!(access(ReadConsistency::Lease as i32), Some(Access::Read));
         assert_eq!(access(ReadConsistency::Stale as i32), None);
     }
 
     #[test]
     fn an_ordered_read_answers_like_a_get() {
-        let command = ordered_read(&Caller::default(), GetRequest { key: "k".into(), consistency: 2 });
-        assert!(matches!(command.kind, Some(command::Kind::Transact(transact)) if transact.success.len() == 1));
-        let get = GetResponse { found: true, value: "v".into(), ..GetResponse::default() };
-        let results = vec![TransactResult { result: Some(transact_result::Result::Get(get.clone())) }];
-        let reply = reply::Kind::Transact(TransactResponse { succeeded: true, results });
+        let command = ordered_read(
+            &Caller::default(),
+            GetRequest {
+                key: "k".into(),
+                consistency: 2,
+            },
+        );
+        assert!(
+            matches!(command.kind, Some(command::Kind::Transact(transact)) if transact.success.len() == 1)
+        );
+        let get = GetResponse {
+            found: true,
+            value: "v".into(),
+            ..GetResponse::default()
+        };
+        let results = vec![TransactResult {
+            result: Some(transact_result::Result::Get(get.clone())),
+        }];
+        let reply = reply::Kind::Transact(TransactResponse {
+            succeeded: true,
+            results,
+        });
         assert_eq!(response_of_ordered_read(reply), Some(Response::Get(get)));
     }
 
     #[test]
     fn a_failure_keeps_its_reason_code_and_delay() {
-        let failure = Failure::new(Reason::MailboxFull, "full").retry_after(Duration::from_millis(20));
-        let Response::Failure(failure) = response_of_failure(failure) else { unreachable!("a failure") };
-        assert_eq!((failure.code, &*failure.reason, failure.retry_after_ms), (8, "MAILBOX_FULL", 20));
+        let failure =
+            Failure::new(Reason::MailboxFull, "full").retry_after(Duration::from_millis(20));
+        let Response::Failure(failure) = response_of_failure(failure) else {
+            unreachable!("a failure")
+        };
+        assert_eq!(
+            (failure.code, &*failure.reason, failure.retry_after_ms),
+            (8, "MAILBOX_FULL", 20)
+        );
     }
 }

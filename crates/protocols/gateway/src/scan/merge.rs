@@ -68,8 +68,18 @@ struct Cursor {
 
 impl<S: PageSource> Merge<S> {
     /// Creates a scan over `shard_ids` that begins at `start`. It returns at most `limit` pairs (0: no limit).
-    pub(crate) fn new(source: S, shard_ids: &[u32], start: &Bytes, limit: u64, page: PageSize) -> Self {
-        let cursor = |&shard_id| Cursor { shard_id, pairs: VecDeque::new(), next_start: Some(start.clone()) };
+    pub(crate) fn new(
+        source: S,
+        shard_ids: &[u32],
+        start: &Bytes,
+        limit: u64,
+        page: PageSize,
+    ) -> Self {
+        let cursor = |&shard_id| Cursor {
+            shard_id,
+            pairs: VecDeque::new(),
+            next_start: Some(start.clone()),
+        };
         Merge {
             source,
             cursors: shard_ids.iter().map(cursor).collect(),
@@ -88,7 +98,9 @@ impl<S: PageSource> Merge<S> {
             while self.empty_cursors > 0 {
                 self.refill().await?;
             }
-            let Some(Reverse((_, index))) = self.heads.peek() else { break };
+            let Some(Reverse((_, index))) = self.heads.peek() else {
+                break;
+            };
             let index = *index;
             let size = self.cursors[index].pairs.front().map_or(0, size_of_pair);
             if !pairs.is_empty() && bytes + size > self.page.bytes {
@@ -100,7 +112,11 @@ impl<S: PageSource> Merge<S> {
             self.remaining -= 1;
             self.show_head(index);
         }
-        Ok(if pairs.is_empty() { None } else { Some(ScanResponse { pairs }) })
+        Ok(if pairs.is_empty() {
+            None
+        } else {
+            Some(ScanResponse { pairs })
+        })
     }
 
     /// Drops all pairs that were read but not returned. They are read again for the next page.
@@ -113,7 +129,11 @@ impl<S: PageSource> Merge<S> {
             }
             cursor.pairs = VecDeque::new();
         }
-        self.empty_cursors = self.cursors.iter().filter(|cursor| cursor.next_start.is_some()).count();
+        self.empty_cursors = self
+            .cursors
+            .iter()
+            .filter(|cursor| cursor.next_start.is_some())
+            .count();
     }
 
     /// Adds the key of a cursor's first pair to `heads`, or counts the cursor as empty.
@@ -135,7 +155,9 @@ impl<S: PageSource> Merge<S> {
             if cursor.pairs.len() > size.pairs / 4 {
                 continue;
             }
-            let Some(start) = cursor.next_start.clone() else { continue };
+            let Some(start) = cursor.next_start.clone() else {
+                continue;
+            };
             if reads.len() == CONCURRENT_PAGES {
                 pages.extend(reads.next().await);
             }
@@ -165,7 +187,11 @@ impl<S: PageSource> Merge<S> {
                 .find(|cursor| cursor.shard_id == parent)
                 .and_then(|cursor| cursor.next_start.clone());
             self.empty_cursors += usize::from(next_start.is_some());
-            self.cursors.push(Cursor { shard_id, pairs: VecDeque::new(), next_start });
+            self.cursors.push(Cursor {
+                shard_id,
+                pairs: VecDeque::new(),
+                next_start,
+            });
         }
         Ok(())
     }
@@ -174,7 +200,10 @@ impl<S: PageSource> Merge<S> {
         let cursor = &mut self.cursors[index];
         let next_start = Some(page.next_start).filter(|next| !next.is_empty());
         if next_start.is_some() && next_start <= cursor.next_start {
-            return Err(Failure::internal(format!("a scan of shard {} stands still", cursor.shard_id)));
+            return Err(Failure::internal(format!(
+                "a scan of shard {} stands still",
+                cursor.shard_id
+            )));
         }
         cursor.next_start = next_start;
         let was_empty = cursor.pairs.is_empty();
@@ -190,10 +219,14 @@ impl<S: PageSource> Merge<S> {
     /// and few pairs are read unnecessarily.
     fn shard_page(&self) -> PageSize {
         let shards = self.cursors.len().max(1);
-        let wanted = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(self.page.pairs);
+        let wanted = usize::try_from(self.remaining)
+            .unwrap_or(usize::MAX)
+            .min(self.page.pairs);
         PageSize {
             pairs: (2 * wanted / shards).max(SHARD_PAGE_PAIRS_MIN).min(wanted),
-            bytes: (2 * self.page.bytes / shards).max(SHARD_PAGE_BYTES_MIN).min(self.page.bytes),
+            bytes: (2 * self.page.bytes / shards)
+                .max(SHARD_PAGE_BYTES_MIN)
+                .min(self.page.bytes),
         }
     }
 }
@@ -206,7 +239,10 @@ async fn read<S: PageSource>(
     start: Bytes,
     size: PageSize,
 ) -> (usize, Result<ShardScanResult, Failure>) {
-    (index, source.page(shard_id, start, size.pairs, size.bytes).await)
+    (
+        index,
+        source.page(shard_id, start, size.pairs, size.bytes).await,
+    )
 }
 
 fn size_of_pair(pair: &KeyValuePair) -> usize {
@@ -237,13 +273,21 @@ mod tests {
             for (index, (key, value_bytes)) in keys.iter().enumerate() {
                 let mut key = key.clone();
                 key.extend((index as u16).to_be_bytes());
-                shards[index % shard_count].insert(Bytes::from(key), Bytes::from(vec![b'v'; *value_bytes]));
+                shards[index % shard_count]
+                    .insert(Bytes::from(key), Bytes::from(vec![b'v'; *value_bytes]));
             }
-            Shards { shards, ..Shards::default() }
+            Shards {
+                shards,
+                ..Shards::default()
+            }
         }
 
         fn sorted_keys(&self) -> Vec<Bytes> {
-            let mut keys: Vec<Bytes> = self.shards.iter().flat_map(|shard| shard.keys().cloned()).collect();
+            let mut keys: Vec<Bytes> = self
+                .shards
+                .iter()
+                .flat_map(|shard| shard.keys().cloned())
+                .collect();
             keys.sort();
             keys
         }
@@ -267,7 +311,11 @@ mod tests {
                     result.next_start = key.clone();
                     break;
                 }
-                let pair = KeyValuePair { key: key.clone(), value: value.clone(), ..KeyValuePair::default() };
+                let pair = KeyValuePair {
+                    key: key.clone(),
+                    value: value.clone(),
+                    ..KeyValuePair::default()
+                };
                 result.pairs.push(pair);
             }
             Ok(result)
@@ -275,7 +323,12 @@ mod tests {
     }
 
     /// Returns all pages. If `is_slow`, everything that was read ahead is dropped after each of them.
-    fn merge(shards: &Shards, limit: u64, page: PageSize, is_slow: bool) -> Result<Vec<ScanResponse>, Failure> {
+    fn merge(
+        shards: &Shards,
+        limit: u64,
+        page: PageSize,
+        is_slow: bool,
+    ) -> Result<Vec<ScanResponse>, Failure> {
         let shard_ids: Vec<u32> = (1..=shards.shards.len() as u32).collect();
         let mut merge = Merge::new(shards, &shard_ids, &Bytes::new(), limit, page);
         futures::executor::block_on(async {
@@ -318,9 +371,20 @@ mod tests {
 
     #[test]
     fn a_limited_scan_reads_each_shard_once() {
-        let keys: Vec<(Vec<u8>, usize)> = (0..10_000u16).map(|key| (key.to_be_bytes().to_vec(), 8)).collect();
+        let keys: Vec<(Vec<u8>, usize)> = (0..10_000u16)
+            .map(|key| (key.to_be_bytes().to_vec(), 8))
+            .collect();
         let shards = Shards::of(&keys, 8);
-        let pages = merge(&shards, 10, PageSize { pairs: 1000, bytes: 1 << 20 }, false).unwrap();
+        let pages = merge(
+            &shards,
+            10,
+            PageSize {
+                pairs: 1000,
+                bytes: 1 << 20,
+            },
+            false,
+        )
+        .unwrap();
         assert_eq!(pages[0].pairs.len(), 10);
         assert_eq!(shards.pages_read.load(Ordering::Relaxed), 8);
     }
@@ -329,11 +393,23 @@ mod tests {
     fn a_shard_that_stands_still_ends_the_scan() {
         struct Stuck;
         impl PageSource for Stuck {
-            async fn page(&self, _: u32, start: Bytes, _: usize, _: usize) -> Result<ShardScanResult, Failure> {
-                Ok(ShardScanResult { pairs: Vec::new(), next_start: start })
+            async fn page(
+                &self,
+                _: u32,
+                start: Bytes,
+                _: usize,
+                _: usize,
+            ) -> Result<ShardScanResult, Failure> {
+                Ok(ShardScanResult {
+                    pairs: Vec::new(),
+                    next_start: start,
+                })
             }
         }
-        let page = PageSize { pairs: 10, bytes: 100 };
+        let page = PageSize {
+            pairs: 10,
+            bytes: 100,
+        };
         let mut merge = Merge::new(Stuck, &[1], &Bytes::from_static(b"k"), 0, page);
         let failure = futures::executor::block_on(merge.next_page()).unwrap_err();
         assert!(failure.message.contains("stands still"), "{failure}");
@@ -343,11 +419,20 @@ mod tests {
     fn a_failed_page_fails_the_scan() {
         struct Failing;
         impl PageSource for Failing {
-            async fn page(&self, shard_id: u32, _: Bytes, _: usize, _: usize) -> Result<ShardScanResult, Failure> {
+            async fn page(
+                &self,
+                shard_id: u32,
+                _: Bytes,
+                _: usize,
+                _: usize,
+            ) -> Result<ShardScanResult, Failure> {
                 Err(Failure::internal(format!("shard {shard_id} is gone")))
             }
         }
-        let page = PageSize { pairs: 10, bytes: 100 };
+        let page = PageSize {
+            pairs: 10,
+            bytes: 100,
+        };
         let mut merge = Merge::new(Failing, &[3], &Bytes::new(), 0, page);
         let failure = futures::executor::block_on(merge.next_page()).unwrap_err();
         assert_eq!(failure.message, "shard 3 is gone");

@@ -65,7 +65,8 @@ impl ReadAhead {
 
     /// Whether another scan may be waiting for this one's permit.
     fn is_scarce(&self, tenant: Tenant) -> bool {
-        self.queue.available_permits() == 0 || (tenant != Tenant::NONE && self.shares.try_acquire(tenant).is_err())
+        self.queue.available_permits() == 0
+            || (tenant != Tenant::NONE && self.shares.try_acquire(tenant).is_err())
     }
 }
 
@@ -89,7 +90,10 @@ impl Scans {
             queue: Arc::new(Semaphore::new(SCANS_AHEAD)),
             shares: Limiter::with_metric("scans reading ahead", SCANS_AHEAD),
         };
-        Scans { shards: shards.clone(), ahead }
+        Scans {
+            shards: shards.clone(),
+            ahead,
+        }
     }
 
     /// Starts a scan, which is counted in `metrics` when it ends. Errors in the request are returned immediately, and not in the stream.
@@ -102,21 +106,44 @@ impl Scans {
     ) -> Result<Messages<ScanResponse>, Failure> {
         let (merge, (pages, stream)) = (self.prepare(context, request)?, mpsc::channel(1));
         let span = tracing::debug_span!("request", rpc = context.method);
-        tokio::spawn(send_pages(merge, pages, (self.ahead.clone(), context.tenant), metrics, permit).instrument(span));
+        tokio::spawn(
+            send_pages(
+                merge,
+                pages,
+                (self.ahead.clone(), context.tenant),
+                metrics,
+                permit,
+            )
+            .instrument(span),
+        );
         Ok(messages_of(stream))
     }
 
-    fn prepare(&self, context: &RequestContext, request: ScanRequest) -> Result<Merge<ShardPages>, Failure> {
+    fn prepare(
+        &self,
+        context: &RequestContext,
+        request: ScanRequest,
+    ) -> Result<Merge<ShardPages>, Failure> {
         check_consistency(request.consistency)?;
         let limits = &self.shards.limits();
         let range = KeyRange::of(&request, limits)?;
-        let (rights, prefix) = (self.shards.rights(), needs::common_prefix(&range.start, &range.end));
-        rights.check(&context.caller, |check| check(Action::Read, Resource::Prefix(prefix)))?;
+        let (rights, prefix) = (
+            self.shards.rights(),
+            needs::common_prefix(&range.start, &range.end),
+        );
+        rights.check(&context.caller, |check| {
+            check(Action::Read, Resource::Prefix(prefix))
+        })?;
         let user = Resource::Prefix(prefix).user();
         // A scan of one user counts towards the user's quota. With a token for that user, the replica counts each page instead.
         if let Some(user) = user.filter(|_| context.caller.only_user.is_empty()) {
             let claim = Claim::of_caller(Some(&context.caller), user);
-            drop(self.shards.evaluators().shares().enter_now(claim, &rights.policy())?);
+            drop(
+                self.shards
+                    .evaluators()
+                    .shares()
+                    .enter_now(claim, &rights.policy())?,
+            );
         }
         let map = self.shards.router().shard_map()?;
         let shard_ids = match user {
@@ -125,10 +152,16 @@ impl Scans {
             None if !request.user.is_empty() => vec![map.shard_of(&request.user)],
             None => (1..=map.shard_count()).collect(),
         };
-        let page = PageSize { pairs: limits.scan_page_pairs, bytes: limits.scan_page_bytes };
+        let page = PageSize {
+            pairs: limits.scan_page_pairs,
+            bytes: limits.scan_page_bytes,
+        };
         let source = ShardPages {
             shards: self.shards.clone(),
-            context: RequestContext { holds_permit: false, ..context.clone() },
+            context: RequestContext {
+                holds_permit: false,
+                ..context.clone()
+            },
             map,
             prefix: range.start.slice_ref(prefix),
             end: range.end,
@@ -136,7 +169,13 @@ impl Scans {
             keys_only: request.keys_only,
             consistency: request.consistency,
         };
-        Ok(Merge::new(source, &shard_ids, &range.start, request.limit, page))
+        Ok(Merge::new(
+            source,
+            &shard_ids,
+            &range.start,
+            request.limit,
+            page,
+        ))
     }
 }
 
@@ -186,7 +225,9 @@ impl PageSource for ShardPages {
         }
         let before = std::mem::replace(&mut self.map, self.shards.router().shard_map()?);
         let new = self.map.shards().skip(before.shard_count() as usize);
-        Ok(new.map(|(shard_id, slots)| (before.find(slots.first).0, shard_id)).collect())
+        Ok(new
+            .map(|(shard_id, slots)| (before.find(slots.first).0, shard_id))
+            .collect())
     }
 
     async fn page(
@@ -196,15 +237,25 @@ impl PageSource for ShardPages {
         pairs_max: usize,
         bytes_max: usize,
     ) -> Result<ShardScanResult, Failure> {
-        let (now, stated) = (Instant::now(), self.context.has_stated_deadline.then_some(self.context.deadline));
+        let (now, stated) = (
+            Instant::now(),
+            self.context
+                .has_stated_deadline
+                .then_some(self.context.deadline),
+        );
         if stated.is_some_and(|deadline| deadline <= now) {
-            return Err(Failure::new(Reason::DeadlineExceeded, "the scan did not end before its deadline"));
+            return Err(Failure::new(
+                Reason::DeadlineExceeded,
+                "the scan did not end before its deadline",
+            ));
         }
         let page_deadline = now + self.shards.deadlines().default;
         let deadline = stated.map_or(page_deadline, |deadline| deadline.min(page_deadline));
         let slots = match self.user.is_empty() {
             true => self.map.slots_of(shard_id),
-            false if self.map.shard_of(&self.user) == shard_id => Some(SlotRange::of_key(&self.user)),
+            false if self.map.shard_of(&self.user) == shard_id => {
+                Some(SlotRange::of_key(&self.user))
+            }
             // A split adds both halves of the user's shard to the scan.
             false => return Ok(ShardScanResult::default()),
         };
@@ -217,12 +268,23 @@ impl PageSource for ShardPages {
             keys_only: self.keys_only,
             slots,
         };
-        let context = RequestContext { deadline, ..self.context.clone() };
+        let context = RequestContext {
+            deadline,
+            ..self.context.clone()
+        };
         // The scan was allowed when it began, and the replica decides again for each page.
         let query = Query::of(&context.caller, query::Kind::Scan(scan), self.consistency);
-        match self.shards.read(&context, shard_id, &query).await?.value.kind {
+        match self
+            .shards
+            .read(&context, shard_id, &query)
+            .await?
+            .value
+            .kind
+        {
             Some(query_result::Kind::Scan(mut result)) => {
-                result.pairs.retain(|pair| self.user.is_empty() || routing_key(&pair.key) == self.user);
+                result
+                    .pairs
+                    .retain(|pair| self.user.is_empty() || routing_key(&pair.key) == self.user);
                 Ok(result)
             }
             _ => Err(mismatched_reply()),

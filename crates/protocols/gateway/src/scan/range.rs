@@ -16,11 +16,27 @@ pub(crate) struct KeyRange {
 impl KeyRange {
     /// Returns the range of a request: [start, end), restricted to keys with the prefix.
     pub(crate) fn of(request: &ScanRequest, limits: &Limits) -> Result<KeyRange, Failure> {
-        let ScanRequest { start, end, prefix, user, .. } = request;
-        for (field, bound) in [("start", start), ("end", end), ("prefix", prefix), ("user", user)] {
+        let ScanRequest {
+            start,
+            end,
+            prefix,
+            user,
+            ..
+        } = request;
+        for (field, bound) in [
+            ("start", start),
+            ("end", end),
+            ("prefix", prefix),
+            ("user", user),
+        ] {
             // A scan may continue at the successor of the longest key, which is one byte longer.
             if bound.len() > limits.key_bytes + 1 {
-                return Err(Failure::too_large(Reason::KeyTooLarge, field, bound.len(), limits.key_bytes + 1));
+                return Err(Failure::too_large(
+                    Reason::KeyTooLarge,
+                    field,
+                    bound.len(),
+                    limits.key_bytes + 1,
+                ));
             }
         }
         let start = request.start.clone().max(request.prefix.clone());
@@ -56,7 +72,12 @@ mod tests {
     use super::*;
 
     fn range(start: &'static str, end: &'static str, prefix: &'static str) -> KeyRange {
-        let request = ScanRequest { start: start.into(), end: end.into(), prefix: prefix.into(), ..Default::default() };
+        let request = ScanRequest {
+            start: start.into(),
+            end: end.into(),
+            prefix: prefix.into(),
+            ..Default::default()
+        };
         KeyRange::of(&request, &Limits::DEFAULT).unwrap()
     }
 
@@ -71,8 +92,15 @@ mod tests {
             (("", "user:7", "user:"), ("user:", "user:7")),
         ];
         for ((start, end, prefix), (first, last)) in cases {
-            let expected = KeyRange { start: first.into(), end: last.into() };
-            assert_eq!(range(start, end, prefix), expected, "{start:?} {end:?} {prefix:?}");
+            let expected = KeyRange {
+                start: first.into(),
+                end: last.into(),
+            };
+            assert_eq!(
+                range(start, end, prefix),
+                expected,
+                "{start:?} {end:?} {prefix:?}"
+            );
         }
     }
 
@@ -94,9 +122,15 @@ mod tests {
 
     #[test]
     fn a_bound_beyond_any_key_is_refused_by_name() {
-        let request = ScanRequest { end: vec![b'k'; Limits::DEFAULT.key_bytes + 2].into(), ..Default::default() };
+        let request = ScanRequest {
+            end: vec![b'k'; Limits::DEFAULT.key_bytes + 2].into(),
+            ..Default::default()
+        };
         let failure = KeyRange::of(&request, &Limits::DEFAULT).unwrap_err();
-        assert_eq!((failure.reason, &*failure.metadata["field"]), (Reason::KeyTooLarge, "end"));
+        assert_eq!(
+            (failure.reason, &*failure.metadata["field"]),
+            (Reason::KeyTooLarge, "end")
+        );
     }
 
     proptest! {

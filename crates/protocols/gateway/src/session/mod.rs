@@ -37,13 +37,26 @@ pub struct Session {
 impl Sessions {
     /// `protocol` names a refused login in the audit log.
     pub fn new(gateway: Arc<Gateway>, protocol: &'static str) -> Arc<Sessions> {
-        Arc::new(Sessions { gateway, protocol, idle_ids: Mutex::default() })
+        Arc::new(Sessions {
+            gateway,
+            protocol,
+            idle_ids: Mutex::default(),
+        })
     }
 
     /// Whether a login without a secret is certain to be refused.
     pub fn needs_secret(&self, transport: &dyn Transport) -> bool {
-        let names_caller = transport.certificate().is_some_and(|certificate| certificate.names.is_some());
-        !names_caller && self.gateway.node.evaluators().rights().policy().is_enforced()
+        let names_caller = transport
+            .certificate()
+            .is_some_and(|certificate| certificate.names.is_some());
+        !names_caller
+            && self
+                .gateway
+                .node
+                .evaluators()
+                .rights()
+                .policy()
+                .is_enforced()
     }
 
     /// `secret` is an account and its password, or `_token` and a token. Without one, the caller is that of the certificate, or anonymous.
@@ -55,10 +68,17 @@ impl Sessions {
         transport: &dyn Transport,
         secret: Option<[&[u8]; 2]>,
     ) -> Result<Session, Failure> {
-        let client = retrying(|_| login::log_in(&self.gateway, transport, self.protocol, secret)).await?;
+        let client =
+            retrying(|_| login::log_in(&self.gateway, transport, self.protocol, secret)).await?;
         Ok(Session {
             shared: self.clone(),
-            head: RequestHead { client, timeout: None, is_forwarded: false, origin: None, trace: None },
+            head: RequestHead {
+                client,
+                timeout: None,
+                is_forwarded: false,
+                origin: None,
+                trace: None,
+            },
         })
     }
 }
@@ -72,13 +92,17 @@ impl Session {
     /// Returns why the client's credentials no longer count, if they have expired or were revoked since the login.
     pub fn revocation(&self) -> Option<Failure> {
         // A node that is not sure of the rights lets each request wait until it is.
-        self.check_caller().err().filter(|failure| failure.reason == Reason::Unauthenticated)
+        self.check_caller()
+            .err()
+            .filter(|failure| failure.reason == Reason::Unauthenticated)
     }
 
     /// Whether the client may run one of Redis's scripts with this key. A refusal is not audited.
     pub fn may_run_script(&self, key: &[u8]) -> bool {
         let policy = self.shared.gateway.authorizer.rights().policy();
-        policy.decide(self.client().caller(), Action::Call, &Resource::Script(key)).allowed
+        policy
+            .decide(self.client().caller(), Action::Call, &Resource::Script(key))
+            .allowed
     }
 
     /// Counts a command that the protocol answers by itself, after waiting for the client's debt and its user's quota.
@@ -91,7 +115,12 @@ impl Session {
             self.check_caller()?;
             // It needs no shard, so it does not queue behind requests that wait for one.
             self.shares().await_credit(self.claim(), deadline).await?;
-            self.shares().enter_now(self.claim(), &self.shared.gateway.authorizer.rights().policy()).map(drop)
+            self.shares()
+                .enter_now(
+                    self.claim(),
+                    &self.shared.gateway.authorizer.rights().policy(),
+                )
+                .map(drop)
         })
         .await
     }
@@ -108,7 +137,11 @@ impl Session {
 
     fn check_caller(&self) -> Result<(), Failure> {
         let rights = self.shared.gateway.authorizer.rights();
-        rights.check_caller(&rights.policy(), self.client().caller(), self.shared.protocol)
+        rights.check_caller(
+            &rights.policy(),
+            self.client().caller(),
+            self.shared.protocol,
+        )
     }
 
     fn shares(&self) -> &Arc<Shares> {
@@ -123,7 +156,10 @@ impl Session {
     ///
     /// # Errors
     /// Those that waiting does not fix, and others after 30 seconds.
-    pub async fn read<O: Operation + Clone + Sync>(&self, operation: O) -> Result<O::Response, Failure> {
+    pub async fn read<O: Operation + Clone + Sync>(
+        &self,
+        operation: O,
+    ) -> Result<O::Response, Failure> {
         retrying(|_| self.serve(operation.clone())).await
     }
 
@@ -132,7 +168,14 @@ impl Session {
     /// # Errors
     /// Like [`Session::read`].
     pub async fn scan(&self, request: ScanRequest) -> Result<Vec<KeyValuePair>, Failure> {
-        retrying(|_| async { self.serve(request.clone()).await?.map_ok(|page| page.pairs).try_concat().await }).await
+        retrying(|_| async {
+            self.serve(request.clone())
+                .await?
+                .map_ok(|page| page.pairs)
+                .try_concat()
+                .await
+        })
+        .await
     }
 
     /// Serves an operation at most once. `make` gets its id, and whether this is the first attempt.
@@ -143,10 +186,18 @@ impl Session {
         &self,
         make: impl Fn(RequestId, bool) -> O + Sync,
     ) -> Result<O::Response, Failure> {
-        let new = || RequestId { client_id: Bytes::copy_from_slice(&rand::random::<[u8; 16]>()), ..Default::default() };
+        let new = || RequestId {
+            client_id: Bytes::copy_from_slice(&rand::random::<[u8; 16]>()),
+            ..Default::default()
+        };
         let last = self.shared.idle_ids.lock().pop().unwrap_or_else(new);
         let sequence = last.sequence + 1;
-        let id = RequestId { sequence, acknowledged_below: sequence, sent_at_ms: self.shared.gateway.now_ms(), ..last };
+        let id = RequestId {
+            sequence,
+            acknowledged_below: sequence,
+            sent_at_ms: self.shared.gateway.now_ms(),
+            ..last
+        };
         let outcome = retrying(|is_first| self.serve(make(id.clone(), is_first))).await;
         self.shared.idle_ids.lock().push(id);
         outcome
@@ -154,11 +205,17 @@ impl Session {
 
     async fn serve<O: Operation>(&self, operation: O) -> Result<O::Response, Failure> {
         // Boxed, so that an idle connection stays small.
-        Ok(Box::pin(self.shared.gateway.serve(self.head.clone(), operation)).await?.value)
+        Ok(
+            Box::pin(self.shared.gateway.serve(self.head.clone(), operation))
+                .await?
+                .value,
+        )
     }
 }
 
-async fn retrying<T, F: Future<Output = Result<T, Failure>>>(attempt: impl Fn(bool) -> F) -> Result<T, Failure> {
+async fn retrying<T, F: Future<Output = Result<T, Failure>>>(
+    attempt: impl Fn(bool) -> F,
+) -> Result<T, Failure> {
     let (gives_up, mut unknown, mut is_first) = (Instant::now() + RETRIES_TIMEOUT, None, true);
     loop {
         let failure = match attempt(std::mem::take(&mut is_first)).await {

@@ -15,7 +15,9 @@ use cirrus_limiter::Permit;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::v1::follow_request::Start;
-use cirrus_proto::v1::{ChangedKey, FollowRequest, FollowResponse, SqlDatabase, WatchRequest, WatchResponse};
+use cirrus_proto::v1::{
+    ChangedKey, FollowRequest, FollowResponse, SqlDatabase, WatchRequest, WatchResponse,
+};
 use cirrus_proto::{Failure, Reason, routing};
 use cirrus_routing::ClusterView;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -86,10 +88,20 @@ impl Reader {
 }
 
 /// Reads a subscription at a meter's cost. Each message comes with the time after which the next one is due.
-pub(crate) fn metered(subscription: Subscription, meter: Meter) -> Messages<(FollowResponse, Duration)> {
-    let reader = Reader { subscription, meter, uncounted_cpu: Duration::ZERO };
+pub(crate) fn metered(
+    subscription: Subscription,
+    meter: Meter,
+) -> Messages<(FollowResponse, Duration)> {
+    let reader = Reader {
+        subscription,
+        meter,
+        uncounted_cpu: Duration::ZERO,
+    };
     let next = |mut reader: Reader| async move {
-        Ok(reader.next().await?.map(|message| ((message, reader.subscription.progress_interval()), reader)))
+        Ok(reader
+            .next()
+            .await?
+            .map(|message| ((message, reader.subscription.progress_interval()), reader)))
     };
     stream::try_unfold(reader, next).boxed()
 }
@@ -117,21 +129,37 @@ impl Watched {
     /// Returns the watched user, unless the caller may read everybody's data. A right to one name is none to its former holder's history.
     fn holder_of(&self) -> Option<&[u8]> {
         let policy = self.authorizer.rights().policy();
-        self.resource().user().filter(|_| !policy.decide(&self.caller, Action::Read, &Resource::Prefix(b"")).allowed)
+        self.resource().user().filter(|_| {
+            !policy
+                .decide(&self.caller, Action::Read, &Resource::Prefix(b""))
+                .allowed
+        })
     }
 
     /// Leaves out what the caller may not read. Fails if it has lost its right to the whole stream.
     fn allowed_part(&self, mut message: FollowResponse) -> Result<FollowResponse, Failure> {
         let (rights, policy) = (self.authorizer.rights(), self.authorizer.rights().policy());
-        rights.check_quietly(&policy, &self.caller, |check| check(Action::Read, self.resource()))?;
-        let may_read = |resource: Resource<'_>| policy.decide(&self.caller, Action::Read, &resource).allowed;
+        rights.check_quietly(&policy, &self.caller, |check| {
+            check(Action::Read, self.resource())
+        })?;
+        let may_read =
+            |resource: Resource<'_>| policy.decide(&self.caller, Action::Read, &resource).allowed;
         message.changes.retain_mut(|change| {
-            change.keys.retain(|key| key.pair.as_ref().is_some_and(|pair| may_read(Resource::Key(&pair.key))));
-            change.databases.retain(|changed| needs::database(changed.database.as_ref()).is_ok_and(may_read));
+            change.keys.retain(|key| {
+                key.pair
+                    .as_ref()
+                    .is_some_and(|pair| may_read(Resource::Key(&pair.key)))
+            });
+            change
+                .databases
+                .retain(|changed| needs::database(changed.database.as_ref()).is_ok_and(may_read));
             // The command may have begun with somebody else's key.
             let routing_key = &change.routing_key;
-            let is_shown =
-                |key: &ChangedKey| key.pair.as_ref().is_some_and(|pair| routing::routing_key(&pair.key) == routing_key);
+            let is_shown = |key: &ChangedKey| {
+                key.pair
+                    .as_ref()
+                    .is_some_and(|pair| routing::routing_key(&pair.key) == routing_key)
+            };
             if !may_read(Resource::User(routing_key)) && !change.keys.iter().any(is_shown) {
                 change.routing_key.clear();
             }
@@ -167,11 +195,25 @@ impl Watchers {
         permit: Permit,
         request: WatchRequest,
     ) -> Result<Messages<WatchResponse>, Failure> {
-        let WatchRequest { prefix, position, batch_size } = request;
-        let request =
-            FollowRequest { start: Some(Start::Position(position)), prefix, batch_size, ..Default::default() };
+        let WatchRequest {
+            prefix,
+            position,
+            batch_size,
+        } = request;
+        let request = FollowRequest {
+            start: Some(Start::Position(position)),
+            prefix,
+            batch_size,
+            ..Default::default()
+        };
         let messages = self.follow(context, permit, request, false).await?;
-        Ok(messages.map_ok(|FollowResponse { changes, position, .. }| WatchResponse { changes, position }).boxed())
+        Ok(messages
+            .map_ok(
+                |FollowResponse {
+                     changes, position, ..
+                 }| WatchResponse { changes, position },
+            )
+            .boxed())
     }
 
     /// Opens a stream of changes. Without `has_databases`, it has only those of keys.
@@ -188,18 +230,49 @@ impl Watchers {
             *name = Bytes::copy_from_slice(name);
         }
         let (authorizer, caller) = (self.authorizer.clone(), context.caller.clone());
-        let FollowRequest { prefix, user, database, .. } = request.clone();
-        let watched = Watched { authorizer, caller, prefix, user, database };
-        self.authorizer.check_with_latest(&watched.caller, Action::Read, watched.resource()).await?;
+        let FollowRequest {
+            prefix,
+            user,
+            database,
+            ..
+        } = request.clone();
+        let watched = Watched {
+            authorizer,
+            caller,
+            prefix,
+            user,
+            database,
+        };
+        self.authorizer
+            .check_with_latest(&watched.caller, Action::Read, watched.resource())
+            .await?;
         self.cluster.check_speaks_for_cluster()?;
-        let meter = Meter::new(&self.evaluators, &watched.caller, watched.resource().user().unwrap_or_default());
+        let meter = Meter::new(
+            &self.evaluators,
+            &watched.caller,
+            watched.resource().user().unwrap_or_default(),
+        );
         drop(meter.enter(context.deadline).await?);
         let answers = context.origin.as_ref().map(|origin| origin.answers.clone());
         let tenant = context.tenant.id();
-        let has_room = Box::new(move || answers.as_ref().is_none_or(|answers| answers.has_room_for_change(tenant)));
-        let opening = meter.measure_future(self.feed.follow(request, has_databases, watched.holder_of(), has_room));
+        let has_room = Box::new(move || {
+            answers
+                .as_ref()
+                .is_none_or(|answers| answers.has_room_for_change(tenant))
+        });
+        let opening = meter.measure_future(self.feed.follow(
+            request,
+            has_databases,
+            watched.holder_of(),
+            has_room,
+        ));
         let opening = tokio::time::timeout(self.opening_timeout, opening);
-        let late = |_| Failure::new(Reason::DeadlineExceeded, "the stream's beginning was not found in time");
+        let late = |_| {
+            Failure::new(
+                Reason::DeadlineExceeded,
+                "the stream's beginning was not found in time",
+            )
+        };
         let subscription = opening.await.map_err(late)??;
         let due_after = subscription.progress_interval();
         let messages = metered(subscription, meter.clone());
@@ -228,7 +301,9 @@ async fn next(mut open: Open) -> Result<Option<(FollowResponse, Open)>, Failure>
             Some(FollowResponse { position: open.position.clone(), ..Default::default() })
         }
     };
-    let message = message.map(|message| open.watched.allowed_part(message)).transpose()?;
+    let message = message
+        .map(|message| open.watched.allowed_part(message))
+        .transpose()?;
     Ok(message.map(|message| {
         open.meter.charge_answer(message.encoded_len());
         open.position.clone_from(&message.position);

@@ -23,17 +23,32 @@ impl ColumnSample {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        let bytes: usize = self.pages.iter().flatten().map(SqlUserResult::encoded_len).sum();
+        let bytes: usize = self
+            .pages
+            .iter()
+            .flatten()
+            .map(SqlUserResult::encoded_len)
+            .sum();
         self.pages.iter().flatten().count() >= SAMPLE_DATABASES || bytes >= SAMPLE_BYTES
     }
 
     /// Returns `user`, and the columns that most databases have. Empty if all have failed.
     pub(super) fn usual_columns(&self) -> Vec<SqlColumn> {
-        let all = || self.pages.iter().flatten().filter_map(|one| Some(&one.result.as_ref()?.columns[..]));
+        let all = || {
+            self.pages
+                .iter()
+                .flatten()
+                .filter_map(|one| Some(&one.result.as_ref()?.columns[..]))
+        };
         let usual = all().max_by_key(|one| all().filter(|other| are_alike(one, other)).count());
 
-        let user = [SqlColumn { name: "user".to_owned(), declared_type: String::new() }];
-        usual.map(|columns| [&user, columns].concat()).unwrap_or_default()
+        let user = [SqlColumn {
+            name: "user".to_owned(),
+            declared_type: String::new(),
+        }];
+        usual
+            .map(|columns| [&user, columns].concat())
+            .unwrap_or_default()
     }
 
     pub(super) fn take_pages(&mut self) -> Vec<Vec<SqlUserResult>> {
@@ -42,7 +57,11 @@ impl ColumnSample {
 }
 
 pub(super) fn are_alike(one: &[SqlColumn], other: &[SqlColumn]) -> bool {
-    one.len() == other.len() && one.iter().zip(other).all(|(one, other)| one.name.eq_ignore_ascii_case(&other.name))
+    one.len() == other.len()
+        && one
+            .iter()
+            .zip(other)
+            .all(|(one, other)| one.name.eq_ignore_ascii_case(&other.name))
 }
 
 #[cfg(test)]
@@ -54,8 +73,17 @@ mod tests {
     #[test]
     fn a_user_who_is_alone_on_the_first_page_does_not_choose_the_columns() {
         let with_column = |name: &str| {
-            let columns = vec![SqlColumn { name: name.to_owned(), ..Default::default() }];
-            SqlUserResult { result: Some(SqlResult { columns, ..Default::default() }), ..Default::default() }
+            let columns = vec![SqlColumn {
+                name: name.to_owned(),
+                ..Default::default()
+            }];
+            SqlUserResult {
+                result: Some(SqlResult {
+                    columns,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }
         };
         let mut sample = ColumnSample::default();
         sample.push(vec![with_column("altered")]);

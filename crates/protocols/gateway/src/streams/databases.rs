@@ -52,12 +52,26 @@ pub(crate) struct StreamSender<T> {
 }
 
 impl<T: Send + 'static> StreamSender<T> {
-    fn new(what: &'static str, deadline: Instant, idle: Duration, permit: Permit) -> (Self, Messages<T>) {
+    fn new(
+        what: &'static str,
+        deadline: Instant,
+        idle: Duration,
+        permit: Permit,
+    ) -> (Self, Messages<T>) {
         let (messages, stream) = mpsc::channel(MESSAGES_AHEAD);
         let runtime = Handle::current();
         let guard = KillOnDrop::default();
         let killed = guard.flag();
-        let sender = StreamSender { what, messages, deadline, idle, runtime, ended: Ok(()), killed, _permit: permit };
+        let sender = StreamSender {
+            what,
+            messages,
+            deadline,
+            idle,
+            runtime,
+            ended: Ok(()),
+            killed,
+            _permit: permit,
+        };
 
         // The stream owns the guard, since a statement that yields no rows never notices that the channel has closed.
         let stream = messages_of(stream).inspect(move |_| {
@@ -67,7 +81,10 @@ impl<T: Send + 'static> StreamSender<T> {
     }
 
     fn late(&self) -> Failure {
-        Failure::new(Reason::DeadlineExceeded, format!("the {} did not end before its deadline", self.what))
+        Failure::new(
+            Reason::DeadlineExceeded,
+            format!("the {} did not end before its deadline", self.what),
+        )
     }
 
     /// Returns the failure for a client that did not read a message in time.
@@ -76,7 +93,10 @@ impl<T: Send + 'static> StreamSender<T> {
             return self.late();
         }
         let limit_ms = self.idle.as_millis();
-        let problem = format!("the client took nothing of the {} for more than {limit_ms} ms", self.what);
+        let problem = format!(
+            "the client took nothing of the {} for more than {limit_ms} ms",
+            self.what
+        );
         Failure::new(Reason::StreamIdle, problem).with("limit", limit_ms)
     }
 
@@ -87,7 +107,10 @@ impl<T: Send + 'static> StreamSender<T> {
 
     /// Sends a message, after waiting for room. Returns `Break` if the client has left, or has read nothing for too long.
     fn send(&mut self, message: T) -> ControlFlow<()> {
-        match self.runtime.block_on(timeout_at(self.taken_by(), self.messages.send(Ok(message)))) {
+        match self
+            .runtime
+            .block_on(timeout_at(self.taken_by(), self.messages.send(Ok(message))))
+        {
             Ok(Ok(())) => ControlFlow::Continue(()),
             Ok(Err(_)) => ControlFlow::Break(()),
             Err(_) => {
@@ -103,7 +126,8 @@ impl<T: Send + 'static> StreamSender<T> {
             // Send the failure in a separate task. If the client does not read it, only this small message stays in memory, not the
             // snapshot of the shard's state.
             let messages = self.messages;
-            self.runtime.spawn(async move { messages.send(Err(failure)).await });
+            self.runtime
+                .spawn(async move { messages.send(Err(failure)).await });
         }
     }
 
@@ -198,7 +222,13 @@ impl DatabaseStreams {
         forwarder: Arc<dyn Forwarder>,
         idle: Duration,
     ) -> Self {
-        DatabaseStreams { shards: shards.clone(), databases: databases.clone(), limits, forwarder, idle }
+        DatabaseStreams {
+            shards: shards.clone(),
+            databases: databases.clone(),
+            limits,
+            forwarder,
+            idle,
+        }
     }
 
     /// Starts a stream. Errors that occur before its first message are returned immediately.
@@ -209,13 +239,19 @@ impl DatabaseStreams {
         request: R,
     ) -> Result<Messages<R::Message>, Failure> {
         // As long as the stream is open, it keeps a snapshot of the shard's state. So it ends at the maximum deadline at the latest.
-        let (caller, deadline) = (&context.caller, context.long_deadline(&self.shards.deadlines()));
+        let (caller, deadline) = (
+            &context.caller,
+            context.long_deadline(&self.shards.deadlines()),
+        );
         let consistency = check_consistency(request.consistency())?;
         request.check(&self.shards.limits())?;
         let (rights, resource) = (self.shards.rights(), needs::database(request.database())?);
         rights.check(caller, |check| R::needs(resource, check))?;
         let user = resource.user().unwrap_or_default();
-        let readable = self.databases.readable(user, consistency, deadline, !context.is_forwarded).await?;
+        let readable = self
+            .databases
+            .readable(user, consistency, deadline, !context.is_forwarded)
+            .await?;
         let (mut sender, stream) = StreamSender::new(R::WHAT, deadline, self.idle, permit);
         match readable {
             Route::Here(shard) => {
@@ -226,7 +262,11 @@ impl DatabaseStreams {
                 let running = meter.enter(deadline).await?;
                 threads::spawn_blocking(move || {
                     let produce = || request.produce(&evaluators, &limits, &shard, &mut sender);
-                    let outcome = if R::RUNS_SQL { meter.run_sql(produce) } else { meter.measure(produce) };
+                    let outcome = if R::RUNS_SQL {
+                        meter.run_sql(produce)
+                    } else {
+                        meter.measure(produce)
+                    };
                     sender.end(outcome);
                     drop(running);
                 });
@@ -238,7 +278,9 @@ impl DatabaseStreams {
                     caller,
                     deadline.saturating_duration_since(Instant::now()),
                 );
-                let relayed = timeout_at(deadline, opening).await.map_err(|_| sender.late())?;
+                let relayed = timeout_at(deadline, opening)
+                    .await
+                    .map_err(|_| sender.late())?;
                 tokio::spawn(sender.relay(relayed.map_err(|stream| broken(R::WHAT, stream))?));
             }
         }
@@ -286,16 +328,25 @@ impl Streamed for SqlExportRequest {
         sender: &mut StreamSender<Self::Message>,
     ) -> Result<(), Failure> {
         let mut chunk = BytesMut::new();
-        export_database(shard, cirrus_kv::named_database(self.database.as_ref())?, limits, &mut |page| {
-            chunk.extend_from_slice(page);
-            if chunk.len() < CHUNK_BYTES {
-                return ControlFlow::Continue(());
-            }
-            sender.send(SqlExportResponse { chunk: chunk.split().freeze() })
-        })?;
+        export_database(
+            shard,
+            cirrus_kv::named_database(self.database.as_ref())?,
+            limits,
+            &mut |page| {
+                chunk.extend_from_slice(page);
+                if chunk.len() < CHUNK_BYTES {
+                    return ControlFlow::Continue(());
+                }
+                sender.send(SqlExportResponse {
+                    chunk: chunk.split().freeze(),
+                })
+            },
+        )?;
         if !chunk.is_empty() {
             // If this fails, the sender reports the error to the client when it ends.
-            let _ = sender.send(SqlExportResponse { chunk: chunk.freeze() });
+            let _ = sender.send(SqlExportResponse {
+                chunk: chunk.freeze(),
+            });
         }
         Ok(())
     }

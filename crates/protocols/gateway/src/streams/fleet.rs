@@ -9,9 +9,12 @@ use cirrus_evaluator::databases::{result_sets, results, statements};
 use cirrus_limiter::Permit;
 use cirrus_platform::threads;
 use cirrus_proto::internal::v1::{
-    Caller, Query, SqlListRange, SqlShardQuery, SqlShardQueryResult, SqlUserResult, query, query_result,
+    Caller, Query, SqlListRange, SqlShardQuery, SqlShardQueryResult, SqlUserResult, query,
+    query_result,
 };
-use cirrus_proto::v1::{SlotRange, SqlCell, SqlColumn, SqlQueryAllRequest, SqlQueryAllResponse, SqlResult, sql_cell};
+use cirrus_proto::v1::{
+    SlotRange, SqlCell, SqlColumn, SqlQueryAllRequest, SqlQueryAllResponse, SqlResult, sql_cell,
+};
 use cirrus_proto::{Advice, Failure, Reason, feature_level};
 use cirrus_routing::ClusterView;
 use cirrus_sql::{DatabaseId, Statement, Summary};
@@ -47,14 +50,17 @@ pub(crate) fn start(
     context: &RequestContext,
     mut request: SqlQueryAllRequest,
 ) -> Result<Messages<SqlQueryAllResponse>, Failure> {
-    shards
-        .rights()
-        .check(&context.caller, |check| needs::of_sql_query(Resource::Databases(Some(&request.dbname)), check))?;
+    shards.rights().check(&context.caller, |check| {
+        needs::of_sql_query(Resource::Databases(Some(&request.dbname)), check)
+    })?;
     cluster.check_feature_level(feature_level::TRANSACTIONS)?;
     check_consistency(request.consistency)?;
     DatabaseId::new(request.dbfile, "user", request.dbname.clone()).check(cluster.sql_limits())?;
     cirrus_kv::statements(request.statement.as_slice(), &shards.limits())?;
-    let (summary, (messages, stream)) = (statements(request.summary.take().as_slice(), false)?.pop(), mpsc::channel(1));
+    let (summary, (messages, stream)) = (
+        statements(request.summary.take().as_slice(), false)?.pop(),
+        mpsc::channel(1),
+    );
     let query = FleetQuery {
         cluster: cluster.clone(),
         shards: shards.clone(),
@@ -85,13 +91,34 @@ impl FleetQuery {
             while pages.len() < at_once
                 && let Some((range, after)) = left.pop()
             {
-                let last = self.shards.router().shard_map()?.find(range.first).1.last.min(range.last);
-                left.extend(
-                    (last < range.last).then(|| (SlotRange { first: last + 1, ..range }, Option::clone(&after))),
-                );
+                let last = self
+                    .shards
+                    .router()
+                    .shard_map()?
+                    .find(range.first)
+                    .1
+                    .last
+                    .min(range.last);
+                left.extend((last < range.last).then(|| {
+                    (
+                        SlotRange {
+                            first: last + 1,
+                            ..range
+                        },
+                        Option::clone(&after),
+                    )
+                }));
                 let slots = SlotRange { last, ..range };
                 pages.push(async move {
-                    (slots, after.clone(), self.page(SqlListRange { slots: Some(slots), after }).await)
+                    (
+                        slots,
+                        after.clone(),
+                        self.page(SqlListRange {
+                            slots: Some(slots),
+                            after,
+                        })
+                        .await,
+                    )
                 });
             }
             // Dropping the pages stops their queries.
@@ -100,8 +127,14 @@ impl FleetQuery {
                 () = self.messages.closed() => return Ok(()),
                 next = pages.next() => next,
             };
-            let Some((slots, after, page)) = next else { break };
-            let Some(SqlShardQueryResult { results, next_after }) = page? else {
+            let Some((slots, after, page)) = next else {
+                break;
+            };
+            let Some(SqlShardQueryResult {
+                results,
+                next_after,
+            }) = page?
+            else {
                 left.push((slots, after));
                 continue;
             };
@@ -111,9 +144,14 @@ impl FleetQuery {
             }
             databases += results.len() as u64;
             let done_percent = done_slots * 100 / (SlotRange::ALL.last + 1);
-            let progress = SqlQueryAllResponse { databases, done_percent, ..Default::default() };
+            let progress = SqlQueryAllResponse {
+                databases,
+                done_percent,
+                ..Default::default()
+            };
 
-            let will_fail = !self.request.skip_failures && results.iter().any(|result| result.failure.is_some());
+            let will_fail = !self.request.skip_failures
+                && results.iter().any(|result| result.failure.is_some());
             let is_last = will_fail || left.is_empty() && pages.is_empty();
             sample.push(results);
             if columns.is_empty() && !sample.is_full() && !is_last {
@@ -129,7 +167,9 @@ impl FleetQuery {
             for results in sample.take_pages() {
                 let mut message = progress.clone();
                 message.columns.append(&mut unsent_columns);
-                results.into_iter().try_for_each(|result| self.add(result, &columns, &mut message))?;
+                results
+                    .into_iter()
+                    .try_for_each(|result| self.add(result, &columns, &mut message))?;
                 if let Some(summary) = self.summary.as_ref().filter(|_| !columns.is_empty()) {
                     table = Some(self.collect(table, summary.clone(), &mut message).await?);
                 }
@@ -137,26 +177,50 @@ impl FleetQuery {
             }
         }
         let (Some(table), Some(summary)) = (table, self.summary.clone()) else {
-            let none =
-                || Failure::new(Reason::DatabaseNotFound, format!("no user has a database {:?}", self.request.dbname));
+            let none = || {
+                Failure::new(
+                    Reason::DatabaseNotFound,
+                    format!("no user has a database {:?}", self.request.dbname),
+                )
+            };
             return if databases == 0 { Err(none()) } else { Ok(()) };
         };
-        let Some(SqlResult { columns, rows, .. }) = self.run_summary(table, summary).await? else { return Ok(()) };
-        self.send(SqlQueryAllResponse { columns, rows, failures: Vec::new(), databases, done_percent: 100 }).await
+        let Some(SqlResult { columns, rows, .. }) = self.run_summary(table, summary).await? else {
+            return Ok(());
+        };
+        self.send(SqlQueryAllResponse {
+            columns,
+            rows,
+            failures: Vec::new(),
+            databases,
+            done_percent: 100,
+        })
+        .await
     }
 
     /// Returns `None` if the range's shard has been split. Waits out elections and the caller's debts.
     async fn page(&self, range: SqlListRange) -> Result<Option<SqlShardQueryResult>, Failure> {
         let (router, slots) = (self.shards.router(), range.slots.unwrap_or_default());
-        let page = Box::new(SqlShardQuery { request: Some(self.request.clone()), range: Some(range) });
-        let query = Query::of(&self.caller, query::Kind::SqlQueryAll(page), self.request.consistency);
+        let page = Box::new(SqlShardQuery {
+            request: Some(self.request.clone()),
+            range: Some(range),
+        });
+        let query = Query::of(
+            &self.caller,
+            query::Kind::SqlQueryAll(page),
+            self.request.consistency,
+        );
         let deadline = Instant::now() + self.shards.deadlines().longest;
         loop {
             let (shard_id, has) = router.shard_map()?.find(slots.first);
             if !has.covers(slots) {
                 return Ok(None);
             }
-            match router.query(shard_id, &query, deadline, true).await.map(|routed| routed.value.kind) {
+            match router
+                .query(shard_id, &query, deadline, true)
+                .await
+                .map(|routed| routed.value.kind)
+            {
                 Ok(Some(query_result::Kind::SqlQueryAll(page))) => return Ok(Some(page)),
                 Ok(_) => return Err(mismatched_reply()),
                 Err(failure)
@@ -179,19 +243,31 @@ impl FleetQuery {
     ) -> Result<(), Failure> {
         let (user, result) = (of_user.user, of_user.result.unwrap_or_default());
         let differs = !are_alike(columns.get(1..).unwrap_or_default(), &result.columns);
-        let other_columns =
-            || differs.then(|| Failure::new(Reason::SqlInvalid, "the columns differ from those in other databases"));
+        let other_columns = || {
+            differs.then(|| {
+                Failure::new(
+                    Reason::SqlInvalid,
+                    "the columns differ from those in other databases",
+                )
+            })
+        };
         if let Some(failure) = of_user.failure.map(Failure::from).or_else(other_columns) {
             let name = user.escape_ascii();
-            let failure =
-                Failure { message: format!("user {name}: {}", failure.message), ..failure }.with("user", name);
+            let failure = Failure {
+                message: format!("user {name}: {}", failure.message),
+                ..failure
+            }
+            .with("user", name);
             if !self.request.skip_failures {
                 return Err(failure);
             }
             message.failures.push(failure.into());
             return Ok(());
         }
-        let kind = Some(String::from_utf8(user.to_vec()).map_or(sql_cell::Kind::Blob(user), sql_cell::Kind::Text));
+        let kind = Some(
+            String::from_utf8(user.to_vec())
+                .map_or(sql_cell::Kind::Blob(user), sql_cell::Kind::Text),
+        );
         for mut row in result.rows {
             row.cells.insert(0, SqlCell { kind: kind.clone() });
             message.rows.push(row);
@@ -206,20 +282,42 @@ impl FleetQuery {
         summary: Statement,
         message: &mut SqlQueryAllResponse,
     ) -> Result<Summary, Failure> {
-        let (columns, rows) = (std::mem::take(&mut message.columns), std::mem::take(&mut message.rows));
+        let (columns, rows) = (
+            std::mem::take(&mut message.columns),
+            std::mem::take(&mut message.rows),
+        );
         let (limits, now_ms) = (*self.cluster.sql_limits(), self.cluster.now_ms());
         self.sum(move || {
-            let new = || Summary::new(columns.iter().map(|column| &column.name[..]), limits, now_ms);
-            let mut table =
-                table.map_or_else(|| new().and_then(|mut table| table.check(&summary).map(|()| table)), Ok)?;
-            table.add(result_sets(vec![SqlResult { rows, ..Default::default() }])?.remove(0).rows)?;
+            let new = || {
+                Summary::new(
+                    columns.iter().map(|column| &column.name[..]),
+                    limits,
+                    now_ms,
+                )
+            };
+            let mut table = table.map_or_else(
+                || new().and_then(|mut table| table.check(&summary).map(|()| table)),
+                Ok,
+            )?;
+            table.add(
+                result_sets(vec![SqlResult {
+                    rows,
+                    ..Default::default()
+                }])?
+                .remove(0)
+                .rows,
+            )?;
             Ok(table)
         })
         .await
     }
 
     /// Returns `None` if the client has left, which stops the statement.
-    async fn run_summary(&self, table: Summary, summary: Statement) -> Result<Option<SqlResult>, Failure> {
+    async fn run_summary(
+        &self,
+        table: Summary,
+        summary: Statement,
+    ) -> Result<Option<SqlResult>, Failure> {
         let guard = KillOnDrop::default();
         let killed = guard.flag();
         let query = self.sum(move || table.query(&summary, &killed));
@@ -236,12 +334,25 @@ impl FleetQuery {
         work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
         let meter = Meter::new(self.shards.evaluators(), &self.caller, b"");
-        let outcome = threads::spawn_blocking(move || meter.run_sql(work)).await.map_err(Failure::internal)?;
-        outcome.map_err(|failure| Failure { message: format!("summary: {}", failure.message), ..failure })
+        let outcome = threads::spawn_blocking(move || meter.run_sql(work))
+            .await
+            .map_err(Failure::internal)?;
+        outcome.map_err(|failure| Failure {
+            message: format!("summary: {}", failure.message),
+            ..failure
+        })
     }
 
     async fn send(&self, message: SqlQueryAllResponse) -> Result<(), Failure> {
-        let sent = self.messages.send_timeout(Ok(message), self.shards.deadlines().longest).await;
-        sent.map_err(|_| Failure::new(Reason::StreamIdle, "the client has stopped reading the rows"))
+        let sent = self
+            .messages
+            .send_timeout(Ok(message), self.shards.deadlines().longest)
+            .await;
+        sent.map_err(|_| {
+            Failure::new(
+                Reason::StreamIdle,
+                "the client has stopped reading the rows",
+            )
+        })
     }
 }

@@ -28,9 +28,20 @@ pub(crate) async fn run(
     mut messages: Messages<SqlImportRequest>,
 ) -> Result<SqlImportResponse, Failure> {
     let deadline = context.long_deadline(&shards.deadlines());
-    let first = next(&mut messages, deadline.min(context.started + time_allowed(0)), 0).await?.unwrap_or_default();
-    let SqlImportRequest { database, chunk, migration } = first;
-    let database = database.ok_or_else(|| Failure::invalid_field("database", "must be set in the first message"))?;
+    let first = next(
+        &mut messages,
+        deadline.min(context.started + time_allowed(0)),
+        0,
+    )
+    .await?
+    .unwrap_or_default();
+    let SqlImportRequest {
+        database,
+        chunk,
+        migration,
+    } = first;
+    let database = database
+        .ok_or_else(|| Failure::invalid_field("database", "must be set in the first message"))?;
     shards.rights().check(&context.caller, |check| {
         let resource = needs::database(Some(&database))?;
         check(Action::Write, resource)?;
@@ -45,13 +56,33 @@ pub(crate) async fn run(
     loop {
         let bytes = file.len() + chunk.len();
         if bytes > limits.database_bytes {
-            return Err(Failure::too_large(Reason::DatabaseTooLarge, "file", bytes, limits.database_bytes));
+            return Err(Failure::too_large(
+                Reason::DatabaseTooLarge,
+                "file",
+                bytes,
+                limits.database_bytes,
+            ));
         }
         file.extend_from_slice(&chunk);
-        chunk = match next(&mut messages, deadline.min(began + time_allowed(bytes)), bytes).await? {
+        chunk = match next(
+            &mut messages,
+            deadline.min(began + time_allowed(bytes)),
+            bytes,
+        )
+        .await?
+        {
             None => break,
-            Some(SqlImportRequest { database: None, chunk, .. }) => chunk,
-            Some(_) => return Err(Failure::invalid_field("database", "belongs in the first message only")),
+            Some(SqlImportRequest {
+                database: None,
+                chunk,
+                ..
+            }) => chunk,
+            Some(_) => {
+                return Err(Failure::invalid_field(
+                    "database",
+                    "belongs in the first message only",
+                ));
+            }
         };
     }
     // If the client disconnects, this future is dropped. A separate task therefore stores the database, so that it is stored completely or
@@ -60,11 +91,23 @@ pub(crate) async fn run(
     let failed = |error| Failure::internal(format!("an import: {error}"));
     let storing = tokio::spawn(async move {
         let _permit = permit;
-        let prepared =
-            threads::spawn_blocking(move || meter.run_sql(|| cirrus_sql::Import::prepare(&file, &limits))).await;
-        databases.import_database(&caller, database, prepared.map_err(Failure::internal)??, migration, deadline).await
+        let prepared = threads::spawn_blocking(move || {
+            meter.run_sql(|| cirrus_sql::Import::prepare(&file, &limits))
+        })
+        .await;
+        databases
+            .import_database(
+                &caller,
+                database,
+                prepared.map_err(Failure::internal)??,
+                migration,
+                deadline,
+            )
+            .await
     });
-    Ok(SqlImportResponse { size_bytes: storing.await.map_err(failed)?? })
+    Ok(SqlImportResponse {
+        size_bytes: storing.await.map_err(failed)??,
+    })
 }
 
 async fn next(
@@ -78,5 +121,7 @@ async fn next(
             format!("the file did not arrive before the deadline, only {bytes} bytes of it"),
         )
     };
-    timeout_at(deadline, messages.try_next()).await.map_err(late)?
+    timeout_at(deadline, messages.try_next())
+        .await
+        .map_err(late)?
 }

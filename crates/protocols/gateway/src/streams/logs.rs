@@ -38,7 +38,13 @@ pub(crate) fn follow(
     check(&request)?;
     let (authorizer, context, stopping) = (authorizer.clone(), context.clone(), stopping.clone());
     Ok(Box::pin(stream::try_unfold(
-        Open { events: calls.follow_logs(request), authorizer, context, stopping, _permit },
+        Open {
+            events: calls.follow_logs(request),
+            authorizer,
+            context,
+            stopping,
+            _permit,
+        },
         next,
     )))
 }
@@ -48,8 +54,13 @@ async fn next(mut open: Open) -> Result<Option<(FollowLogsResponse, Open)>, Fail
         event = open.events.recv() => event,
         failure = open.stopping.wait() => return Err(failure),
     };
-    let (rights, resource) = (open.authorizer.rights(), Resource::Request(open.context.method));
-    rights.check_quietly(&rights.policy(), &open.context.caller, |check| check(Action::Upload, resource))?;
+    let (rights, resource) = (
+        open.authorizer.rights(),
+        Resource::Request(open.context.method),
+    );
+    rights.check_quietly(&rights.policy(), &open.context.caller, |check| {
+        check(Action::Upload, resource)
+    })?;
     Ok(event.map(|event| (event, open)))
 }
 
@@ -58,11 +69,16 @@ fn check(request: &FollowLogsRequest) -> Result<(), Failure> {
     let length = request.library.len();
     if length > LIBRARY_BYTES_MAX {
         let problem = format!("is {length} bytes, above the limit of {LIBRARY_BYTES_MAX}");
-        return Err(Failure::invalid_field("library", problem).with("actual", length).with("limit", LIBRARY_BYTES_MAX));
+        return Err(Failure::invalid_field("library", problem)
+            .with("actual", length)
+            .with("limit", LIBRARY_BYTES_MAX));
     }
     match LogLevel::try_from(request.level) {
         Ok(_) => Ok(()),
-        Err(_) => Err(Failure::invalid_field("level", format!("{} is not a LogLevel", request.level))),
+        Err(_) => Err(Failure::invalid_field(
+            "level",
+            format!("{} is not a LogLevel", request.level),
+        )),
     }
 }
 
@@ -75,14 +91,20 @@ mod tests {
 
     #[test]
     fn only_libraries_and_levels_that_there_can_be_are_followed() {
-        let request =
-            |library: usize, level| FollowLogsRequest { library: "x".repeat(library), level, ..Default::default() };
+        let request = |library: usize, level| FollowLogsRequest {
+            library: "x".repeat(library),
+            level,
+            ..Default::default()
+        };
         for (library, level) in [(0, 0), (64, 4)] {
             assert_eq!(check(&request(library, level)), Ok(()));
         }
         for (library, level, field) in [(65, 0, "library"), (0, 5, "level"), (0, -1, "level")] {
             let failure = check(&request(library, level)).unwrap_err();
-            assert_eq!((failure.reason, failure.metadata["field"].as_str()), (Reason::InvalidField, field));
+            assert_eq!(
+                (failure.reason, failure.metadata["field"].as_str()),
+                (Reason::InvalidField, field)
+            );
         }
     }
 }

@@ -17,12 +17,18 @@ const RATE_MAX: u32 = 10_000;
 pub(crate) fn start(
     definitions: &Arc<Definitions>,
     permit: Permit,
-    SqlMigrateDatabasesRequest { dbname, databases_per_second }: SqlMigrateDatabasesRequest,
+    SqlMigrateDatabasesRequest {
+        dbname,
+        databases_per_second,
+    }: SqlMigrateDatabasesRequest,
 ) -> Result<Messages<SqlMigrateDatabasesResponse>, Failure> {
     let rate = match databases_per_second {
         0 => Ok(RATE_DEFAULT),
         rate if rate <= RATE_MAX => Ok(rate),
-        rate => Err(Failure::invalid_field("databases_per_second", format!("{rate} is above the limit of {RATE_MAX}"))),
+        rate => Err(Failure::invalid_field(
+            "databases_per_second",
+            format!("{rate} is above the limit of {RATE_MAX}"),
+        )),
     }?;
     let (messages, stream) = mpsc::channel(1);
     let definitions = Arc::clone(definitions);
@@ -32,7 +38,10 @@ pub(crate) fn start(
             let messages = messages.clone();
             async move { messages.send(Ok(message(made, false))).await.is_ok() }.boxed()
         };
-        let last = definitions.migrate_databases(&dbname, rate, progress).await.map(|made| message(made, true));
+        let last = definitions
+            .migrate_databases(&dbname, rate, progress)
+            .await
+            .map(|made| message(made, true));
         // If this fails, the client has left and needs no answer.
         let _ = messages.send(last).await;
     });
@@ -40,6 +49,15 @@ pub(crate) fn start(
 }
 
 fn message(made: MigrationProgress, done: bool) -> SqlMigrateDatabasesResponse {
-    let MigrationProgress { examined, upgraded, failed } = made;
-    SqlMigrateDatabasesResponse { examined, upgraded, failed, done }
+    let MigrationProgress {
+        examined,
+        upgraded,
+        failed,
+    } = made;
+    SqlMigrateDatabasesResponse {
+        examined,
+        upgraded,
+        failed,
+        done,
+    }
 }

@@ -17,7 +17,9 @@ use tokio_stream::wrappers::ReceiverStream;
 /// A stream of messages. It is complete unless it ends with a failure.
 pub type Messages<M> = BoxStream<'static, Result<M, Failure>>;
 
-pub(crate) fn messages_of<M: Send + 'static>(receiver: mpsc::Receiver<Result<M, Failure>>) -> Messages<M> {
+pub(crate) fn messages_of<M: Send + 'static>(
+    receiver: mpsc::Receiver<Result<M, Failure>>,
+) -> Messages<M> {
     Box::pin(ReceiverStream::new(receiver))
 }
 
@@ -38,7 +40,10 @@ impl Stopping {
     }
 
     /// Runs work until it ends, or the node stops.
-    pub(crate) async fn or<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    pub(crate) async fn or<T>(
+        &self,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
         let mut stopping = self.clone();
         tokio::select! {
             outcome = work => outcome,

@@ -31,7 +31,11 @@ impl Plan {
         let shard_ids: Vec<u32> = match &request.shard_ids[..] {
             [] => (cirrus_catalog::CATALOG_SHARD..=last).collect(),
             some if some.len() > last as usize + 1 => {
-                let problem = format!("has {} ids, and the limit is {}, the number of shards", some.len(), last + 1);
+                let problem = format!(
+                    "has {} ids, and the limit is {}, the number of shards",
+                    some.len(),
+                    last + 1
+                );
                 return Err(Failure::invalid_field("shard_ids", problem));
             }
             some => some.to_vec(),
@@ -41,7 +45,10 @@ impl Plan {
             return Err(Failure::invalid_field("shard_ids", problem));
         }
         match request.bytes_per_second {
-            0 => Ok(Plan { shard_ids, rate: RATE_DEFAULT }),
+            0 => Ok(Plan {
+                shard_ids,
+                rate: RATE_DEFAULT,
+            }),
             rate if rate < RATE_MIN => {
                 let problem = format!("{rate} is below the least, {RATE_MIN}");
                 Err(Failure::invalid_field("bytes_per_second", problem))
@@ -84,11 +91,18 @@ pub(crate) fn start(
 
 /// Reports periodically that the shard is being verified, until the client leaves.
 async fn show_life(shard_id: u32, messages: &mpsc::Sender<Result<VerifyResponse, Failure>>) {
-    let under_way = || VerifyResponse { shard_id, outcome: VerifyOutcome::UnderWay.into(), ..Default::default() };
+    let under_way = || VerifyResponse {
+        shard_id,
+        outcome: VerifyOutcome::UnderWay.into(),
+        ..Default::default()
+    };
     let send = async || {
         tokio::time::sleep(SIGN_OF_LIFE_INTERVAL).await;
         // If the channel is full, the client is slow, and still has an earlier message to read.
-        !matches!(messages.try_send(Ok(under_way())), Err(mpsc::error::TrySendError::Closed(_)))
+        !matches!(
+            messages.try_send(Ok(under_way())),
+            Err(mpsc::error::TrySendError::Closed(_))
+        )
     };
     while tokio::select! { listened = send() => listened, () = messages.closed() => false } {}
 }

@@ -104,8 +104,12 @@ fn float<S: Serializer>(value: &f64, serializer: S) -> Result<S::Ok, S::Error> {
     if value.is_finite() {
         return serializer.serialize_f64(*value);
     }
-    let number = serde_json::value::RawValue::from_string(if *value < 0.0 { "-9e999" } else { "9e999" }.to_owned());
-    number.map_err(serde::ser::Error::custom)?.serialize(serializer)
+    let number = serde_json::value::RawValue::from_string(
+        if *value < 0.0 { "-9e999" } else { "9e999" }.to_owned(),
+    );
+    number
+        .map_err(serde::ser::Error::custom)?
+        .serialize(serializer)
 }
 
 impl TryFrom<Value> for Cell {
@@ -114,9 +118,11 @@ impl TryFrom<Value> for Cell {
     fn try_from(value: Value) -> Result<Cell, Self::Error> {
         let kind = match value {
             Value::Null => Kind::Null(SqlNull {}),
-            Value::Integer { value } => {
-                Kind::Int64(value.parse().map_err(|_| "an integer's value must be a number of 64 bits")?)
-            }
+            Value::Integer { value } => Kind::Int64(
+                value
+                    .parse()
+                    .map_err(|_| "an integer's value must be a number of 64 bits")?,
+            ),
             Value::Float { value } => Kind::Double(value),
             Value::Text { value } => Kind::Text(value),
             Value::Blob { base64 } => Kind::Blob(
@@ -134,10 +140,14 @@ impl From<Cell> for Value {
     fn from(Cell(cell): Cell) -> Value {
         match cell.kind {
             None | Some(Kind::Null(_)) => Value::Null,
-            Some(Kind::Int64(integer)) => Value::Integer { value: integer.to_string() },
+            Some(Kind::Int64(integer)) => Value::Integer {
+                value: integer.to_string(),
+            },
             Some(Kind::Double(value)) => Value::Float { value },
             Some(Kind::Text(value)) => Value::Text { value },
-            Some(Kind::Blob(blob)) => Value::Blob { base64: BASE64_STANDARD_NO_PAD.encode(blob) },
+            Some(Kind::Blob(blob)) => Value::Blob {
+                base64: BASE64_STANDARD_NO_PAD.encode(blob),
+            },
         }
     }
 }
@@ -188,13 +198,20 @@ pub(super) struct Column {
 
 impl From<SqlResult> for StatementResult {
     fn from(result: SqlResult) -> Self {
-        let column = |SqlColumn { name, declared_type }| Column {
+        let column = |SqlColumn {
+                          name,
+                          declared_type,
+                      }| Column {
             name,
             decltype: Some(declared_type).filter(|text| !text.is_empty()),
         };
         StatementResult {
             cols: result.columns.into_iter().map(column).collect(),
-            rows: result.rows.into_iter().map(|row| row.cells.into_iter().map(Cell).collect()).collect(),
+            rows: result
+                .rows
+                .into_iter()
+                .map(|row| row.cells.into_iter().map(Cell).collect())
+                .collect(),
             affected_row_count: result.affected_rows,
             last_insert_rowid: result.last_insert_rowid.to_string(),
         }
@@ -210,21 +227,46 @@ pub(super) struct BatchResult {
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum CursorEntry {
-    StepBegin { step: usize, cols: Vec<Column> },
-    Row { row: Vec<Cell> },
-    StepEnd { affected_row_count: u64, last_insert_rowid: String },
-    StepError { step: usize, error: Error },
+    StepBegin {
+        step: usize,
+        cols: Vec<Column>,
+    },
+    Row {
+        row: Vec<Cell>,
+    },
+    StepEnd {
+        affected_row_count: u64,
+        last_insert_rowid: String,
+    },
+    StepError {
+        step: usize,
+        error: Error,
+    },
 }
 
 impl BatchResult {
     pub(super) fn into_entries(self) -> Vec<CursorEntry> {
         let mut entries = Vec::new();
-        for (step, (result, error)) in self.step_results.into_iter().zip(self.step_errors).enumerate() {
+        for (step, (result, error)) in self
+            .step_results
+            .into_iter()
+            .zip(self.step_errors)
+            .enumerate()
+        {
             entries.extend(error.map(|error| CursorEntry::StepError { step, error }));
-            if let Some(StatementResult { cols, rows, affected_row_count, last_insert_rowid }) = result {
+            if let Some(StatementResult {
+                cols,
+                rows,
+                affected_row_count,
+                last_insert_rowid,
+            }) = result
+            {
                 entries.push(CursorEntry::StepBegin { step, cols });
                 entries.extend(rows.into_iter().map(|row| CursorEntry::Row { row }));
-                entries.push(CursorEntry::StepEnd { affected_row_count, last_insert_rowid });
+                entries.push(CursorEntry::StepEnd {
+                    affected_row_count,
+                    last_insert_rowid,
+                });
             }
         }
         entries
@@ -249,7 +291,10 @@ impl Error {
 impl From<Failure> for Error {
     /// What has no counterpart in SQLite keeps its reason from docs/errors.md.
     fn from(failure: Failure) -> Error {
-        let code = match (failure.reason, failure.metadata.get("sqlite_code").map(String::as_str)) {
+        let code = match (
+            failure.reason,
+            failure.metadata.get("sqlite_code").map(String::as_str),
+        ) {
             (Reason::SqlInvalid, Some("6")) => "SQLITE_LOCKED",
             (Reason::SqlInvalid, Some("20")) => "SQLITE_MISMATCH",
             (Reason::SqlInvalid, Some("8")) | (Reason::SqlReadOnly, _) => "SQLITE_READONLY",
@@ -259,12 +304,17 @@ impl From<Failure> for Error {
             (Reason::SqlTimeout | Reason::SqlKilled, _) => "SQLITE_INTERRUPT",
             (Reason::SqlMemory, _) => "SQLITE_NOMEM",
             (Reason::SqlTooLarge | Reason::SqlReplyTooLarge, _) => "SQLITE_TOOBIG",
-            (Reason::DatabaseTooLarge | Reason::StorageQuotaExceeded | Reason::DiskFull, _) => "SQLITE_FULL",
+            (Reason::DatabaseTooLarge | Reason::StorageQuotaExceeded | Reason::DiskFull, _) => {
+                "SQLITE_FULL"
+            }
             (Reason::DatabaseBusy, _) => "SQLITE_BUSY",
             (Reason::DatabaseDamaged, _) => "SQLITE_CORRUPT",
             (Reason::TransactionAborted, _) => "SQLITE_ABORT",
             (reason, _) => reason.as_str(),
         };
-        Error { message: failure.message, code }
+        Error {
+            message: failure.message,
+            code,
+        }
     }
 }

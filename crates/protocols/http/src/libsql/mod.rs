@@ -53,30 +53,47 @@ async fn dispatch(method: Method, mut request: ApiRequest) -> Result<Response, F
     let database = sql::database(&mut request)?;
     request.parameters.end()?;
     // Some clients add a slash to a URL that ends with one.
-    let endpoint = request.uri.path().splitn(6, '/').last().unwrap_or_default().trim_start_matches('/');
+    let endpoint = request
+        .uri
+        .path()
+        .splitn(6, '/')
+        .last()
+        .unwrap_or_default()
+        .trim_start_matches('/');
     match (method == Method::POST, endpoint) {
         (true, "v2/pipeline" | "v3/pipeline") => pipeline(&request, database).await,
         (true, "v3/cursor") => cursor(&request, database).await,
         (false, "v2" | "v3") => {
             // This tells a client at once whether it may use the database.
-            request.serve(cirrus_proto::v1::SqlRunRequest { database: Some(database), ..Default::default() }).await?;
+            request
+                .serve(cirrus_proto::v1::SqlRunRequest {
+                    database: Some(database),
+                    ..Default::default()
+                })
+                .await?;
             Ok("Hrana over HTTP, in JSON\n".into_response())
         }
         _ => Err(Failure::new(
             Reason::PathNotFound,
-            "libSQL's endpoints are v2/pipeline, v3/pipeline and v3/cursor; a client's URL must end with a slash: /v1/libsql/USER/DBNAME/",
+            "libSQL's endpoints are v2/pipeline, v3/pipeline and v3/cursor; a client's URL must \
+             end with a slash: /v1/libsql/USER/DBNAME/",
         )),
     }
 }
 
 async fn pipeline(request: &ApiRequest, database: SqlDatabase) -> Result<Response, Failure> {
     let PipelineRequest { baton, requests } = request.parse_body(parse).await?;
-    let (mut stream, mut results) = (Stream::open(request, database.clone(), baton).await?, Vec::new());
+    let (mut stream, mut results) = (
+        Stream::open(request, database.clone(), baton).await?,
+        Vec::new(),
+    );
     stream.is_version_2 = request.uri.path().ends_with("v2/pipeline");
     for one in requests {
         results.push(match stream.answer(one).await {
             Ok(response) => Outcome::Ok { response },
-            Err(failure) => Outcome::Error { error: failure.into() },
+            Err(failure) => Outcome::Error {
+                error: failure.into(),
+            },
         });
     }
     respond(request, &database, &stream, Some(results), Vec::new()).await
@@ -97,22 +114,43 @@ async fn respond(
     results: Option<Vec<Outcome>>,
     entries: Vec<CursorEntry>,
 ) -> Result<Response, Failure> {
-    let kind = if results.is_some() { JSON } else { HeaderValue::from_static("application/x-ndjson") };
-    let head = Head { baton: stream.baton(), base_url: (), results };
-    let convert = move || std::iter::once(line(&head)).chain(entries.iter().map(line)).collect();
-    Ok(([(CONTENT_TYPE, kind)], request.converter(&database.user).text_of_size(stream.answer_bytes, convert).await?)
+    let kind = if results.is_some() {
+        JSON
+    } else {
+        HeaderValue::from_static("application/x-ndjson")
+    };
+    let head = Head {
+        baton: stream.baton(),
+        base_url: (),
+        results,
+    };
+    let convert = move || {
+        std::iter::once(line(&head))
+            .chain(entries.iter().map(line))
+            .collect()
+    };
+    Ok((
+        [(CONTENT_TYPE, kind)],
+        request
+            .converter(&database.user)
+            .text_of_size(stream.answer_bytes, convert)
+            .await?,
+    )
         .into_response())
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     match count_values(body) {
-        count @ VALUES_MAX.. => {
-            Err(Failure::invalid_field("body", format!("{count} values, and must have fewer than {VALUES_MAX}")))
-        }
+        count @ VALUES_MAX.. => Err(Failure::invalid_field(
+            "body",
+            format!("{count} values, and must have fewer than {VALUES_MAX}"),
+        )),
         _ => serde_json::from_slice(body).map_err(|error| Failure::invalid_field("body", error)),
     }
 }
 
 fn line(message: &impl Serialize) -> String {
-    serde_json::to_string(message).expect("invariant: these messages have only keys that are strings") + "\n"
+    serde_json::to_string(message)
+        .expect("invariant: these messages have only keys that are strings")
+        + "\n"
 }

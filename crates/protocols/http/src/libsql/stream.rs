@@ -6,14 +6,17 @@ use std::sync::Arc;
 
 use cirrus_gateway::{BatonKeys, LARGE_REQUEST_BYTES};
 use cirrus_proto::v1::sql_run_request::Action;
-use cirrus_proto::v1::{SqlConnection, SqlDatabase, SqlNamedParameter, SqlRunRequest, SqlRunResponse, SqlStatement};
+use cirrus_proto::v1::{
+    SqlConnection, SqlDatabase, SqlNamedParameter, SqlRunRequest, SqlRunResponse, SqlStatement,
+};
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::text::{StatementKind, statements, tokens};
 use prost::Message;
 use serde_json::json;
 
 use super::messages::{
-    Batch, BatchResult, Condition, Error, NamedArgument, Request, Response, Statement, StatementResult, Text,
+    Batch, BatchResult, Condition, Error, NamedArgument, Request, Response, Statement,
+    StatementResult, Text,
 };
 use crate::request::ApiRequest;
 
@@ -55,16 +58,30 @@ impl<'r> Stream<'r> {
         database: SqlDatabase,
         baton: Option<String>,
     ) -> Result<Self, Failure> {
-        let keys = http.gateway.baton_keys(&http.head.client, &database.encode_to_vec()).await?;
+        let keys = http
+            .gateway
+            .baton_keys(&http.head.client, &database.encode_to_vec())
+            .await?;
         let state = match baton {
-            Some(baton) => keys.verify(&baton).and_then(|state| State::decode(&state[..]).ok()).ok_or_else(|| {
-                Failure::invalid_field("baton", "is not one that this cluster gave to this caller for this database")
-            })?,
+            Some(baton) => keys
+                .verify(&baton)
+                .and_then(|state| State::decode(&state[..]).ok())
+                .ok_or_else(|| {
+                    Failure::invalid_field(
+                        "baton",
+                        "is not one that this cluster gave to this caller for this database",
+                    )
+                })?,
             None => {
                 // libSQL has foreign keys on by default, and its clients rely on that.
-                let connection =
-                    SqlConnection { pragmas: [("foreign_keys".to_owned(), 1)].into(), ..Default::default() };
-                State { connection, ..Default::default() }
+                let connection = SqlConnection {
+                    pragmas: [("foreign_keys".to_owned(), 1)].into(),
+                    ..Default::default()
+                };
+                State {
+                    connection,
+                    ..Default::default()
+                }
             }
         };
         Ok(Stream {
@@ -88,7 +105,9 @@ impl<'r> Stream<'r> {
         tokio::task::consume_budget().await;
         self.answer_bytes += STATEMENT_BYTES / 8;
         Ok(match request {
-            _ if self.is_closed => return Err(Failure::invalid_field("requests", "the stream is closed")),
+            _ if self.is_closed => {
+                return Err(Failure::invalid_field("requests", "the stream is closed"));
+            }
             Request::Close => {
                 self.is_closed = true;
                 if !self.state.connection.handle.is_empty() {
@@ -96,8 +115,12 @@ impl<'r> Stream<'r> {
                 }
                 Response::Close
             }
-            Request::Execute { stmt } => Response::Execute { result: self.execute(stmt).await? },
-            Request::Batch { batch } => Response::Batch { result: self.batch(batch).await? },
+            Request::Execute { stmt } => Response::Execute {
+                result: self.execute(stmt).await?,
+            },
+            Request::Batch { batch } => Response::Batch {
+                result: self.batch(batch).await?,
+            },
             Request::Sequence(text) => {
                 self.sequence(text).await?;
                 Response::Sequence
@@ -106,7 +129,8 @@ impl<'r> Stream<'r> {
                 let sql = self.text(text)?;
                 let is_explain = tokens(&sql).next().is_some_and(|word| word.is("explain"));
                 let described = self.run(Action::Describe(sql)).await?;
-                self.answer_bytes += described.encoded_len() + STATEMENT_BYTES * described.parameters.len();
+                self.answer_bytes +=
+                    described.encoded_len() + STATEMENT_BYTES * described.parameters.len();
                 let params: Vec<_> = described
                     .parameters
                     .iter()
@@ -116,12 +140,16 @@ impl<'r> Stream<'r> {
                 let result = json!({ "params": params, "cols": cols, "is_explain": is_explain, "is_readonly": described.is_read_only });
                 Response::Describe { result }
             }
-            Request::StoreSql { sql_id, sql } => self.store(sql_id, sql).map(|()| Response::StoreSql)?,
+            Request::StoreSql { sql_id, sql } => {
+                self.store(sql_id, sql).map(|()| Response::StoreSql)?
+            }
             Request::CloseSql { sql_id } => {
                 self.state.stored.remove(&sql_id);
                 Response::CloseSql
             }
-            Request::GetAutocommit => Response::GetAutocommit { is_autocommit: self.is_autocommit() },
+            Request::GetAutocommit => Response::GetAutocommit {
+                is_autocommit: self.is_autocommit(),
+            },
         })
     }
 
@@ -131,28 +159,50 @@ impl<'r> Stream<'r> {
         // A small stored text that is used again and again is as much work as a large one.
         let bytes = script.len().max(self.used_bytes.min(LARGE_REQUEST_BYTES));
         let to_split = script.clone();
-        let ranges =
-            self.http.gateway.parse_request(&self.http.head, bytes, move || statement_ranges(&to_split)).await?;
+        let ranges = self
+            .http
+            .gateway
+            .parse_request(&self.http.head, bytes, move || statement_ranges(&to_split))
+            .await?;
 
         for range in ranges {
-            let text = Text { sql: Some(script[range].to_owned()), sql_id: None };
-            self.execute(Statement { text, args: None, named_args: None, want_rows: Some(false) }).await?;
+            let text = Text {
+                sql: Some(script[range].to_owned()),
+                sql_id: None,
+            };
+            self.execute(Statement {
+                text,
+                args: None,
+                named_args: None,
+                want_rows: Some(false),
+            })
+            .await?;
         }
         Ok(())
     }
 
     pub(super) async fn batch(&mut self, batch: Batch) -> Result<BatchResult, Failure> {
-        if let Some(index) = (0..batch.steps.len())
-            .find(|index| batch.steps[*index].condition.as_ref().is_some_and(|one| looks_ahead(one, *index)))
-        {
-            return Err(Failure::invalid_field(&format!("steps[{index}].condition"), "may only name earlier steps"));
+        if let Some(index) = (0..batch.steps.len()).find(|index| {
+            batch.steps[*index]
+                .condition
+                .as_ref()
+                .is_some_and(|one| looks_ahead(one, *index))
+        }) {
+            return Err(Failure::invalid_field(
+                &format!("steps[{index}].condition"),
+                "may only name earlier steps",
+            ));
         }
         let mut done = BatchResult::default();
         for step in batch.steps {
-            let (result, error) = match step.condition.is_none_or(|condition| self.holds(&condition, &done)) {
-                true => {
-                    self.step(step.stmt).await.map_or_else(|error| (None, Some(error)), |result| (Some(result), None))
-                }
+            let (result, error) = match step
+                .condition
+                .is_none_or(|condition| self.holds(&condition, &done))
+            {
+                true => self
+                    .step(step.stmt)
+                    .await
+                    .map_or_else(|error| (None, Some(error)), |result| (Some(result), None)),
                 false => (None, None),
             };
             done.step_results.push(result);
@@ -165,12 +215,14 @@ impl<'r> Stream<'r> {
     /// the transaction would commit statement by statement. It gets the error that it would raise itself in version 3. The driver wants
     /// rows from the application's statements, and none from its own.
     async fn step(&mut self, statement: Statement) -> Result<StatementResult, Error> {
-        let (is_drivers, was_autocommit) = (statement.want_rows == Some(false), self.is_autocommit());
+        let (is_drivers, was_autocommit) =
+            (statement.want_rows == Some(false), self.is_autocommit());
         if self.state.is_guarded && was_autocommit && !is_drivers {
             return Err(Error::transaction_closed());
         }
         let result = self.execute(statement).await?;
-        self.state.is_guarded |= self.is_version_2 && is_drivers && was_autocommit && !self.is_autocommit();
+        self.state.is_guarded |=
+            self.is_version_2 && is_drivers && was_autocommit && !self.is_autocommit();
         Ok(result)
     }
 
@@ -190,13 +242,27 @@ impl<'r> Stream<'r> {
     }
 
     async fn execute(&mut self, statement: Statement) -> Result<StatementResult, Failure> {
-        let named = |NamedArgument { name, value }| SqlNamedParameter { name, value: Some(value.0) };
+        let named = |NamedArgument { name, value }| SqlNamedParameter {
+            name,
+            value: Some(value.0),
+        };
         let message = SqlStatement {
             sql: self.text(statement.text)?,
-            parameters: statement.args.into_iter().flatten().map(|cell| cell.0).collect(),
-            named_parameters: statement.named_args.into_iter().flatten().map(named).collect(),
+            parameters: statement
+                .args
+                .into_iter()
+                .flatten()
+                .map(|cell| cell.0)
+                .collect(),
+            named_parameters: statement
+                .named_args
+                .into_iter()
+                .flatten()
+                .map(named)
+                .collect(),
         };
-        let ends_guard = statement.want_rows == Some(false) || StatementKind::of(&message.sql) == StatementKind::Commit;
+        let ends_guard = statement.want_rows == Some(false)
+            || StatementKind::of(&message.sql) == StatementKind::Commit;
         let outcome = self.run(Action::Statement(message)).await;
         self.state.is_guarded &= !(ends_guard && self.is_autocommit());
         let mut result = outcome?.result.unwrap_or_default();
@@ -212,7 +278,8 @@ impl<'r> Stream<'r> {
         tokio::task::consume_budget().await;
         let gives_up = match &action {
             Action::Statement(statement) => {
-                !self.is_autocommit() && StatementKind::of(&statement.sql) == StatementKind::Rollback
+                !self.is_autocommit()
+                    && StatementKind::of(&statement.sql) == StatementKind::Rollback
             }
             Action::Describe(_) => false,
             Action::Close(_) => true,
@@ -226,14 +293,30 @@ impl<'r> Stream<'r> {
                 limit,
             ));
         }
-        let (database, connection) = (Some(self.database.clone()), Some(self.state.connection.clone()));
-        let served =
-            self.http.serve(SqlRunRequest { database, connection, action: Some(action), ..Default::default() }).await;
+        let (database, connection) = (
+            Some(self.database.clone()),
+            Some(self.state.connection.clone()),
+        );
+        let served = self
+            .http
+            .serve(SqlRunRequest {
+                database,
+                connection,
+                action: Some(action),
+                ..Default::default()
+            })
+            .await;
         let outcome = served.and_then(|mut response| {
             self.state.connection = response.connection.take().unwrap_or_default();
-            response.failure.take().map_or(Ok(response), |failure| Err(failure.into()))
+            response
+                .failure
+                .take()
+                .map_or(Ok(response), |failure| Err(failure.into()))
         });
-        self.answer_bytes += STATEMENT_BYTES + outcome.as_ref().map_or_else(|failure| failure.message.len(), |_| 0);
+        self.answer_bytes += STATEMENT_BYTES
+            + outcome
+                .as_ref()
+                .map_or_else(|failure| failure.message.len(), |_| 0);
         outcome
     }
 
@@ -254,21 +337,35 @@ impl<'r> Stream<'r> {
                 }
                 Ok(sql.clone())
             }
-            _ => Err(Failure::invalid_field("sql", "exactly one of sql and sql_id must be set")),
+            _ => Err(Failure::invalid_field(
+                "sql",
+                "exactly one of sql and sql_id must be set",
+            )),
         }
     }
 
     fn store(&mut self, id: i32, sql: String) -> Result<(), Failure> {
         let stored = &mut self.state.stored;
         if stored.contains_key(&id) {
-            return Err(Failure::invalid_field("sql_id", format!("{id} is stored already")));
+            return Err(Failure::invalid_field(
+                "sql_id",
+                format!("{id} is stored already"),
+            ));
         }
         if stored.len() >= STORED_MAX {
-            return Err(Failure::invalid_field("sql_id", format!("{STORED_MAX} texts are stored, the limit")));
+            return Err(Failure::invalid_field(
+                "sql_id",
+                format!("{STORED_MAX} texts are stored, the limit"),
+            ));
         }
         let bytes = sql.len() + stored.values().map(String::len).sum::<usize>();
         if bytes > STORED_BYTES_MAX {
-            return Err(Failure::too_large(Reason::SqlTooLarge, "the stored texts", bytes, STORED_BYTES_MAX));
+            return Err(Failure::too_large(
+                Reason::SqlTooLarge,
+                "the stored texts",
+                bytes,
+                STORED_BYTES_MAX,
+            ));
         }
         stored.insert(id, sql);
         Ok(())
@@ -288,7 +385,9 @@ fn looks_ahead(condition: &Condition, index: usize) -> bool {
     match condition {
         Condition::Ok { step } | Condition::Error { step } => *step >= index,
         Condition::Not { cond } => looks_ahead(cond, index),
-        Condition::And { conds } | Condition::Or { conds } => conds.iter().any(|one| looks_ahead(one, index)),
+        Condition::And { conds } | Condition::Or { conds } => {
+            conds.iter().any(|one| looks_ahead(one, index))
+        }
         Condition::IsAutocommit => false,
     }
 }

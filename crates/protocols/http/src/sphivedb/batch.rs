@@ -31,28 +31,51 @@ impl AsRef<[u8]> for Body {
 }
 
 /// Returns the body of the answer. Fails if the node is too busy even for the first call.
-pub(super) async fn run(Batch { gateway, head, incoming }: Batch) -> Result<Bytes, Failure> {
+pub(super) async fn run(
+    Batch {
+        gateway,
+        head,
+        incoming,
+    }: Batch,
+) -> Result<Bytes, Failure> {
     let limit = gateway.sql_limits().reply_bytes;
-    let (mut answers, mut permits, mut total_bytes, mut uncounted_bytes) = (Vec::new(), Vec::new(), 0, 0);
+    let (mut answers, mut permits, mut total_bytes, mut uncounted_bytes) =
+        (Vec::new(), Vec::new(), 0, 0);
     for (nth, call) in incoming.calls().enumerate() {
         // A call that is refused at once never waits, and there may be thousands of them.
         tokio::task::consume_budget().await;
         if total_bytes >= limit {
             let text = format!(
-                "the call was not made: the batch's answers already take {total_bytes} bytes, and the limit is {limit}"
+                "the call was not made: the batch's answers already take {total_bytes} bytes, and \
+                 the limit is {limit}"
             );
-            answers.push(incoming.answer_call(nth, Err(Failure::new(Reason::SqlReplyTooLarge, text))));
+            answers
+                .push(incoming.answer_call(nth, Err(Failure::new(Reason::SqlReplyTooLarge, text))));
             continue;
         }
-        let outcome = match gateway.serve(head.clone(), SphivedbCall(call.clone())).await {
-            Err(failure) if nth == 0 && failure.reason == Reason::TooManyRequests => return Err(failure),
+        let outcome = match gateway
+            .serve(head.clone(), SphivedbCall(call.clone()))
+            .await
+        {
+            Err(failure) if nth == 0 && failure.reason == Reason::TooManyRequests => {
+                return Err(failure);
+            }
             outcome => outcome.map(|routed| routed.value),
         };
-        let bytes = outcome.as_ref().map_or_else(|failure| failure.message.len(), Answer::json_bytes);
+        let bytes = outcome
+            .as_ref()
+            .map_or_else(|failure| failure.message.len(), Answer::json_bytes);
         (total_bytes, uncounted_bytes) = (total_bytes + bytes, uncounted_bytes + bytes);
         let calls = incoming.clone();
         let convert = move || calls.answer_call(nth, outcome);
-        match gateway.convert_answer((&head.client, &call.database().user), uncounted_bytes, convert).await {
+        match gateway
+            .convert_answer(
+                (&head.client, &call.database().user),
+                uncounted_bytes,
+                convert,
+            )
+            .await
+        {
             Ok((answer, permit)) => {
                 answers.push(answer);
                 uncounted_bytes = if permit.is_some() { 0 } else { uncounted_bytes };
@@ -61,5 +84,8 @@ pub(super) async fn run(Batch { gateway, head, incoming }: Batch) -> Result<Byte
             Err(failure) => answers.push(incoming.answer_call(nth, Err(failure))),
         }
     }
-    Ok(Bytes::from_owner(Body { json: incoming.join(answers), _permits: permits }))
+    Ok(Bytes::from_owner(Body {
+        json: incoming.join(answers),
+        _permits: permits,
+    }))
 }

@@ -43,7 +43,13 @@ pub fn routes() -> Routes<Arc<Endpoint>> {
 
 /// Returns a router that serves SPHiveDB's protocol, also on all paths that no other router has.
 pub fn router(ingress: Arc<Ingress>, body_bytes_max: usize) -> Router {
-    routes().into_router().fallback(serve).with_state(Arc::new(Endpoint { ingress, body_bytes_max }))
+    routes()
+        .into_router()
+        .fallback(serve)
+        .with_state(Arc::new(Endpoint {
+            ingress,
+            body_bytes_max,
+        }))
 }
 
 async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Response {
@@ -61,9 +67,23 @@ async fn serve(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Respo
 }
 
 async fn receive(endpoint: &Endpoint, request: Request) -> Result<Batch, Failure> {
-    let Received { gateway, head, body, .. } = endpoint.ingress.receive(request, |_| endpoint.body_bytes_max).await?;
-    let incoming = gateway.parse_request(&head, body.len(), move || parse(&body)).await??;
-    Ok(Batch { gateway, head, incoming: Arc::new(incoming) })
+    let Received {
+        gateway,
+        head,
+        body,
+        ..
+    } = endpoint
+        .ingress
+        .receive(request, |_| endpoint.body_bytes_max)
+        .await?;
+    let incoming = gateway
+        .parse_request(&head, body.len(), move || parse(&body))
+        .await??;
+    Ok(Batch {
+        gateway,
+        head,
+        incoming: Arc::new(incoming),
+    })
 }
 
 fn parse(body: &[u8]) -> Result<Incoming, Failure> {

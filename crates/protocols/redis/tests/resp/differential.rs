@@ -22,24 +22,37 @@ struct Generator {
 
 impl Generator {
     fn pick(&mut self, choices: &str) -> String {
-        choices.split('|').choose(&mut self.random).unwrap().to_owned()
+        choices
+            .split('|')
+            .choose(&mut self.random)
+            .unwrap()
+            .to_owned()
     }
 
     fn word(&mut self, word: &str) -> String {
-        let (kind, is_odd) = (word.strip_prefix('$').unwrap_or_default(), self.random.random_bool(0.1));
+        let (kind, is_odd) = (
+            word.strip_prefix('$').unwrap_or_default(),
+            self.random.random_bool(0.1),
+        );
         match kind {
             "" => word.to_owned(),
-            _ if TYPES.contains(&kind) && !self.random.random_bool(0.03) => kind.to_owned() + &self.pick("1|1|2|3"),
+            _ if TYPES.contains(&kind) && !self.random.random_bool(0.03) => {
+                kind.to_owned() + &self.pick("1|1|2|3")
+            }
             // Long elements fill several pages.
-            "value" | "member" if self.random.random_bool(0.3) => self.pick("p|q|r|s|t|u|v|w|y|z").repeat(400),
+            "value" | "member" if self.random.random_bool(0.3) => {
+                self.pick("p|q|r|s|t|u|v|w|y|z").repeat(400)
+            }
             "value" | "member" => self.pick("a|b|c|ab|1|2|3|10|-7|é|"),
             "integer" => self.pick("1|-1|5|0|01|1.5|9223372036854775807|-9223372036854775808"),
             "index" => self.pick("0|0|1|2|5|13|100|-1|-1|-2|-5|-100"),
             "count" => self.pick("0|1|1|2|3|5|-1"),
             "quarter" => self.pick("0.25|-1.5|3|1e2|inf|x"),
-            "score" => {
-                self.pick(if is_odd { "inf|-inf|nan|1e300|7000000000000001|1e-7" } else { "0|1|2|2.5|-3|0.1|10" })
-            }
+            "score" => self.pick(if is_odd {
+                "inf|-inf|nan|1e300|7000000000000001|1e-7"
+            } else {
+                "0|1|2|2.5|-3|0.1|10"
+            }),
             "bound" => self.pick("|(") + &self.pick("-inf|+inf|0|1|2|2.5|-3|10"),
             "name" => self.pick("-|+|[a|(a|[c|(ab|[2|(s|[|b"),
             "bits" => self.pick("u1|u4|i5|u8|i16|u63|i64|u64"),
@@ -70,10 +83,17 @@ impl Generator {
     }
 
     fn command(&mut self) -> Vec<Bytes> {
-        let (template, mut words) = (*self.templates.choose(&mut self.random).unwrap(), Vec::new());
+        let (template, mut words) = (
+            *self.templates.choose(&mut self.random).unwrap(),
+            Vec::new(),
+        );
         for part in template.trim_start_matches('!').split(' ') {
             if !part.starts_with('?') || self.random.random_bool(0.35) {
-                words.extend(self.pick(part.trim_start_matches('?')).split(',').map(|word| self.word(word)));
+                words.extend(
+                    self.pick(part.trim_start_matches('?'))
+                        .split(',')
+                        .map(|word| self.word(word)),
+                );
             }
         }
         let at = self.random.random_range(1..=words.len());
@@ -98,34 +118,48 @@ fn normalize(command: &[u8], reply: &mut Reply) {
         (b"xinfo", Reply::Integer(time @ 1_000_000_000_000..)) => *time = 0,
         (_, Reply::Array(elements) | Reply::Set(elements) | Reply::Map(elements)) => {
             match (command, &mut elements[..]) {
-                (b"keys" | b"smembers" | b"sinter" | b"sunion" | b"sdiff" | b"spop" | b"srandmember", all) => {
-                    all.sort_by_cached_key(show)
-                }
+                (
+                    b"keys" | b"smembers" | b"sinter" | b"sunion" | b"sdiff" | b"spop"
+                    | b"srandmember",
+                    all,
+                ) => all.sort_by_cached_key(show),
                 (b"zscan" | b"sscan", [_, Reply::Array(found)]) => found.sort_by_cached_key(show),
                 (b"xpending", [Reply::Bulk(_), _, Reply::Integer(idle_ms), _]) => *idle_ms = 0,
                 (b"xinfo", fields) => {
-                    let is_open =
-                        |name: &Reply| name.word().is_some_and(|name| name == "idle" || name.starts_with(b"radix"));
-                    fields.chunks_mut(2).filter(|field| is_open(&field[0])).for_each(|field| field[1] = Reply::Null);
+                    let is_open = |name: &Reply| {
+                        name.word()
+                            .is_some_and(|name| name == "idle" || name.starts_with(b"radix"))
+                    };
+                    fields
+                        .chunks_mut(2)
+                        .filter(|field| is_open(&field[0]))
+                        .for_each(|field| field[1] = Reply::Null);
                 }
                 _ => {}
             }
-            elements.iter_mut().for_each(|element| normalize(command, element));
+            elements
+                .iter_mut()
+                .for_each(|element| normalize(command, element));
         }
         _ => {}
     }
 }
 
 async fn replies(client: &mut RedisClient, commands: &[Vec<Bytes>]) -> Result<Vec<Reply>> {
-    client.write(&Vec::from_iter(commands.iter().flat_map(|words| request::to_bytes(words)))).await?;
+    client
+        .write(&Vec::from_iter(
+            commands.iter().flat_map(|words| request::to_bytes(words)),
+        ))
+        .await?;
     let (mut replies, mut queued) = (Vec::new(), Vec::new());
     for words in commands {
         let mut reply = client.read().await?;
         queued.extend((reply == Reply::status("QUEUED")).then_some(&words[0]));
         match &mut reply {
-            Reply::Array(each) if words[0] == "exec" => {
-                queued.iter().zip(each).for_each(|(name, reply)| normalize(name, reply))
-            }
+            Reply::Array(each) if words[0] == "exec" => queued
+                .iter()
+                .zip(each)
+                .for_each(|(name, reply)| normalize(name, reply)),
             reply => normalize(&words[0], reply),
         }
         replies.push(reply);
@@ -136,32 +170,62 @@ async fn replies(client: &mut RedisClient, commands: &[Vec<Bytes>]) -> Result<Ve
 async fn compare(protocol: u64) -> Result<()> {
     let ((_server, mut real), mut own) = (RealRedis::start().await?, connect(&Node::new()));
     // Redis keeps the order of insertion only in its compact layouts.
-    real.expect("CONFIG SET hash-max-listpack-value 9999 zset-max-listpack-value 9999", "OK").await?;
-    let seed = std::env::var("CIRRUS_TEST_SEED").map_or(Ok(0), |seed| seed.parse::<u64>())? + protocol;
-    let templates = include_str!("commands.txt").lines().filter(|line| !line.starts_with('#')).collect();
-    let mut generator = Generator { random: StdRng::seed_from_u64(seed), templates, last_id: 0, ttl: 0 };
+    real.expect(
+        "CONFIG SET hash-max-listpack-value 9999 zset-max-listpack-value 9999",
+        "OK",
+    )
+    .await?;
+    let seed =
+        std::env::var("CIRRUS_TEST_SEED").map_or(Ok(0), |seed| seed.parse::<u64>())? + protocol;
+    let templates = include_str!("commands.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .collect();
+    let mut generator = Generator {
+        random: StdRng::seed_from_u64(seed),
+        templates,
+        last_id: 0,
+        ttl: 0,
+    };
     let (mut differences, mut errors, mut starts_anew) = (BTreeMap::new(), 0, true);
     let steps: usize = cirrus_tests::tier::size(25_000, 100_000);
     for step in 0..steps {
         for client in [&mut real, &mut own].into_iter().filter(|_| starts_anew) {
-            client.expect(&format!("RESET\nHELLO {protocol}\nFLUSHALL"), "OK").await?;
+            client
+                .expect(&format!("RESET\nHELLO {protocol}\nFLUSHALL"), "OK")
+                .await?;
         }
         let mut commands = vec![generator.command()];
         let name = commands[0][0].clone();
         if table::find(&commands[0]).is_ok_and(|spec| spec.blocks) || step % 20 == 0 {
-            commands = [vec![vec!["multi".into()]], commands, vec![generator.command(), vec!["exec".into()]]].concat();
+            commands = [
+                vec![vec!["multi".into()]],
+                commands,
+                vec![generator.command(), vec!["exec".into()]],
+            ]
+            .concat();
         }
-        let (expected, found) = (replies(&mut real, &commands).await?, replies(&mut own, &commands).await?);
+        let (expected, found) = (
+            replies(&mut real, &commands).await?,
+            replies(&mut own, &commands).await?,
+        );
         errors += usize::from(matches!(expected.last(), Some(Reply::Error(_))));
         starts_anew = expected != found || step % 5000 == 0;
         if expected != found {
-            differences
-                .entry(name)
-                .or_insert_with(|| format!("step {step}: {commands:?}\n  Redis  {expected:?}\n  Cirrus {found:?}\n"));
+            differences.entry(name).or_insert_with(|| {
+                format!("step {step}: {commands:?}\n  Redis  {expected:?}\n  Cirrus {found:?}\n")
+            });
         }
     }
-    ensure!(differences.is_empty(), "\n{}", String::from_iter(differences.into_values()));
-    ensure!((steps / 10..steps / 2).contains(&errors), "{errors} errors are too few or too many for a useful test");
+    ensure!(
+        differences.is_empty(),
+        "\n{}",
+        String::from_iter(differences.into_values())
+    );
+    ensure!(
+        (steps / 10..steps / 2).contains(&errors),
+        "{errors} errors are too few or too many for a useful test"
+    );
     Ok(())
 }
 
@@ -189,11 +253,17 @@ async fn each_row_of_the_table_has_the_arity_and_the_keys_that_redis_reports() -
         "ssubscribe",
         "sunsubscribe",
     ];
-    for spec in table::COMMANDS.iter().filter(|spec| !differs.contains(&spec.name)) {
+    for spec in table::COMMANDS
+        .iter()
+        .filter(|spec| !differs.contains(&spec.name))
+    {
         let (command, shape) = (format!("COMMAND INFO {}", spec.name), |reply: Reply| {
             [0, 1, 3, 4, 5].map(|at| show(&reply.elements()[0].elements()[at]))
         });
-        assert_eq!(shape(own.call(&command).await?), shape(real.call(&command).await?));
+        assert_eq!(
+            shape(own.call(&command).await?),
+            shape(real.call(&command).await?)
+        );
     }
     Ok(())
 }
@@ -201,8 +271,15 @@ async fn each_row_of_the_table_has_the_arity_and_the_keys_that_redis_reports() -
 #[tokio::test]
 async fn each_restores_what_the_other_has_dumped() -> Result<()> {
     let ((_server, real), own) = (RealRedis::start().await?, connect(&Node::new()));
-    let (mut both, numbers) = ([real, own], "0 127 -1 4095 -4096 30000 -8000000 2000000000 -9000000000 1");
-    for more in [String::new(), " 5 text".to_owned(), format!(" 6 {} 7 {}", "ab".repeat(100), "c".repeat(20_000))] {
+    let (mut both, numbers) = (
+        [real, own],
+        "0 127 -1 4095 -4096 30000 -8000000 2000000000 -9000000000 1",
+    );
+    for more in [
+        String::new(),
+        " 5 text".to_owned(),
+        format!(" 6 {} 7 {}", "ab".repeat(100), "c".repeat(20_000)),
+    ] {
         let kinds = [
             ("RPUSH", "LRANGE k 0 -1"),
             ("SADD", "SORT k ALPHA"),
@@ -210,11 +287,19 @@ async fn each_restores_what_the_other_has_dumped() -> Result<()> {
             ("ZADD", "ZRANGE k 0 -1 WITHSCORES"),
         ];
         for (add, read) in kinds.into_iter().flat_map(|kind| [kind; 2]) {
-            let expected = both[0].call(&format!("DEL k\n{add} k {numbers}{more}\n{read}")).await?;
+            let expected = both[0]
+                .call(&format!("DEL k\n{add} k {numbers}{more}\n{read}"))
+                .await?;
             let payload = both[0].call("DUMP k").await?.word().unwrap();
             both.reverse();
             both[0]
-                .write(&request::to_bytes(&["RESTORE".into(), "k".into(), "0".into(), payload, "REPLACE".into()]))
+                .write(&request::to_bytes(&[
+                    "RESTORE".into(),
+                    "k".into(),
+                    "0".into(),
+                    payload,
+                    "REPLACE".into(),
+                ]))
                 .await?;
             both[0].expect("", "OK").await?;
             assert_eq!(both[0].call(read).await?, expected);
@@ -225,10 +310,22 @@ async fn each_restores_what_the_other_has_dumped() -> Result<()> {
 
 #[test]
 fn the_documentation_lists_the_commands_of_the_table() {
-    let rows = table::COMMANDS.chunk_by(|one, next| one.group == next.group).map(|group| {
-        let names = Vec::from_iter(group.iter().map(|spec| spec.name.replace('|', " ").to_uppercase()));
-        format!("| {} | {} |\n", group[0].group, names.join(", "))
-    });
-    let (rows, page) = (String::from_iter(rows), concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/from-redis.md"));
-    assert!(std::fs::read_to_string(page).unwrap().contains(&rows), "docs/from-redis.md needs these rows:\n{rows}");
+    let rows = table::COMMANDS
+        .chunk_by(|one, next| one.group == next.group)
+        .map(|group| {
+            let names = Vec::from_iter(
+                group
+                    .iter()
+                    .map(|spec| spec.name.replace('|', " ").to_uppercase()),
+            );
+            format!("| {} | {} |\n", group[0].group, names.join(", "))
+        });
+    let (rows, page) = (
+        String::from_iter(rows),
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/from-redis.md"),
+    );
+    assert!(
+        std::fs::read_to_string(page).unwrap().contains(&rows),
+        "docs/from-redis.md needs these rows:\n{rows}"
+    );
 }

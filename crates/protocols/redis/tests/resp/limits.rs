@@ -15,15 +15,26 @@ async fn a_malformed_request_gets_an_error_and_ends_its_connection() -> Result<(
     let cases = [
         ("*9223372036854775808\r\n", "invalid multibulk length"),
         ("*1\r\n$9223372036854775807\r\n", "invalid bulk length"),
-        ("*1\r\n$5000000\r\n", "the request has at least 5000016 bytes, above the limit of 4194304"),
+        (
+            "*1\r\n$5000000\r\n",
+            "the request has at least 5000016 bytes, above the limit of 4194304",
+        ),
         (&"x".repeat(65_537), "too big inline request"),
-        ("POST / HTTP/1.1\r\n\r\nSET k 1\r\n", "this port does not speak HTTP"),
+        (
+            "POST / HTTP/1.1\r\n\r\nSET k 1\r\n",
+            "this port does not speak HTTP",
+        ),
     ];
     for (request, problem) in cases {
         let mut client = connect(&node);
         client.write(request.as_bytes()).await?;
-        client.expect("", &format!("-ERR Protocol error: {problem}")).await?;
-        assert_eq!(client.read().await.unwrap_err().to_string(), "the connection is closed");
+        client
+            .expect("", &format!("-ERR Protocol error: {problem}"))
+            .await?;
+        assert_eq!(
+            client.read().await.unwrap_err().to_string(),
+            "the connection is closed"
+        );
     }
     assert_eq!(node.buffers.in_use(), 0);
     Ok(())
@@ -32,11 +43,22 @@ async fn a_malformed_request_gets_an_error_and_ends_its_connection() -> Result<(
 #[tokio::test]
 async fn a_small_command_cannot_ask_for_unbounded_work() -> Result<()> {
     let mut client = connect(&Node::new());
-    client.expect("SADD s a\nSETRANGE big 1000000 x", "1000001").await?;
-    for command in ["SRANDMEMBER s -9000000000", "LCS big big", &format!("MGET{}", " big".repeat(5000))] {
+    client
+        .expect("SADD s a\nSETRANGE big 1000000 x", "1000001")
+        .await?;
+    for command in [
+        "SRANDMEMBER s -9000000000",
+        "LCS big big",
+        &format!("MGET{}", " big".repeat(5000)),
+    ] {
         client.expect(command, "-ERR RESULT_TOO_LARGE…").await?;
     }
-    client.expect("MULTI\nDEL s\nSETBIT k 4000000000 1\nEXEC", "-ERR VALUE_TOO_LARGE…").await?;
+    client
+        .expect(
+            "MULTI\nDEL s\nSETBIT k 4000000000 1\nEXEC",
+            "-ERR VALUE_TOO_LARGE…",
+        )
+        .await?;
     client.expect("SCARD s", "1").await
 }
 
@@ -44,7 +66,9 @@ async fn a_small_command_cannot_ask_for_unbounded_work() -> Result<()> {
 async fn a_flush_deletes_more_than_one_command_may_handle() -> Result<()> {
     let mut client = connect(&Node::new());
     for number in 0..220 {
-        client.expect(&format!("SETRANGE k{number} 1048000 x"), "1048001").await?;
+        client
+            .expect(&format!("SETRANGE k{number} 1048000 x"), "1048001")
+            .await?;
     }
     client.expect("FLUSHDB\nDBSIZE", "0").await
 }
@@ -52,7 +76,9 @@ async fn a_flush_deletes_more_than_one_command_may_handle() -> Result<()> {
 #[tokio::test]
 async fn a_pipeline_may_be_sent_whole_before_any_reply_is_read() -> Result<()> {
     let value = "x".repeat(1000);
-    connect(&Node::new()).expect(&format!("GETSET k {value}\n").repeat(5000), &value).await
+    connect(&Node::new())
+        .expect(&format!("GETSET k {value}\n").repeat(5000), &value)
+        .await
 }
 
 #[tokio::test]
@@ -73,7 +99,10 @@ async fn a_subscriber_that_never_reads_is_disconnected() -> Result<()> {
 #[tokio::test]
 async fn one_element_wakes_few_of_10_000_blocked_clients() -> Result<()> {
     let node = Node::new();
-    let (mut blocked, mut pusher) = (Vec::from_iter((0..10_000).map(|_| connect(&node))), connect(&node));
+    let (mut blocked, mut pusher) = (
+        Vec::from_iter((0..10_000).map(|_| connect(&node))),
+        connect(&node),
+    );
     for client in &mut blocked {
         client.send("BRPOP jobs 0").await?;
     }
@@ -90,13 +119,18 @@ async fn one_element_wakes_few_of_10_000_blocked_clients() -> Result<()> {
 async fn one_user_evicts_neither_the_cursors_nor_the_watches_of_another() -> Result<()> {
     let node = Node::new();
     let [mut ada, mut bob] = [&node; 2].map(connect);
-    let page = bob.call("AUTH bob\nMSET a 1 b 1\nWATCH missing\nSCAN 0 COUNT 1").await?;
+    let page = bob
+        .call("AUTH bob\nMSET a 1 b 1\nWATCH missing\nSCAN 0 COUNT 1")
+        .await?;
     let cursor = show(&page.elements()[0]);
 
-    ada.expect(&format!("AUTH ada\nMSET a 1 {} 1", "b".repeat(4000)), "OK").await?;
+    ada.expect(&format!("AUTH ada\nMSET a 1 {} 1", "b".repeat(4000)), "OK")
+        .await?;
     ada.call(&"SCAN 0 COUNT 1\n".repeat(1100)).await?;
     for round in 0..20 {
-        let keys: String = (0..1000).map(|number| format!(" {round}-{number}")).collect();
+        let keys: String = (0..1000)
+            .map(|number| format!(" {round}-{number}"))
+            .collect();
         ada.expect(&format!("UNWATCH\nWATCH{keys}"), "OK").await?;
     }
 
@@ -106,14 +140,23 @@ async fn one_user_evicts_neither_the_cursors_nor_the_watches_of_another() -> Res
 
 #[tokio::test]
 async fn a_revoked_connection_ends_before_any_work() -> Result<()> {
-    for command in ["COMMAND", "MULTI", "PUBLISH c m", "SCRIPT LOAD return", "GET k"] {
+    for command in [
+        "COMMAND",
+        "MULTI",
+        "PUBLISH c m",
+        "SCRIPT LOAD return",
+        "GET k",
+    ] {
         let node = Node::new();
         let mut client = connect(&node);
         client.expect("PING", "PONG").await?;
 
         node.standing.lock().is_revoked = true;
         client.expect(command, "-NOAUTH…").await?;
-        assert_eq!(client.read().await.unwrap_err().to_string(), "the connection is closed");
+        assert_eq!(
+            client.read().await.unwrap_err().to_string(),
+            "the connection is closed"
+        );
         assert_eq!(node.requests.load(Relaxed), 0);
     }
     Ok(())
@@ -142,7 +185,10 @@ async fn a_command_that_waits_for_its_quota_ends_with_its_connection() -> Result
 async fn an_erased_users_scripts_are_gone() -> Result<()> {
     let node = Node::new();
     let mut ada = connect(&node);
-    let sha1 = show(&ada.call("AUTH ada\nSCRIPT LOAD \"return 'secret'\"").await?);
+    let sha1 = show(
+        &ada.call("AUTH ada\nSCRIPT LOAD \"return 'secret'\"")
+            .await?,
+    );
     ada.expect(&format!("EVALSHA {sha1} 0"), "secret").await?;
 
     node.standing.lock().erasures += 1;

@@ -46,16 +46,32 @@ pub(crate) struct Standing {
 
 impl Node {
     pub(crate) fn new() -> Node {
-        let service =
-            Service::new(Settings { is_cluster: false, port_offset: 0, transfer_timeout: Duration::from_secs(600) });
+        let service = Service::new(Settings {
+            is_cluster: false,
+            port_offset: 0,
+            transfer_timeout: Duration::from_secs(600),
+        });
         let (shard, caller, requests) = Default::default();
-        Node { service, shard, caller, requests, buffers: Limiter::new("KiB", 1 << 20), standing: Arc::default() }
+        Node {
+            service,
+            shard,
+            caller,
+            requests,
+            buffers: Limiter::new("KiB", 1 << 20),
+            standing: Arc::default(),
+        }
     }
 
     pub(crate) fn accept(&self, stream: Box<dyn cirrus_platform::Stream>) {
         let node = self.clone();
         tokio::spawn(async move {
-            cirrus_redis::serve(node.service.clone(), stream, "127.0.0.1:1".to_owned(), &node).await
+            cirrus_redis::serve(
+                node.service.clone(),
+                stream,
+                "127.0.0.1:1".to_owned(),
+                &node,
+            )
+            .await
         });
     }
 }
@@ -65,7 +81,13 @@ impl Node {
 impl Login for Node {
     async fn log_in(&self, secret: Option<[&[u8]; 2]>) -> Result<Arc<dyn Backend>, Failure> {
         let only_user = secret.unwrap_or_default()[1].to_vec().into();
-        Ok(Arc::new(Node { caller: Caller { only_user, ..Caller::default() }, ..self.clone() }))
+        Ok(Arc::new(Node {
+            caller: Caller {
+                only_user,
+                ..Caller::default()
+            },
+            ..self.clone()
+        }))
     }
 }
 
@@ -105,7 +127,10 @@ impl Backend for Node {
     }
 
     fn revocation(&self) -> Option<Failure> {
-        self.standing.lock().is_revoked.then(|| Failure::new(Reason::Unauthenticated, "the token was revoked"))
+        self.standing
+            .lock()
+            .is_revoked
+            .then(|| Failure::new(Reason::Unauthenticated, "the token was revoked"))
     }
 
     fn may_run_script(&self, _: &[u8]) -> bool {
@@ -114,7 +139,11 @@ impl Backend for Node {
 
     async fn admit(&self) -> Result<(), Failure> {
         let is_over_quota = self.standing.lock().is_over_quota;
-        if is_over_quota { std::future::pending().await } else { Ok(()) }
+        if is_over_quota {
+            std::future::pending().await
+        } else {
+            Ok(())
+        }
     }
 
     fn pause_owed(&self) -> Duration {
@@ -131,8 +160,15 @@ impl Backend for Node {
         may_write: bool,
     ) -> Result<v1::RedisExecuteResponse, Failure> {
         self.requests.fetch_add(1, Relaxed);
-        let Shard { state, head, runner, watchers } = &mut *self.shard.lock();
-        head.advance_to(Moment { now_ms: self.now_ms() });
+        let Shard {
+            state,
+            head,
+            runner,
+            watchers,
+        } = &mut *self.shard.lock();
+        head.advance_to(Moment {
+            now_ms: self.now_ms(),
+        });
         let mut tx = Transaction::new(state, *head, &self.limits());
         tx.set_read_only(!may_write);
         let start = tx.savepoint();
@@ -141,7 +177,10 @@ impl Backend for Node {
         runner.end_command(&tx, start);
         let written = tx.values_written_after(start)?;
         watchers.retain(|(prefix, watcher)| {
-            let own = written.iter().filter(|(key, _)| key.starts_with(prefix)).cloned();
+            let own = written
+                .iter()
+                .filter(|(key, _)| key.starts_with(prefix))
+                .cloned();
             let keys = own.map(|(key, value)| v1::ChangedKey {
                 removed: value.is_none(),
                 pair: Some(pair(&key, value.unwrap_or_default())),
@@ -155,17 +194,27 @@ impl Backend for Node {
     }
 
     async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {
-        let (shard, end, mut pairs) =
-            (self.shard.lock(), cirrus_kv::tables::database_keys::past(&request.prefix), Vec::new());
-        let head = ShardHead { clock_ms: self.now_ms(), ..shard.head };
-        Transaction::new(&shard.state, head, &self.limits()).scan(&request.start, Some(&end), &mut |key, value| {
-            pairs.extend(value.map(|value| pair(key, value)));
-            if pairs.len() < request.limit as usize {
-                std::ops::ControlFlow::Continue(())
-            } else {
-                std::ops::ControlFlow::Break(())
-            }
-        })?;
+        let (shard, end, mut pairs) = (
+            self.shard.lock(),
+            cirrus_kv::tables::database_keys::past(&request.prefix),
+            Vec::new(),
+        );
+        let head = ShardHead {
+            clock_ms: self.now_ms(),
+            ..shard.head
+        };
+        Transaction::new(&shard.state, head, &self.limits()).scan(
+            &request.start,
+            Some(&end),
+            &mut |key, value| {
+                pairs.extend(value.map(|value| pair(key, value)));
+                if pairs.len() < request.limit as usize {
+                    std::ops::ControlFlow::Continue(())
+                } else {
+                    std::ops::ControlFlow::Break(())
+                }
+            },
+        )?;
         Ok(pairs)
     }
 
@@ -177,9 +226,19 @@ impl Backend for Node {
         watcher.send(Vec::new()).unwrap();
         self.shard.lock().watchers.push((request.prefix, watcher));
         let message = |keys| {
-            Ok(v1::WatchResponse { changes: vec![v1::Change { keys, ..Default::default() }], position: "now".into() })
+            Ok(v1::WatchResponse {
+                changes: vec![v1::Change {
+                    keys,
+                    ..Default::default()
+                }],
+                position: "now".into(),
+            })
         };
-        Ok(tokio_stream::wrappers::UnboundedReceiverStream::new(changes).map(message).boxed())
+        Ok(
+            tokio_stream::wrappers::UnboundedReceiverStream::new(changes)
+                .map(message)
+                .boxed(),
+        )
     }
 
     async fn status(&self) -> Result<v1::StatusResponse, Failure> {

@@ -10,13 +10,18 @@ use crate::memory::Node;
 #[tokio::test]
 async fn scripts_return_what_they_return_in_a_real_redis() -> Result<()> {
     let ((_server, mut real), mut own) = (RealRedis::start().await?, connect(&Node::new()));
-    for (protocol, script) in [2, 3]
-        .into_iter()
-        .flat_map(|protocol| include_str!("scripts.txt").lines().map(move |script| (protocol, script)))
-    {
+    for (protocol, script) in [2, 3].into_iter().flat_map(|protocol| {
+        include_str!("scripts.txt")
+            .lines()
+            .map(move |script| (protocol, script))
+    }) {
         for client in [&mut real, &mut own] {
             client.call(&format!("HELLO {protocol}")).await?;
-            client.write(&request::to_bytes(&["EVAL", script, "1", "key", "argument"])).await?;
+            client
+                .write(&request::to_bytes(&[
+                    "EVAL", script, "1", "key", "argument",
+                ]))
+                .await?;
         }
         assert_eq!(own.read().await?, real.read().await?, "{script}");
     }
@@ -24,36 +29,78 @@ async fn scripts_return_what_they_return_in_a_real_redis() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_script_that_exceeds_a_limit_changes_nothing_even_if_it_catches_the_error() -> Result<()> {
+async fn a_script_that_exceeds_a_limit_changes_nothing_even_if_it_catches_the_error() -> Result<()>
+{
     let mut client = connect(&Node::new());
     let cases = [
-        ("pcall(function() while true do end end)", "-ERR CALL_TIMEOUT…"),
-        ("pcall(redis.call, 'rpush', 'k', 1, ('x'):rep(2^21))", "-ERR VALUE_TOO_LARGE…"),
+        (
+            "pcall(function() while true do end end)",
+            "-ERR CALL_TIMEOUT…",
+        ),
+        (
+            "pcall(redis.call, 'rpush', 'k', 1, ('x'):rep(2^21))",
+            "-ERR VALUE_TOO_LARGE…",
+        ),
         ("return ('x'):rep(2^27)", "-ERR PROCEDURE_FAILED…"),
         ("local t = {} t[1], t[2] = t, t return t", "-ERR …"),
     ];
     for (rest, error) in cases {
-        client.expect(&format!("EVAL \"redis.call('rpush', 'k', 1) {rest}\" 0"), error).await?;
+        client
+            .expect(
+                &format!("EVAL \"redis.call('rpush', 'k', 1) {rest}\" 0"),
+                error,
+            )
+            .await?;
         client.expect("EXISTS k", "0").await?;
     }
     let brief = "EVAL \"for _ = 1, 1e6 do end\" 0\n".repeat(5000);
-    client.expect(&format!("MULTI\n{brief}EXEC"), "-ERR CALL_TIMEOUT…").await?;
-    client.expect("EVAL_RO \"redis.call('del', 'k')\" 0", "-ERR Write commands are not allowed…").await
+    client
+        .expect(&format!("MULTI\n{brief}EXEC"), "-ERR CALL_TIMEOUT…")
+        .await?;
+    client
+        .expect(
+            "EVAL_RO \"redis.call('del', 'k')\" 0",
+            "-ERR Write commands are not allowed…",
+        )
+        .await
 }
 
 #[tokio::test]
 async fn a_library_is_replaced_as_a_whole_and_outlives_a_flush() -> Result<()> {
     let mut client = connect(&Node::new());
     let library = |name, function| {
-        format!(r##""#!lua name={name}\nredis.register_function('{function}', function(keys) return keys end)""##)
+        format!(
+            r##""#!lua name={name}\nredis.register_function('{function}', function(keys) return keys end)""##
+        )
     };
-    client.expect(&format!("FUNCTION LOAD {}\nFLUSHALL\nFCALL old 1 k", library("a", "old")), "[k]").await?;
-    client.expect(&format!("FUNCTION LOAD {}", library("b", "old")), "-ERR Function old already exists").await?;
     client
-        .expect(&format!("FUNCTION LOAD REPLACE {}\nFCALL old 0", library("a", "new")), "-ERR Function not found")
+        .expect(
+            &format!(
+                "FUNCTION LOAD {}\nFLUSHALL\nFCALL old 1 k",
+                library("a", "old")
+            ),
+            "[k]",
+        )
         .await?;
     client
-        .expect("FUNCTION LIST", "[[library_name a engine LUA functions [[name new description nil flags []]]]]")
+        .expect(
+            &format!("FUNCTION LOAD {}", library("b", "old")),
+            "-ERR Function old already exists",
+        )
         .await?;
-    client.expect("FUNCTION DELETE a\nFUNCTION LIST", "[]").await
+    client
+        .expect(
+            &format!("FUNCTION LOAD REPLACE {}\nFCALL old 0", library("a", "new")),
+            "-ERR Function not found",
+        )
+        .await?;
+    client
+        .expect(
+            "FUNCTION LIST",
+            "[[library_name a engine LUA functions [[name new description nil flags []]]]]",
+        )
+        .await?;
+    client
+        .expect("FUNCTION DELETE a\nFUNCTION LIST", "[]")
+        .await
 }

@@ -26,7 +26,13 @@ pub(super) struct Allowances {
 
 impl Allowances {
     pub(super) fn new(period_ms: u64, period_bytes: u64) -> Allowances {
-        Allowances { period_ms, period_bytes, began_ms: 0, bytes: 0, by_owner: BTreeMap::new() }
+        Allowances {
+            period_ms,
+            period_bytes,
+            began_ms: 0,
+            bytes: 0,
+            by_owner: BTreeMap::new(),
+        }
     }
 
     /// Counts an event, if it is within its user's allowance. Returns whether it is.
@@ -39,15 +45,30 @@ impl Allowances {
             let small = 4 * self.bytes / COUNTERS_MAX as u64;
             self.by_owner.retain(|_, bytes| *bytes > small);
         }
-        let user = ((event.caller.clone(), Some(event.user.clone()), event.allowed), self.period_bytes / 16);
-        let account = (!event.allowed).then(|| ((event.caller.clone(), None, false), self.period_bytes / 2));
+        let user = (
+            (
+                event.caller.clone(),
+                Some(event.user.clone()),
+                event.allowed,
+            ),
+            self.period_bytes / 16,
+        );
+        let account =
+            (!event.allowed).then(|| ((event.caller.clone(), None, false), self.period_bytes / 2));
         let limits = [Some(user), account];
-        if limits.iter().flatten().any(|(owner, most)| self.by_owner.get(owner).is_some_and(|used| used >= most)) {
+        if limits
+            .iter()
+            .flatten()
+            .any(|(owner, most)| self.by_owner.get(owner).is_some_and(|used| used >= most))
+        {
             return false;
         }
         let bytes = event.encoded_len() as u64;
         self.bytes += bytes;
-        limits.into_iter().flatten().for_each(|(owner, _)| *self.by_owner.entry(owner).or_default() += bytes);
+        limits
+            .into_iter()
+            .flatten()
+            .for_each(|(owner, _)| *self.by_owner.entry(owner).or_default() += bytes);
         true
     }
 }
@@ -68,6 +89,9 @@ mod tests {
         assert!(allowances.bytes < 1100 && allowances.take(&denial("shop", "bob"), 5000));
         (0..10_000).for_each(|user| _ = allowances.take(&denial("shop", &user.to_string()), 5000));
         assert!(allowances.bytes < 8100 && allowances.take(&denial("bank", ""), 5000));
-        assert!(allowances.take(&denial("shop", "ada"), 6000), "a new period has begun");
+        assert!(
+            allowances.take(&denial("shop", "ada"), 6000),
+            "a new period has begun"
+        );
     }
 }

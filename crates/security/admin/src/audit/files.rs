@@ -32,25 +32,48 @@ pub(super) struct Listed {
 }
 
 impl Series {
-    pub(super) fn new(directory: &Path, kind: &'static str, keep_ms: u64, keep_bytes: u64) -> Series {
-        Series { directory: directory.to_owned(), kind, keep_ms, keep_bytes, open: None }
+    pub(super) fn new(
+        directory: &Path,
+        kind: &'static str,
+        keep_ms: u64,
+        keep_bytes: u64,
+    ) -> Series {
+        Series {
+            directory: directory.to_owned(),
+            kind,
+            keep_ms,
+            keep_bytes,
+            open: None,
+        }
     }
 
-    pub(super) fn append(&mut self, events: Vec<AuditEvent>, now_ms: u64, is_synced: bool) -> io::Result<()> {
+    pub(super) fn append(
+        &mut self,
+        events: Vec<AuditEvent>,
+        now_ms: u64,
+        is_synced: bool,
+    ) -> io::Result<()> {
         if events.is_empty() {
             return Ok(());
         }
         let is_young = |(_, first_ms, bytes): &(_, u64, u64)| {
-            now_ms < first_ms + self.keep_ms / FILES_MIN && *bytes < FILE_BYTES_MAX.min(self.keep_bytes / FILES_MIN)
+            now_ms < first_ms + self.keep_ms / FILES_MIN
+                && *bytes < FILE_BYTES_MAX.min(self.keep_bytes / FILES_MIN)
         };
         let (file, first_ms, bytes) = match self.open.take().filter(is_young) {
             Some(open) => open,
             None => {
-                cirrus_storage::create_directory(&SystemDisk, &self.directory).map_err(io::Error::other)?;
+                cirrus_storage::create_directory(&SystemDisk, &self.directory)
+                    .map_err(io::Error::other)?;
                 self.prune(now_ms)?;
-                let first_ms = self.list(0)?.last().map_or(now_ms, |last| now_ms.max(last.first_ms + 1));
-                let file =
-                    SystemDisk.open(&self.directory.join(format!("{}-{first_ms:020}", self.kind)), OpenMode::New)?;
+                let first_ms = self
+                    .list(0)?
+                    .last()
+                    .map_or(now_ms, |last| now_ms.max(last.first_ms + 1));
+                let file = SystemDisk.open(
+                    &self.directory.join(format!("{}-{first_ms:020}", self.kind)),
+                    OpenMode::New,
+                )?;
                 SystemDisk.sync_directory(&self.directory)?;
                 (file, first_ms, 0)
             }
@@ -66,14 +89,34 @@ impl Series {
 
     /// Returns the files that may have events from a time on, the oldest first.
     pub(super) fn list(&self, since_ms: u64) -> io::Result<Vec<Listed>> {
-        let entries = if SystemDisk.exists(&self.directory) { SystemDisk.list(&self.directory)? } else { Vec::new() };
+        let entries = if SystemDisk.exists(&self.directory) {
+            SystemDisk.list(&self.directory)?
+        } else {
+            Vec::new()
+        };
         let listed = entries.into_iter().filter_map(|entry| {
-            let first_ms = entry.name.strip_prefix(self.kind)?.strip_prefix('-')?.parse().ok()?;
-            let Kind::File(bytes) = entry.kind else { return None };
-            Some(Listed { path: self.directory.join(entry.name), first_ms, bytes })
+            let first_ms = entry
+                .name
+                .strip_prefix(self.kind)?
+                .strip_prefix('-')?
+                .parse()
+                .ok()?;
+            let Kind::File(bytes) = entry.kind else {
+                return None;
+            };
+            Some(Listed {
+                path: self.directory.join(entry.name),
+                first_ms,
+                bytes,
+            })
         });
         let mut files: Vec<Listed> = listed.collect();
-        files.drain(..files.iter().rposition(|file| file.first_ms < since_ms).unwrap_or(0));
+        files.drain(
+            ..files
+                .iter()
+                .rposition(|file| file.first_ms < since_ms)
+                .unwrap_or(0),
+        );
         Ok(files)
     }
 
@@ -82,8 +125,11 @@ impl Series {
         let mut bytes = 0;
         for file in self.list(0)?.iter().rev() {
             bytes += file.bytes;
-            if bytes > self.keep_bytes || file.first_ms + self.keep_ms / FILES_MIN + self.keep_ms < now_ms {
-                self.open.take_if(|(_, first_ms, _)| *first_ms == file.first_ms);
+            if bytes > self.keep_bytes
+                || file.first_ms + self.keep_ms / FILES_MIN + self.keep_ms < now_ms
+            {
+                self.open
+                    .take_if(|(_, first_ms, _)| *first_ms == file.first_ms);
                 SystemDisk.remove_file(&file.path)?;
             }
         }
@@ -98,7 +144,9 @@ impl Listed {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read?,
         };
-        Ok(events_in(&contents[..contents.len().min(self.bytes as usize)]))
+        Ok(events_in(
+            &contents[..contents.len().min(self.bytes as usize)],
+        ))
     }
 }
 
@@ -123,17 +171,34 @@ mod tests {
     use super::*;
 
     fn times(series: &Series) -> Vec<u64> {
-        series.list(0).unwrap().iter().flat_map(|file| file.read().unwrap()).map(|event| event.at_ms).collect()
+        series
+            .list(0)
+            .unwrap()
+            .iter()
+            .flat_map(|file| file.read().unwrap())
+            .map(|event| event.at_ms)
+            .collect()
     }
 
     #[test]
     fn events_are_kept_as_long_as_configured_and_within_their_bytes() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut by_age, mut by_size) =
-            (Series::new(directory.path(), "a", 1600, 1 << 20), Series::new(directory.path(), "b", 1 << 40, 160));
+        let (mut by_age, mut by_size) = (
+            Series::new(directory.path(), "a", 1600, 1 << 20),
+            Series::new(directory.path(), "b", 1 << 40, 160),
+        );
         for at_ms in (1000..5000).step_by(50) {
             for series in [&mut by_age, &mut by_size] {
-                series.append(vec![AuditEvent { at_ms, ..Default::default() }], at_ms, false).unwrap();
+                series
+                    .append(
+                        vec![AuditEvent {
+                            at_ms,
+                            ..Default::default()
+                        }],
+                        at_ms,
+                        false,
+                    )
+                    .unwrap();
             }
         }
         by_age.prune(5000).unwrap();

@@ -53,9 +53,16 @@ impl AuditLog {
         keep_ms: u64,
         keep_bytes: u64,
     ) -> Arc<AuditLog> {
-        let series = [("administration", keep_bytes), ("requests", keep_bytes / 2), ("busy", keep_bytes / 2)]
-            .map(|(kind, bytes)| Series::new(directory, kind, keep_ms, bytes));
-        let files = Arc::new(Mutex::new(Files { series, allowances: Allowances::new(keep_ms, keep_bytes / 2) }));
+        let series = [
+            ("administration", keep_bytes),
+            ("requests", keep_bytes / 2),
+            ("busy", keep_bytes / 2),
+        ]
+        .map(|(kind, bytes)| Series::new(directory, kind, keep_ms, bytes));
+        let files = Arc::new(Mutex::new(Files {
+            series,
+            allowances: Allowances::new(keep_ms, keep_bytes / 2),
+        }));
         Arc::new(AuditLog {
             cluster: cluster.clone(),
             evaluators: evaluators.clone(),
@@ -68,7 +75,12 @@ impl AuditLog {
     pub async fn run(self: Arc<Self>) {
         let mut has_failed = false;
         for tick in 0..u64::MAX {
-            tokio::time::sleep(if self.evaluators.rights().policy().is_enforced() { TICK } else { IDLE_TICK }).await;
+            tokio::time::sleep(if self.evaluators.rights().policy().is_enforced() {
+                TICK
+            } else {
+                IDLE_TICK
+            })
+            .await;
             match self.flush(tick.is_multiple_of(PRUNE_TICKS)).await {
                 Ok(has_written) => has_failed &= !has_written,
                 Err(failure) => {
@@ -86,13 +98,18 @@ impl AuditLog {
     /// # Errors
     /// INTERNAL if a file cannot be written.
     pub async fn flush(&self, prunes: bool) -> Result<bool, Failure> {
-        let (mut files, audit, now_ms) =
-            (self.files.clone().lock_owned().await, self.evaluators.rights().audit(), self.cluster.now_ms());
+        let (mut files, audit, now_ms) = (
+            self.files.clone().lock_owned().await,
+            self.evaluators.rights().audit(),
+            self.cluster.now_ms(),
+        );
         let mut queued = audit.take(now_ms);
         if queued.is_empty() && !prunes {
             return Ok(false);
         }
-        queued.iter_mut().for_each(|(_, event)| event.node_id = self.cluster.node_id());
+        queued
+            .iter_mut()
+            .for_each(|(_, event)| event.node_id = self.cluster.node_id());
         let mut kept = [Vec::new(), Vec::new(), Vec::new()];
         for (level, event) in queued.iter().filter(|(level, _)| audit.keeps(*level)) {
             let series = match level {
@@ -102,19 +119,30 @@ impl AuditLog {
             };
             kept[series].push(event.clone());
         }
-        let denied = queued.iter().filter(|(_, event)| !event.allowed).map(|(_, event)| event.dropped.max(1));
+        let denied = queued
+            .iter()
+            .filter(|(_, event)| !event.allowed)
+            .map(|(_, event)| event.dropped.max(1));
         metrics::counter!("cirrus_denied_total").increment(denied.sum());
         let has_events = !queued.is_empty();
         // If this fails, nobody follows.
-        drop(self.batches.send(queued.into_iter().map(|(_, event)| event).collect()));
+        drop(
+            self.batches
+                .send(queued.into_iter().map(|(_, event)| event).collect()),
+        );
         let write = move || {
-            for ((series, events), is_synced) in files.series.iter_mut().zip(kept).zip([true, false, false]) {
+            for ((series, events), is_synced) in
+                files.series.iter_mut().zip(kept).zip([true, false, false])
+            {
                 prunes.then(|| series.prune(now_ms)).transpose()?;
                 series.append(events, now_ms, is_synced)?;
             }
             std::io::Result::Ok(has_events)
         };
-        threads::spawn_blocking(write).await.map_err(Failure::internal)?.map_err(Failure::internal)
+        threads::spawn_blocking(write)
+            .await
+            .map_err(Failure::internal)?
+            .map_err(Failure::internal)
     }
 
     /// Sends the wanted events until the receiver is dropped. The first message without events follows the kept ones.
@@ -138,21 +166,39 @@ impl AuditLog {
                 .map_err(|_| Failure::new(Reason::StreamIdle, "the client has left"))
         };
         let send_wanted = async |events: &[AuditEvent]| {
-            let is_wanted =
-                |event: &&AuditEvent| event.at_ms >= request.since_ms && !(request.denied_only && event.allowed);
-            for part in events.iter().filter(is_wanted).cloned().collect::<Vec<_>>().chunks(MESSAGE_EVENTS_MAX) {
+            let is_wanted = |event: &&AuditEvent| {
+                event.at_ms >= request.since_ms && !(request.denied_only && event.allowed)
+            };
+            for part in events
+                .iter()
+                .filter(is_wanted)
+                .cloned()
+                .collect::<Vec<_>>()
+                .chunks(MESSAGE_EVENTS_MAX)
+            {
                 send(part.to_vec()).await?;
             }
             Ok::<_, Failure>(())
         };
         // The caller may be looking for what has just happened. A failure to write is logged by `run`.
         drop(self.flush(false).await);
-        let (files, mut batches) = (self.files.clone().lock_owned().await, self.batches.subscribe());
-        let _listening = (!request.denied_only && !request.until_now).then(|| rights.audit().listen());
+        let (files, mut batches) = (
+            self.files.clone().lock_owned().await,
+            self.batches.subscribe(),
+        );
+        let _listening =
+            (!request.denied_only && !request.until_now).then(|| rights.audit().listen());
         let list = move || {
-            files.series.iter().filter(|_| request.since_ms > 0).map(|series| series.list(request.since_ms)).collect()
+            files
+                .series
+                .iter()
+                .filter(|_| request.since_ms > 0)
+                .map(|series| series.list(request.since_ms))
+                .collect()
         };
-        let listed: std::io::Result<Vec<_>> = threads::spawn_blocking(list).await.map_err(Failure::internal)?;
+        let listed: std::io::Result<Vec<_>> = threads::spawn_blocking(list)
+            .await
+            .map_err(Failure::internal)?;
         for file in listed.map_err(Failure::internal)?.into_iter().flatten() {
             send_wanted(
                 &threads::spawn_blocking(move || file.read())

@@ -13,31 +13,53 @@ struct Node {
 
 fn file_in(directory: &Path) -> RingFile {
     let keys = ClusterKeys::Directory(directory.join("keys"));
-    RingFile::new(keys, Arc::new(SystemDisk), directory.join("KEYRING"), "node".into())
+    RingFile::new(
+        keys,
+        Arc::new(SystemDisk),
+        directory.join("KEYRING"),
+        "node".into(),
+    )
 }
 
 impl Node {
     /// Returns a node whose key ring is in force, and the id of its key.
     async fn new() -> (Node, String) {
         let directory = tempfile::tempdir().unwrap();
-        let mut node = Node { file: file_in(directory.path()), directory, ring: Arc::new(KeyRing::generate()) };
+        let mut node = Node {
+            file: file_in(directory.path()),
+            directory,
+            ring: Arc::new(KeyRing::generate()),
+        };
         let id = node.keep(0).await.unwrap().cluster_key_id;
-        assert_eq!(node.keep(1).await.unwrap().cluster_key_id, id, "coming into force is no rotation");
+        assert_eq!(
+            node.keep(1).await.unwrap().cluster_key_id,
+            id,
+            "coming into force is no rotation"
+        );
         (node, id)
     }
 
     /// Does what the node does when its next check is due.
     async fn keep(&mut self, version: u64) -> Result<KeyRingFile, Failure> {
         self.file.checks_at = Instant::now();
-        self.file.keep(&Arc::new(self.ring.advanced(version, [])), version).await
+        self.file
+            .keep(&Arc::new(self.ring.advanced(version, [])), version)
+            .await
     }
 
     fn rename(&self, from: &str, to: &str) {
-        std::fs::rename(self.directory.path().join(from), self.directory.path().join(to)).unwrap();
+        std::fs::rename(
+            self.directory.path().join(from),
+            self.directory.path().join(to),
+        )
+        .unwrap();
     }
 
     fn has_key(&self, id: &str) -> bool {
-        self.directory.path().join(format!("keys/{id}.key")).exists()
+        self.directory
+            .path()
+            .join(format!("keys/{id}.key"))
+            .exists()
     }
 }
 
@@ -65,7 +87,15 @@ async fn a_key_that_was_not_reached_stays_until_the_next_rotation() {
 
     // Either key opens the file.
     node.rename(&format!("keys/{added}.key"), away);
-    assert_eq!(file_in(node.directory.path()).read().await.unwrap().unwrap().id(), node.ring.id());
+    assert_eq!(
+        file_in(node.directory.path())
+            .read()
+            .await
+            .unwrap()
+            .unwrap()
+            .id(),
+        node.ring.id()
+    );
     node.rename(away, &format!("keys/{added}.key"));
 
     let rotated = node.keep(2).await.unwrap();

@@ -31,9 +31,16 @@ impl CallControls {
 
     pub(crate) fn running(&self, node_id: u64, map: &ShardMap) -> Vec<RunningCall> {
         let controls = self.0.lock();
-        let running = controls.iter().filter_map(|(&runtime, control)| Some((runtime, control.running()?)));
+        let running = controls
+            .iter()
+            .filter_map(|(&runtime, control)| Some((runtime, control.running()?)));
         let calls = running.map(|(runtime, call)| RunningCall {
-            call_id: CallId { node_id, runtime, sequence: call.sequence }.to_string(),
+            call_id: CallId {
+                node_id,
+                runtime,
+                sequence: call.sequence,
+            }
+            .to_string(),
             node_id,
             shard_id: match runtime {
                 RuntimeId::Shard(shard_id) => shard_id,
@@ -48,7 +55,10 @@ impl CallControls {
     }
 
     pub(crate) fn kill(&self, id: &CallId) -> bool {
-        self.0.lock().get(&id.runtime).is_some_and(|control| control.kill(id.sequence))
+        self.0
+            .lock()
+            .get(&id.runtime)
+            .is_some_and(|control| control.kill(id.sequence))
     }
 }
 
@@ -91,12 +101,19 @@ impl CallId {
                 Some(number) => RuntimeId::Reader(number.parse().ok()?),
                 None => RuntimeId::Shard(runtime.parse().ok()?),
             };
-            let id = CallId { node_id, runtime, sequence: u64::from_str_radix(parts.next()?, 16).ok()? };
+            let id = CallId {
+                node_id,
+                runtime,
+                sequence: u64::from_str_radix(parts.next()?, 16).ok()?,
+            };
             parts.next().is_none().then_some(id)
         })();
         parsed.ok_or_else(|| {
             let text: String = text.chars().take(64).collect();
-            Failure::invalid_field("call_id", format!("{text:?} is not what ListRunningCalls answers"))
+            Failure::invalid_field(
+                "call_id",
+                format!("{text:?} is not what ListRunningCalls answers"),
+            )
         })
     }
 }
@@ -108,13 +125,33 @@ mod tests {
     #[test]
     fn an_id_reads_as_it_was_written() {
         for id in [
-            CallId { node_id: 1, runtime: RuntimeId::Shard(0), sequence: 0 },
-            CallId { node_id: 1, runtime: RuntimeId::Reader(3), sequence: 7 },
-            CallId { node_id: u64::MAX, runtime: RuntimeId::Shard(u32::MAX), sequence: u64::MAX },
+            CallId {
+                node_id: 1,
+                runtime: RuntimeId::Shard(0),
+                sequence: 0,
+            },
+            CallId {
+                node_id: 1,
+                runtime: RuntimeId::Reader(3),
+                sequence: 7,
+            },
+            CallId {
+                node_id: u64::MAX,
+                runtime: RuntimeId::Shard(u32::MAX),
+                sequence: u64::MAX,
+            },
         ] {
             assert_eq!(CallId::parse(&id.to_string()), Ok(id));
         }
-        for text in ["", "1-2", "1-2-x", "1-2-3-4", "a-2-3", "1-4294967296-3", "1-2-10000000000000000"] {
+        for text in [
+            "",
+            "1-2",
+            "1-2-x",
+            "1-2-3-4",
+            "a-2-3",
+            "1-4294967296-3",
+            "1-2-10000000000000000",
+        ] {
             assert!(CallId::parse(text).is_err(), "{text}");
         }
     }

@@ -31,12 +31,19 @@ impl Handlers for CatalogHandlers<'_> {
 
     fn check(&self, trigger: Trigger, procedure: &str, key: &[u8]) -> Result<(), Failure> {
         self.check_feature_level()?;
-        self.scope.map_or(Ok(()), |scope| scope.check_handler(procedure, key))?;
+        self.scope
+            .map_or(Ok(()), |scope| scope.check_handler(procedure, key))?;
         let name = ProcedureName::parse(procedure)?;
         // The running call has already waited for the catalog that its shard requires.
-        let runnable = self.catalog.runnable(&name, key, 0, Duration::ZERO)?.runnable;
+        let runnable = self
+            .catalog
+            .runnable(&name, key, 0, Duration::ZERO)?
+            .runnable;
         if !runnable.exports(name.function) {
-            let text = format!("library {} exports no function {:?}", name.library, name.function);
+            let text = format!(
+                "library {} exports no function {:?}",
+                name.library, name.function
+            );
             return Err(Failure::new(Reason::FunctionNotFound, text));
         }
         check_trigger(procedure, runnable.declaration(name.function), trigger)

@@ -27,10 +27,13 @@ impl LibraryScope<'_> {
         let is_reached = match (self.reach(), resource) {
             (Reach::Users(_), _) => false,
             (Reach::Shard(_), Resource::Key(key)) => self.slots.has_key(key),
-            (Reach::Shard(_), Resource::Database(user, _)) => self.slots.covers(SlotRange::of_user(user)),
+            (Reach::Shard(_), Resource::Database(user, _)) => {
+                self.slots.covers(SlotRange::of_user(user))
+            }
             (Reach::Shard(_) | Reach::Cluster, _) => true,
         };
-        self.policy.decide_for_library((self.library, is_reached), &self.users, action, resource)
+        self.policy
+            .decide_for_library((self.library, is_reached), &self.users, action, resource)
     }
 
     fn require(&self, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
@@ -38,19 +41,41 @@ impl LibraryScope<'_> {
     }
 
     /// A refusal and the audit log name the library, on behalf of the user of the call's first key.
-    fn enforce(&self, decision: Decision<'_>, action: Action, resource: &Resource<'_>) -> Result<(), Failure> {
+    fn enforce(
+        &self,
+        decision: Decision<'_>,
+        action: Action,
+        resource: &Resource<'_>,
+    ) -> Result<(), Failure> {
         if decision.allowed {
             return Ok(());
         }
-        let only_user = self.users.first().map(|user| Bytes::copy_from_slice(user)).unwrap_or_default();
-        let caller = Caller { only_user, ..Caller::account(&format!("library {}", self.library)) };
+        let only_user = self
+            .users
+            .first()
+            .map(|user| Bytes::copy_from_slice(user))
+            .unwrap_or_default();
+        let caller = Caller {
+            only_user,
+            ..Caller::account(&format!("library {}", self.library))
+        };
         self.rights.enforce(&caller, decision, action, resource)
     }
 
     /// Fails unless the call may have this handler called with this key.
     pub(super) fn check_handler(&self, procedure: &str, key: &[u8]) -> Result<(), Failure> {
-        let decision = self.policy.decide_for_handler(self.library, &self.users, procedure, key);
-        self.enforce(decision, Action::Call, &Resource::Call { procedure, key, read_only: false })
+        let decision = self
+            .policy
+            .decide_for_handler(self.library, &self.users, procedure, key);
+        self.enforce(
+            decision,
+            Action::Call,
+            &Resource::Call {
+                procedure,
+                key,
+                read_only: false,
+            },
+        )
     }
 }
 
@@ -78,7 +103,11 @@ impl KeyScope for LibraryScope<'_> {
             (user, Reach::Users(_)) => user.is_some(),
             (_, Reach::Shard(_)) => false,
         };
-        if sees_nothing_else { self.require(Action::Read, &Resource::Prefix(start)) } else { Ok(()) }
+        if sees_nothing_else {
+            self.require(Action::Read, &Resource::Prefix(start))
+        } else {
+            Ok(())
+        }
     }
 
     fn shows(&self, key: &[u8]) -> bool {
@@ -88,10 +117,16 @@ impl KeyScope for LibraryScope<'_> {
     fn check_database(&self, database: &SqlDatabase, writes: bool) -> Result<(), Failure> {
         let resource = Resource::Database(&database.user, &database.dbname);
         self.require(Action::Read, &resource)?;
-        if writes { self.require(Action::Write, &resource) } else { Ok(()) }
+        if writes {
+            self.require(Action::Write, &resource)
+        } else {
+            Ok(())
+        }
     }
 
     fn check_stash(&self) -> Result<(), Failure> {
-        [Action::Read, Action::Write].into_iter().try_for_each(|action| self.require(action, &Resource::Prefix(b"")))
+        [Action::Read, Action::Write]
+            .into_iter()
+            .try_for_each(|action| self.require(action, &Resource::Prefix(b"")))
     }
 }

@@ -42,7 +42,11 @@ pub struct LogSettings {
 
 impl Default for LogSettings {
     fn default() -> Self {
-        LogSettings { lines_kept: 1000, lines_per_second: 1000, followers: 64 }
+        LogSettings {
+            lines_kept: 1000,
+            lines_per_second: 1000,
+            followers: 64,
+        }
     }
 }
 
@@ -85,11 +89,18 @@ pub(crate) struct Subscription {
 /// Registers descriptions of this module's metrics.
 pub(crate) fn describe() {
     metrics::describe_counter!("cirrus_call_log_lines_total", "Lines that calls logged");
-    metrics::describe_counter!("cirrus_call_log_lines_dropped_total", "Lines that a subscriber did not get");
+    metrics::describe_counter!(
+        "cirrus_call_log_lines_dropped_total",
+        "Lines that a subscriber did not get"
+    );
 }
 
 impl LogBook {
-    pub(crate) fn new(node_id: u64, settings: LogSettings, key_ring_version: KeyRingVersion) -> Arc<Self> {
+    pub(crate) fn new(
+        node_id: u64,
+        settings: LogSettings,
+        key_ring_version: KeyRingVersion,
+    ) -> Arc<Self> {
         Arc::new(LogBook {
             node_id,
             settings,
@@ -112,7 +123,10 @@ impl LogBook {
 
     /// Returns the log for a `CallRunner`. Its lines have this shard id until [`RunnerLines::serve`] changes it.
     pub(crate) fn lines(self: &Arc<Self>, shard_id: u32) -> Arc<RunnerLines> {
-        Arc::new(RunnerLines { book: self.clone(), shard_id: AtomicU32::new(shard_id) })
+        Arc::new(RunnerLines {
+            book: self.clone(),
+            shard_id: AtomicU32::new(shard_id),
+        })
     }
 
     fn write(&self, shard_id: u32, line: cirrus_lua::LogLine<'_>) {
@@ -154,21 +168,43 @@ impl LogBook {
     ///
     /// # Errors
     /// TOO_MANY_REQUESTS if the maximum number of subscribers is reached.
-    pub(crate) fn read(&self, request: &FollowLogsRequest) -> Result<(Vec<LogLine>, Option<Subscription>), Failure> {
+    pub(crate) fn read(
+        &self,
+        request: &FollowLogsRequest,
+    ) -> Result<(Vec<LogLine>, Option<Subscription>), Failure> {
         let level = request.level();
         let mut state = self.lock();
-        let subscription = request.follow.then(|| self.add_subscriber(&mut state, request)).transpose()?;
-        let wanted = state.kept.iter().rev().filter(|line| wants(&request.library, level, line));
-        let mut kept: Vec<LogLine> = wanted.take(last_of(request)).map(|line| LogLine::clone(line)).collect();
+        let subscription = request
+            .follow
+            .then(|| self.add_subscriber(&mut state, request))
+            .transpose()?;
+        let wanted = state
+            .kept
+            .iter()
+            .rev()
+            .filter(|line| wants(&request.library, level, line));
+        let mut kept: Vec<LogLine> = wanted
+            .take(last_of(request))
+            .map(|line| LogLine::clone(line))
+            .collect();
         kept.reverse();
         Ok((kept, subscription))
     }
 
-    fn add_subscriber(&self, state: &mut State, request: &FollowLogsRequest) -> Result<Subscription, Failure> {
-        state.subscribers.retain(|subscriber| !subscriber.queue.is_closed());
+    fn add_subscriber(
+        &self,
+        state: &mut State,
+        request: &FollowLogsRequest,
+    ) -> Result<Subscription, Failure> {
+        state
+            .subscribers
+            .retain(|subscriber| !subscriber.queue.is_closed());
         let limit = self.settings.followers;
         if state.subscribers.len() >= limit {
-            let problem = format!("{limit} follow the calls' log on node {}, its limit", self.node_id);
+            let problem = format!(
+                "{limit} follow the calls' log on node {}, its limit",
+                self.node_id
+            );
             let failure = Failure::new(Reason::TooManyRequests, problem).with("limit", limit);
             return Err(failure.retry_after(Duration::from_secs(1)));
         }
@@ -236,7 +272,11 @@ impl Subscription {
             let dropped = self.dropped.swap(0, Ordering::Relaxed);
             if !lines.is_empty() || dropped > 0 {
                 let lines = lines.into_iter().map(Arc::unwrap_or_clone).collect();
-                return FollowLocalLogsResponse { lines, dropped, more_kept: false };
+                return FollowLocalLogsResponse {
+                    lines,
+                    dropped,
+                    more_kept: false,
+                };
             }
         }
     }
@@ -246,7 +286,11 @@ impl Subscription {
 pub(crate) fn kept_messages(kept: Vec<LogLine>) -> Vec<FollowLocalLogsResponse> {
     let mut messages: Vec<_> = kept
         .chunks(BATCH_LINES)
-        .map(|lines| FollowLocalLogsResponse { lines: lines.to_vec(), dropped: 0, more_kept: true })
+        .map(|lines| FollowLocalLogsResponse {
+            lines: lines.to_vec(),
+            dropped: 0,
+            more_kept: true,
+        })
         .collect();
     match messages.last_mut() {
         Some(last) => last.more_kept = false,
@@ -289,11 +333,27 @@ mod tests {
     }
 
     fn write(book: &Arc<LogBook>, library: &str, level: cirrus_lua::LogLevel, text: &str) {
-        book.lines(3).write(cirrus_lua::LogLine { library, version: 2, function: "f", level, text });
+        book.lines(3).write(cirrus_lua::LogLine {
+            library,
+            version: 2,
+            function: "f",
+            level,
+            text,
+        });
     }
 
-    fn request(library: &str, level: LogLevel, follow: bool, last: Option<u32>) -> FollowLogsRequest {
-        FollowLogsRequest { library: library.to_owned(), level: level.into(), follow, last }
+    fn request(
+        library: &str,
+        level: LogLevel,
+        follow: bool,
+        last: Option<u32>,
+    ) -> FollowLogsRequest {
+        FollowLogsRequest {
+            library: library.to_owned(),
+            level: level.into(),
+            follow,
+            last,
+        }
     }
 
     fn texts(lines: &[LogLine]) -> Vec<&str> {
@@ -303,7 +363,10 @@ mod tests {
     #[test]
     fn the_last_lines_are_kept_and_found_by_library_and_level() {
         use cirrus_lua::LogLevel::{Debug, Error, Info, Warn};
-        let book = book(LogSettings { lines_kept: 5, ..Default::default() });
+        let book = book(LogSettings {
+            lines_kept: 5,
+            ..Default::default()
+        });
         for (library, level, text) in [
             ("a", Error, "0"),
             ("a", Debug, "1"),
@@ -317,7 +380,13 @@ mod tests {
         /// Library, level, whether the request follows the log, how many of the last lines it wants, and the lines that it gets.
         type Case<'a> = (&'a str, LogLevel, bool, Option<u32>, &'a [&'a str]);
         let cases: &[Case<'_>] = &[
-            ("", LogLevel::Unspecified, false, None, &["1", "2", "3", "4", "5"]),
+            (
+                "",
+                LogLevel::Unspecified,
+                false,
+                None,
+                &["1", "2", "3", "4", "5"],
+            ),
             ("", LogLevel::Debug, false, None, &["1", "2", "3", "4", "5"]),
             ("", LogLevel::Warn, false, None, &["3", "4"]),
             ("a", LogLevel::Info, false, None, &["3", "5"]),
@@ -327,14 +396,29 @@ mod tests {
             ("a", LogLevel::Debug, true, None, &[]),
         ];
         for (library, level, follow, last, expected) in cases {
-            let (kept, subscription) = book.read(&request(library, *level, *follow, *last)).unwrap();
+            let (kept, subscription) = book
+                .read(&request(library, *level, *follow, *last))
+                .unwrap();
             assert_eq!(texts(&kept), *expected, "{library:?} {level:?} {last:?}");
             assert_eq!(subscription.is_some(), *follow);
         }
-        let (kept, _) = book.read(&request("b", LogLevel::Error, false, None)).unwrap();
+        let (kept, _) = book
+            .read(&request("b", LogLevel::Error, false, None))
+            .unwrap();
         let (line, now_ms) = (&kept[0], wall_clock().now_ms);
-        assert_eq!((line.node_id, line.shard_id, line.library_version, line.function.as_str()), (7, 3, 2, "f"));
-        assert!(line.level() == LogLevel::Error && line.time_ms.abs_diff(now_ms) < 60_000, "{line:?}");
+        assert_eq!(
+            (
+                line.node_id,
+                line.shard_id,
+                line.library_version,
+                line.function.as_str()
+            ),
+            (7, 3, 2, "f")
+        );
+        assert!(
+            line.level() == LogLevel::Error && line.time_ms.abs_diff(now_ms) < 60_000,
+            "{line:?}"
+        );
     }
 
     #[tokio::test]
@@ -342,10 +426,17 @@ mod tests {
         use cirrus_lua::LogLevel::{Debug, Info, Warn};
         let book = book(LogSettings::default());
         write(&book, "a", Info, "before");
-        let (kept, subscription) = book.read(&request("a", LogLevel::Info, true, Some(10))).unwrap();
+        let (kept, subscription) = book
+            .read(&request("a", LogLevel::Info, true, Some(10)))
+            .unwrap();
         let mut subscription = subscription.unwrap();
         assert_eq!(texts(&kept), ["before"]);
-        for (library, level, text) in [("a", Debug, "low"), ("b", Warn, "other"), ("a", Info, "1"), ("a", Warn, "2")] {
+        for (library, level, text) in [
+            ("a", Debug, "low"),
+            ("b", Warn, "other"),
+            ("a", Info, "1"),
+            ("a", Warn, "2"),
+        ] {
             write(&book, library, level, text);
         }
         let got = subscription.next().await;
@@ -359,8 +450,13 @@ mod tests {
     async fn what_is_beyond_the_rate_or_the_queue_is_counted() {
         use cirrus_lua::LogLevel::Info;
         for (lines_per_second, expected) in [(100, 100), (1_000_000, QUEUE_LINES)] {
-            let book = book(LogSettings { lines_per_second, ..Default::default() });
-            let (_, subscription) = book.read(&request("", LogLevel::Debug, true, None)).unwrap();
+            let book = book(LogSettings {
+                lines_per_second,
+                ..Default::default()
+            });
+            let (_, subscription) = book
+                .read(&request("", LogLevel::Debug, true, None))
+                .unwrap();
             let mut subscription = subscription.unwrap();
             for number in 0..5000 {
                 write(&book, "a", Info, &number.to_string());
@@ -373,29 +469,53 @@ mod tests {
                 dropped += got.dropped as usize;
             }
             // The rate limit let a few more lines through while the test was writing them.
-            assert!(lines >= expected && lines < 4 * expected, "{lines} of {lines_per_second} a second");
+            assert!(
+                lines >= expected && lines < 4 * expected,
+                "{lines} of {lines_per_second} a second"
+            );
             assert_eq!(lines + dropped, 5000);
         }
     }
 
     #[test]
     fn subscribers_are_bounded_and_those_that_left_make_room() {
-        let book = book(LogSettings { followers: 2, ..Default::default() });
+        let book = book(LogSettings {
+            followers: 2,
+            ..Default::default()
+        });
         let follow = request("", LogLevel::Debug, true, None);
         let first = book.read(&follow).unwrap();
         let _second = book.read(&follow).unwrap();
         let refused = book.read(&follow).err().unwrap();
-        assert_eq!((refused.reason, refused.metadata["limit"].as_str()), (Reason::TooManyRequests, "2"));
-        assert!(book.read(&request("", LogLevel::Debug, false, None)).is_ok(), "who does not follow takes no place");
+        assert_eq!(
+            (refused.reason, refused.metadata["limit"].as_str()),
+            (Reason::TooManyRequests, "2")
+        );
+        assert!(
+            book.read(&request("", LogLevel::Debug, false, None))
+                .is_ok(),
+            "who does not follow takes no place"
+        );
         drop(first);
         assert!(book.read(&follow).is_ok());
     }
 
     #[test]
     fn kept_lines_come_in_messages_of_bounded_size() {
-        for (count, sizes) in [(0, vec![0]), (1, vec![1]), (256, vec![256]), (600, vec![256, 256, 88])] {
+        for (count, sizes) in [
+            (0, vec![0]),
+            (1, vec![1]),
+            (256, vec![256]),
+            (600, vec![256, 256, 88]),
+        ] {
             let messages = kept_messages(vec![LogLine::default(); count]);
-            assert_eq!(messages.iter().map(|message| message.lines.len()).collect::<Vec<_>>(), sizes);
+            assert_eq!(
+                messages
+                    .iter()
+                    .map(|message| message.lines.len())
+                    .collect::<Vec<_>>(),
+                sizes
+            );
             let (last, others) = messages.split_last().unwrap();
             assert!(!last.more_kept && others.iter().all(|message| message.more_kept));
         }
@@ -404,8 +524,17 @@ mod tests {
     #[test]
     fn no_line_survives_an_erasure() {
         static VERSION: AtomicU64 = AtomicU64::new(1);
-        let book = LogBook::new(7, LogSettings::default(), Box::new(|| Some(VERSION.load(Ordering::Relaxed))));
-        let kept = || book.read(&request("", LogLevel::Debug, false, None)).unwrap().0.len();
+        let book = LogBook::new(
+            7,
+            LogSettings::default(),
+            Box::new(|| Some(VERSION.load(Ordering::Relaxed))),
+        );
+        let kept = || {
+            book.read(&request("", LogLevel::Debug, false, None))
+                .unwrap()
+                .0
+                .len()
+        };
         write(&book, "mail", cirrus_lua::LogLevel::Info, "ada@example.org");
         assert!(kept() == 1 && book.lines(3).is_exclusive());
         VERSION.store(2, Ordering::Relaxed);

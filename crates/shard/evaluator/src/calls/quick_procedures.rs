@@ -23,7 +23,9 @@ pub(crate) struct QuickProcedures(HashMap<String, i16>);
 
 impl QuickProcedures {
     pub(crate) fn contains(&self, procedure: &str) -> bool {
-        self.0.get(procedure).is_some_and(|&in_a_row| in_a_row >= CALLS_IN_A_ROW)
+        self.0
+            .get(procedure)
+            .is_some_and(|&in_a_row| in_a_row >= CALLS_IN_A_ROW)
     }
 
     /// Records a call's duration. `None` means that the call had to move to another thread, because it was slow or had to wait.

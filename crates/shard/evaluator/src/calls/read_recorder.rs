@@ -31,8 +31,19 @@ pub(super) struct Reads {
 
 impl Reads {
     pub(super) fn into_message(self) -> ReadSet {
-        let Reads { keys, users, ranges, databases, .. } = self;
-        ReadSet { keys: keys.into_iter().collect(), users: users.into_iter().collect(), ranges, databases }
+        let Reads {
+            keys,
+            users,
+            ranges,
+            databases,
+            ..
+        } = self;
+        ReadSet {
+            keys: keys.into_iter().collect(),
+            users: users.into_iter().collect(),
+            ranges,
+            databases,
+        }
     }
 
     fn has_room(&mut self, bytes: usize) -> bool {
@@ -49,7 +60,9 @@ impl Reads {
     fn add_key(&mut self, key: &[u8]) {
         match self.keys.contains(key) {
             true => {}
-            false if self.has_room(key.len()) => drop(self.keys.insert(Bytes::copy_from_slice(key))),
+            false if self.has_room(key.len()) => {
+                drop(self.keys.insert(Bytes::copy_from_slice(key)))
+            }
             false => self.add_user(routing_key(key)),
         }
     }
@@ -65,14 +78,26 @@ impl Reads {
     }
 
     fn add_range(&mut self, start: &[u8], end: &[u8]) {
-        let ends_within = |range: &KeyRange| range.end.is_empty() || !end.is_empty() && end <= &range.end[..];
-        if self.ranges.iter().any(|range| &range.start[..] <= start && ends_within(range)) {
+        let ends_within =
+            |range: &KeyRange| range.end.is_empty() || !end.is_empty() && end <= &range.end[..];
+        if self
+            .ranges
+            .iter()
+            .any(|range| &range.start[..] <= start && ends_within(range))
+        {
             return;
         }
-        let mut range = KeyRange { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) };
+        let mut range = KeyRange {
+            start: Bytes::copy_from_slice(start),
+            end: Bytes::copy_from_slice(end),
+        };
         let is_full = self.ranges.len() == RANGES_MAX || !self.has_room(start.len() + end.len());
         if let Some(last) = self.ranges.pop_if(|_| is_full) {
-            range.end = if ends_within(&last) { last.end } else { range.end };
+            range.end = if ends_within(&last) {
+                last.end
+            } else {
+                range.end
+            };
             range.start = range.start.min(last.start);
         }
         self.ranges.push(range);
@@ -87,7 +112,9 @@ pub(super) struct ReadRecorder<'a> {
 
 impl KeyScope for ReadRecorder<'_> {
     fn check(&self, key: &[u8]) -> Result<(), Failure> {
-        self.scope.check(key).map(|()| self.reads.borrow_mut().add_key(key))
+        self.scope
+            .check(key)
+            .map(|()| self.reads.borrow_mut().add_key(key))
     }
 
     fn check_write(&self, key: &[u8]) -> Result<(), Failure> {
@@ -119,7 +146,9 @@ impl KeyScope for ReadRecorder<'_> {
     }
 
     fn check_database(&self, database: &SqlDatabase, writes: bool) -> Result<(), Failure> {
-        self.scope.check_database(database, writes).map(|()| self.reads.borrow_mut().add_database(database))
+        self.scope
+            .check_database(database, writes)
+            .map(|()| self.reads.borrow_mut().add_database(database))
     }
 }
 
@@ -134,8 +163,19 @@ mod tests {
         reads.add_range(b"m", b"n");
         reads.add_range(b"m5", b"n");
         reads.add_range(b"c", b"d");
-        let ReadSet { keys, users, ranges, .. } = reads.into_message();
+        let ReadSet {
+            keys,
+            users,
+            ranges,
+            ..
+        } = reads.into_message();
         assert!(keys.len() < 2000 && users == ["ada"]);
-        assert_eq!(ranges, [KeyRange { start: "c".into(), end: "n".into() }]);
+        assert_eq!(
+            ranges,
+            [KeyRange {
+                start: "c".into(),
+                end: "n".into()
+            }]
+        );
     }
 }

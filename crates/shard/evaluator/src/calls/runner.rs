@@ -9,15 +9,16 @@ use cirrus_kv::Transaction;
 use cirrus_kv::schedules::{Tick, call_at};
 use cirrus_kv::timers::{self, Timer};
 use cirrus_lua::{
-    AnyKey, Arguments, CallControl, CallOutcome, CallResult, Invocation, KeyScope, Runtime, Trace, check_trigger,
-    fit_arguments,
+    AnyKey, Arguments, CallControl, CallOutcome, CallResult, Invocation, KeyScope, Runtime, Trace,
+    check_trigger, fit_arguments,
 };
 use cirrus_proto::internal::v1::ReadSet;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::name::ProcedureName;
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::{
-    CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, ProcedureDeclaration, Schedule, Trigger,
+    CallEffect, CallRequest, CallResponse, CallStep, DatabaseEffect, DryRun, ProcedureDeclaration,
+    Schedule, Trigger,
 };
 use cirrus_proto::{Advice, Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Quarantine};
@@ -73,8 +74,12 @@ impl CallRunner {
         let lines = context.log_book.lines(shard_id);
         CallRunner {
             shard_id,
-            runtime: Runtime::new(context.limits, &cirrus_lua_tyrant::EXTENSION, rand::random())
-                .with_log(lines.clone()),
+            runtime: Runtime::new(
+                context.limits,
+                &cirrus_lua_tyrant::EXTENSION,
+                rand::random(),
+            )
+            .with_log(lines.clone()),
             lines,
             catalog: context.catalog.clone(),
             governor: context.governor.clone(),
@@ -128,12 +133,23 @@ impl CallRunner {
             reads: reports_reads.then(RefCell::default),
             ..self.chosen(principal, request, transaction, ThreadKind::Own)?
         };
-        if !chosen.declaration().is_some_and(|declaration| declaration.read_only) {
-            let problem = format!("{} is not declared read-only, and runs on the shard's leader", request.procedure);
-            return Err(Failure::new(Reason::NotReadOnly, problem).with("field", "consistency").into());
+        if !chosen
+            .declaration()
+            .is_some_and(|declaration| declaration.read_only)
+        {
+            let problem = format!(
+                "{} is not declared read-only, and runs on the shard's leader",
+                request.procedure
+            );
+            return Err(Failure::new(Reason::NotReadOnly, problem)
+                .with("field", "consistency")
+                .into());
         }
         let (response, _) = self.answer(request, &chosen, transaction, ThreadKind::Own, sql)?;
-        Ok((response, chosen.reads.map(|reads| reads.into_inner().into_message())))
+        Ok((
+            response,
+            chosen.reads.map(|reads| reads.into_inner().into_message()),
+        ))
     }
 
     fn answer(
@@ -147,11 +163,17 @@ impl CallRunner {
         let trace = request.trace.then(Trace::begin);
         let before = transaction.savepoint();
         let version = chosen.found.runnable.source.version;
-        let response = match self.invoke(request, chosen, trace.as_ref(), transaction, thread, sql) {
+        let response = match self.invoke(request, chosen, trace.as_ref(), transaction, thread, sql)
+        {
             Ok(outcome) => call_response(version, outcome),
-            Err(Stopped::Failed(failure)) if request.failure_in_response && is_of_procedure(&failure) => {
+            Err(Stopped::Failed(failure))
+                if request.failure_in_response && is_of_procedure(&failure) =>
+            {
                 transaction.rollback_to(before);
-                CallResponse { failure: Some(failure.into()), ..self.failed_response(version) }
+                CallResponse {
+                    failure: Some(failure.into()),
+                    ..self.failed_response(version)
+                }
             }
             Err(stopped) => return Err(stopped),
         };
@@ -198,11 +220,19 @@ impl CallRunner {
         let plain = timer.call()?;
         let chosen = Chosen {
             user: &timer.id.user,
-            ..self.chosen_for(timer.trigger(), Principal::Cluster, &plain, transaction, ThreadKind::Own)?
+            ..self.chosen_for(
+                timer.trigger(),
+                Principal::Cluster,
+                &plain,
+                transaction,
+                ThreadKind::Own,
+            )?
         };
         let mut request = plain.clone();
         fit_arguments(&mut request, chosen.declaration());
-        Ok(self.answer(&request, &chosen, transaction, ThreadKind::Own, sql)?.1)
+        Ok(self
+            .answer(&request, &chosen, transaction, ThreadKind::Own, sql)?
+            .1)
     }
 
     /// Evaluates a call and reports what it would write.
@@ -240,8 +270,17 @@ impl CallRunner {
             Err(failure) => (self.failed_response(version), Some(failure.into())),
         };
         let effects = written.into_iter().map(|(key, value)| match value {
-            Some(value) => CallEffect { key, deleted: false, value: value.value, expires_at_ms: value.expires_at_ms },
-            None => CallEffect { key, deleted: true, ..Default::default() },
+            Some(value) => CallEffect {
+                key,
+                deleted: false,
+                value: value.value,
+                expires_at_ms: value.expires_at_ms,
+            },
+            None => CallEffect {
+                key,
+                deleted: true,
+                ..Default::default()
+            },
         });
         let databases = changed.into_iter().map(|(id, change)| DatabaseEffect {
             database: Some(database_message(&id)),
@@ -255,7 +294,11 @@ impl CallRunner {
             timers,
             cancelled_timers,
         });
-        Ok(CallResponse { steps: steps(trace), dry_run, ..response })
+        Ok(CallResponse {
+            steps: steps(trace),
+            dry_run,
+            ..response
+        })
     }
 
     fn chosen<'r>(
@@ -265,7 +308,13 @@ impl CallRunner {
         transaction: &Transaction<'_>,
         thread: ThreadKind,
     ) -> Result<Chosen<'r>, Stopped> {
-        self.chosen_for(Trigger::Unspecified, principal, request, transaction, thread)
+        self.chosen_for(
+            Trigger::Unspecified,
+            principal,
+            request,
+            transaction,
+            thread,
+        )
     }
 
     fn chosen_for<'r>(
@@ -278,7 +327,11 @@ impl CallRunner {
     ) -> Result<Chosen<'r>, Stopped> {
         let procedure = ProcedureName::parse(&request.procedure)?;
         let index = transaction.head().catalog_index;
-        let wait = if thread == ThreadKind::Own { CATALOG_WAIT } else { Duration::ZERO };
+        let wait = if thread == ThreadKind::Own {
+            CATALOG_WAIT
+        } else {
+            Duration::ZERO
+        };
         match self.catalog.runnable(&procedure, &request.key, index, wait) {
             Err(failure) if failure.reason == Reason::NotReady && thread == ThreadKind::Shared => {
                 self.quick.record(&request.procedure, None);
@@ -286,7 +339,13 @@ impl CallRunner {
             }
             Err(failure) => Err(failure.into()),
             Ok(found) => {
-                let chosen = Chosen { procedure, found, principal, user: routing_key(&request.key), reads: None };
+                let chosen = Chosen {
+                    procedure,
+                    found,
+                    principal,
+                    user: routing_key(&request.key),
+                    reads: None,
+                };
                 check_trigger(&request.procedure, chosen.declaration(), trigger)?;
                 Ok(chosen)
             }
@@ -306,13 +365,18 @@ impl CallRunner {
             return Err(refusal.clone().into());
         }
         let runnable = &chosen.found.runnable;
-        if thread == ThreadKind::Shared && !self.runtime.has_loaded(runnable.required.iter().chain([&runnable.source]))
+        if thread == ThreadKind::Shared
+            && !self
+                .runtime
+                .has_loaded(runnable.required.iter().chain([&runnable.source]))
         {
             // This version is not loaded yet, so the call may be slow, even if calls to earlier versions were quick.
             self.quick.record(&request.procedure, None);
             return Err(Deferral::OwnThread.into());
         }
-        let ProcedureName { library, function, .. } = chosen.procedure;
+        let ProcedureName {
+            library, function, ..
+        } = chosen.procedure;
         let policy = self.rights.policy();
         let confined = policy.is_enforced().then(|| {
             Ok::<_, Failure>(LibraryScope {
@@ -321,14 +385,26 @@ impl CallRunner {
                 policy: &policy,
                 library,
                 declaration: chosen.declaration(),
-                users: [&request.key].into_iter().chain(&request.more_keys).map(|key| routing_key(key)).collect(),
+                users: [&request.key]
+                    .into_iter()
+                    .chain(&request.more_keys)
+                    .map(|key| routing_key(key))
+                    .collect(),
             })
         });
         let confined = confined.transpose()?;
-        let scope = confined.as_ref().map_or(&AnyKey as &dyn KeyScope, |confined| confined);
-        let recorder = chosen.reads.as_ref().map(|reads| ReadRecorder { scope, reads });
+        let scope = confined
+            .as_ref()
+            .map_or(&AnyKey as &dyn KeyScope, |confined| confined);
+        let recorder = chosen
+            .reads
+            .as_ref()
+            .map(|reads| ReadRecorder { scope, reads });
         let scope = recorder.as_ref().map_or(scope, |recorder| recorder);
-        let handlers = CatalogHandlers { catalog: &self.catalog, scope: confined.as_ref() };
+        let handlers = CatalogHandlers {
+            catalog: &self.catalog,
+            scope: confined.as_ref(),
+        };
         let invocation = Invocation {
             handlers: Some(&handlers),
             library: &runnable.source,
@@ -347,9 +423,14 @@ impl CallRunner {
             patience: (thread == ThreadKind::Shared).then_some(SHARED_TIME),
         };
         let began = Instant::now();
-        let permit = self.governor.begin(chosen.found.called(function, chosen.principal, chosen.user), began)?;
+        let permit = self.governor.begin(
+            chosen.found.called(function, chosen.principal, chosen.user),
+            began,
+        )?;
         let mut databases = CallDatabases::new(sql);
-        let outcome = self.runtime.call(invocation, transaction, scope, Some(&mut databases));
+        let outcome = self
+            .runtime
+            .call(invocation, transaction, scope, Some(&mut databases));
         let (took, cpu) = (began.elapsed(), self.runtime.cpu_of_last_call());
         if transaction.scheduling().needs_own_thread() {
             permit.give_up(cpu, began + took);
@@ -365,9 +446,16 @@ impl CallRunner {
             true => self.quick.record_sql(&request.procedure),
             false => self.quick.record(&request.procedure, Some(took)),
         }
-        self.metrics.record((library, function), request, &outcome, took, transaction.write_set_bytes());
+        self.metrics.record(
+            (library, function),
+            request,
+            &outcome,
+            took,
+            transaction.write_set_bytes(),
+        );
         if !request.dry_run {
-            self.versions.record(library, runnable.source.version, outcome.is_err());
+            self.versions
+                .record(library, runnable.source.version, outcome.is_err());
         }
         Ok(outcome?)
     }

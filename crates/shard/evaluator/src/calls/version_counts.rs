@@ -14,13 +14,23 @@ pub(crate) struct VersionCounts(Mutex<Vec<CallCount>>);
 impl VersionCounts {
     pub(crate) fn record(&self, library: &str, version: u64, has_failed: bool) {
         let (mut counts, failures) = (self.0.lock(), u64::from(has_failed));
-        match counts.binary_search_by(|count| (count.library.as_str(), count.version).cmp(&(library, version))) {
+        match counts.binary_search_by(|count| {
+            (count.library.as_str(), count.version).cmp(&(library, version))
+        }) {
             Ok(index) => {
                 counts[index].calls += 1;
                 counts[index].failures += failures;
             }
             Err(index) if counts.len() < VERSIONS_MAX => {
-                counts.insert(index, CallCount { library: library.to_owned(), version, calls: 1, failures });
+                counts.insert(
+                    index,
+                    CallCount {
+                        library: library.to_owned(),
+                        version,
+                        calls: 1,
+                        failures,
+                    },
+                );
             }
             Err(_) => {}
         }

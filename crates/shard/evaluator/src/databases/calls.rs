@@ -23,7 +23,11 @@ pub(crate) struct CallDatabases<'a> {
 
 impl<'a> CallDatabases<'a> {
     pub(crate) fn new(sql: &'a mut SqlCommands) -> Self {
-        CallDatabases { sql, spent: Spent::default(), was_used: false }
+        CallDatabases {
+            sql,
+            spent: Spent::default(),
+            was_used: false,
+        }
     }
 
     /// Whether the call used any database.
@@ -44,12 +48,20 @@ impl SqlDatabases for CallDatabases<'_> {
             killed: Some(request.killed),
             ..RunOptions::default()
         };
-        let results = self.sql.run(Some(request.database), request.statements, options, transaction);
+        let results = self.sql.run(
+            Some(request.database),
+            request.statements,
+            options,
+            transaction,
+        );
         let upgrade = self.sql.spent().upgrade;
         self.spent.upgrade += upgrade;
         let calls_time = request.cpu < Duration::from_millis(self.sql.limits().cpu_ms);
         let results = results.map_err(|failure| match failure.reason {
-            Reason::SqlTimeout if calls_time => Failure { reason: Reason::CallTimeout, ..failure },
+            Reason::SqlTimeout if calls_time => Failure {
+                reason: Reason::CallTimeout,
+                ..failure
+            },
             _ => failure,
         });
         SqlOutcome { results, upgrade }
@@ -61,11 +73,19 @@ pub fn databases_in_memory(schemas: SchemasByDbname) -> Box<dyn SqlDatabases> {
     struct InMemory(SqlCommands);
 
     impl SqlDatabases for InMemory {
-        fn run(&mut self, transaction: &mut Transaction<'_>, request: SqlRequest<'_>) -> SqlOutcome {
+        fn run(
+            &mut self,
+            transaction: &mut Transaction<'_>,
+            request: SqlRequest<'_>,
+        ) -> SqlOutcome {
             CallDatabases::new(&mut self.0).run(transaction, request)
         }
     }
-    Box::new(InMemory(SqlCommands::new(Owner::Queries, SqlLimits::DEFAULT, Schemas::Fixed(schemas))))
+    Box::new(InMemory(SqlCommands::new(
+        Owner::Queries,
+        SqlLimits::DEFAULT,
+        Schemas::Fixed(schemas),
+    )))
 }
 
 #[cfg(test)]

@@ -14,7 +14,9 @@ use cirrus_proto::v1::{BatchRequest, SqlDatabase, SqlExecuteResponse, SqlResult,
 use cirrus_proto::{Failure, Reason};
 use cirrus_quarantine::Leak;
 use cirrus_replication::WaitLimit;
-use cirrus_sql::{DatabaseId, Databases, Prepared, Removal, Request, Schema, Spent, Staging, blame_upgrade};
+use cirrus_sql::{
+    DatabaseId, Databases, Prepared, Removal, Request, Schema, Spent, Staging, blame_upgrade,
+};
 use prost::Message as _;
 use tokio::time::Instant;
 
@@ -103,12 +105,17 @@ impl Leak for SqlCommands {
 
 impl SqlCommands {
     pub(crate) fn new(owner: Owner, limits: SqlLimits, schemas: Schemas) -> Self {
-        SqlCommands { meters: Some(SqlMeters::new(owner)), ..SqlCommands::for_preparation(limits, schemas) }
+        SqlCommands {
+            meters: Some(SqlMeters::new(owner)),
+            ..SqlCommands::for_preparation(limits, schemas)
+        }
     }
 
     /// Closes the open databases, whose caches hold unencrypted pages.
     pub(crate) fn close_all(&mut self) {
-        let Some(databases) = &mut self.databases else { return };
+        let Some(databases) = &mut self.databases else {
+            return;
+        };
         databases.close_all();
         if let Some(meters) = &mut self.meters {
             meters.follow(databases);
@@ -130,7 +137,10 @@ impl SqlCommands {
     }
 
     pub(crate) fn with_gate(self, gate: Gate) -> Self {
-        SqlCommands { gate: Some(gate), ..self }
+        SqlCommands {
+            gate: Some(gate),
+            ..self
+        }
     }
 
     fn check_write(
@@ -139,7 +149,9 @@ impl SqlCommands {
         limit: WaitLimit,
         transaction: &mut Transaction<'_>,
     ) -> Result<(), Failure> {
-        self.gate.as_mut().map_or(Ok(()), |gate| gate.check_write(id, limit, transaction))
+        self.gate
+            .as_mut()
+            .map_or(Ok(()), |gate| gate.check_write(id, limit, transaction))
     }
 
     /// A batch or a call also changes keys, and so must fit into one entry.
@@ -159,9 +171,14 @@ impl SqlCommands {
         is_rollout: bool,
         transaction: &mut Transaction<'_>,
     ) -> Failure {
-        let needed = self.databases.as_mut().map_or(Staging::Nothing, Databases::take_needed_staging);
+        let needed = self
+            .databases
+            .as_mut()
+            .map_or(Staging::Nothing, Databases::take_needed_staging);
         match (&mut self.gate, needed) {
-            (Some(gate), Staging::Upgrade) => return gate.require_upgrade(id, is_rollout, transaction),
+            (Some(gate), Staging::Upgrade) => {
+                return gate.require_upgrade(id, is_rollout, transaction);
+            }
             (Some(gate), Staging::Request) => return gate.require_private_copy(transaction),
             (None, _) | (_, Staging::Nothing) => {}
         }
@@ -182,11 +199,18 @@ impl SqlCommands {
         let (began, written_before) = (Instant::now(), transaction.write_set_bytes());
         let outcome = evaluate(self, transaction);
         let write_bytes = transaction.write_set_bytes().saturating_sub(written_before);
-        let Some(meters) = &mut self.meters else { return outcome };
-        if !self.databases.as_ref().is_some_and(Databases::has_yielded) && !transaction.is_discarded() {
+        let Some(meters) = &mut self.meters else {
+            return outcome;
+        };
+        if !self.databases.as_ref().is_some_and(Databases::has_yielded)
+            && !transaction.is_discarded()
+        {
             // If the request was prepared, its statements ran before it began here.
-            let ran =
-                if matches!(kind, RequestKind::Execute | RequestKind::Batch) { self.spent.cpu } else { Duration::ZERO };
+            let ran = if matches!(kind, RequestKind::Execute | RequestKind::Batch) {
+                self.spent.cpu
+            } else {
+                Duration::ZERO
+            };
             meters.record(kind, began.elapsed().max(ran), &outcome, write_bytes, sizes);
         }
         if let Some(databases) = &self.databases {
@@ -200,11 +224,18 @@ impl SqlCommands {
     }
 
     /// Returns the schema of a dbname, from a catalog that is as new as the shard requires.
-    fn schema(&self, dbname: &str, transaction: &Transaction<'_>) -> Result<Option<Arc<Schema>>, Failure> {
+    fn schema(
+        &self,
+        dbname: &str,
+        transaction: &Transaction<'_>,
+    ) -> Result<Option<Arc<Schema>>, Failure> {
         match &self.schemas {
-            Schemas::Catalog(catalog) => {
-                catalog.schema(dbname, transaction.head().catalog_index, CATALOG_WAIT, &self.limits)
-            }
+            Schemas::Catalog(catalog) => catalog.schema(
+                dbname,
+                transaction.head().catalog_index,
+                CATALOG_WAIT,
+                &self.limits,
+            ),
             Schemas::Fixed(schemas) => Ok(schemas.get(dbname).cloned()),
         }
     }
@@ -224,7 +255,12 @@ impl SqlCommands {
             types_as_written: command.types_as_written,
             ..RunOptions::default()
         };
-        let results = self.run(request.database.as_ref(), &request.statements, options, transaction)?;
+        let results = self.run(
+            request.database.as_ref(),
+            &request.statements,
+            options,
+            transaction,
+        )?;
         Ok(reply::Kind::SqlExecute(SqlExecuteResponse { results }))
     }
 
@@ -236,8 +272,17 @@ impl SqlCommands {
     ) -> Result<reply::Kind, Failure> {
         let mut spent = Spent::default();
         let response = evaluate_batch(request, transaction, &mut |execute, transaction| {
-            let options = RunOptions { kind: RequestKind::Batch, spent, ..RunOptions::default() };
-            let results = self.run(execute.database.as_ref(), &execute.statements, options, transaction);
+            let options = RunOptions {
+                kind: RequestKind::Batch,
+                spent,
+                ..RunOptions::default()
+            };
+            let results = self.run(
+                execute.database.as_ref(),
+                &execute.statements,
+                options,
+                transaction,
+            );
             spent += self.spent();
             Ok(SqlExecuteResponse { results: results? })
         })?;
@@ -252,9 +297,12 @@ impl SqlCommands {
         options: RunOptions<'_>,
         transaction: &mut Transaction<'_>,
     ) -> Result<Vec<SqlResult>, Failure> {
-        self.measured(options.kind, Sizes::of(database, statements), transaction, |this, transaction| {
-            this.run_within(database, statements, options, transaction)
-        })
+        self.measured(
+            options.kind,
+            Sizes::of(database, statements),
+            transaction,
+            |this, transaction| this.run_within(database, statements, options, transaction),
+        )
     }
 
     fn run_within(
@@ -285,13 +333,17 @@ impl SqlCommands {
         let databases = open(&mut self.databases, self.limits)?;
         let mut call = self.call_upgrades.as_mut().zip(request.schema);
         let begun = match &mut call {
-            Some((upgrades, schema)) => upgrades.begin_request(databases, &id, (schema, request.staging), transaction),
+            Some((upgrades, schema)) => {
+                upgrades.begin_request(databases, &id, (schema, request.staging), transaction)
+            }
             None => Ok(()),
         };
         let outcome = begun.and_then(|()| {
             let outcome = match options.read_only {
                 true => databases.query_within(transaction, request),
-                false => databases.execute(transaction, request).map(|executed| executed.results),
+                false => databases
+                    .execute(transaction, request)
+                    .map(|executed| executed.results),
             };
             // Only this counts: a prepared upgrade has taken none of the call's time.
             self.spent = databases.spent();
@@ -303,14 +355,22 @@ impl SqlCommands {
                 return Err(upgrade);
             }
             databases.record_upgrade_failure(transaction, &id, &upgrade)?;
-            let read = databases.query_within(transaction, Request { schema: None, ..request });
+            let read = databases.query_within(
+                transaction,
+                Request {
+                    schema: None,
+                    ..request
+                },
+            );
             self.spent += databases.spent();
             read.map_err(|failure| blame_upgrade(upgrade, failure))
         });
         if let Some((upgrades, _)) = call {
             upgrades.end_request(databases, &id);
         }
-        outcome.map(results).map_err(|failure| self.note(failure, id, false, transaction))
+        outcome
+            .map(results)
+            .map_err(|failure| self.note(failure, id, false, transaction))
     }
 
     /// Returns the resources that the last [`run`](Self::run) used.
@@ -325,16 +385,26 @@ impl SqlCommands {
     ) -> Result<reply::Kind, Failure> {
         let request = required(command.request.as_ref())?;
         let id = database_id(named_database(request.database.as_ref())?);
-        let sizes = Sizes { dbname: &id.dbname, ..Sizes::default() };
-        self.measured(RequestKind::Remove, sizes, transaction, |this, transaction| {
-            this.check_write(&id, WaitLimit::Deadline, transaction)?;
-            let databases = this.databases()?;
-            let removal = match command.unfinished_only {
-                true => databases.remove_unfinished(transaction, &id, command.generation)?,
-                false => databases.remove(transaction, &id)?,
-            };
-            Ok(reply::Kind::SqlRemove(pb::SqlRemoved { more: removal == Removal::More }))
-        })
+        let sizes = Sizes {
+            dbname: &id.dbname,
+            ..Sizes::default()
+        };
+        self.measured(
+            RequestKind::Remove,
+            sizes,
+            transaction,
+            |this, transaction| {
+                this.check_write(&id, WaitLimit::Deadline, transaction)?;
+                let databases = this.databases()?;
+                let removal = match command.unfinished_only {
+                    true => databases.remove_unfinished(transaction, &id, command.generation)?,
+                    false => databases.remove(transaction, &id)?,
+                };
+                Ok(reply::Kind::SqlRemove(pb::SqlRemoved {
+                    more: removal == Removal::More,
+                }))
+            },
+        )
     }
 
     pub(crate) fn import(
@@ -343,12 +413,22 @@ impl SqlCommands {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let id = database_id(named_database(command.database.as_ref())?);
-        let sizes = Sizes { dbname: &id.dbname, bytes: command.pages.len(), ..Sizes::default() };
-        self.measured(RequestKind::Import, sizes, transaction, |this, transaction| {
-            this.check_write(&id, WaitLimit::Deadline, transaction)?;
-            this.databases()?.import(transaction, &id, &import_part(command))?;
-            Ok(reply::Kind::Done(pb::Done {}))
-        })
+        let sizes = Sizes {
+            dbname: &id.dbname,
+            bytes: command.pages.len(),
+            ..Sizes::default()
+        };
+        self.measured(
+            RequestKind::Import,
+            sizes,
+            transaction,
+            |this, transaction| {
+                this.check_write(&id, WaitLimit::Deadline, transaction)?;
+                this.databases()?
+                    .import(transaction, &id, &import_part(command))?;
+                Ok(reply::Kind::Done(pb::Done {}))
+            },
+        )
     }
 
     pub(crate) fn upgrade(
@@ -357,16 +437,40 @@ impl SqlCommands {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let id = database_id(named_database(command.database.as_ref())?);
-        let sizes = Sizes { dbname: &id.dbname, ..Sizes::default() };
-        let upgraded = self.measured(RequestKind::Upgrade, sizes, transaction, |this, transaction| {
-            let Some(schema) = this.schema(&id.dbname, transaction)? else { return Ok(false) };
-            let (schema, staging) =
-                (if command.is_rollout { schema.newest() } else { schema }, this.staging(RequestKind::Upgrade));
-            let limit = if command.is_rollout { Gate::rollout_limit() } else { WaitLimit::Deadline };
-            this.check_write(&id, limit, transaction)?;
-            let upgraded = this.databases()?.upgrade(transaction, &id, &schema, staging);
-            upgraded.map_err(|failure| this.note(failure, id.clone(), command.is_rollout, transaction))
-        })?;
+        let sizes = Sizes {
+            dbname: &id.dbname,
+            ..Sizes::default()
+        };
+        let upgraded = self.measured(
+            RequestKind::Upgrade,
+            sizes,
+            transaction,
+            |this, transaction| {
+                let Some(schema) = this.schema(&id.dbname, transaction)? else {
+                    return Ok(false);
+                };
+                let (schema, staging) = (
+                    if command.is_rollout {
+                        schema.newest()
+                    } else {
+                        schema
+                    },
+                    this.staging(RequestKind::Upgrade),
+                );
+                let limit = if command.is_rollout {
+                    Gate::rollout_limit()
+                } else {
+                    WaitLimit::Deadline
+                };
+                this.check_write(&id, limit, transaction)?;
+                let upgraded = this
+                    .databases()?
+                    .upgrade(transaction, &id, &schema, staging);
+                upgraded.map_err(|failure| {
+                    this.note(failure, id.clone(), command.is_rollout, transaction)
+                })
+            },
+        )?;
         Ok(reply::Kind::SqlUpgrade(pb::SqlUpgraded { upgraded }))
     }
 
@@ -378,25 +482,42 @@ impl SqlCommands {
         transaction: &mut Transaction<'_>,
     ) -> Result<reply::Kind, Failure> {
         let id = database_id(named_database(command.database.as_ref())?);
-        match command.step.as_ref().ok_or_else(|| Failure::invalid_field("step", "one must be set"))? {
-            Step::Stage(_) | Step::Change(_) if erasures != command.erasures => {
-                Err(Failure::new(Reason::TransactionAborted, "the user was erased during the transaction"))
-            }
+        match command
+            .step
+            .as_ref()
+            .ok_or_else(|| Failure::invalid_field("step", "one must be set"))?
+        {
+            Step::Stage(_) | Step::Change(_) if erasures != command.erasures => Err(Failure::new(
+                Reason::TransactionAborted,
+                "the user was erased during the transaction",
+            )),
             // The read waits for a transaction across shards that has locked the user.
-            Step::Begin(_) => transaction.read(pb::Table::Sql, &cirrus_sql::entry_key(&id)).map(drop),
-            Step::Stage(part) => {
-                self.databases()?.stage(transaction, (&id, command.page_set), part.first_page, &part.pages)
-            }
+            Step::Begin(_) => transaction
+                .read(pb::Table::Sql, &cirrus_sql::entry_key(&id))
+                .map(drop),
+            Step::Stage(part) => self.databases()?.stage(
+                transaction,
+                (&id, command.page_set),
+                part.first_page,
+                &part.pages,
+            ),
             Step::Change(change) => {
-                let sizes = Sizes { dbname: &id.dbname, ..Sizes::default() };
-                self.measured(RequestKind::Commit, sizes, transaction, |this, transaction| {
-                    this.databases()?.commit(transaction, &id, change)
-                })
+                let sizes = Sizes {
+                    dbname: &id.dbname,
+                    ..Sizes::default()
+                };
+                self.measured(
+                    RequestKind::Commit,
+                    sizes,
+                    transaction,
+                    |this, transaction| this.databases()?.commit(transaction, &id, change),
+                )
             }
             Step::Abort(_) => Ok(()),
             Step::Discard(_) => cirrus_sql::discard_page_set(transaction, &id, command.page_set),
             Step::UpgradeFailure(failure) => {
-                self.databases()?.record_upgrade_failure(transaction, &id, &failure.clone().into())
+                self.databases()?
+                    .record_upgrade_failure(transaction, &id, &failure.clone().into())
             }
         }?;
         Ok(pb::Reply::decode(command.reply.clone())
@@ -411,8 +532,11 @@ impl SqlCommands {
         transaction: &mut Transaction<'_>,
         failure: &Failure,
     ) -> Result<(), Failure> {
-        let Some(id) = self.failed_upgrade.take() else { return Ok(()) };
-        self.databases()?.record_upgrade_failure(transaction, &id, failure)
+        let Some(id) = self.failed_upgrade.take() else {
+            return Ok(());
+        };
+        self.databases()?
+            .record_upgrade_failure(transaction, &id, failure)
     }
 }
 

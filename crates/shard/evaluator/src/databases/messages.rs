@@ -1,30 +1,50 @@
 //! Converts between protobuf messages and `cirrus-sql`'s types.
 
 use cirrus_proto::v1::{
-    SqlCell, SqlColumn, SqlDatabase, SqlDatabaseInfo, SqlDescribeResponse, SqlNull, SqlResult, SqlRow, SqlSchemaObject,
-    SqlStatement, SqlUpgradeFailure, sql_cell,
+    SqlCell, SqlColumn, SqlDatabase, SqlDatabaseInfo, SqlDescribeResponse, SqlNull, SqlResult,
+    SqlRow, SqlSchemaObject, SqlStatement, SqlUpgradeFailure, sql_cell,
 };
 use cirrus_proto::{Failure, internal::v1 as pb};
-use cirrus_sql::{Cell, Column, DatabaseId, DatabaseInfo, Description, ImportPart, Parameters, ResultSet, Statement};
+use cirrus_sql::{
+    Cell, Column, DatabaseId, DatabaseInfo, Description, ImportPart, Parameters, ResultSet,
+    Statement,
+};
 
 /// Returns the database that a message names.
 pub fn database_id(database: &SqlDatabase) -> DatabaseId {
-    DatabaseId::new(database.dbfile, database.user.clone(), database.dbname.clone())
+    DatabaseId::new(
+        database.dbfile,
+        database.user.clone(),
+        database.dbname.clone(),
+    )
 }
 
 /// Returns the message that names a database.
 pub fn database_message(id: &DatabaseId) -> SqlDatabase {
-    SqlDatabase { dbfile: id.dbfile, user: id.user.clone(), dbname: id.dbname.clone() }
+    SqlDatabase {
+        dbfile: id.dbfile,
+        user: id.user.clone(),
+        dbname: id.dbname.clone(),
+    }
 }
 
 /// Converts a request's statements, after `cirrus_kv::validate` has checked them.
 pub fn statements(statements: &[SqlStatement], scripts: bool) -> Result<Vec<Statement>, Failure> {
-    statements.iter().map(|one| statement(one, scripts)).collect()
+    statements
+        .iter()
+        .map(|one| statement(one, scripts))
+        .collect()
 }
 
 pub(crate) fn statement(statement: &SqlStatement, script: bool) -> Result<Statement, Failure> {
     let parameters = if statement.named_parameters.is_empty() {
-        Parameters::Positional(statement.parameters.iter().map(cell).collect::<Result<_, _>>()?)
+        Parameters::Positional(
+            statement
+                .parameters
+                .iter()
+                .map(cell)
+                .collect::<Result<_, _>>()?,
+        )
     } else {
         let named = statement.named_parameters.iter().map(|parameter| {
             let value = parameter.value.as_ref().ok_or_else(no_kind)?;
@@ -32,7 +52,11 @@ pub(crate) fn statement(statement: &SqlStatement, script: bool) -> Result<Statem
         });
         Parameters::Named(named.collect::<Result<_, Failure>>()?)
     };
-    Ok(Statement { sql: statement.sql.clone(), parameters, script })
+    Ok(Statement {
+        sql: statement.sql.clone(),
+        parameters,
+        script,
+    })
 }
 
 fn no_kind() -> Failure {
@@ -61,11 +85,16 @@ fn cell_message(cell: Cell) -> SqlCell {
 }
 
 pub(crate) fn column_message(column: Column) -> SqlColumn {
-    SqlColumn { name: column.name, declared_type: column.declared_type.unwrap_or_default() }
+    SqlColumn {
+        name: column.name,
+        declared_type: column.declared_type.unwrap_or_default(),
+    }
 }
 
 pub(crate) fn row_message(cells: Vec<Cell>) -> SqlRow {
-    SqlRow { cells: cells.into_iter().map(cell_message).collect() }
+    SqlRow {
+        cells: cells.into_iter().map(cell_message).collect(),
+    }
 }
 
 /// Converts results for an answer.

@@ -70,15 +70,45 @@ impl RequestKind {
 
 /// Registers descriptions of this module's metrics.
 pub(crate) fn describe() {
-    metrics::describe_counter!("cirrus_sql_requests_total", "Requests to databases that were evaluated, by kind");
-    metrics::describe_counter!("cirrus_sql_failures_total", "Those that failed, by kind and reason");
-    metrics::describe_histogram!("cirrus_sql_seconds", Unit::Seconds, "Evaluating one request to a database");
-    metrics::describe_counter!("cirrus_sql_write_bytes_total", Unit::Bytes, "Keys and values written for databases");
-    metrics::describe_counter!("cirrus_sql_pages_written_total", "Pages of databases written or removed by statements");
-    metrics::describe_counter!("cirrus_sql_opens_total", "Requests that opened their database, or found it open");
-    metrics::describe_counter!("cirrus_sql_upgrades_total", "Upgrades to a schema's version, by outcome");
-    metrics::describe_gauge!("cirrus_sql_open_databases", "Databases that are kept open, by shard, and for queries");
-    metrics::describe_gauge!("cirrus_sql_open_bytes", Unit::Bytes, "Memory of the databases that are kept open");
+    metrics::describe_counter!(
+        "cirrus_sql_requests_total",
+        "Requests to databases that were evaluated, by kind"
+    );
+    metrics::describe_counter!(
+        "cirrus_sql_failures_total",
+        "Those that failed, by kind and reason"
+    );
+    metrics::describe_histogram!(
+        "cirrus_sql_seconds",
+        Unit::Seconds,
+        "Evaluating one request to a database"
+    );
+    metrics::describe_counter!(
+        "cirrus_sql_write_bytes_total",
+        Unit::Bytes,
+        "Keys and values written for databases"
+    );
+    metrics::describe_counter!(
+        "cirrus_sql_pages_written_total",
+        "Pages of databases written or removed by statements"
+    );
+    metrics::describe_counter!(
+        "cirrus_sql_opens_total",
+        "Requests that opened their database, or found it open"
+    );
+    metrics::describe_counter!(
+        "cirrus_sql_upgrades_total",
+        "Upgrades to a schema's version, by outcome"
+    );
+    metrics::describe_gauge!(
+        "cirrus_sql_open_databases",
+        "Databases that are kept open, by shard, and for queries"
+    );
+    metrics::describe_gauge!(
+        "cirrus_sql_open_bytes",
+        Unit::Bytes,
+        "Memory of the databases that are kept open"
+    );
 }
 
 /// Sizes of a request, for the log, which must not contain users' data.
@@ -173,12 +203,19 @@ impl SqlMeters {
         match outcome {
             Ok(_) => meters.write_bytes.increment(write_bytes as u64),
             Err(failure) => {
-                let labels = [("request", kind.name()), ("reason", failure.reason.as_str())];
+                let labels = [
+                    ("request", kind.name()),
+                    ("reason", failure.reason.as_str()),
+                ];
                 metrics::counter!("cirrus_sql_failures_total", &labels).increment(1);
             }
         }
         if took >= SLOW {
-            let Sizes { dbname, statements, bytes } = sizes;
+            let Sizes {
+                dbname,
+                statements,
+                bytes,
+            } = sizes;
             tracing::warn!(
                 request = kind.name(),
                 took_ms = took.as_millis() as u64,
@@ -186,7 +223,9 @@ impl SqlMeters {
                 statements,
                 bytes,
                 write_bytes,
-                outcome = outcome.as_ref().map_or_else(|failure| failure.reason.as_str(), |_| "ok"),
+                outcome = outcome
+                    .as_ref()
+                    .map_or_else(|failure| failure.reason.as_str(), |_| "ok"),
                 "a slow request to a database"
             );
         }
@@ -199,7 +238,11 @@ impl SqlMeters {
 
     /// Stops counting the databases that were followed so far. New ones count from zero.
     pub(crate) fn forget_databases(&mut self) {
-        self.tell(Statistics { open: 0, open_bytes: 0, ..self.told });
+        self.tell(Statistics {
+            open: 0,
+            open_bytes: 0,
+            ..self.told
+        });
         self.told = Statistics::default();
     }
 
@@ -207,12 +250,15 @@ impl SqlMeters {
         let told = std::mem::replace(&mut self.told, now);
         self.opened.increment(now.opened - told.opened);
         self.found_open.increment(now.found_open - told.found_open);
-        self.pages_written.increment(now.pages_written - told.pages_written);
+        self.pages_written
+            .increment(now.pages_written - told.pages_written);
         self.upgrades.increment(now.upgrades - told.upgrades);
-        self.failed_upgrades.increment(now.failed_upgrades - told.failed_upgrades);
+        self.failed_upgrades
+            .increment(now.failed_upgrades - told.failed_upgrades);
         // Add the difference, since all sets of databases for queries share a gauge.
         self.open.increment(now.open as f64 - told.open as f64);
-        self.open_bytes.increment(now.open_bytes as f64 - told.open_bytes as f64);
+        self.open_bytes
+            .increment(now.open_bytes as f64 - told.open_bytes as f64);
     }
 }
 

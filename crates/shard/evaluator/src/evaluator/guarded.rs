@@ -21,7 +21,11 @@ impl ShardEvaluator {
         attempt: Attempt,
     ) -> Outcome {
         let thread = attempt.thread;
-        let wait = if thread == ThreadKind::Own { CATALOG_WAIT } else { Duration::ZERO };
+        let wait = if thread == ThreadKind::Own {
+            CATALOG_WAIT
+        } else {
+            Duration::ZERO
+        };
         let policy = match self.rights.for_command(transaction.head(), wait) {
             Err(failure) if failure.reason == Reason::NotReady && thread == ThreadKind::Shared => {
                 return Err(Deferral::OwnThread.into());
@@ -31,27 +35,36 @@ impl ShardEvaluator {
         let Principal::Client(caller) = command.principal() else {
             return self.run_unguarded(command, transaction, thread);
         };
-        self.rights.check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
+        self.rights
+            .check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
         let (claim, before) = (Claim::of_command(command), transaction.savepoint());
         let mut evaluated = if is_measured(command, thread) {
             let shares = self.shares.clone();
             // A call that is refused for the debt of its own earlier runs would begin anew, and never finish.
-            let has_run = transaction.replay().is_some() || matches!(command.kind, Some(Kind::ReadCall(_)));
+            let has_run =
+                transaction.replay().is_some() || matches!(command.kind, Some(Kind::ReadCall(_)));
             if !attempt.is_prepared && !has_run {
                 shares.check_debt(claim)?;
             }
             shares.measure(claim, || self.run_unguarded(command, transaction, thread))?
         } else {
             let outcome = self.run_unguarded(command, transaction, thread);
-            self.shares.charge_bytes(claim, transaction.read_bytes(), false);
+            self.shares
+                .charge_bytes(claim, transaction.read_bytes(), false);
             outcome?
         };
         if policy.has_byte_quotas() && !transaction.is_discarded() {
-            self.stored.count(self.shard_id, &policy, transaction, before)?;
+            self.stored
+                .count(self.shard_id, &policy, transaction, before)?;
         }
-        self.shares.charge_bytes(claim, transaction.write_set_bytes(), true);
+        self.shares
+            .charge_bytes(claim, transaction.write_set_bytes(), true);
         if let Some(reply) = &mut evaluated.reply.kind {
-            describe(command).redact(reply, &|key| policy.decide(caller, Action::Read, &Resource::Key(key)).allowed);
+            describe(command).redact(reply, &|key| {
+                policy
+                    .decide(caller, Action::Read, &Resource::Key(key))
+                    .allowed
+            });
         }
         Ok(evaluated)
     }

@@ -17,31 +17,49 @@ pub(super) struct Participant<'e> {
 }
 
 impl Participant<'_> {
-    pub(super) fn lock(&self, command: &Lock, transaction: &mut Transaction<'_>) -> Result<Locked, Failure> {
+    pub(super) fn lock(
+        &self,
+        command: &Lock,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<Locked, Failure> {
         // The key ring is taken before the values are read. If a user is erased in between, home sees an old generation, and begins again.
         let ring = self.rights.keys().ring()?;
         let mut locked = participant::lock(command, rand::random::<u64>().max(1), transaction)?;
         for user in &mut locked.users {
             user.stored_bytes = self.stored.of_user(self.shard_id, &user.name);
-            user.generation = ring.as_ref().map_or(0, |ring| ring.generation(ring.leaf(&user.name)));
+            user.generation = ring
+                .as_ref()
+                .map_or(0, |ring| ring.generation(ring.leaf(&user.name)));
         }
         Ok(locked)
     }
 
-    pub(super) fn release(&self, command: &Release, transaction: &mut Transaction<'_>) -> Result<Released, Failure> {
+    pub(super) fn release(
+        &self,
+        command: &Release,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<Released, Failure> {
         let (ring, before) = (self.rights.keys().ring()?, transaction.savepoint());
-        let open = |write: &Effect| match effect::value_after(write).filter(|value| is_sealed(value)) {
+        let open = |write: &Effect| match effect::value_after(write)
+            .filter(|value| is_sealed(value))
+        {
             None => Ok(Some(write.clone())),
             Some(sealed) => {
-                let opened = ring.as_ref().ok_or_else(no_cipher)?.open(write.table(), &write.key, sealed)?;
+                let opened =
+                    ring.as_ref()
+                        .ok_or_else(no_cipher)?
+                        .open(write.table(), &write.key, sealed)?;
                 Ok(opened.map(|plain| effect::put(write.table(), write.key.clone(), plain)))
             }
         };
         participant::release(command, open, transaction)?;
         let policy = self.rights.policy();
         if policy.has_byte_quotas() {
-            self.stored.count_committed(self.shard_id, &policy, transaction, before)?;
+            self.stored
+                .count_committed(self.shard_id, &policy, transaction, before)?;
         }
-        Ok(Released { clock_ms: transaction.now_ms() })
+        Ok(Released {
+            clock_ms: transaction.now_ms(),
+        })
     }
 }

@@ -30,7 +30,9 @@ impl ShardEvaluator {
         transaction.require_catalog(request.catalog_index);
         let required = transaction.head().catalog_index;
         let slots = self.catalog.slots_of(self.shard_id, transaction.head())?;
-        let (schedule, catalog_index) = self.catalog.schedule(&request.name, slots, required, CATALOG_WAIT)?;
+        let (schedule, catalog_index) =
+            self.catalog
+                .schedule(&request.name, slots, required, CATALOG_WAIT)?;
         let Some(schedule) = schedule else {
             // The schedule was deleted while this command waited. Keep its progress, since the request that deletes the schedule removes
             // and returns it.
@@ -41,19 +43,36 @@ impl ShardEvaluator {
             if forgotten.is_some() {
                 transaction.require_catalog(catalog_index);
             }
-            return Ok(turn(ScheduleTurn { forgotten, ..Default::default() }, None));
+            return Ok(turn(
+                ScheduleTurn {
+                    forgotten,
+                    ..Default::default()
+                },
+                None,
+            ));
         };
         let progress = schedules::progress_in(transaction, &schedule)?;
-        let Next::Run(tick) = schedules::next(&schedule, progress.as_ref(), transaction.now_ms()) else {
+        let Next::Run(tick) = schedules::next(&schedule, progress.as_ref(), transaction.now_ms())
+        else {
             return Ok(turn(ScheduleTurn::default(), None));
         };
         if progress.is_none() {
             transaction.require_catalog(catalog_index);
         }
         let run = self.run_tick(&schedule, tick, transaction)?;
-        let procedure = run.failure.is_none().then(|| (schedule.procedure.clone(), run.library_version));
+        let procedure = run
+            .failure
+            .is_none()
+            .then(|| (schedule.procedure.clone(), run.library_version));
         let run = schedules::record(transaction, &schedule, progress, tick, run);
-        Ok(turn(ScheduleTurn { run: Some(run), skipped: tick.skipped, ..Default::default() }, procedure))
+        Ok(turn(
+            ScheduleTurn {
+                run: Some(run),
+                skipped: tick.skipped,
+                ..Default::default()
+            },
+            procedure,
+        ))
     }
 
     /// Calls the procedure. Returns an error only for problems on this node, so that the tick is retried. Errors from the procedure or the
@@ -65,19 +84,25 @@ impl ShardEvaluator {
         transaction: &mut Transaction<'_>,
     ) -> Result<ScheduleRun, Stopped> {
         let before = transaction.savepoint();
-        let suspect =
-            Suspect { code: Code::Handler(&schedule.procedure), caller: None, user: routing_key(&schedule.key) };
+        let suspect = Suspect {
+            code: Code::Handler(&schedule.procedure),
+            caller: None,
+            user: routing_key(&schedule.key),
+        };
         // After an abort nothing can be written, so the tick is retried. It is then refused, which is its outcome.
         let ticked = match self.quarantine.check(&suspect) {
-            Ok(()) => {
-                self.supervised(&suspect, |this| this.calls.tick((schedule, tick), transaction, &mut this.sql))?
-            }
+            Ok(()) => self.supervised(&suspect, |this| {
+                this.calls
+                    .tick((schedule, tick), transaction, &mut this.sql)
+            })?,
             Err(refusal) => Err(refusal.into()),
         };
 
         let (library_version, outcome) = match ticked {
             Ok(ended) => ended,
-            Err(Stopped::Failed(failure)) if !matches!(failure.reason, Reason::NotReady | Reason::Internal) => {
+            Err(Stopped::Failed(failure))
+                if !matches!(failure.reason, Reason::NotReady | Reason::Internal) =>
+            {
                 (0, Err(failure))
             }
             Err(stopped) => return Err(stopped),
@@ -90,15 +115,24 @@ impl ShardEvaluator {
             ..Default::default()
         };
         Ok(match outcome {
-            Ok(response) => ScheduleRun { result: response.value, ..run },
+            Ok(response) => ScheduleRun {
+                result: response.value,
+                ..run
+            },
             Err(failure) => {
                 transaction.rollback_to(before);
-                ScheduleRun { failure: Some(failure.into()), ..run }
+                ScheduleRun {
+                    failure: Some(failure.into()),
+                    ..run
+                }
             }
         })
     }
 }
 
 fn turn(turn: ScheduleTurn, procedure: Option<(String, u64)>) -> Evaluated {
-    Evaluated { procedure, ..evaluated(reply::Kind::ScheduleTurn(turn)) }
+    Evaluated {
+        procedure,
+        ..evaluated(reply::Kind::ScheduleTurn(turn))
+    }
 }

@@ -22,32 +22,57 @@ pub(super) fn run(
     if thread == ThreadKind::Shared {
         return Err(Deferral::OwnThread.into());
     }
-    let Some(timer) = request.id.as_ref().map_or(Ok(None), |id| Timer::due(transaction, id))? else {
+    let Some(timer) = request
+        .id
+        .as_ref()
+        .map_or(Ok(None), |id| Timer::due(transaction, id))?
+    else {
         return Ok(evaluated(reply::Kind::TimerTurn(TimerTurn::default())));
     };
     let (began, before) = (Instant::now(), transaction.savepoint());
     let late_ms = transaction.now_ms() - timer.stored.due_at_ms;
     // The user who has set the timer or sent the message pays for it, so that nobody can use up another's share.
-    let (anonymous, user, shares) = (Caller::default(), timer.id.user.clone(), evaluator.shares.clone());
+    let (anonymous, user, shares) = (
+        Caller::default(),
+        timer.id.user.clone(),
+        evaluator.shares.clone(),
+    );
     let claim = Claim::of_caller(Some(&anonymous), &user);
     // Only the first run of a transaction waits for its turn, since the later ones would wait for the debt of the earlier ones.
-    let enter = || shares.check_debt(claim).and_then(|()| shares.enter_now(claim, &evaluator.rights.policy()));
+    let enter = || {
+        shares
+            .check_debt(claim)
+            .and_then(|()| shares.enter_now(claim, &evaluator.rights.policy()))
+    };
     let _running = match transaction.replay().is_none().then(enter).transpose() {
         Ok(running) => running,
         Err(refusal) => {
             let pause_ms = refusal.retry_after.unwrap_or_default().as_millis() as u64 + 1;
-            let turn = TimerTurn { outcome: TimerOutcome::Postponed.into(), late_ms, took_us: 0, pause_ms };
+            let turn = TimerTurn {
+                outcome: TimerOutcome::Postponed.into(),
+                late_ms,
+                took_us: 0,
+                pause_ms,
+            };
             return Ok(evaluated(reply::Kind::TimerTurn(turn)));
         }
     };
     // If the handler is quarantined, this command fails. The next one brings that failure, and records it.
-    let suspect = Suspect { code: Code::Handler(&timer.stored.procedure), caller: None, user: &user };
+    let suspect = Suspect {
+        code: Code::Handler(&timer.stored.procedure),
+        caller: None,
+        user: &user,
+    };
     let attempt = match &request.failure {
         Some(failure) => Err(Stopped::Failed(failure.clone().into())),
         None => {
-            match evaluator.supervised(&suspect, |evaluator| attempt(evaluator, &timer, claim, transaction, before))? {
+            match evaluator.supervised(&suspect, |evaluator| {
+                attempt(evaluator, &timer, claim, transaction, before)
+            })? {
                 // These are problems of the node, after which nothing can be written.
-                Err(Stopped::Failed(failure)) if matches!(failure.reason, Reason::NotReady | Reason::Internal) => {
+                Err(Stopped::Failed(failure))
+                    if matches!(failure.reason, Reason::NotReady | Reason::Internal) =>
+                {
                     return Err(failure.into());
                 }
                 attempt => attempt,
@@ -64,8 +89,16 @@ pub(super) fn run(
     };
     // A failure writes the record again, with its value.
     shares.charge_bytes(claim, transaction.write_set_bytes(), true);
-    let turn = TimerTurn { outcome: outcome.into(), late_ms, took_us: began.elapsed().as_micros() as u64, pause_ms: 0 };
-    Ok(Evaluated { procedure, ..evaluated(reply::Kind::TimerTurn(turn)) })
+    let turn = TimerTurn {
+        outcome: outcome.into(),
+        late_ms,
+        took_us: began.elapsed().as_micros() as u64,
+        pause_ms: 0,
+    };
+    Ok(Evaluated {
+        procedure,
+        ..evaluated(reply::Kind::TimerTurn(turn))
+    })
 }
 
 /// Returns the version of the library that ran.
@@ -76,7 +109,15 @@ fn attempt(
     transaction: &mut Transaction<'_>,
     before: Savepoint,
 ) -> Result<u64, Stopped> {
-    let ShardEvaluator { shard_id, calls, sql, rights, shares, stored, .. } = evaluator;
+    let ShardEvaluator {
+        shard_id,
+        calls,
+        sql,
+        rights,
+        shares,
+        stored,
+        ..
+    } = evaluator;
     timer.remove(transaction)?;
     let version = shares.measure(claim, || calls.handle(timer, transaction, sql))?;
     let policy = rights.policy();

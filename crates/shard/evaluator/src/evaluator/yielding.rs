@@ -69,13 +69,20 @@ impl Yielding {
         }
         self.slices += 1;
         if threads::are_simulated() {
-            return self.slices.is_multiple_of(SIMULATED_YIELD_INTERVAL).then_some(Duration::ZERO);
+            return self
+                .slices
+                .is_multiple_of(SIMULATED_YIELD_INTERVAL)
+                .then_some(Duration::ZERO);
         }
         Some(SLICE)
     }
 
     fn take_prepared(&self, attempt: Attempt) -> PreparedSql {
-        if attempt.is_prepared { std::mem::take(&mut self.delivered.lock()) } else { PreparedSql::default() }
+        if attempt.is_prepared {
+            std::mem::take(&mut self.delivered.lock())
+        } else {
+            PreparedSql::default()
+        }
     }
 }
 
@@ -89,13 +96,19 @@ impl ShardEvaluator {
     ) -> Outcome {
         let slice = self.yielding.next_slice(attempt);
         let prepared = self.yielding.take_prepared(attempt);
-        self.sql.databases()?.begin_command(slice, prepared.outcomes);
+        self.sql
+            .databases()?
+            .begin_command(slice, prepared.outcomes);
         let outcome = self.run_guarded(command, transaction, attempt);
 
         let databases = self.sql.databases()?;
         let has_yielded = databases.has_yielded();
         databases.begin_command(None, None);
-        if has_yielded { Err(self.preparation(command, None).into()) } else { outcome }
+        if has_yielded {
+            Err(self.preparation(command, None).into())
+        } else {
+            outcome
+        }
     }
 
     /// Evaluates a call, which yields only to let a slow upgrade of a database run.
@@ -107,10 +120,19 @@ impl ShardEvaluator {
     ) -> Outcome {
         let slice = self.yielding.next_slice(attempt);
         let PreparedSql { outcomes, upgraded } = self.yielding.take_prepared(attempt);
-        self.sql.call_upgrades = Some(CallUpgrades { slice, prepared: upgraded.zip(outcomes), slow: None });
+        self.sql.call_upgrades = Some(CallUpgrades {
+            slice,
+            prepared: upgraded.zip(outcomes),
+            slow: None,
+        });
         let outcome = self.run_guarded(command, transaction, attempt);
 
-        match self.sql.call_upgrades.take().and_then(|upgrades| upgrades.slow) {
+        match self
+            .sql
+            .call_upgrades
+            .take()
+            .and_then(|upgrades| upgrades.slow)
+        {
             Some(database) => Err(self.preparation(command, Some(database)).into()),
             None => outcome,
         }
@@ -123,7 +145,10 @@ impl ShardEvaluator {
             catalog: self.catalog.clone(),
             shares: self.shares.clone(),
             quarantine: self.quarantine.clone(),
-            result: PreparedSql { outcomes: None, upgraded },
+            result: PreparedSql {
+                outcomes: None,
+                upgraded,
+            },
             deliver_to: self.yielding.delivered.clone(),
         }))
     }
@@ -131,7 +156,8 @@ impl ShardEvaluator {
 
 impl SqlPreparation {
     fn record_outcomes(&self, transaction: &mut Transaction<'_>) -> Result<Prepared, Failure> {
-        let mut sql = SqlCommands::for_preparation(self.limits, Schemas::Catalog(self.catalog.clone()));
+        let mut sql =
+            SqlCommands::for_preparation(self.limits, Schemas::Catalog(self.catalog.clone()));
         sql.databases()?.begin_preparing();
 
         // A statement's failure is among the outcomes. Any other one occurs again when the command is evaluated.
@@ -141,7 +167,13 @@ impl SqlPreparation {
             Some(Kind::SqlUpgrade(upgrade)) => sql.upgrade(upgrade, transaction),
             _ => {
                 let database = self.result.upgraded.as_ref().map(database_message);
-                sql.upgrade(&SqlUpgrade { database, is_rollout: false }, transaction)
+                sql.upgrade(
+                    &SqlUpgrade {
+                        database,
+                        is_rollout: false,
+                    },
+                    transaction,
+                )
             }
         };
         Ok(sql.databases()?.take_prepared())
@@ -151,8 +183,12 @@ impl SqlPreparation {
 impl Preparation for SqlPreparation {
     fn run(&mut self, transaction: &mut Transaction<'_>) {
         let claim = Claim::of_command(&self.command);
-        let suspect = suspects::of_command(&self.command).expect("only commands with users' code yield");
-        let record = || self.quarantine.run(&suspect, || self.record_outcomes(transaction))?;
+        let suspect =
+            suspects::of_command(&self.command).expect("only commands with users' code yield");
+        let record = || {
+            self.quarantine
+                .run(&suspect, || self.record_outcomes(transaction))?
+        };
 
         // If SQLite cannot be used at all, or the command is quarantined, its evaluation reports that.
         self.result.outcomes = self.shares.measure(claim, record).ok();

@@ -25,15 +25,22 @@ impl Governor {
         request: &CallRequest,
     ) -> Result<(), Failure> {
         let now = Instant::now();
-        let Ok(procedure) = ProcedureName::parse(&request.procedure) else { return Ok(()) };
+        let Ok(procedure) = ProcedureName::parse(&request.procedure) else {
+            return Ok(());
+        };
         if !self.suspects(procedure.library, now) {
             return Ok(());
         }
         // The shard's `ShardHead` contains a catalog index that covers every acknowledged activation. This node's catalog must have reached
         // that index.
-        let Ok(head) = ShardHead::load(&shard.view()) else { return Ok(()) };
+        let Ok(head) = ShardHead::load(&shard.view()) else {
+            return Ok(());
+        };
         match catalog.runnable(&procedure, &request.key, head.catalog_index, Duration::ZERO) {
-            Ok(found) => self.admit(&found.called(procedure.function, principal, &request.key), now),
+            Ok(found) => self.admit(
+                &found.called(procedure.function, principal, &request.key),
+                now,
+            ),
             Err(_) => Ok(()),
         }
     }

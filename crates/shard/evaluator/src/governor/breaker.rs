@@ -105,22 +105,37 @@ enum State {
 
 impl Breaker {
     pub(crate) fn new(settings: SuspensionSettings) -> Self {
-        Breaker { settings, state: State::Closed(VecDeque::new()), kills: 0 }
+        Breaker {
+            settings,
+            state: State::Closed(VecDeque::new()),
+            kills: 0,
+        }
     }
 
     /// Whether an arriving call may go on to its shard. After a pause, only one call may.
     pub(crate) fn admit(&mut self, now: Instant) -> Result<(), Suspension> {
         match &mut self.state {
             State::Closed(_) => Ok(()),
-            State::Open { until, admitted, .. } if now >= *until => {
+            State::Open {
+                until, admitted, ..
+            } if now >= *until => {
                 if admitted.is_some_and(|at| now < at + PROBE_PATIENCE) {
-                    return Err(Suspension { kills: self.kills, remaining: PROBE_DELAY });
+                    return Err(Suspension {
+                        kills: self.kills,
+                        remaining: PROBE_DELAY,
+                    });
                 }
                 *admitted = Some(now);
                 Ok(())
             }
-            State::Open { until, .. } => Err(Suspension { kills: self.kills, remaining: *until - now }),
-            State::Probing { .. } => Err(Suspension { kills: self.kills, remaining: PROBE_DELAY }),
+            State::Open { until, .. } => Err(Suspension {
+                kills: self.kills,
+                remaining: *until - now,
+            }),
+            State::Probing { .. } => Err(Suspension {
+                kills: self.kills,
+                remaining: PROBE_DELAY,
+            }),
         }
     }
 
@@ -132,8 +147,14 @@ impl Breaker {
                 self.state = State::Probing { pause };
                 Ok(Pass::Probe)
             }
-            State::Open { until, .. } => Err(Suspension { kills: self.kills, remaining: until - now }),
-            State::Probing { .. } => Err(Suspension { kills: self.kills, remaining: PROBE_DELAY }),
+            State::Open { until, .. } => Err(Suspension {
+                kills: self.kills,
+                remaining: until - now,
+            }),
+            State::Probing { .. } => Err(Suspension {
+                kills: self.kills,
+                remaining: PROBE_DELAY,
+            }),
         }
     }
 
@@ -164,7 +185,11 @@ impl Breaker {
                 Change::Resumed
             }
             (State::Probing { pause }, Pass::Probe, Ended::Unknown) => {
-                self.state = State::Open { until: now, pause: *pause, admitted: None };
+                self.state = State::Open {
+                    until: now,
+                    pause: *pause,
+                    admitted: None,
+                };
                 Change::None
             }
             // The call began before the suspension, so its outcome says nothing new.
@@ -174,7 +199,11 @@ impl Breaker {
 
     fn open(&mut self, pause: Duration, now: Instant) -> Change {
         let pause = pause.min(self.settings.pause_max);
-        self.state = State::Open { until: now + pause, pause, admitted: None };
+        self.state = State::Open {
+            until: now + pause,
+            pause,
+            admitted: None,
+        };
         Change::Suspended(pause)
     }
 
@@ -182,10 +211,14 @@ impl Breaker {
     pub(crate) fn suspension(&self, now: Instant) -> Option<Suspension> {
         match self.state {
             State::Closed(_) => None,
-            State::Open { until, .. } => {
-                Some(Suspension { kills: self.kills, remaining: until.saturating_duration_since(now) })
-            }
-            State::Probing { .. } => Some(Suspension { kills: self.kills, remaining: Duration::ZERO }),
+            State::Open { until, .. } => Some(Suspension {
+                kills: self.kills,
+                remaining: until.saturating_duration_since(now),
+            }),
+            State::Probing { .. } => Some(Suspension {
+                kills: self.kills,
+                remaining: Duration::ZERO,
+            }),
         }
     }
 
@@ -201,7 +234,10 @@ impl Breaker {
 }
 
 fn recent_kills(latest: &VecDeque<(Instant, bool)>, window: Duration, now: Instant) -> usize {
-    latest.iter().filter(|(at, killed)| *killed && now.saturating_duration_since(*at) < window).count()
+    latest
+        .iter()
+        .filter(|(at, killed)| *killed && now.saturating_duration_since(*at) < window)
+        .count()
 }
 
 #[cfg(test)]
@@ -223,7 +259,10 @@ mod tests {
 
     impl Run {
         fn new() -> Self {
-            Run { breaker: Breaker::new(SETTINGS), start: Instant::now() }
+            Run {
+                breaker: Breaker::new(SETTINGS),
+                start: Instant::now(),
+            }
         }
 
         fn at(&self, seconds: f64) -> Instant {
@@ -233,8 +272,13 @@ mod tests {
         /// Simulates a call at the given second, which ends in the given way.
         fn call(&mut self, seconds: f64, ended: Ended) -> Result<Change, Duration> {
             let now = self.at(seconds);
-            self.breaker.admit(now).map_err(|refused| refused.remaining)?;
-            let pass = self.breaker.begin(now).map_err(|refused| refused.remaining)?;
+            self.breaker
+                .admit(now)
+                .map_err(|refused| refused.remaining)?;
+            let pass = self
+                .breaker
+                .begin(now)
+                .map_err(|refused| refused.remaining)?;
             Ok(self.breaker.end(pass, ended, now))
         }
     }
@@ -268,7 +312,15 @@ mod tests {
                 };
                 last = run.call(second as f64, ended);
             }
-            assert_eq!(last, if suspends { suspended(10) } else { Ok(Change::None) }, "{calls}");
+            assert_eq!(
+                last,
+                if suspends {
+                    suspended(10)
+                } else {
+                    Ok(Change::None)
+                },
+                "{calls}"
+            );
         }
     }
 
@@ -279,7 +331,15 @@ mod tests {
             assert_eq!(run.call(0.0, Ended::Killed), Ok(Change::None));
             assert_eq!(run.call(30.0, Ended::Killed), Ok(Change::None));
             let last = run.call(third_at, Ended::Killed);
-            assert_eq!(last, if suspends { suspended(10) } else { Ok(Change::None) }, "{third_at}");
+            assert_eq!(
+                last,
+                if suspends {
+                    suspended(10)
+                } else {
+                    Ok(Change::None)
+                },
+                "{third_at}"
+            );
         }
     }
 
@@ -316,17 +376,40 @@ mod tests {
         }
         let (first, second) = (run.at(10.0), run.at(10.5));
         assert_eq!(run.breaker.admit(first), Ok(()));
-        assert_eq!(run.breaker.admit(second).map_err(|refused| refused.remaining), Err(PROBE_DELAY));
+        assert_eq!(
+            run.breaker
+                .admit(second)
+                .map_err(|refused| refused.remaining),
+            Err(PROBE_DELAY)
+        );
         // The first call never began, for example because its client gave up, so another one is admitted.
         let third = run.at(11.0);
         assert_eq!(run.breaker.admit(third), Ok(()));
         assert_eq!(run.breaker.begin(third), Ok(Pass::Probe));
-        for refused in [run.breaker.admit(run.at(13.0)), run.breaker.begin(run.at(13.0)).map(drop)] {
-            assert_eq!(refused, Err(Suspension { kills: 3, remaining: PROBE_DELAY }));
+        for refused in [
+            run.breaker.admit(run.at(13.0)),
+            run.breaker.begin(run.at(13.0)).map(drop),
+        ] {
+            assert_eq!(
+                refused,
+                Err(Suspension {
+                    kills: 3,
+                    remaining: PROBE_DELAY
+                })
+            );
         }
-        assert_eq!(run.breaker.end(Pass::Probe, Ended::Killed, third), Change::Suspended(Duration::from_secs(20)));
+        assert_eq!(
+            run.breaker.end(Pass::Probe, Ended::Killed, third),
+            Change::Suspended(Duration::from_secs(20))
+        );
         let told = run.breaker.suspension(run.at(30.0));
-        assert_eq!(told, Some(Suspension { kills: 4, remaining: Duration::from_secs(1) }));
+        assert_eq!(
+            told,
+            Some(Suspension {
+                kills: 4,
+                remaining: Duration::from_secs(1)
+            })
+        );
     }
 
     #[test]
@@ -339,11 +422,21 @@ mod tests {
         for ended in [Ended::Killed, Ended::ByItself, Ended::Unknown] {
             assert_eq!(run.breaker.end(Pass::Ordinary, ended, now), Change::None);
         }
-        assert_eq!(run.breaker.suspension(now).map(|told| told.remaining), Some(Duration::from_secs(9)));
+        assert_eq!(
+            run.breaker.suspension(now).map(|told| told.remaining),
+            Some(Duration::from_secs(9))
+        );
         let due = run.at(10.0);
         assert_eq!(run.breaker.begin(due), Ok(Pass::Probe));
-        assert_eq!(run.breaker.end(Pass::Ordinary, Ended::ByItself, due), Change::None, "only the probe tells");
-        assert_eq!(run.breaker.end(Pass::Probe, Ended::ByItself, due), Change::Resumed);
+        assert_eq!(
+            run.breaker.end(Pass::Ordinary, Ended::ByItself, due),
+            Change::None,
+            "only the probe tells"
+        );
+        assert_eq!(
+            run.breaker.end(Pass::Probe, Ended::ByItself, due),
+            Change::Resumed
+        );
     }
 
     #[test]
@@ -356,18 +449,27 @@ mod tests {
         let _ = run.call(60.0, Ended::Killed);
         let _ = run.call(60.0, Ended::Killed);
         let _ = run.call(60.0, Ended::Killed);
-        assert!(!run.breaker.is_idle(run.at(70.0)), "its pause is over, and nobody knows whether it is well");
+        assert!(
+            !run.breaker.is_idle(run.at(70.0)),
+            "its pause is over, and nobody knows whether it is well"
+        );
         assert!(!run.breaker.is_idle(run.at(104.0)));
         assert!(run.breaker.is_idle(run.at(105.0)));
     }
 
     #[test]
     fn none_is_suspended_where_the_setting_says_so() {
-        let mut breaker = Breaker::new(SuspensionSettings { kills: 0, ..SETTINGS });
+        let mut breaker = Breaker::new(SuspensionSettings {
+            kills: 0,
+            ..SETTINGS
+        });
         let now = Instant::now();
         for _ in 0..100 {
             assert_eq!(breaker.begin(now), Ok(Pass::Ordinary));
-            assert_eq!(breaker.end(Pass::Ordinary, Ended::Killed, now), Change::None);
+            assert_eq!(
+                breaker.end(Pass::Ordinary, Ended::Killed, now),
+                Change::None
+            );
         }
     }
 }

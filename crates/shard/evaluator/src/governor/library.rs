@@ -50,7 +50,8 @@ impl Library {
     pub(super) fn learn(&mut self, called: &Called<'_>, now: Instant) {
         let (terms, known) = (called.terms, self.terms);
         let activated = terms.activated_at_ms > known.activated_at_ms;
-        let limited = terms.activated_at_ms == known.activated_at_ms && terms.limited_at_ms > known.limited_at_ms;
+        let limited = terms.activated_at_ms == known.activated_at_ms
+            && terms.limited_at_ms > known.limited_at_ms;
         if activated {
             self.procedures.clear();
         }
@@ -68,7 +69,9 @@ impl Library {
     /// Whether an arriving call may go on to its shard. The limit on concurrent calls is checked only when the call begins.
     pub(super) fn admit(&mut self, called: &Called<'_>, now: Instant) -> Result<(), Refusal> {
         self.check_cpu(now)?;
-        self.procedure(called).map_or(Ok(()), |one| one.breaker.admit(called, now)).map_err(Refusal::Suspended)
+        self.procedure(called)
+            .map_or(Ok(()), |one| one.breaker.admit(called, now))
+            .map_err(Refusal::Suspended)
     }
 
     /// Whether a call may begin. If so, call [`Library::end`] afterwards.
@@ -78,18 +81,26 @@ impl Library {
             return Err(Refusal::Busy { limit });
         }
         self.check_cpu(now)?;
-        let pass = self.procedure(called).map_or(Ok(Passes::ORDINARY), |one| one.breaker.begin(called, now));
+        let pass = self
+            .procedure(called)
+            .map_or(Ok(Passes::ORDINARY), |one| one.breaker.begin(called, now));
         let pass = pass.map_err(Refusal::Suspended)?;
         self.running += 1;
         Ok(pass)
     }
 
     fn check_cpu(&mut self, now: Instant) -> Result<(), Refusal> {
-        let wait = self.cpu.as_mut().map_or(Duration::ZERO, |bucket| bucket.wait(now));
+        let wait = self
+            .cpu
+            .as_mut()
+            .map_or(Duration::ZERO, |bucket| bucket.wait(now));
         if wait.is_zero() {
             return Ok(());
         }
-        Err(Refusal::Spent { limit_percent: self.terms.cpu_percent, wait })
+        Err(Refusal::Spent {
+            limit_percent: self.terms.cpu_percent,
+            wait,
+        })
     }
 
     /// Subtracts an ended call from the number of running calls.
@@ -117,7 +128,11 @@ impl Library {
             Some(place) => place,
             None if ended == Ended::Killed && self.procedures.len() < PROCEDURES_MAX => {
                 let (function, breaker) = (called.function.to_owned(), Breakers::new(settings));
-                self.procedures.push(Procedure { version: called.version, function, breaker });
+                self.procedures.push(Procedure {
+                    version: called.version,
+                    function,
+                    breaker,
+                });
                 self.procedures.len() - 1
             }
             None => return Change::None,
@@ -130,7 +145,8 @@ impl Library {
     }
 
     fn place(&self, called: &Called<'_>) -> Option<usize> {
-        let is_it = |one: &Procedure| one.version == called.version && one.function == called.function;
+        let is_it =
+            |one: &Procedure| one.version == called.version && one.function == called.function;
         self.procedures.iter().position(is_it)
     }
 
@@ -145,7 +161,9 @@ impl Library {
 
     /// Lists suspended functions, with their versions and the remaining time.
     pub(super) fn suspended(&self, now: Instant) -> impl Iterator<Item = (u64, &str, Suspension)> {
-        self.procedures.iter().filter_map(move |one| Some((one.version, &*one.function, one.breaker.suspension(now)?)))
+        self.procedures.iter().filter_map(move |one| {
+            Some((one.version, &*one.function, one.breaker.suspension(now)?))
+        })
     }
 
     /// Whether some of the library's calls would be refused on arrival.
@@ -160,7 +178,8 @@ impl Library {
 
     /// Whether the library can be dropped without losing information.
     pub(super) fn is_idle(&mut self, now: Instant) -> bool {
-        self.procedures.retain(|procedure| !procedure.breaker.is_idle(now));
+        self.procedures
+            .retain(|procedure| !procedure.breaker.is_idle(now));
         let has_all_its_time = self.cpu.as_mut().is_none_or(|bucket| bucket.is_full(now));
         self.running == 0 && self.procedures.is_empty() && has_all_its_time
     }

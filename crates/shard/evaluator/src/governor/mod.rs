@@ -61,27 +61,46 @@ pub(crate) struct Permit<'a> {
 
 impl Governor {
     pub(crate) fn new(settings: SuspensionSettings, known: Arc<KnownProcedures>) -> Self {
-        Governor { settings, known, libraries: Mutex::default(), engaged: AtomicUsize::new(0) }
+        Governor {
+            settings,
+            known,
+            libraries: Mutex::default(),
+            engaged: AtomicUsize::new(0),
+        }
     }
 
     /// Whether a call to the library might be refused on arrival.
     fn suspects(&self, library: &str, now: Instant) -> bool {
         self.engaged.load(Ordering::Relaxed) > 0
-            && self.libraries.lock().get_mut(library).is_some_and(|library| library.refuses_some(now))
+            && self
+                .libraries
+                .lock()
+                .get_mut(library)
+                .is_some_and(|library| library.refuses_some(now))
     }
 
     /// Whether an arriving call may go on to its shard.
     fn admit(&self, called: &Called<'_>, now: Instant) -> Result<(), Failure> {
-        self.ask(called, now, |library| library.admit(called, now)).map(drop)
+        self.ask(called, now, |library| library.admit(called, now))
+            .map(drop)
     }
 
     /// Allows a call to run, or refuses it.
     ///
     /// # Errors
     /// PROCEDURE_SUSPENDED, LIBRARY_BUSY, LIBRARY_BUDGET_EXCEEDED.
-    pub(crate) fn begin<'a>(&'a self, called: Called<'a>, now: Instant) -> Result<Permit<'a>, Failure> {
+    pub(crate) fn begin<'a>(
+        &'a self,
+        called: Called<'a>,
+        now: Instant,
+    ) -> Result<Permit<'a>, Failure> {
         let pass = self.ask(&called, now, |library| library.begin(&called, now))?;
-        Ok(Permit { governor: self, called, pass, ended: false })
+        Ok(Permit {
+            governor: self,
+            called,
+            pass,
+            ended: false,
+        })
     }
 
     /// If the call's library is tracked, updates its limits and calls `question` with its state. A library with limits is tracked from its
@@ -109,12 +128,20 @@ impl Governor {
         let answer = question(library);
         drop(libraries);
         answer.map(Some).map_err(|refusal| {
-            self.known.count_refused(called.library, called.function, refusal.reason());
+            self.known
+                .count_refused(called.library, called.function, refusal.reason());
             refusal.into_failure(called)
         })
     }
 
-    fn end(&self, called: &Called<'_>, pass: Option<Passes>, ended: Ended, cpu: Duration, now: Instant) {
+    fn end(
+        &self,
+        called: &Called<'_>,
+        pass: Option<Passes>,
+        ended: Ended,
+        cpu: Duration,
+        now: Instant,
+    ) {
         let killed = ended == Ended::Killed && self.settings.kills > 0;
         if !killed && self.engaged.load(Ordering::Relaxed) == 0 {
             return;
@@ -136,7 +163,13 @@ impl Governor {
         }
         let change = match ended {
             Ended::Killed if !killed => Change::None,
-            _ => library.end(called, pass.unwrap_or(Passes::ORDINARY), ended, self.settings, now),
+            _ => library.end(
+                called,
+                pass.unwrap_or(Passes::ORDINARY),
+                ended,
+                self.settings,
+                now,
+            ),
         };
         if library.is_carefree() {
             libraries.remove(called.library);
@@ -146,14 +179,31 @@ impl Governor {
     }
 
     /// Logs the start or the end of a suspension, and updates the metrics.
-    fn tell(&self, called: &Called<'_>, change: Change, libraries: &HashMap<String, Library>, now: Instant) {
-        let Called { library, version, function, .. } = *called;
+    fn tell(
+        &self,
+        called: &Called<'_>,
+        change: Change,
+        libraries: &HashMap<String, Library>,
+        now: Instant,
+    ) {
+        let Called {
+            library,
+            version,
+            function,
+            ..
+        } = *called;
         match change {
             Change::None => return,
             Change::Suspended(pause) => {
                 self.known.count_suspended(library, function);
                 let pause_ms = pause.as_millis() as u64;
-                tracing::warn!(library, function, version, pause_ms, "suspended: its calls are killed again and again");
+                tracing::warn!(
+                    library,
+                    function,
+                    version,
+                    pause_ms,
+                    "suspended: its calls are killed again and again"
+                );
             }
             Change::Resumed => tracing::info!(library, function, version, "no longer suspended"),
         }
@@ -165,16 +215,23 @@ impl Governor {
         self.evict_idle(now);
         let mut suspended = Vec::new();
         for (name, library) in &*self.libraries.lock() {
-            let procedures = library.suspended(now).map(|(library_version, function, suspension)| SuspendedProcedure {
-                node_id,
-                procedure: format!("{name}.{function}"),
-                library_version,
-                kills: suspension.kills,
-                remaining_ms: suspension.remaining.as_millis() as u64,
-            });
+            let procedures =
+                library
+                    .suspended(now)
+                    .map(
+                        |(library_version, function, suspension)| SuspendedProcedure {
+                            node_id,
+                            procedure: format!("{name}.{function}"),
+                            library_version,
+                            kills: suspension.kills,
+                            remaining_ms: suspension.remaining.as_millis() as u64,
+                        },
+                    );
             suspended.extend(procedures);
         }
-        suspended.sort_by(|a, b| (&a.procedure, a.library_version).cmp(&(&b.procedure, b.library_version)));
+        suspended.sort_by(|a, b| {
+            (&a.procedure, a.library_version).cmp(&(&b.procedure, b.library_version))
+        });
         suspended
     }
 
@@ -196,7 +253,10 @@ pub(crate) async fn evict_periodically(governor: &Governor) {
 }
 
 fn set_suspended_gauge(libraries: &HashMap<String, Library>, now: Instant) {
-    let suspended: usize = libraries.values().map(|library| library.suspended(now).count()).sum();
+    let suspended: usize = libraries
+        .values()
+        .map(|library| library.suspended(now).count())
+        .sum();
     metrics::gauge!("cirrus_procedures_suspended").set(suspended as f64);
 }
 
@@ -216,27 +276,43 @@ impl Permit<'_> {
     /// Ends the permit of a call that was stopped here and will run again on another thread.
     pub(crate) fn give_up(mut self, cpu: Duration, now: Instant) {
         self.ended = true;
-        self.governor.end(&self.called, self.pass, Ended::Unknown, cpu, now);
+        self.governor
+            .end(&self.called, self.pass, Ended::Unknown, cpu, now);
     }
 
     /// Records the call's outcome and its CPU time.
-    pub(crate) fn end(mut self, outcome: &Result<CallOutcome, Failure>, cpu: Duration, now: Instant) {
+    pub(crate) fn end(
+        mut self,
+        outcome: &Result<CallOutcome, Failure>,
+        cpu: Duration,
+        now: Instant,
+    ) {
         self.ended = true;
-        self.governor.end(&self.called, self.pass, how_it_ended(outcome), cpu, now);
+        self.governor
+            .end(&self.called, self.pass, how_it_ended(outcome), cpu, now);
     }
 }
 
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
         if !self.ended {
-            self.governor.end(&self.called, self.pass, Ended::Unknown, Duration::ZERO, Instant::now());
+            self.governor.end(
+                &self.called,
+                self.pass,
+                Ended::Unknown,
+                Duration::ZERO,
+                Instant::now(),
+            );
         }
     }
 }
 
 /// Whether the governor refuses calls for this reason.
 pub(crate) fn is_refusal(reason: Reason) -> bool {
-    matches!(reason, Reason::ProcedureSuspended | Reason::LibraryBusy | Reason::LibraryBudgetExceeded)
+    matches!(
+        reason,
+        Reason::ProcedureSuspended | Reason::LibraryBusy | Reason::LibraryBudgetExceeded
+    )
 }
 
 fn how_it_ended(outcome: &Result<CallOutcome, Failure>) -> Ended {

@@ -38,8 +38,11 @@ pub(super) struct Passes {
 }
 
 impl Passes {
-    pub(super) const ORDINARY: Passes =
-        Passes { user: Pass::Ordinary, caller: Pass::Ordinary, everybody: Pass::Ordinary };
+    pub(super) const ORDINARY: Passes = Passes {
+        user: Pass::Ordinary,
+        caller: Pass::Ordinary,
+        everybody: Pass::Ordinary,
+    };
 }
 
 /// Names a call's breakers by hashes, since names may be long.
@@ -55,7 +58,10 @@ impl SuspectIds {
             Principal::Client(caller) => Some(caller.share_id()),
             Principal::Cluster => None,
         };
-        SuspectIds { user: HASHER.hash_one((caller, called.user)), caller: HASHER.hash_one(caller) }
+        SuspectIds {
+            user: HASHER.hash_one((caller, called.user)),
+            caller: HASHER.hash_one(caller),
+        }
     }
 }
 
@@ -79,19 +85,32 @@ struct Suspects(VecDeque<Suspect>);
 
 impl Suspects {
     fn breaker(&mut self, id: u64) -> Option<&mut Breaker> {
-        self.0.iter_mut().find(|suspect| suspect.id == id).map(|suspect| &mut suspect.breaker)
+        self.0
+            .iter_mut()
+            .find(|suspect| suspect.id == id)
+            .map(|suspect| &mut suspect.breaker)
     }
 
     fn admit(&mut self, id: u64, now: Instant) -> Result<(), Suspension> {
-        self.breaker(id).map_or(Ok(()), |breaker| breaker.admit(now))
+        self.breaker(id)
+            .map_or(Ok(()), |breaker| breaker.admit(now))
     }
 
     fn begin(&mut self, id: u64, now: Instant) -> Result<Pass, Suspension> {
-        self.breaker(id).map_or(Ok(Pass::Ordinary), |breaker| breaker.begin(now))
+        self.breaker(id)
+            .map_or(Ok(Pass::Ordinary), |breaker| breaker.begin(now))
     }
 
-    fn end(&mut self, id: u64, pass: Pass, ended: Ended, settings: SuspensionSettings, now: Instant) -> Recorded {
-        self.0.retain(|suspect| now < suspect.counts_until || !suspect.breaker.is_idle(now));
+    fn end(
+        &mut self,
+        id: u64,
+        pass: Pass,
+        ended: Ended,
+        settings: SuspensionSettings,
+        now: Instant,
+    ) -> Recorded {
+        self.0
+            .retain(|suspect| now < suspect.counts_until || !suspect.breaker.is_idle(now));
 
         let is_killed = ended == Ended::Killed;
         let is_repeated = is_killed && self.breaker(id).is_some();
@@ -99,14 +118,21 @@ impl Suspects {
             if self.0.len() == SUSPECTS_MAX {
                 self.0.pop_front();
             }
-            self.0.push_back(Suspect { id, breaker: Breaker::new(settings), counts_until: now + settings.window });
+            self.0.push_back(Suspect {
+                id,
+                breaker: Breaker::new(settings),
+                counts_until: now + settings.window,
+            });
         }
 
         let change = match self.breaker(id) {
             Some(breaker) => breaker.end(pass, ended, now),
             None => Change::None,
         };
-        Recorded { change, for_next_breaker: if is_repeated { Ended::Unknown } else { ended } }
+        Recorded {
+            change,
+            for_next_breaker: if is_repeated { Ended::Unknown } else { ended },
+        }
     }
 }
 
@@ -120,8 +146,16 @@ pub(super) struct Breakers {
 
 impl Breakers {
     pub(super) fn new(settings: SuspensionSettings) -> Self {
-        let everybody = Breaker::new(SuspensionSettings { kills: settings.kills.max(CALLERS_MIN), ..settings });
-        Breakers { settings, users: Suspects::default(), callers: Suspects::default(), everybody }
+        let everybody = Breaker::new(SuspensionSettings {
+            kills: settings.kills.max(CALLERS_MIN),
+            ..settings
+        });
+        Breakers {
+            settings,
+            users: Suspects::default(),
+            callers: Suspects::default(),
+            everybody,
+        }
     }
 
     /// Whether an arriving call may go on to its shard.
@@ -133,7 +167,11 @@ impl Breakers {
     }
 
     /// Whether a call may begin. If so, call [`Breakers::end`] afterwards.
-    pub(super) fn begin(&mut self, called: &Called<'_>, now: Instant) -> Result<Passes, Suspension> {
+    pub(super) fn begin(
+        &mut self,
+        called: &Called<'_>,
+        now: Instant,
+    ) -> Result<Passes, Suspension> {
         let mut passes = Passes::ORDINARY;
         if let Err(suspension) = self.collect_passes(&SuspectIds::of(called), &mut passes, now) {
             // An earlier breaker may have made the call its probe, and must not wait for it.
@@ -143,7 +181,12 @@ impl Breakers {
         Ok(passes)
     }
 
-    fn collect_passes(&mut self, ids: &SuspectIds, passes: &mut Passes, now: Instant) -> Result<(), Suspension> {
+    fn collect_passes(
+        &mut self,
+        ids: &SuspectIds,
+        passes: &mut Passes,
+        now: Instant,
+    ) -> Result<(), Suspension> {
         passes.user = self.users.begin(ids.user, now)?;
         passes.caller = self.callers.begin(ids.caller, now)?;
         passes.everybody = self.everybody.begin(now)?;
@@ -151,26 +194,48 @@ impl Breakers {
     }
 
     /// Records the end of a call that had begun. Returns the change that concerns the most calls.
-    pub(super) fn end(&mut self, called: &Called<'_>, passes: Passes, ended: Ended, now: Instant) -> Change {
+    pub(super) fn end(
+        &mut self,
+        called: &Called<'_>,
+        passes: Passes,
+        ended: Ended,
+        now: Instant,
+    ) -> Change {
         let ids = SuspectIds::of(called);
-        let user = self.users.end(ids.user, passes.user, ended, self.settings, now);
+        let user = self
+            .users
+            .end(ids.user, passes.user, ended, self.settings, now);
 
         let is_only_for_user = match called.principal {
             Principal::Client(caller) => !caller.only_user.is_empty(),
             Principal::Cluster => true,
         };
-        let for_caller =
-            if is_only_for_user && ended == Ended::Killed { Ended::Unknown } else { user.for_next_breaker };
-        let caller = self.callers.end(ids.caller, passes.caller, for_caller, self.settings, now);
-        let everybody = self.everybody.end(passes.everybody, caller.for_next_breaker, now);
+        let for_caller = if is_only_for_user && ended == Ended::Killed {
+            Ended::Unknown
+        } else {
+            user.for_next_breaker
+        };
+        let caller = self
+            .callers
+            .end(ids.caller, passes.caller, for_caller, self.settings, now);
+        let everybody = self
+            .everybody
+            .end(passes.everybody, caller.for_next_breaker, now);
 
-        [everybody, caller.change].into_iter().find(|change| *change != Change::None).unwrap_or(user.change)
+        [everybody, caller.change]
+            .into_iter()
+            .find(|change| *change != Change::None)
+            .unwrap_or(user.change)
     }
 
     /// Returns the suspension for everybody, or else the longest one.
     pub(super) fn suspension(&self, now: Instant) -> Option<Suspension> {
-        let narrower = self.of_suspects().filter_map(|breaker| breaker.suspension(now));
-        self.everybody.suspension(now).or_else(|| narrower.max_by_key(|suspension| suspension.remaining))
+        let narrower = self
+            .of_suspects()
+            .filter_map(|breaker| breaker.suspension(now));
+        self.everybody
+            .suspension(now)
+            .or_else(|| narrower.max_by_key(|suspension| suspension.remaining))
     }
 
     /// Whether the breakers can be dropped.
@@ -179,6 +244,10 @@ impl Breakers {
     }
 
     fn of_suspects(&self) -> impl Iterator<Item = &Breaker> {
-        self.users.0.iter().chain(&self.callers.0).map(|suspect| &suspect.breaker)
+        self.users
+            .0
+            .iter()
+            .chain(&self.callers.0)
+            .map(|suspect| &suspect.breaker)
     }
 }

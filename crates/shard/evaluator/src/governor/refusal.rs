@@ -22,29 +22,47 @@ impl Refusal {
     }
 
     pub(super) fn into_failure(self, called: &Called<'_>) -> Failure {
-        let Called { library, version, function, .. } = *called;
+        let Called {
+            library,
+            version,
+            function,
+            ..
+        } = *called;
         let reason = self.reason();
         let failure = match self {
             Refusal::Suspended(Suspension { kills, remaining }) => {
                 let problem = format!(
-                    "{library}.{function} is suspended on this node, since {kills} of its calls were killed; one is \
-                     let through in {} ms",
+                    "{library}.{function} is suspended on this node, since {kills} of its calls \
+                     were killed; one is let through in {} ms",
                     remaining.as_millis()
                 );
-                let failure = Failure::new(reason, problem).with("version", version).with("kills", kills);
+                let failure = Failure::new(reason, problem)
+                    .with("version", version)
+                    .with("kills", kills);
                 wait(failure, remaining)
             }
             Refusal::Busy { limit } => {
-                let problem = format!("{library} has {} running on this node, its limit", counted(limit, "call"));
-                Failure::new(reason, problem).with("limit", limit).retry_after(BUSY_DELAY)
-            }
-            Refusal::Spent { limit_percent, wait: until } => {
                 let problem = format!(
-                    "{library} has used up its {limit_percent} percent of one core on this node; there is more in \
-                     {} ms",
+                    "{library} has {} running on this node, its limit",
+                    counted(limit, "call")
+                );
+                Failure::new(reason, problem)
+                    .with("limit", limit)
+                    .retry_after(BUSY_DELAY)
+            }
+            Refusal::Spent {
+                limit_percent,
+                wait: until,
+            } => {
+                let problem = format!(
+                    "{library} has used up its {limit_percent} percent of one core on this node; \
+                     there is more in {} ms",
                     until.as_millis()
                 );
-                wait(Failure::new(reason, problem).with("limit", limit_percent), until)
+                wait(
+                    Failure::new(reason, problem).with("limit", limit_percent),
+                    until,
+                )
             }
         };
         failure.with("library", library).with("function", function)
@@ -53,5 +71,7 @@ impl Refusal {
 
 fn wait(failure: Failure, delay: Duration) -> Failure {
     let delay = delay.max(Duration::from_millis(1));
-    failure.with("until_ms", wall_clock().now_ms + delay.as_millis() as u64).retry_after(delay)
+    failure
+        .with("until_ms", wall_clock().now_ms + delay.as_millis() as u64)
+        .retry_after(delay)
 }

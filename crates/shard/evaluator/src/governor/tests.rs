@@ -8,31 +8,65 @@ use cirrus_replication::wall_clock;
 use super::*;
 
 fn limits(concurrency: u32, cpu_percent: u32, limited_at_ms: u64) -> Terms {
-    Terms { activated_at_ms: 1, limited_at_ms, concurrency, cpu_percent }
+    Terms {
+        activated_at_ms: 1,
+        limited_at_ms,
+        concurrency,
+        cpu_percent,
+    }
 }
 
-const UNLIMITED: Terms = Terms { activated_at_ms: 1, limited_at_ms: 0, concurrency: 0, cpu_percent: 0 };
+const UNLIMITED: Terms = Terms {
+    activated_at_ms: 1,
+    limited_at_ms: 0,
+    concurrency: 0,
+    cpu_percent: 0,
+};
 
 fn governor() -> Governor {
-    Governor::new(SuspensionSettings { kills: 2, ..Default::default() }, Arc::default())
+    Governor::new(
+        SuspensionSettings {
+            kills: 2,
+            ..Default::default()
+        },
+        Arc::default(),
+    )
 }
 
 fn called<'a>(library: &'a str, version: u64, function: &'a str) -> Called<'a> {
     static ANONYMOUS: std::sync::LazyLock<Caller> = std::sync::LazyLock::new(Caller::default);
-    Called { library, version, function, principal: Principal::Client(&ANONYMOUS), user: b"ada", terms: UNLIMITED }
+    Called {
+        library,
+        version,
+        function,
+        principal: Principal::Client(&ANONYMOUS),
+        user: b"ada",
+        terms: UNLIMITED,
+    }
 }
 
 fn outcome() -> CallOutcome {
-    CallOutcome { result: CallResult::Bytes(Default::default()), cpu: Duration::ZERO, memory_bytes: 0 }
+    CallOutcome {
+        result: CallResult::Bytes(Default::default()),
+        cpu: Duration::ZERO,
+        memory_bytes: 0,
+    }
 }
 
-fn run(governor: &Governor, called: Called<'_>, reason: Option<Reason>, now: Instant) -> Result<(), Failure> {
+fn run(
+    governor: &Governor,
+    called: Called<'_>,
+    reason: Option<Reason>,
+    now: Instant,
+) -> Result<(), Failure> {
     governor.admit(&called, now)?;
     let outcome = match reason {
         None => Ok(outcome()),
         Some(reason) => Err(Failure::new(reason, "")),
     };
-    governor.begin(called, now)?.end(&outcome, Duration::ZERO, now);
+    governor
+        .begin(called, now)?
+        .end(&outcome, Duration::ZERO, now);
     Ok(())
 }
 
@@ -55,10 +89,22 @@ fn only_what_was_killed_for_its_limits_is_suspended_and_only_itself() {
         }
         let outcome = run(&governor, called("lib", 1, "f"), None, now);
         assert_eq!(outcome.is_err(), suspends, "{reason:?}: {outcome:?}");
-        for other in [called("lib", 1, "g"), called("lib", 2, "f"), called("other", 1, "f")] {
-            assert_eq!(run(&governor, other, None, now), Ok(()), "{reason:?}: {other:?}");
+        for other in [
+            called("lib", 1, "g"),
+            called("lib", 2, "f"),
+            called("other", 1, "f"),
+        ] {
+            assert_eq!(
+                run(&governor, other, None, now),
+                Ok(()),
+                "{reason:?}: {other:?}"
+            );
         }
-        assert_eq!(governor.suspects("lib", now), suspends, "{reason:?}: nothing is kept of what is well");
+        assert_eq!(
+            governor.suspects("lib", now),
+            suspends,
+            "{reason:?}: nothing is kept of what is well"
+        );
     }
 }
 
@@ -66,21 +112,39 @@ fn only_what_was_killed_for_its_limits_is_suspended_and_only_itself() {
 fn one_user_suspends_a_procedure_for_itself_and_many_for_everybody() {
     let (governor, now) = (governor(), Instant::now());
     let call = |user: &str, reason, now| {
-        run(&governor, Called { user: user.as_bytes(), ..called("lib", 1, "f") }, reason, now)
+        run(
+            &governor,
+            Called {
+                user: user.as_bytes(),
+                ..called("lib", 1, "f")
+            },
+            reason,
+            now,
+        )
     };
     let killed = Some(Reason::CallTimeout);
-    assert_eq!((call("ada", killed, now), call("ada", killed, now)), (Ok(()), Ok(())));
+    assert_eq!(
+        (call("ada", killed, now), call("ada", killed, now)),
+        (Ok(()), Ok(()))
+    );
     assert!(call("ada", None, now).is_err());
     assert_eq!(call("bob", None, now), Ok(()));
     let later = now + Duration::from_secs(10);
     assert_eq!(call("ada", killed, later), Ok(()), "her probe");
     assert_eq!(call("bob", None, later), Ok(()));
     assert_eq!(call("eve", killed, later), Ok(()));
-    assert_eq!(call("bob", None, later).unwrap_err().reason, Reason::ProcedureSuspended);
+    assert_eq!(
+        call("bob", None, later).unwrap_err().reason,
+        Reason::ProcedureSuspended
+    );
 }
 
 fn called_by<'a>(caller: &'a Caller, user: &'a str) -> Called<'a> {
-    Called { principal: Principal::Client(caller), user: user.as_bytes(), ..called("lib", 1, "f") }
+    Called {
+        principal: Principal::Client(caller),
+        user: user.as_bytes(),
+        ..called("lib", 1, "f")
+    }
 }
 
 #[test]
@@ -92,7 +156,10 @@ fn it_takes_several_callers_to_suspend_a_procedure_for_another() {
     let eve = Caller::account("eve");
 
     for user in ["x", "y", "z"] {
-        let visitor = Caller { only_user: user.into(), ..eve.clone() };
+        let visitor = Caller {
+            only_user: user.into(),
+            ..eve.clone()
+        };
         run(&governor, called_by(&visitor, user), killed, now).unwrap();
     }
     for user in ["a", "b"] {
@@ -107,7 +174,13 @@ fn it_takes_several_callers_to_suspend_a_procedure_for_another() {
     run(&governor, called_by(&eve, "c"), killed, later).unwrap();
     assert_eq!(run(&governor, called_by(&ann, "c"), None, later), Ok(()));
 
-    run(&governor, called_by(&Caller::account("bob"), "d"), killed, later).unwrap();
+    run(
+        &governor,
+        called_by(&Caller::account("bob"), "d"),
+        killed,
+        later,
+    )
+    .unwrap();
     assert!(run(&governor, called_by(&ann, "e"), None, later).is_err());
 }
 
@@ -116,7 +189,11 @@ fn killed_timers_suspend_a_procedure_only_for_their_own_user() {
     let governor = governor();
     let now = Instant::now();
     for number in 0..100_u8 {
-        let timer = Called { principal: Principal::Cluster, user: &[number], ..called("lib", 1, "f") };
+        let timer = Called {
+            principal: Principal::Cluster,
+            user: &[number],
+            ..called("lib", 1, "f")
+        };
         for _ in 0..2 {
             run(&governor, timer, Some(Reason::CallTimeout), now).unwrap();
         }
@@ -128,16 +205,33 @@ fn killed_timers_suspend_a_procedure_only_for_their_own_user() {
 fn a_refusal_says_what_when_and_why() {
     let (governor, now) = (governor(), Instant::now());
     for _ in 0..2 {
-        run(&governor, called("lib", 3, "f"), Some(Reason::CallTimeout), now).unwrap();
+        run(
+            &governor,
+            called("lib", 3, "f"),
+            Some(Reason::CallTimeout),
+            now,
+        )
+        .unwrap();
     }
     let later = now + Duration::from_secs(4);
     let failure = run(&governor, called("lib", 3, "f"), None, later).unwrap_err();
-    assert_eq!((failure.reason, failure.retry_after), (Reason::ProcedureSuspended, Some(Duration::from_secs(6))));
-    for (name, value) in [("library", "lib"), ("function", "f"), ("version", "3"), ("kills", "2")] {
+    assert_eq!(
+        (failure.reason, failure.retry_after),
+        (Reason::ProcedureSuspended, Some(Duration::from_secs(6)))
+    );
+    for (name, value) in [
+        ("library", "lib"),
+        ("function", "f"),
+        ("version", "3"),
+        ("kills", "2"),
+    ] {
         assert_eq!(failure.metadata[name], value);
     }
     let until_ms: u64 = failure.metadata["until_ms"].parse().unwrap();
-    assert!(until_ms.abs_diff(wall_clock().now_ms + 6_000) < 60_000, "{failure:?}");
+    assert!(
+        until_ms.abs_diff(wall_clock().now_ms + 6_000) < 60_000,
+        "{failure:?}"
+    );
     let listed = governor.suspended(7, later);
     let expected = SuspendedProcedure {
         node_id: 7,
@@ -153,13 +247,23 @@ fn a_refusal_says_what_when_and_why() {
 fn an_activation_begins_anew_and_a_call_that_read_the_catalog_before_does_not_undo_that() {
     let (governor, now) = (governor(), Instant::now());
     let kill = |activated_at_ms| {
-        let called = Called { terms: Terms { activated_at_ms, ..UNLIMITED }, ..called("lib", 1, "f") };
+        let called = Called {
+            terms: Terms {
+                activated_at_ms,
+                ..UNLIMITED
+            },
+            ..called("lib", 1, "f")
+        };
         run(&governor, called, Some(Reason::CallTimeout), now)
     };
     assert_eq!((kill(5), kill(5)), (Ok(()), Ok(())));
     assert!(kill(5).is_err());
     assert_eq!(kill(6), Ok(()), "it was activated again");
-    assert_eq!(kill(5), Ok(()), "an older view of the catalog counts, and changes nothing else");
+    assert_eq!(
+        kill(5),
+        Ok(()),
+        "an older view of the catalog counts, and changes nothing else"
+    );
     assert!(kill(6).is_err());
 }
 
@@ -167,7 +271,13 @@ fn an_activation_begins_anew_and_a_call_that_read_the_catalog_before_does_not_un
 fn a_probe_that_never_ended_makes_way_for_the_next() {
     let (governor, now) = (governor(), Instant::now());
     for _ in 0..2 {
-        run(&governor, called("lib", 1, "f"), Some(Reason::CallTimeout), now).unwrap();
+        run(
+            &governor,
+            called("lib", 1, "f"),
+            Some(Reason::CallTimeout),
+            now,
+        )
+        .unwrap();
     }
     let due = now + Duration::from_secs(10);
     let permit = governor.begin(called("lib", 1, "f"), due).unwrap();
@@ -181,23 +291,43 @@ fn a_probe_that_never_ended_makes_way_for_the_next() {
 #[test]
 fn as_many_calls_of_a_library_run_at_once_as_its_limit_says() {
     let (governor, now, two) = (governor(), Instant::now(), limits(2, 0, 1));
-    let limited = |function| Called { terms: two, ..called("lib", 1, function) };
+    let limited = |function| Called {
+        terms: two,
+        ..called("lib", 1, function)
+    };
     let first = governor.begin(limited("f"), now).unwrap();
     let second = governor.begin(limited("g"), now).unwrap();
     let refused = governor.begin(limited("f"), now).err().unwrap();
-    assert_eq!((refused.reason, refused.metadata["limit"].as_str()), (Reason::LibraryBusy, "2"));
+    assert_eq!(
+        (refused.reason, refused.metadata["limit"].as_str()),
+        (Reason::LibraryBusy, "2")
+    );
     assert!(refused.retry_after.is_some());
-    assert_eq!(governor.admit(&limited("f"), now), Ok(()), "by the time it would run, others may have ended");
+    assert_eq!(
+        governor.admit(&limited("f"), now),
+        Ok(()),
+        "by the time it would run, others may have ended"
+    );
     assert_eq!(run(&governor, called("other", 1, "f"), None, now), Ok(()));
-    second.end(&Err(Failure::new(Reason::CallKilled, "")), Duration::ZERO, now);
+    second.end(
+        &Err(Failure::new(Reason::CallKilled, "")),
+        Duration::ZERO,
+        now,
+    );
     let third = governor.begin(limited("g"), now).unwrap();
     drop(first);
     let fourth = governor.begin(limited("f"), now).unwrap();
     assert!(governor.begin(limited("f"), now).is_err());
     // The limit is removed while calls run, and then set again.
     let (none, one) = (limits(0, 0, 2), limits(1, 0, 3));
-    let free = Called { terms: none, ..called("lib", 1, "f") };
-    governor.begin(free, now).unwrap().end(&Ok(outcome()), Duration::ZERO, now);
+    let free = Called {
+        terms: none,
+        ..called("lib", 1, "f")
+    };
+    governor
+        .begin(free, now)
+        .unwrap()
+        .end(&Ok(outcome()), Duration::ZERO, now);
     assert!(governor.begin(Called { terms: one, ..free }, now).is_err());
     drop((third, fourth));
     assert!(governor.begin(Called { terms: one, ..free }, now).is_ok());
@@ -206,14 +336,30 @@ fn as_many_calls_of_a_library_run_at_once_as_its_limit_says() {
 #[test]
 fn a_library_gets_its_share_of_cpu_time_whatever_its_calls_end_with() {
     let (governor, start, half) = (governor(), Instant::now(), limits(0, 50, 1));
-    let limited = |function| Called { terms: half, ..called("lib", 1, function) };
+    let limited = |function| Called {
+        terms: half,
+        ..called("lib", 1, function)
+    };
     let at = |ms| start + Duration::from_millis(ms);
-    governor.begin(limited("f"), start).unwrap().end(&Ok(outcome()), Duration::from_millis(400), start);
+    governor.begin(limited("f"), start).unwrap().end(
+        &Ok(outcome()),
+        Duration::from_millis(400),
+        start,
+    );
     let killed = Err(Failure::new(Reason::CallTimeout, ""));
-    governor.begin(limited("g"), start).unwrap().end(&killed, Duration::from_millis(200), start);
-    for refused in [governor.admit(&limited("h"), start), governor.begin(limited("h"), start).map(drop)] {
+    governor
+        .begin(limited("g"), start)
+        .unwrap()
+        .end(&killed, Duration::from_millis(200), start);
+    for refused in [
+        governor.admit(&limited("h"), start),
+        governor.begin(limited("h"), start).map(drop),
+    ] {
         let refused = refused.unwrap_err();
-        assert_eq!((refused.reason, refused.metadata["limit"].as_str()), (Reason::LibraryBudgetExceeded, "50"));
+        assert_eq!(
+            (refused.reason, refused.metadata["limit"].as_str()),
+            (Reason::LibraryBudgetExceeded, "50")
+        );
         let wait = refused.retry_after.unwrap();
         assert!((200..=202).contains(&wait.as_millis()), "{wait:?}");
     }
@@ -228,40 +374,77 @@ fn the_newest_limits_hold_and_end_with_the_library() {
     let (governor, now) = (governor(), Instant::now());
     let (old, new) = (limits(1, 0, 1), limits(2, 0, 2));
     let called = |terms: Terms, activated_at_ms| {
-        let terms = Terms { activated_at_ms, ..terms };
-        Called { terms, ..called("lib", 1, "f") }
+        let terms = Terms {
+            activated_at_ms,
+            ..terms
+        };
+        Called {
+            terms,
+            ..called("lib", 1, "f")
+        }
     };
     let first = governor.begin(called(old, 5), now).unwrap();
     assert!(governor.begin(called(old, 5), now).is_err());
     let second = governor.begin(called(new, 5), now).unwrap();
     drop(second);
-    assert!(governor.begin(called(old, 5), now).is_ok(), "an older view of the catalog does not bring it back");
+    assert!(
+        governor.begin(called(old, 5), now).is_ok(),
+        "an older view of the catalog does not bring it back"
+    );
     // The library was deleted and uploaded again.
     let third = governor.begin(called(UNLIMITED, 6), now).unwrap();
     let fourth = governor.begin(called(UNLIMITED, 6), now).unwrap();
     drop((first, third, fourth));
-    assert_eq!(governor.engaged.load(Ordering::Relaxed), 0, "nothing is kept of it");
+    assert_eq!(
+        governor.engaged.load(Ordering::Relaxed),
+        0,
+        "nothing is kept of it"
+    );
 }
 
 #[test]
 fn what_is_kept_in_mind_is_bounded() {
     let (governor, now, some) = (governor(), Instant::now(), limits(5, 0, 1));
     for number in 0..LIBRARIES_MAX + 10 {
-        run(&governor, called(&format!("l{number}"), 1, "f"), Some(Reason::CallTimeout), now).unwrap();
-        run(&governor, called("l0", 1, &format!("f{number}")), Some(Reason::CallTimeout), now).unwrap();
+        run(
+            &governor,
+            called(&format!("l{number}"), 1, "f"),
+            Some(Reason::CallTimeout),
+            now,
+        )
+        .unwrap();
+        run(
+            &governor,
+            called("l0", 1, &format!("f{number}")),
+            Some(Reason::CallTimeout),
+            now,
+        )
+        .unwrap();
     }
     let sizes = |governor: &Governor| {
         let libraries = governor.libraries.lock();
-        (libraries.len(), libraries.get("l0").map_or(0, Library::procedures))
+        (
+            libraries.len(),
+            libraries.get("l0").map_or(0, Library::procedures),
+        )
     };
     assert_eq!(sizes(&governor), (LIBRARIES_MAX, PROCEDURES_MAX));
     // A library with limits is always tracked while its calls run.
-    let limited = Called { terms: some, ..called("limited", 1, "f") };
+    let limited = Called {
+        terms: some,
+        ..called("limited", 1, "f")
+    };
     let permit = governor.begin(limited, now).unwrap();
     assert_eq!(sizes(&governor), (LIBRARIES_MAX + 1, PROCEDURES_MAX));
     // After a long time without kills, there is room again.
     let later = now + Duration::from_secs(600);
-    run(&governor, called("new", 1, "f"), Some(Reason::CallTimeout), later).unwrap();
+    run(
+        &governor,
+        called("new", 1, "f"),
+        Some(Reason::CallTimeout),
+        later,
+    )
+    .unwrap();
     assert_eq!(sizes(&governor), (2, 0));
     drop(permit);
     governor.evict_idle(later + Duration::from_secs(600));

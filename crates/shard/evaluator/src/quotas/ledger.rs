@@ -85,8 +85,18 @@ impl Tenant {
     }
 
     fn scaled(&self, factor: f64) -> Rates {
-        let Rates { requests, refused, cpu_s, load_s } = self.sums;
-        Rates { requests: requests * factor, refused: refused * factor, cpu_s: cpu_s * factor, load_s: load_s * factor }
+        let Rates {
+            requests,
+            refused,
+            cpu_s,
+            load_s,
+        } = self.sums;
+        Rates {
+            requests: requests * factor,
+            refused: refused * factor,
+            cpu_s: cpu_s * factor,
+            load_s: load_s * factor,
+        }
     }
 
     /// Returns the averages for one second.
@@ -102,7 +112,11 @@ impl Tenant {
     fn matters(&mut self, now: Instant) -> bool {
         self.running + self.waiting > 0
             || self.paid_at.is_some_and(|at| at > now)
-            || self.allowances.iter_mut().flatten().any(|(_, left)| !left.is_full(now))
+            || self
+                .allowances
+                .iter_mut()
+                .flatten()
+                .any(|(_, left)| !left.is_full(now))
     }
 }
 
@@ -111,7 +125,9 @@ fn later(paid_at: Option<Instant>, debt: Duration, now: Instant) -> Instant {
 }
 
 fn beyond_credit(paid_at: Option<Instant>, now: Instant) -> Duration {
-    paid_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now).saturating_sub(CREDIT))
+    paid_at.map_or(Duration::ZERO, |at| {
+        at.saturating_duration_since(now).saturating_sub(CREDIT)
+    })
 }
 
 /// The tenants of one kind.
@@ -150,7 +166,9 @@ impl Ledger {
 
     /// Returns how long a tenant must wait until it has paid for its slow requests.
     pub(super) fn debt(&self, id: u64, now: Instant) -> Duration {
-        self.tenants.get(&id).map_or(Duration::ZERO, |tenant| tenant.debt(now))
+        self.tenants
+            .get(&id)
+            .map_or(Duration::ZERO, |tenant| tenant.debt(now))
     }
 
     /// Returns how long a user must wait for its account's debt, and whether the user is one of those who caused it.
@@ -164,16 +182,26 @@ impl Ledger {
 
     /// Whether an account has a spare permit for a user who has nothing running.
     pub(super) fn has_spare_permit(&self, id: u64) -> bool {
-        self.tenants.get(&id).is_none_or(|account| account.spare_taken < SPARE_PERMITS)
+        self.tenants
+            .get(&id)
+            .is_none_or(|account| account.spare_taken < SPARE_PERMITS)
     }
 
     /// Whether a tenant has no running request.
     pub(super) fn is_idle(&self, id: u64) -> bool {
-        self.tenants.get(&id).is_none_or(|tenant| tenant.running == 0)
+        self.tenants
+            .get(&id)
+            .is_none_or(|tenant| tenant.running == 0)
     }
 
     /// Records who has added `debt` to an account's debt: a user with this load, or nobody in particular.
-    pub(super) fn attribute(&mut self, id: u64, debt: Duration, user: Option<(u64, f64)>, now: Instant) {
+    pub(super) fn attribute(
+        &mut self,
+        id: u64,
+        debt: Duration,
+        user: Option<(u64, f64)>,
+        now: Instant,
+    ) {
         let account = self.tenant(id, b"", now);
         let is_debtor = user.is_some_and(|(user, load_s)| {
             let is_heavy = load_s >= account.sums.load_s * DEBTOR_PART;
@@ -189,19 +217,28 @@ impl Ledger {
 
     /// Returns a tenant's recent load, in seconds.
     pub(super) fn load_s(&self, id: u64) -> f64 {
-        self.tenants.get(&id).map_or(0.0, |tenant| tenant.sums.load_s)
+        self.tenants
+            .get(&id)
+            .map_or(0.0, |tenant| tenant.sums.load_s)
     }
 
     /// Whether a tenant may start another request. With `permits`, it may take that many, and otherwise about as many as the others have.
     pub(super) fn has_permit(&self, id: u64, permits: Option<usize>) -> bool {
-        let Some(tenant) = self.tenants.get(&id).filter(|tenant| tenant.running > 0) else { return true };
+        let Some(tenant) = self.tenants.get(&id).filter(|tenant| tenant.running > 0) else {
+            return true;
+        };
         let others = self.crowd - 1.0;
         if others < 0.5 {
             return true;
         }
-        let running_of_another = (self.running - tenant.running) as f64 / (self.busy - 1).max(1) as f64;
+        let running_of_another =
+            (self.running - tenant.running) as f64 / (self.busy - 1).max(1) as f64;
         let earned = 1.0 + tenant.sums.requests / REQUESTS_PER_PLACE;
-        let shared = || (RUNNING_SHARED / others.max(1.0)).max(2.0 * running_of_another).min(earned) as usize;
+        let shared = || {
+            (RUNNING_SHARED / others.max(1.0))
+                .max(2.0 * running_of_another)
+                .min(earned) as usize
+        };
         let is_paying = tenant.is_heavy && tenant.paid_at.is_some_and(|at| at > tenant.seen);
         !is_paying && tenant.running < permits.unwrap_or_else(shared)
     }
@@ -241,9 +278,13 @@ impl Ledger {
         if tenant.unsettled < SETTLED_FROM {
             return Duration::ZERO;
         }
-        let (unsettled, light_s) = (std::mem::take(&mut tenant.unsettled), tenant.sums.load_s * LIGHTER);
-        let is_owed =
-            |other: &&Tenant| (other.running > 0 || other.seen + ACTIVE >= began) && other.sums.load_s < light_s;
+        let (unsettled, light_s) = (
+            std::mem::take(&mut tenant.unsettled),
+            tenant.sums.load_s * LIGHTER,
+        );
+        let is_owed = |other: &&Tenant| {
+            (other.running > 0 || other.seen + ACTIVE >= began) && other.sums.load_s < light_s
+        };
         let owed_max = TENANTS_MAX.min(cost.div_duration_f64(COST_PER_TENANT) as usize);
         let owed = self.tenants.values().filter(is_owed).take(owed_max).count() as u32;
         let tenant = self.tenant(id, name, now);
@@ -257,8 +298,13 @@ impl Ledger {
 
     /// Drops idle tenants.
     pub(super) fn evict_idle(&mut self, now: Instant) {
-        let idle_max = if self.tenants.len() >= KEPT_MAX { Duration::ZERO } else { IDLE_MAX };
-        self.tenants.retain(|_, tenant| tenant.matters(now) || tenant.seen + idle_max > now);
+        let idle_max = if self.tenants.len() >= KEPT_MAX {
+            Duration::ZERO
+        } else {
+            IDLE_MAX
+        };
+        self.tenants
+            .retain(|_, tenant| tenant.matters(now) || tenant.seen + idle_max > now);
     }
 }
 

@@ -55,22 +55,35 @@ impl<'a> Claim<'a> {
     pub fn of_caller(caller: Option<&'a Caller>, user: &'a [u8]) -> Self {
         // A token for one user never acts for anybody else, even in a scan.
         let only_user = || caller.map_or(&[][..], |caller| &caller.only_user);
-        Claim { caller, user: if user.is_empty() { only_user() } else { user } }
+        Claim {
+            caller,
+            user: if user.is_empty() { only_user() } else { user },
+        }
     }
 
     /// Returns a command's claim.
     pub fn of_command(command: &'a Command) -> Self {
-        Claim::of_caller(command.caller.as_ref(), cirrus_kv::describe(command).scope().user())
+        Claim::of_caller(
+            command.caller.as_ref(),
+            cirrus_kv::describe(command).scope().user(),
+        )
     }
 
     /// Returns a query's claim.
     pub fn of_query(query: &'a Query) -> Self {
-        Claim::of_caller(query.caller.as_ref(), cirrus_kv::describe_query(query).scope.user())
+        Claim::of_caller(
+            query.caller.as_ref(),
+            cirrus_kv::describe_query(query).scope.user(),
+        )
     }
 
     /// Describes the request's code for the quarantine.
     pub fn suspect(self, code: Code<'a>) -> Suspect<'a> {
-        Suspect { code, caller: self.caller, user: self.user }
+        Suspect {
+            code,
+            caller: self.caller,
+            user: self.user,
+        }
     }
 
     /// Returns the user for whom the request counts; empty if it concerns many.
@@ -80,7 +93,8 @@ impl<'a> Claim<'a> {
 
     /// Whether the caller has a token for one user, and so shares its account with strangers.
     fn is_confined(&self) -> bool {
-        self.caller.is_some_and(|caller| !caller.only_user.is_empty())
+        self.caller
+            .is_some_and(|caller| !caller.only_user.is_empty())
     }
 }
 
@@ -109,7 +123,9 @@ pub struct Running {
 struct Waiting<'s>(&'s Shares, usize, u64);
 
 fn tenants(ids: Ids) -> impl DoubleEndedIterator<Item = (usize, u64)> {
-    ids.into_iter().enumerate().filter_map(|(kind, id)| Some((kind, id?)))
+    ids.into_iter()
+        .enumerate()
+        .filter_map(|(kind, id)| Some((kind, id?)))
 }
 
 /// Returns the tenant in whose queue a request waits for a debt, and for how long.
@@ -122,7 +138,9 @@ fn debt(ledgers: &[Ledger; 2], ids: Ids, now: Instant) -> Option<(usize, u64, Du
         },
         None => (kind, id, ledgers[kind].debt(id, now)),
     });
-    debts.filter(|(_, _, debt)| !debt.is_zero()).max_by_key(|(_, _, debt)| *debt)
+    debts
+        .filter(|(_, _, debt)| !debt.is_zero())
+        .max_by_key(|(_, _, debt)| *debt)
 }
 
 /// Returns how many requests wait in a tenant's queue. A token for one user does not queue behind the strangers in its account.
@@ -131,7 +149,10 @@ fn waiting_before(ledgers: &[Ledger; 2], claim: Claim<'_>, (kind, id): (usize, u
     if kind == CALLERS && claim.is_confined() {
         return 0;
     }
-    ledgers[kind].tenants.get(&id).map_or(0, |tenant| tenant.waiting)
+    ledgers[kind]
+        .tenants
+        .get(&id)
+        .map_or(0, |tenant| tenant.waiting)
 }
 
 impl Shares {
@@ -146,7 +167,9 @@ impl Shares {
 
     fn ids(&self, claim: Claim<'_>) -> Ids {
         let user = || (!claim.user.is_empty()).then(|| self.hasher.hash_one(claim.user));
-        claim.caller.map_or([None; 2], |caller| [caller.share_id(), user()])
+        claim
+            .caller
+            .map_or([None; 2], |caller| [caller.share_id(), user()])
     }
 
     /// Returns the ledger that holds a request back, and for how long at least.
@@ -167,7 +190,8 @@ impl Shares {
             _ if ledgers[kind].has_permit(id, (kind == USERS).then_some(self.user_permits)) => None,
             // Another user may have taken all permits of the account.
             Some(user) if kind == CALLERS && claim.is_confined() => {
-                (!(ledgers[USERS].is_idle(user) && ledgers[CALLERS].has_spare_permit(id))).then_some((USERS, user))
+                (!(ledgers[USERS].is_idle(user) && ledgers[CALLERS].has_spare_permit(id)))
+                    .then_some((USERS, user))
             }
             _ => Some((kind, id)),
         })?;
@@ -188,7 +212,10 @@ impl Shares {
         let (kind, id) = {
             let mut ledgers = self.ledgers.lock();
             let has_queue = |tenant: &(usize, u64)| waiting_before(&ledgers, claim, *tenant) > 0;
-            let obstacle = || self.obstacle(&ledgers, claim, ids, now).map(|(kind, id, _)| (kind, id));
+            let obstacle = || {
+                self.obstacle(&ledgers, claim, ids, now)
+                    .map(|(kind, id, _)| (kind, id))
+            };
             match tenants(ids).find(has_queue).or_else(obstacle) {
                 Some(tenant) => tenant,
                 None => return self.begin(&mut ledgers, claim, ids, policy, now),
@@ -210,7 +237,10 @@ impl Shares {
                 let mut ledgers = self.ledgers.lock();
                 let tenant = ledgers[kind].tenant(id, claim.user, Instant::now());
                 tenant.waiting += 1;
-                (tenant.queue.get_or_insert_default().clone(), tenant.waiting > WAITING_MAX)
+                (
+                    tenant.queue.get_or_insert_default().clone(),
+                    tenant.waiting > WAITING_MAX,
+                )
             };
             let _waiting = Waiting(self, kind, id);
             let in_turn = async {
@@ -222,13 +252,25 @@ impl Shares {
                             Some((of, _, pause)) if of == kind => pause,
                             // A user's debt must not hold up the caller's other users, nor a caller's debt the user's other callers.
                             Some((of, other, _)) => return ControlFlow::Continue((of, other)),
-                            None => return ControlFlow::Break(self.begin(&mut ledgers, claim, ids, policy, now)),
+                            None => {
+                                return ControlFlow::Break(self.begin(
+                                    &mut ledgers,
+                                    claim,
+                                    ids,
+                                    policy,
+                                    now,
+                                ));
+                            }
                         }
                     };
                     tokio::time::sleep(pause).await;
                 }
             };
-            let until = if is_full { Instant::now() } else { deadline - REFUSAL_MARGIN };
+            let until = if is_full {
+                Instant::now()
+            } else {
+                deadline - REFUSAL_MARGIN
+            };
             (kind, id) = match tokio::time::timeout_at(until, in_turn).await {
                 Ok(ControlFlow::Continue(tenant)) => tenant,
                 Ok(ControlFlow::Break(entered)) => return entered,
@@ -241,15 +283,28 @@ impl Shares {
     ///
     /// # Errors
     /// QUOTA_EXCEEDED.
-    pub fn enter_now(self: &Arc<Self>, claim: Claim<'_>, policy: &Policy) -> Result<Running, Failure> {
-        self.begin(&mut self.ledgers.lock(), claim, self.ids(claim), policy, Instant::now())
+    pub fn enter_now(
+        self: &Arc<Self>,
+        claim: Claim<'_>,
+        policy: &Policy,
+    ) -> Result<Running, Failure> {
+        self.begin(
+            &mut self.ledgers.lock(),
+            claim,
+            self.ids(claim),
+            policy,
+            Instant::now(),
+        )
     }
 
     /// Whether a caller's next request would run at once.
     pub fn has_room(&self, caller: &Caller) -> bool {
         let claim = Claim::of_caller(Some(caller), b"");
         let ids = self.ids(claim);
-        ids == [None; 2] || self.obstacle(&self.ledgers.lock(), claim, ids, Instant::now()).is_none()
+        ids == [None; 2]
+            || self
+                .obstacle(&self.ledgers.lock(), claim, ids, Instant::now())
+                .is_none()
     }
 
     fn begin(
@@ -262,32 +317,47 @@ impl Shares {
     ) -> Result<Running, Failure> {
         if let (Some(id), Some(quota)) = (ids[USERS], policy.quota(claim.user)) {
             let tenant = ledgers[USERS].tenant(id, claim.user, now);
-            let limits =
-                [(quota.requests_per_second, 1.0, "requests_per_second"), (quota.cpu_percent, 0.01, "cpu_percent")];
+            let limits = [
+                (quota.requests_per_second, 1.0, "requests_per_second"),
+                (quota.cpu_percent, 0.01, "cpu_percent"),
+            ];
             for (allowance, (limit, unit, name)) in tenant.allowances.iter_mut().zip(limits) {
                 let rate = f64::from(limit) * unit;
                 if allowance.as_ref().is_none_or(|(known, _)| *known != rate) {
                     *allowance = (limit > 0).then(|| (rate, TokenBucket::new(rate, now)));
                 }
-                let wait = allowance.as_mut().map_or(Duration::ZERO, |(_, left)| left.wait(now));
+                let wait = allowance
+                    .as_mut()
+                    .map_or(Duration::ZERO, |(_, left)| left.wait(now));
                 if !wait.is_zero() {
                     tenant.sums.refused += 1.0;
-                    let text = format!("user {} has used up its quota of {limit} {name}", claim.user.escape_ascii());
+                    let text = format!(
+                        "user {} has used up its quota of {limit} {name}",
+                        claim.user.escape_ascii()
+                    );
                     return Err(Failure::new(Reason::QuotaExceeded, text)
                         .with("quota", name)
                         .with("limit", limit)
                         .retry_after(wait));
                 }
             }
-            tenant.allowances[REQUESTS].iter_mut().for_each(|(_, left)| left.take(1.0, now));
+            tenant.allowances[REQUESTS]
+                .iter_mut()
+                .for_each(|(_, left)| left.take(1.0, now));
         }
         let is_spare = claim.is_confined()
             && matches!(ids, [Some(account), Some(user)] if ledgers[USERS].is_idle(user) && !ledgers[CALLERS].has_permit(account, None));
         if let (true, Some(account)) = (is_spare, ids[CALLERS]) {
-            ledgers[CALLERS].tenant(account, claim.user, now).spare_taken += 1;
+            ledgers[CALLERS]
+                .tenant(account, claim.user, now)
+                .spare_taken += 1;
         }
         tenants(ids).for_each(|(kind, id)| ledgers[kind].begin(id, claim.user, now));
-        Ok(Running { shares: self.clone(), ids, is_spare })
+        Ok(Running {
+            shares: self.clone(),
+            ids,
+            is_spare,
+        })
     }
 
     fn refuse(&self, claim: Claim<'_>, kind: usize, id: u64) -> Failure {
@@ -306,7 +376,8 @@ impl Shares {
                 debt.as_millis() + 1
             ),
         };
-        Failure::new(Reason::ShareExceeded, format!("{who} {why}")).retry_after(debt.max(REFUSAL_MARGIN))
+        Failure::new(Reason::ShareExceeded, format!("{who} {why}"))
+            .retry_after(debt.max(REFUSAL_MARGIN))
     }
 
     /// Refuses a request whose tenant has run into debt while the request waited for its shard.
@@ -321,8 +392,11 @@ impl Shares {
     /// # Errors
     /// SHARE_EXCEEDED if that takes until the deadline.
     pub async fn await_credit(&self, claim: Claim<'_>, deadline: Instant) -> Result<(), Failure> {
-        let debt = debt(&self.ledgers.lock(), self.ids(claim), Instant::now()).filter(|_| self.is_fair);
-        let Some((kind, id, pause)) = debt else { return Ok(()) };
+        let debt =
+            debt(&self.ledgers.lock(), self.ids(claim), Instant::now()).filter(|_| self.is_fair);
+        let Some((kind, id, pause)) = debt else {
+            return Ok(());
+        };
         if Instant::now() + pause + REFUSAL_MARGIN >= deadline {
             return Err(self.refuse(claim, kind, id));
         }
@@ -336,8 +410,11 @@ impl Shares {
         let now = Instant::now();
         let mut ledgers = self.ledgers.lock();
 
-        let for_share = debt(&ledgers, ids, now).filter(|_| self.is_fair).map_or(Duration::ZERO, |(_, _, debt)| debt);
-        let allowance = ids[USERS].and_then(|id| ledgers[USERS].tenants.get_mut(&id)?.allowances[CPU].as_mut());
+        let for_share = debt(&ledgers, ids, now)
+            .filter(|_| self.is_fair)
+            .map_or(Duration::ZERO, |(_, _, debt)| debt);
+        let allowance =
+            ids[USERS].and_then(|id| ledgers[USERS].tenants.get_mut(&id)?.allowances[CPU].as_mut());
         let for_quota = allowance.map_or(Duration::ZERO, |(_, left)| left.wait(now));
         for_share.max(for_quota)
     }
@@ -346,7 +423,12 @@ impl Shares {
     pub fn measure<T>(&self, claim: Claim<'_>, work: impl FnOnce() -> T) -> T {
         let (began, cpu_before) = (Instant::now(), cirrus_platform::threads::cpu_time());
         let outcome = work();
-        self.charge(claim, cirrus_platform::threads::cpu_time().saturating_sub(cpu_before), true, began);
+        self.charge(
+            claim,
+            cirrus_platform::threads::cpu_time().saturating_sub(cpu_before),
+            true,
+            began,
+        );
         outcome
     }
 
@@ -358,7 +440,14 @@ impl Shares {
     /// Charges the bytes that a request writes, or else those of its answer.
     pub fn charge_bytes(&self, claim: Claim<'_>, bytes: usize, is_written: bool) {
         if bytes >= CHARGED_FROM_BYTES {
-            let cost = Duration::from_nanos(bytes as u64 * if is_written { WRITTEN_BYTE_NS } else { READ_BYTE_NS });
+            let cost = Duration::from_nanos(
+                bytes as u64
+                    * if is_written {
+                        WRITTEN_BYTE_NS
+                    } else {
+                        READ_BYTE_NS
+                    },
+            );
             self.charge(claim, cost, false, Instant::now());
         }
     }
@@ -376,7 +465,9 @@ impl Shares {
             if is_cpu {
                 let tenant = ledgers[kind].tenant(id, claim.user, now);
                 tenant.sums.cpu_s += cost.as_secs_f64();
-                tenant.allowances[CPU].iter_mut().for_each(|(_, left)| left.take(cost.as_secs_f64(), now));
+                tenant.allowances[CPU]
+                    .iter_mut()
+                    .for_each(|(_, left)| left.take(cost.as_secs_f64(), now));
             }
         }
     }
@@ -401,7 +492,10 @@ impl Shares {
     pub(crate) async fn evict_periodically(&self) {
         loop {
             tokio::time::sleep(Duration::from_secs(2)).await;
-            self.ledgers.lock().iter_mut().for_each(|ledger| ledger.evict_idle(Instant::now()));
+            self.ledgers
+                .lock()
+                .iter_mut()
+                .for_each(|ledger| ledger.evict_idle(Instant::now()));
         }
     }
 }
@@ -412,7 +506,9 @@ impl Running {
         if let Some(id) = self.ids[USERS] {
             let (mut ledgers, now) = (self.shares.ledgers.lock(), Instant::now());
             let tenant = ledgers[USERS].tenant(id, b"", now);
-            tenant.allowances[REQUESTS].iter_mut().for_each(|(_, left)| left.take(-1.0, now));
+            tenant.allowances[REQUESTS]
+                .iter_mut()
+                .for_each(|(_, left)| left.take(-1.0, now));
         }
     }
 }
@@ -429,7 +525,10 @@ impl Drop for Running {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.0.ledgers.lock()[self.1].tenants.entry(self.2).and_modify(|tenant| tenant.waiting -= 1);
+        self.0.ledgers.lock()[self.1]
+            .tenants
+            .entry(self.2)
+            .and_modify(|tenant| tenant.waiting -= 1);
     }
 }
 

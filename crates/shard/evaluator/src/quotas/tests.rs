@@ -7,9 +7,15 @@ use super::*;
 
 #[tokio::test]
 async fn a_user_in_debt_does_not_hold_up_the_callers_other_users() {
-    let (shares, policy, shop) = (Arc::new(Shares::new(true, 100)), Policy::default(), Caller::account("shop"));
+    let (shares, policy, shop) = (
+        Arc::new(Shares::new(true, 100)),
+        Policy::default(),
+        Caller::account("shop"),
+    );
     let (now, of) = (Instant::now(), |user| Claim::of_caller(Some(&shop), user));
-    let [Some(caller), Some(ada)] = shares.ids(of(b"ada")) else { unreachable!() };
+    let [Some(caller), Some(ada)] = shares.ids(of(b"ada")) else {
+        unreachable!()
+    };
     {
         let mut ledgers = shares.ledgers.lock();
         ledgers[USERS].begin(1, b"other", now);
@@ -19,11 +25,19 @@ async fn a_user_in_debt_does_not_hold_up_the_callers_other_users() {
     }
     let mut waiting = Box::pin(shares.enter(of(b"ada"), &policy, now + Duration::from_secs(60)));
     assert!((&mut waiting).now_or_never().is_none());
-    shares.enter(of(b"bob"), &policy, now + Duration::from_secs(60)).now_or_never().unwrap().map(drop).unwrap();
+    shares
+        .enter(of(b"bob"), &policy, now + Duration::from_secs(60))
+        .now_or_never()
+        .unwrap()
+        .map(drop)
+        .unwrap();
 }
 
 fn token(user: &str) -> Caller {
-    Caller { only_user: user.to_owned().into(), ..Caller::account("shop") }
+    Caller {
+        only_user: user.to_owned().into(),
+        ..Caller::account("shop")
+    }
 }
 
 /// Returns shares in which ten other accounts have a request running.
@@ -40,19 +54,33 @@ fn crowded() -> Arc<Shares> {
 }
 
 fn runs_slowly(shares: &Shares, user: &str) {
-    shares.charge(Claim::of_caller(Some(&token(user)), b""), Duration::from_secs(10), true, Instant::now());
+    shares.charge(
+        Claim::of_caller(Some(&token(user)), b""),
+        Duration::from_secs(10),
+        true,
+        Instant::now(),
+    );
 }
 
 #[tokio::test]
 async fn an_accounts_debt_is_paid_by_the_user_who_caused_it() {
     let (shares, policy, ada, bob) = (crowded(), Policy::default(), token("ada"), token("bob"));
     runs_slowly(&shares, "ada");
-    let enter =
-        |caller| shares.enter(Claim::of_caller(Some(caller), b""), &policy, Instant::now() + Duration::from_secs(600));
+    let enter = |caller| {
+        shares.enter(
+            Claim::of_caller(Some(caller), b""),
+            &policy,
+            Instant::now() + Duration::from_secs(600),
+        )
+    };
     let mut waiting = Box::pin(enter(&ada));
     assert!((&mut waiting).now_or_never().is_none());
     assert!(enter(&bob).now_or_never().unwrap().is_ok());
-    assert!(shares.has_room(&bob) && !shares.has_room(&ada) && !shares.has_room(&Caller::account("shop")));
+    assert!(
+        shares.has_room(&bob)
+            && !shares.has_room(&ada)
+            && !shares.has_room(&Caller::account("shop"))
+    );
 }
 
 #[tokio::test]
@@ -65,11 +93,18 @@ async fn many_users_give_an_account_no_larger_share() {
 #[tokio::test]
 async fn one_user_does_not_take_the_last_places_of_its_account() {
     let (shares, policy) = (crowded(), Policy::default());
-    let enter = |user: &str| shares.enter_now(Claim::of_caller(Some(&token(user)), b""), &policy).unwrap();
+    let enter = |user: &str| {
+        shares
+            .enter_now(Claim::of_caller(Some(&token(user)), b""), &policy)
+            .unwrap()
+    };
     let _ada: Vec<_> = (0..20).map(|_| enter("ada")).collect();
     assert!(!shares.has_room(&token("ada")) && shares.has_room(&token("bob")));
     let others: Vec<_> = (0..8).map(|user| enter(&format!("user{user}"))).collect();
-    assert!(!shares.has_room(&token("bob")), "the spare permits are bounded");
+    assert!(
+        !shares.has_room(&token("bob")),
+        "the spare permits are bounded"
+    );
     drop(others);
     assert!(shares.has_room(&token("bob")));
 }
@@ -87,7 +122,8 @@ async fn a_stream_gets_its_turn_before_later_requests_and_cannot_keep_it() {
         tokio::task::yield_now().await;
     }
     drop(running);
-    let mut later = Box::pin(shares.enter(claim, &policy, Instant::now() + Duration::from_secs(600)));
+    let mut later =
+        Box::pin(shares.enter(claim, &policy, Instant::now() + Duration::from_secs(600)));
     assert!((&mut later).now_or_never().is_none());
 
     let _never_used = turn.await;

@@ -29,7 +29,9 @@ impl Shares {
     /// Returns how many requests and streams wait before a caller's next request.
     pub fn waiting(&self, caller: &Caller) -> usize {
         let claim = Claim::of_caller(Some(caller), b"");
-        tenants(self.ids(claim)).map(|tenant| waiting_before(&self.ledgers.lock(), claim, tenant)).sum()
+        tenants(self.ids(claim))
+            .map(|tenant| waiting_before(&self.ledgers.lock(), claim, tenant))
+            .sum()
     }
 
     /// Takes a place in the queue, until the future is dropped.
@@ -50,7 +52,12 @@ impl Shares {
         };
 
         let (mut used, in_use) = oneshot::channel();
-        if grant.send(Turn { _in_use: Some(in_use) }).is_ok() {
+        if grant
+            .send(Turn {
+                _in_use: Some(in_use),
+            })
+            .is_ok()
+        {
             // A stream that comes later still starts its one request.
             let _ = tokio::time::timeout(TURN_MAX, used.closed()).await;
         }
@@ -84,6 +91,9 @@ impl Shares {
             tenant.queue.get_or_insert_default().clone()
         };
         let _waiting = Waiting(self, kind, id);
-        Head { _waiting, _first: queue.lock_owned().await }
+        Head {
+            _waiting,
+            _first: queue.lock_owned().await,
+        }
     }
 }

@@ -46,7 +46,13 @@ impl Leak for Reader {
 
 impl ReadCalls {
     pub(crate) fn new(context: CallContext, controls: Arc<CallControls>, sql: SqlLimits) -> Self {
-        ReadCalls { context, controls, sql, pool: ReadPool::new("call"), made: AtomicU32::new(0) }
+        ReadCalls {
+            context,
+            controls,
+            sql,
+            pool: ReadPool::new("call"),
+            made: AtomicU32::new(0),
+        }
     }
 
     /// Drops all runtimes, and their open databases.
@@ -68,7 +74,12 @@ impl ReadCalls {
         time: ReadTime,
         deadline: Instant,
     ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
-        self.context.governor.admit_arriving(&self.context.catalog, shard, query.principal(), &request)?;
+        self.context.governor.admit_arriving(
+            &self.context.catalog,
+            shard,
+            query.principal(),
+            &request,
+        )?;
         let (shard_id, limits) = (shard.id(), self.context.limits);
         let (clock, shares) = (shard.clock().clone(), self.context.shares.clone());
         let (key, catalog) = (request.key.clone(), self.context.catalog.clone());
@@ -84,42 +95,81 @@ impl ReadCalls {
             }
             let boundary = catalog.boundary(shard_id, &head)?;
             // A stale read ignores locks.
-            let locks = ShardHead { lock_buckets: if is_stale { 0 } else { head.lock_buckets }, ..head };
-            let isolation = Isolation::new(view, &locks, boundary, Scope::Keys(&request.key, &request.more_keys));
+            let locks = ShardHead {
+                lock_buckets: if is_stale { 0 } else { head.lock_buckets },
+                ..head
+            };
+            let isolation = Isolation::new(
+                view,
+                &locks,
+                boundary,
+                Scope::Keys(&request.key, &request.more_keys),
+            );
             let mut transaction = Transaction::isolated(&isolation, head, &limits);
             let claim = Claim::of_caller(caller.as_ref(), routing_key(&request.key));
             shares.check_debt(claim)?;
-            let principal = caller.as_ref().map_or(Principal::Cluster, Principal::Client);
+            let principal = caller
+                .as_ref()
+                .map_or(Principal::Cluster, Principal::Client);
             let call = |Reader { runner, sql }: &mut Reader| {
                 runner.read(principal, &request, reports_reads, &mut transaction, sql)
             };
             let suspect = claim.suspect(Code::Call(&request));
-            let answer = match shares.measure(claim, || quarantine.run_with(&suspect, reader, call))? {
-                Ok((response, None)) => Ok(query_result::Kind::Call(response)),
-                Ok((response, reads)) => {
-                    Ok(query_result::Kind::CallWithReads(CallWithReads { response: Some(response), reads }))
-                }
-                Err(Stopped::Failed(failure)) => Err(failure),
-                Err(Stopped::Deferred(_)) => Err(Failure::internal("a read-only call gave up its own thread")),
-            };
+            let answer =
+                match shares.measure(claim, || quarantine.run_with(&suspect, reader, call))? {
+                    Ok((response, None)) => Ok(query_result::Kind::Call(response)),
+                    Ok((response, reads)) => Ok(query_result::Kind::CallWithReads(CallWithReads {
+                        response: Some(response),
+                        reads,
+                    })),
+                    Err(Stopped::Failed(failure)) => Err(failure),
+                    Err(Stopped::Deferred(_)) => {
+                        Err(Failure::internal("a read-only call gave up its own thread"))
+                    }
+                };
             // A call that was killed must not run again.
-            let is_final = answer.as_ref().is_err_and(|failure| is_final(failure.reason));
-            let was_killed = answer.as_ref().is_err_and(|failure| failure.reason == Reason::CallKilled);
+            let is_final = answer
+                .as_ref()
+                .is_err_and(|failure| is_final(failure.reason));
+            let was_killed = answer
+                .as_ref()
+                .is_err_and(|failure| failure.reason == Reason::CallKilled);
             if transaction.is_discarded() && !was_killed {
-                return Ok(Timed { answer: Ok(ReadOutcome::Deferred), relies_on_clock: false });
+                return Ok(Timed {
+                    answer: Ok(ReadOutcome::Deferred),
+                    relies_on_clock: false,
+                });
             }
             let relies_on_clock = !is_final && transaction.expiry().latest_ms() > stored.clock_ms;
-            Ok(Timed { answer: answer.map(ReadOutcome::from), relies_on_clock })
+            Ok(Timed {
+                answer: answer.map(ReadOutcome::from),
+                relies_on_clock,
+            })
         };
-        self.pool.run(shard, routing_key(&key), deadline, || Ok(self.reader()), read).await
+        self.pool
+            .run(
+                shard,
+                routing_key(&key),
+                deadline,
+                || Ok(self.reader()),
+                read,
+            )
+            .await
     }
 
     fn reader(&self) -> Reader {
         let runner = CallRunner::new(0, &self.context);
-        self.controls.register(RuntimeId::Reader(self.made.fetch_add(1, Relaxed)), runner.control());
+        self.controls.register(
+            RuntimeId::Reader(self.made.fetch_add(1, Relaxed)),
+            runner.control(),
+        );
         Reader {
             runner,
-            sql: SqlCommands::new(Owner::Queries, self.sql, Schemas::Catalog(self.context.catalog.clone())),
+            sql: SqlCommands::new(
+                Owner::Queries,
+                self.sql,
+                Schemas::Catalog(self.context.catalog.clone()),
+            ),
         }
     }
 }

@@ -49,7 +49,8 @@ struct Reader {
 
 impl Leak for Reader {
     fn leak(&mut self) {
-        let fresh = Databases::new(*self.databases.limits()).expect("these limits have worked before");
+        let fresh =
+            Databases::new(*self.databases.limits()).expect("these limits have worked before");
         std::mem::forget(std::mem::replace(&mut self.databases, fresh));
         self.meters.forget_databases();
     }
@@ -57,8 +58,20 @@ impl Leak for Reader {
 
 impl SqlReads {
     pub(crate) fn new(limits: SqlLimits, context: &CallContext, large: Arc<LargeChanges>) -> Self {
-        let CallContext { catalog, shares, quarantine, .. } = context.clone();
-        SqlReads { limits, catalog, shares, quarantine, large, pool: ReadPool::new("query") }
+        let CallContext {
+            catalog,
+            shares,
+            quarantine,
+            ..
+        } = context.clone();
+        SqlReads {
+            limits,
+            catalog,
+            shares,
+            quarantine,
+            large,
+            pool: ReadPool::new("query"),
+        }
     }
 
     /// Closes all open databases.
@@ -77,28 +90,44 @@ impl SqlReads {
         deadline: Instant,
     ) -> Result<query_result::Kind, Failure> {
         if let Some(query::Kind::SqlTryUpgrade(trial)) = &query.kind {
-            let (trial, limits, state, now_ms) =
-                (trial.clone(), self.limits, shard.state().clone(), shard.clock().now().now_ms);
+            let (trial, limits, state, now_ms) = (
+                trial.clone(),
+                self.limits,
+                shard.state().clone(),
+                shard.clock().now().now_ms,
+            );
             let quarantine = self.quarantine.clone();
             let tried = cirrus_platform::threads::spawn_blocking(move || {
-                quarantine
-                    .run(&Suspect::definition(&trial.schema), || fleet::try_upgrade(&trial, &state, limits, now_ms))?
+                quarantine.run(&Suspect::definition(&trial.schema), || {
+                    fleet::try_upgrade(&trial, &state, limits, now_ms)
+                })?
             });
-            return Ok(query_result::Kind::SqlTryUpgrade(Box::new(tried.await.map_err(Failure::internal)??)));
+            return Ok(query_result::Kind::SqlTryUpgrade(Box::new(
+                tried.await.map_err(Failure::internal)??,
+            )));
         }
         let mut staging = staging_for_reads(&self.catalog, shard, query.consistency());
         loop {
-            match (self.read(shard, query, staging, deadline).await?, &query.kind) {
+            match (
+                self.read(shard, query, staging, deadline).await?,
+                &query.kind,
+            ) {
                 (SqlAttempt::Done(result), _) => return Ok(result),
                 (SqlAttempt::NeedsUpgrade, Some(query::Kind::SqlQuery(request))) => {
                     let id = database_id(named_database(request.database.as_ref())?);
                     let upgrade = self.large.upgrade_for_reader(shard.id(), &id);
-                    let late = |_| Failure::new(Reason::DatabaseBusy, "the database is being upgraded");
-                    if !tokio::time::timeout_at(deadline, upgrade).await.map_err(late)?? {
+                    let late =
+                        |_| Failure::new(Reason::DatabaseBusy, "the database is being upgraded");
+                    if !tokio::time::timeout_at(deadline, upgrade)
+                        .await
+                        .map_err(late)??
+                    {
                         staging = Staging::Nothing;
                     }
                 }
-                (SqlAttempt::NeedsUpgrade, _) => return Err(Failure::internal("only a query waits for an upgrade")),
+                (SqlAttempt::NeedsUpgrade, _) => {
+                    return Err(Failure::internal("only a query waits for an upgrade"));
+                }
             }
         }
     }
@@ -116,23 +145,40 @@ impl SqlReads {
         // If this future is dropped, the query stops.
         let guard = KillOnDrop::default();
         let killed = guard.flag();
-        let make = || Ok(Reader { databases: Databases::new(limits)?, meters: SqlMeters::new(Owner::Queries) });
+        let make = || {
+            Ok(Reader {
+                databases: Databases::new(limits)?,
+                meters: SqlMeters::new(Owner::Queries),
+            })
+        };
         let (user, query) = (Claim::of_query(query).user(), query.clone());
         let read = move |reader: &mut Reader, view: &SnapshotView<'_>| {
             let claim = Claim::of_query(&query);
             shares.check_debt(claim)?;
-            let query = query.kind.as_ref().ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?;
+            let query = query
+                .kind
+                .as_ref()
+                .ok_or_else(|| Failure::invalid_field("kind", "one must be set"))?;
             let (kind, sizes) = kind_and_sizes(query);
             let began = Instant::now();
-            let run =
-                |reader: &mut Reader| answer(&mut reader.databases, (&catalog, &clock, staging), view, query, &killed);
+            let run = |reader: &mut Reader| {
+                answer(
+                    &mut reader.databases,
+                    (&catalog, &clock, staging),
+                    view,
+                    query,
+                    &killed,
+                )
+            };
             let outcome = shares.measure(claim, || match code_of(query) {
                 Some(code) => quarantine.run_with(&claim.suspect(code), reader, run)?,
                 None => run(reader),
             });
             let outcome = SqlAttempt::of(outcome, &mut reader.databases);
             if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
-                reader.meters.record(kind, began.elapsed(), &outcome, 0, sizes);
+                reader
+                    .meters
+                    .record(kind, began.elapsed(), &outcome, 0, sizes);
             }
             reader.meters.follow(&reader.databases);
             outcome
@@ -142,8 +188,14 @@ impl SqlReads {
 }
 
 /// The leader stores an upgrade, so that not every query repeats it. A stale read must not need a quorum.
-pub(super) fn staging_for_reads(catalog: &CatalogHandle, shard: &Shard, consistency: ReadConsistency) -> Staging {
-    if consistency != ReadConsistency::Stale && shard.leads() && catalog.feature_level() >= feature_level::TRANSACTIONS
+pub(super) fn staging_for_reads(
+    catalog: &CatalogHandle,
+    shard: &Shard,
+    consistency: ReadConsistency,
+) -> Staging {
+    if consistency != ReadConsistency::Stale
+        && shard.leads()
+        && catalog.feature_level() >= feature_level::TRANSACTIONS
     {
         Staging::Upgrade
     } else {
@@ -172,7 +224,9 @@ pub fn export_database(
 /// # Errors
 /// NO_LEADER.
 pub fn check_user(shard: &Shard, user: &[u8]) -> Result<(), Failure> {
-    shard.own_slots()?.map_or(Ok(()), |own| own.check([SlotRange::of_user(user)]))
+    shard
+        .own_slots()?
+        .map_or(Ok(()), |own| own.check([SlotRange::of_user(user)]))
 }
 
 /// Returns `None` if the query opens no database.
@@ -187,10 +241,14 @@ fn code_of(query: &query::Kind) -> Option<Code<'_>> {
 /// Returns the kind and the sizes of a query, for the metrics.
 fn kind_and_sizes(query: &query::Kind) -> (RequestKind, Sizes<'_>) {
     match query {
-        query::Kind::SqlQuery(request) => {
-            (RequestKind::Query, Sizes::of(request.database.as_ref(), &request.statements))
-        }
-        query::Kind::SqlDescribe(request) => (RequestKind::Describe, Sizes::of(request.database.as_ref(), &[])),
+        query::Kind::SqlQuery(request) => (
+            RequestKind::Query,
+            Sizes::of(request.database.as_ref(), &request.statements),
+        ),
+        query::Kind::SqlDescribe(request) => (
+            RequestKind::Describe,
+            Sizes::of(request.database.as_ref(), &[]),
+        ),
         query::Kind::SqlQueryAll(_) => (RequestKind::Fleet, Sizes::default()),
         _ => (RequestKind::List, Sizes::default()),
     }
@@ -208,20 +266,43 @@ fn answer(
             let id = database_id(named_database(request.database.as_ref())?);
             let statements = statements(&request.statements, false)?;
             let head = clock.head_now(view)?;
-            let schema = catalog.schema(&id.dbname, head.catalog_index, CATALOG_WAIT, databases.limits())?;
-            let request = Request { schema: schema.as_deref(), staging, killed, ..Request::new(&id, &statements) };
+            let schema = catalog.schema(
+                &id.dbname,
+                head.catalog_index,
+                CATALOG_WAIT,
+                databases.limits(),
+            )?;
+            let request = Request {
+                schema: schema.as_deref(),
+                staging,
+                killed,
+                ..Request::new(&id, &statements)
+            };
             let found = databases.query(view, head.clock_ms, request)?;
-            Ok(query_result::Kind::SqlQuery(SqlQueryResponse { results: results(found) }))
+            Ok(query_result::Kind::SqlQuery(SqlQueryResponse {
+                results: results(found),
+            }))
         }
         query::Kind::SqlDescribe(request) => {
             let id = database_id(named_database(request.database.as_ref())?);
-            Ok(query_result::Kind::SqlDescribe(description_message(databases.describe(view, &id)?)))
+            Ok(query_result::Kind::SqlDescribe(description_message(
+                databases.describe(view, &id)?,
+            )))
         }
-        query::Kind::SqlList(request) => Ok(query_result::Kind::SqlList(list(view, request, databases.limits())?)),
-        query::Kind::SqlQueryAll(page) => {
-            fleet::query_page(page, view, &clock.head_now(view)?, catalog, *databases.limits(), killed)
-                .map(query_result::Kind::SqlQueryAll)
-        }
+        query::Kind::SqlList(request) => Ok(query_result::Kind::SqlList(list(
+            view,
+            request,
+            databases.limits(),
+        )?)),
+        query::Kind::SqlQueryAll(page) => fleet::query_page(
+            page,
+            view,
+            &clock.head_now(view)?,
+            catalog,
+            *databases.limits(),
+            killed,
+        )
+        .map(query_result::Kind::SqlQueryAll),
         query::Kind::Get(_)
         | query::Kind::SqlTryUpgrade(_)
         | query::Kind::Scan(_)
@@ -234,19 +315,34 @@ fn answer(
         | query::Kind::Timers(_)
         | query::Kind::SqlGetSchema(_)
         | query::Kind::SqlListSchemas(_)
-        | query::Kind::SqlGetSphivedbSettings(_) => Err(Failure::internal("the query reads no database")),
+        | query::Kind::SqlGetSphivedbSettings(_) => {
+            Err(Failure::internal("the query reads no database"))
+        }
     }
 }
 
-fn list(view: &dyn View, list: &SqlShardList, limits: &SqlLimits) -> Result<SqlShardListResult, Failure> {
-    let filter = list.request.as_ref().map_or_else(ListFilter::default, |request| ListFilter {
-        dbfile: request.dbfile,
-        user_prefix: request.user_prefix.clone(),
-        dbname: request.dbname.clone(),
-        slots: list.slots,
-    });
+fn list(
+    view: &dyn View,
+    list: &SqlShardList,
+    limits: &SqlLimits,
+) -> Result<SqlShardListResult, Failure> {
+    let filter = list
+        .request
+        .as_ref()
+        .map_or_else(ListFilter::default, |request| ListFilter {
+            dbfile: request.dbfile,
+            user_prefix: request.user_prefix.clone(),
+            dbname: request.dbname.clone(),
+            slots: list.slots,
+        });
     let after = list.after.as_ref().map(database_id);
-    let page = cirrus_sql::list(view, &filter, after.as_ref(), list.count_max as usize, limits)?;
+    let page = cirrus_sql::list(
+        view,
+        &filter,
+        after.as_ref(),
+        list.count_max as usize,
+        limits,
+    )?;
     Ok(SqlShardListResult {
         databases: page.databases.into_iter().map(info_message).collect(),
         next_after: page.next.as_ref().map(database_message),

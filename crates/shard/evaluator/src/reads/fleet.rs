@@ -7,7 +7,9 @@ use std::time::Duration;
 use cirrus_catalog::{CATALOG_WAIT, CatalogHandle};
 use cirrus_kv::{ShardHead, View, named_database};
 use cirrus_proto::Failure;
-use cirrus_proto::internal::v1::{SqlShardQuery, SqlShardQueryResult, SqlTryUpgrade, SqlUserResult};
+use cirrus_proto::internal::v1::{
+    SqlShardQuery, SqlShardQueryResult, SqlTryUpgrade, SqlUserResult,
+};
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::{SqlSchema, SqlUpgradeTrial};
 use cirrus_replication::OwnedSnapshot;
@@ -43,23 +45,49 @@ pub(super) fn query_page(
         slots: range.slots,
         ..Default::default()
     };
-    let listed =
-        cirrus_sql::list(view, &filter, range.after.as_ref().map(database_id).as_ref(), PAGE_DATABASES, &limits)?;
-    let mut answer =
-        SqlShardQueryResult { results: Vec::new(), next_after: listed.next.as_ref().map(database_message) };
+    let listed = cirrus_sql::list(
+        view,
+        &filter,
+        range.after.as_ref().map(database_id).as_ref(),
+        PAGE_DATABASES,
+        &limits,
+    )?;
+    let mut answer = SqlShardQueryResult {
+        results: Vec::new(),
+        next_after: listed.next.as_ref().map(database_message),
+    };
     // Each database is read once, and must not push those that are in use out of the cache.
-    let (mut databases, began, mut bytes) =
-        (Databases::new(SqlLimits { open_databases: 0, ..limits })?, Instant::now(), 0);
-    for id in listed.databases.iter().filter(|info| !info.busy).map(|info| &info.id) {
+    let (mut databases, began, mut bytes) = (
+        Databases::new(SqlLimits {
+            open_databases: 0,
+            ..limits
+        })?,
+        Instant::now(),
+        0,
+    );
+    for id in listed
+        .databases
+        .iter()
+        .filter(|info| !info.busy)
+        .map(|info| &info.id)
+    {
         let (result, failure) = match databases.query(
             view,
             head.clock_ms,
-            Request { schema: schema.as_deref(), killed, ..Request::new(id, &statements) },
+            Request {
+                schema: schema.as_deref(),
+                killed,
+                ..Request::new(id, &statements)
+            },
         ) {
             Ok(found) => (results(found).pop(), None),
             Err(failure) => (None, Some(failure.into())),
         };
-        let of_user = SqlUserResult { user: id.user.clone(), result, failure };
+        let of_user = SqlUserResult {
+            user: id.user.clone(),
+            result,
+            failure,
+        };
         bytes += of_user.encoded_len();
         answer.results.push(of_user);
         if bytes >= PAGE_BYTES || began.elapsed() >= PAGE_TIME {
@@ -77,11 +105,22 @@ pub(super) fn try_upgrade(
     limits: SqlLimits,
     now_ms: u64,
 ) -> Result<SqlUpgradeTrial, Failure> {
-    let schema = SqlSchema::decode(trial.schema.clone()).map_err(|error| Failure::invalid_field("schema", error))?;
+    let schema = SqlSchema::decode(trial.schema.clone())
+        .map_err(|error| Failure::invalid_field("schema", error))?;
     let id = database_id(named_database(trial.database.as_ref())?);
     let mut copy = PrivateCopy::open(Arc::new(OwnedSnapshot::of(state)), id, limits, now_ms)?;
     let (size_before_bytes, began) = (copy.size_bytes() as u64, Instant::now());
-    let failure = copy.upgrade(&Schema::load(schema, &limits)?).err().map(Into::into);
-    let (size_after_bytes, took_ms) = (copy.size_bytes() as u64, began.elapsed().as_millis() as u64);
-    Ok(SqlUpgradeTrial { database: trial.database.clone(), size_before_bytes, size_after_bytes, took_ms, failure })
+    let failure = copy
+        .upgrade(&Schema::load(schema, &limits)?)
+        .err()
+        .map(Into::into);
+    let (size_after_bytes, took_ms) =
+        (copy.size_bytes() as u64, began.elapsed().as_millis() as u64);
+    Ok(SqlUpgradeTrial {
+        database: trial.database.clone(),
+        size_before_bytes,
+        size_after_bytes,
+        took_ms,
+        failure,
+    })
 }

@@ -5,7 +5,10 @@ use cirrus_proto::internal::v1::{QueryResult, query_result};
 use cirrus_sql::{Databases, Staging};
 
 /// How a query ends on a replica.
-#[expect(clippy::large_enum_variant, reason = "nearly all reads are done, and a box would cost each an allocation")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly all reads are done, and a box would cost each an allocation"
+)]
 pub enum ReadOutcome {
     /// It has its result.
     Done(QueryResult),
@@ -28,7 +31,10 @@ pub(super) enum SqlAttempt<T> {
 
 impl<T> SqlAttempt<T> {
     /// Takes the result of the last request to these databases.
-    pub(super) fn of(result: Result<T, Failure>, databases: &mut Databases) -> Result<Self, Failure> {
+    pub(super) fn of(
+        result: Result<T, Failure>,
+        databases: &mut Databases,
+    ) -> Result<Self, Failure> {
         match databases.take_needed_staging() {
             Staging::Upgrade => Ok(SqlAttempt::NeedsUpgrade),
             Staging::Nothing | Staging::Request => result.map(SqlAttempt::Done),

@@ -4,12 +4,17 @@ use std::sync::Arc;
 
 use cirrus_auth::{Action, Resource, needs};
 use cirrus_catalog::{CATALOG_SHARD, Committed, libraries, schedules, schemas};
-use cirrus_kv::{ExpiryCheck, Source, View, describe_query, footprint_of_query, get, shard_scan, slots_of_query};
+use cirrus_kv::{
+    ExpiryCheck, Source, View, describe_query, footprint_of_query, get, shard_scan, slots_of_query,
+};
 use cirrus_proto::internal::v1::query::Kind;
-use cirrus_proto::internal::v1::{Query, QueryResult, ScheduleList, ScheduleProgressResult, query_result};
+use cirrus_proto::internal::v1::{
+    Query, QueryResult, ScheduleList, ScheduleProgressResult, query_result,
+};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{
-    GetLibraryResponse, ReadConsistency, SqlDbfileRange, SqlGetSchemaResponse, SqlListSchemasResponse,
+    GetLibraryResponse, ReadConsistency, SqlDbfileRange, SqlGetSchemaResponse,
+    SqlListSchemasResponse,
 };
 use cirrus_proto::{Failure, Principal};
 use cirrus_replication::{MemoryView, Shard, SnapshotView, StateView};
@@ -38,14 +43,26 @@ pub(crate) struct Reader {
 
 impl Reader {
     /// Waits until the replica may be read with the requested consistency, and then reads a consistent snapshot of it.
-    pub(crate) async fn answer(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<ReadOutcome, Failure> {
+    pub(crate) async fn answer(
+        &self,
+        shard: &Shard,
+        query: &Query,
+        deadline: Instant,
+    ) -> Result<ReadOutcome, Failure> {
         let claim = Claim::of_query(query);
-        let _running = self.shares.enter(claim, &self.rights.policy(), deadline).await?;
+        let _running = self
+            .shares
+            .enter(claim, &self.rights.policy(), deadline)
+            .await?;
         await_consistency(shard, query.consistency(), deadline).await?;
         let mut checked = None;
         if let Principal::Client(caller) = query.principal() {
-            let policy = self.rights.for_read(shard, query.consistency(), deadline).await?;
-            self.rights.check_quietly(&policy, caller, |check| needs::of_query(query, check))?;
+            let policy = self
+                .rights
+                .for_read(shard, query.consistency(), deadline)
+                .await?;
+            self.rights
+                .check_quietly(&policy, caller, |check| needs::of_query(query, check))?;
             checked = Some((caller, policy));
         }
         if query.consistency() != ReadConsistency::Stale
@@ -58,15 +75,30 @@ impl Reader {
         if let (Ok(ReadOutcome::Done(answer)), Some((caller, policy))) = (&mut answer, checked) {
             self.shares.charge_bytes(claim, answer.encoded_len(), false);
             if let Some(query_result::Kind::Scan(page)) = &mut answer.kind {
-                page.pairs.retain(|pair| policy.decide(caller, Action::Read, &Resource::Key(&pair.key)).allowed);
+                page.pairs.retain(|pair| {
+                    policy
+                        .decide(caller, Action::Read, &Resource::Key(&pair.key))
+                        .allowed
+                });
             }
         }
         // If the shard has been split by now, its data may be outdated or deleted. Then even a failure may be wrong.
-        shard.own_slots()?.map_or(Ok(()), |own| own.check(slots_of_query(query))).and(answer)
+        shard
+            .own_slots()?
+            .map_or(Ok(()), |own| own.check(slots_of_query(query)))
+            .and(answer)
     }
 
-    async fn read_on_time(&self, shard: &Shard, query: &Query, deadline: Instant) -> Result<ReadOutcome, Failure> {
-        let Timed { answer, relies_on_clock } = self.read(shard, query, ReadTime::Now, deadline).await?;
+    async fn read_on_time(
+        &self,
+        shard: &Shard,
+        query: &Query,
+        deadline: Instant,
+    ) -> Result<ReadOutcome, Failure> {
+        let Timed {
+            answer,
+            relies_on_clock,
+        } = self.read(shard, query, ReadTime::Now, deadline).await?;
         // A stale read need not agree with the leader's answers.
         if !relies_on_clock || query.consistency() == ReadConsistency::Stale {
             return answer;
@@ -74,7 +106,9 @@ impl Reader {
         // Store the clock, and repeat the read with the stored clock. In the meantime, a command may have renewed a value that the first
         // read treated as expired.
         shard.store_clock(deadline).await?;
-        self.read(shard, query, ReadTime::Stored, deadline).await?.answer
+        self.read(shard, query, ReadTime::Stored, deadline)
+            .await?
+            .answer
     }
 
     async fn read(
@@ -87,11 +121,18 @@ impl Reader {
         // Whatever waits for another thread is boxed, since the future of every get would otherwise be as large as its future.
         match describe_query(query).source {
             Source::Procedure(request) if shard.id() != CATALOG_SHARD => {
-                Box::pin(self.calls.run(shard, request.clone(), query, time, deadline)).await
+                Box::pin(
+                    self.calls
+                        .run(shard, request.clone(), query, time, deadline),
+                )
+                .await
             }
             Source::Databases if shard.id() != CATALOG_SHARD => {
                 let kind = Box::pin(self.databases.run(shard, query, deadline)).await?;
-                Ok(Timed { answer: Ok(kind.into()), relies_on_clock: false })
+                Ok(Timed {
+                    answer: Ok(kind.into()),
+                    relies_on_clock: false,
+                })
             }
             Source::State | Source::Procedure(_) | Source::Databases => {
                 self.read_state(shard, query, time, deadline).await
@@ -115,7 +156,10 @@ impl Reader {
         let read = move |shard_id, view: &dyn View, query: &Query, limits: &Limits| {
             let expiry = ExpiryCheck::at(now_ms);
             let answer = read(shard_id, view, query, &expiry, limits).map(ReadOutcome::Done);
-            Timed { answer, relies_on_clock: expiry.latest_ms() > 0 }
+            Timed {
+                answer,
+                relies_on_clock: expiry.latest_ms() > 0,
+            }
         };
         {
             let view = MemoryView::new(shard.state());
@@ -127,8 +171,14 @@ impl Reader {
         let user = Claim::of_query(query).user();
         let (shard_id, query, limits) = (shard.id(), query.clone(), self.limits);
         if matches!(query.kind, Some(Kind::Get(_))) {
-            let get = move |(): &mut (), state: &ShardState| Ok(read(shard_id, &StateView(state), &query, &limits));
-            return Box::pin(self.disk.run_without_snapshot(shard, user, deadline, || Ok(()), get)).await;
+            let get = move |(): &mut (), state: &ShardState| {
+                Ok(read(shard_id, &StateView(state), &query, &limits))
+            };
+            return Box::pin(
+                self.disk
+                    .run_without_snapshot(shard, user, deadline, || Ok(()), get),
+            )
+            .await;
         }
         // A scan may read far more than it returns, so the size of its answer does not pay for it.
         let shares = matches!(query.kind, Some(Kind::Scan(_))).then(|| self.shares.clone());
@@ -147,9 +197,15 @@ impl Reader {
 ///
 /// # Errors
 /// NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED.
-pub async fn await_consistency(shard: &Shard, consistency: ReadConsistency, deadline: Instant) -> Result<(), Failure> {
+pub async fn await_consistency(
+    shard: &Shard,
+    consistency: ReadConsistency,
+    deadline: Instant,
+) -> Result<(), Failure> {
     match consistency {
-        ReadConsistency::Unspecified | ReadConsistency::Linearizable => shard.read_barrier(deadline).await,
+        ReadConsistency::Unspecified | ReadConsistency::Linearizable => {
+            shard.read_barrier(deadline).await
+        }
         ReadConsistency::Lease => shard.lease_barrier(deadline).await,
         ReadConsistency::Stale => Ok(()),
     }
@@ -165,7 +221,9 @@ fn read(
     let kind = match &query.kind {
         Some(Kind::Get(request)) => query_result::Kind::Get(get(view, expiry, request, limits)?),
         // A scan needs a snapshot. It always gets one, since a `MemoryView` refuses scans.
-        Some(Kind::Scan(request)) => query_result::Kind::Scan(shard_scan(view, expiry, request, limits)?),
+        Some(Kind::Scan(request)) => {
+            query_result::Kind::Scan(shard_scan(view, expiry, request, limits)?)
+        }
         Some(Kind::ListLibraries(_)) if shard_id == CATALOG_SHARD => {
             query_result::Kind::ListLibraries(libraries::libraries(&Committed(view))?)
         }
@@ -175,17 +233,28 @@ fn read(
                 0 => libraries::active(&reads, name)?.versioned,
                 version => libraries::version(&reads, name, version)?,
             };
-            query_result::Kind::GetLibrary(GetLibraryResponse { library: Some(found.header), source: found.source })
+            query_result::Kind::GetLibrary(GetLibraryResponse {
+                library: Some(found.header),
+                source: found.source,
+            })
         }
         Some(Kind::ListLibraryVersions(request)) if shard_id == CATALOG_SHARD => {
-            query_result::Kind::ListLibraryVersions(libraries::versions(&Committed(view), &request.name)?)
+            query_result::Kind::ListLibraryVersions(libraries::versions(
+                &Committed(view),
+                &request.name,
+            )?)
         }
         Some(Kind::ListSchedules(_)) if shard_id == CATALOG_SHARD => {
-            query_result::Kind::ListSchedules(ScheduleList { schedules: schedules::all(&Committed(view))? })
+            query_result::Kind::ListSchedules(ScheduleList {
+                schedules: schedules::all(&Committed(view))?,
+            })
         }
         Some(Kind::ScheduleProgress(request)) if request.names.len() > schedules::SCHEDULES_MAX => {
             let (actual, limit) = (request.names.len(), schedules::SCHEDULES_MAX);
-            return Err(Failure::invalid_field("names", format!("{actual} schedules, above the limit of {limit}")));
+            return Err(Failure::invalid_field(
+                "names",
+                format!("{actual} schedules, above the limit of {limit}"),
+            ));
         }
         Some(Kind::ScheduleProgress(request)) => {
             let mut result = ScheduleProgressResult::default();
@@ -196,19 +265,33 @@ fn read(
             }
             query_result::Kind::ScheduleProgress(result)
         }
-        Some(Kind::Timers(request)) => query_result::Kind::Timers(cirrus_kv::timers::list(view, request)?),
+        Some(Kind::Timers(request)) => {
+            query_result::Kind::Timers(cirrus_kv::timers::list(view, request)?)
+        }
         Some(Kind::SqlGetSchema(request)) if shard_id == CATALOG_SHARD => {
             let schema = schemas::required(&Committed(view), &request.dbname)?;
-            query_result::Kind::SqlGetSchema(Box::new(SqlGetSchemaResponse { schema: Some(schema) }))
+            query_result::Kind::SqlGetSchema(Box::new(SqlGetSchemaResponse {
+                schema: Some(schema),
+            }))
         }
         Some(Kind::SqlListSchemas(_)) if shard_id == CATALOG_SHARD => {
-            let (schemas, range) = (schemas::all(&Committed(view))?, schemas::sphivedb_settings(&Committed(view))?);
-            let sphivedb_dbfiles =
-                range.is_set.then_some(SqlDbfileRange { first: range.first_dbfile, last: range.last_dbfile });
-            query_result::Kind::SqlListSchemas(SqlListSchemasResponse { schemas, sphivedb_dbfiles })
+            let (schemas, range) = (
+                schemas::all(&Committed(view))?,
+                schemas::sphivedb_settings(&Committed(view))?,
+            );
+            let sphivedb_dbfiles = range.is_set.then_some(SqlDbfileRange {
+                first: range.first_dbfile,
+                last: range.last_dbfile,
+            });
+            query_result::Kind::SqlListSchemas(SqlListSchemasResponse {
+                schemas,
+                sphivedb_dbfiles,
+            })
         }
         Some(Kind::SqlGetSphivedbSettings(_)) if shard_id == CATALOG_SHARD => {
-            query_result::Kind::SqlGetSphivedbSettings(schemas::sphivedb_settings(&Committed(view))?)
+            query_result::Kind::SqlGetSphivedbSettings(schemas::sphivedb_settings(&Committed(
+                view,
+            ))?)
         }
         Some(
             Kind::Call(_)
@@ -225,7 +308,12 @@ fn read(
             | Kind::SqlListSchemas(_)
             | Kind::SqlGetSphivedbSettings(_),
         )
-        | None => return Err(Failure::internal(format!("shard {} does not answer this query", shard_id))),
+        | None => {
+            return Err(Failure::internal(format!(
+                "shard {} does not answer this query",
+                shard_id
+            )));
+        }
     };
     Ok(QueryResult { kind: Some(kind) })
 }

@@ -24,24 +24,51 @@ pub(crate) async fn read(
     limits: &Limits,
     deadline: Instant,
 ) -> Result<Option<RedisExecuteResponse>, Failure> {
-    let CallContext { rights, shares, catalog, quarantine, .. } = context;
+    let CallContext {
+        rights,
+        shares,
+        catalog,
+        quarantine,
+        ..
+    } = context;
     shard.read_barrier(deadline).await?;
-    let policy = rights.for_read(shard, ReadConsistency::Linearizable, deadline).await?;
+    let policy = rights
+        .for_read(shard, ReadConsistency::Linearizable, deadline)
+        .await?;
     if let Principal::Client(caller) = command.principal() {
         rights.check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
     }
-    let view = Unchanged { shard, applied: shard.state().applied_log_id() };
-    let Some(mut head) = shard.head_in_memory() else { return Ok(None) };
+    let view = Unchanged {
+        shard,
+        applied: shard.state().applied_log_id(),
+    };
+    let Some(mut head) = shard.head_in_memory() else {
+        return Ok(None);
+    };
     split::check_slots(command, &head)?;
     let stored_clock_ms = head.clock_ms;
     head.advance_to(shard.clock().now());
-    let isolation = Isolation::new(&view, &head, catalog.boundary(shard.id(), &head)?, describe(command).scope());
+    let isolation = Isolation::new(
+        &view,
+        &head,
+        catalog.boundary(shard.id(), &head)?,
+        describe(command).scope(),
+    );
     let mut transaction = Transaction::isolated(&isolation, head, limits);
     transaction.set_read_only(true);
     let response = shares.measure(Claim::of_command(command), || {
-        run(&mut Runner::default(), rights, quarantine, (command, request), &mut transaction, Pace::Read)
+        run(
+            &mut Runner::default(),
+            rights,
+            quarantine,
+            (command, request),
+            &mut transaction,
+            Pace::Read,
+        )
     });
-    Ok(response.ok().filter(|_| !transaction.is_discarded() && transaction.expiry().latest_ms() <= stored_clock_ms))
+    Ok(response.ok().filter(|_| {
+        !transaction.is_discarded() && transaction.expiry().latest_ms() <= stored_clock_ms
+    }))
 }
 
 /// The state after one entry, without the cost of a snapshot: reads fail once another entry is applied.

@@ -36,14 +36,25 @@ pub(crate) fn stream_query(
 ) -> Result<(), Failure> {
     let id = database_id(named_database(request.database.as_ref())?);
     let staging = staging_for_reads(catalog, shard, request.consistency());
-    if let SqlAttempt::Done(()) = stream_once(catalog, limits, shard, request, staging, killed, visit)? {
+    if let SqlAttempt::Done(()) =
+        stream_once(catalog, limits, shard, request, staging, killed, visit)?
+    {
         return Ok(());
     }
     // A simulation has only one thread, which must not block.
     if !cirrus_platform::threads::are_simulated() {
         tokio::runtime::Handle::current().block_on(large.upgrade_for_reader(shard.id(), &id))?;
     }
-    stream_once(catalog, limits, shard, request, Staging::Nothing, killed, visit).map(drop)
+    stream_once(
+        catalog,
+        limits,
+        shard,
+        request,
+        Staging::Nothing,
+        killed,
+        visit,
+    )
+    .map(drop)
 }
 
 fn stream_once(
@@ -63,16 +74,33 @@ fn stream_once(
     let head = shard.clock().head_now(&view)?;
     let schema = catalog.schema(&id.dbname, head.catalog_index, CATALOG_WAIT, limits)?;
     let sizes = Sizes::of(request.database.as_ref(), &request.statements);
-    let request = Request { schema: schema.as_deref(), staging, killed, ..Request::new(&id, &statements) };
-    let mut messages = Messages { visit, next: SqlQueryStreamResponse::default(), bytes: 0 };
+    let request = Request {
+        schema: schema.as_deref(),
+        staging,
+        killed,
+        ..Request::new(&id, &statements)
+    };
+    let mut messages = Messages {
+        visit,
+        next: SqlQueryStreamResponse::default(),
+        bytes: 0,
+    };
     // Do not use the pool, since a stream lasts as long as its client wants, and would keep short queries waiting.
     let mut databases = Databases::new(*limits)?;
     let mut meters = SqlMeters::new(Owner::Queries);
-    let outcome = databases.stream(&view, head.clock_ms, request, &mut |part| messages.take(part));
+    let outcome = databases.stream(&view, head.clock_ms, request, &mut |part| {
+        messages.take(part)
+    });
     let outcome = SqlAttempt::of(outcome, &mut databases);
     if !matches!(outcome, Ok(SqlAttempt::NeedsUpgrade)) {
         // Count only the query's CPU time, which does not include waiting for its client.
-        meters.record(RequestKind::Stream, databases.spent().cpu, &outcome, 0, sizes);
+        meters.record(
+            RequestKind::Stream,
+            databases.spent().cpu,
+            &outcome,
+            0,
+            sizes,
+        );
     }
     meters.follow(&databases);
     outcome
@@ -109,7 +137,10 @@ impl Messages<'_> {
 
     fn send(&mut self, last: bool) -> ControlFlow<()> {
         let statement = self.next.statement;
-        let following = SqlQueryStreamResponse { statement: statement + u32::from(last), ..Default::default() };
+        let following = SqlQueryStreamResponse {
+            statement: statement + u32::from(last),
+            ..Default::default()
+        };
         let message = std::mem::replace(&mut self.next, following);
         self.bytes = 0;
         (self.visit)(SqlQueryStreamResponse { last, ..message })
@@ -133,7 +164,11 @@ mod tests {
             sent.push(message);
             ControlFlow::Continue(())
         };
-        let mut messages = Messages { visit: &mut visit, next: SqlQueryStreamResponse::default(), bytes: 0 };
+        let mut messages = Messages {
+            visit: &mut visit,
+            next: SqlQueryStreamResponse::default(),
+            bytes: 0,
+        };
         for part in parts {
             assert!(messages.take(part).is_continue());
         }
@@ -141,20 +176,43 @@ mod tests {
     }
 
     fn columns() -> Part {
-        Part::Columns(vec![Column { name: "a".to_owned(), declared_type: None }])
+        Part::Columns(vec![Column {
+            name: "a".to_owned(),
+            declared_type: None,
+        }])
     }
 
     #[test]
     fn rows_are_gathered_and_each_statement_ends() {
         let row = |bytes: usize| Part::Row(vec![Cell::Text("x".repeat(bytes))]);
         let rows = [300_000, 1, 100_000, 100_000, 100_000].map(row);
-        let parts = [columns()].into_iter().chain(rows).chain([Part::End, columns(), Part::End]);
+        let parts = [columns()]
+            .into_iter()
+            .chain(rows)
+            .chain([Part::End, columns(), Part::End]);
         let sent = taken(parts);
         let shape = |message: &SqlQueryStreamResponse| {
-            (message.statement, message.columns.len(), message.rows.len(), message.last)
+            (
+                message.statement,
+                message.columns.len(),
+                message.rows.len(),
+                message.last,
+            )
         };
         let shapes: Vec<_> = sent.iter().map(shape).collect();
-        assert_eq!(shapes, [(0, 1, 1, false), (0, 0, 3, false), (0, 0, 1, true), (1, 1, 0, true)]);
-        assert!(sent[1].encoded_len() <= ROWS_BYTES + 16, "{}", sent[1].encoded_len());
+        assert_eq!(
+            shapes,
+            [
+                (0, 1, 1, false),
+                (0, 0, 3, false),
+                (0, 0, 1, true),
+                (1, 1, 0, true)
+            ]
+        );
+        assert!(
+            sent[1].encoded_len() <= ROWS_BYTES + 16,
+            "{}",
+            sent[1].encoded_len()
+        );
     }
 }

@@ -25,14 +25,24 @@ pub(crate) struct Gate {
 }
 
 enum Need {
-    Lock { database: DatabaseId, limit: WaitLimit },
-    Upgrade { database: DatabaseId, is_rollout: bool },
+    Lock {
+        database: DatabaseId,
+        limit: WaitLimit,
+    },
+    Upgrade {
+        database: DatabaseId,
+        is_rollout: bool,
+    },
     PrivateCopy,
 }
 
 impl Gate {
     pub(crate) fn new(shard_id: u32, large: &Arc<LargeChanges>) -> Gate {
-        Gate { shard_id, large: large.clone(), need: None }
+        Gate {
+            shard_id,
+            large: large.clone(),
+            need: None,
+        }
     }
 
     /// Whether the cluster allows large changes yet.
@@ -42,8 +52,14 @@ impl Gate {
 
     /// Returns how long a rollout waits for a lock.
     pub(crate) fn rollout_limit() -> WaitLimit {
-        let failure = Failure::new(Reason::ChangeRefused, "the database is in a long transaction");
-        WaitLimit::Timeout { after: ROLLOUT_PATIENCE, failure }
+        let failure = Failure::new(
+            Reason::ChangeRefused,
+            "the database is in a long transaction",
+        );
+        WaitLimit::Timeout {
+            after: ROLLOUT_PATIENCE,
+            failure,
+        }
     }
 
     /// Checks that the executor may write to a database.
@@ -53,31 +69,60 @@ impl Gate {
         limit: WaitLimit,
         transaction: &mut Transaction<'_>,
     ) -> Result<(), Failure> {
-        if transaction.scheduling().is_locked(&entry_key(id)) && self.is_in_shard(id, transaction)? {
-            return Err(self.defer(Need::Lock { database: id.clone(), limit }, transaction));
+        if transaction.scheduling().is_locked(&entry_key(id))
+            && self.is_in_shard(id, transaction)?
+        {
+            return Err(self.defer(
+                Need::Lock {
+                    database: id.clone(),
+                    limit,
+                },
+                transaction,
+            ));
         }
         Ok(())
     }
 
     /// Checks the databases that another shard's transaction asks for.
-    pub(crate) fn check_lock(&mut self, lock: &Lock, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
+    pub(crate) fn check_lock(
+        &mut self,
+        lock: &Lock,
+        transaction: &mut Transaction<'_>,
+    ) -> Result<(), Failure> {
         for read in lock.reads.iter().filter(|read| read.table() == Table::Sql) {
-            let Some(id) = database_of_entry(&read.key) else { continue };
+            let Some(id) = database_of_entry(&read.key) else {
+                continue;
+            };
             if lock.needs_space {
                 // If this Lock does not ask for the user, an earlier one has, and a SQL transaction cannot commit before its release.
                 let owner = lock_name_of_user(&id.user);
                 let asks_for_user = lock.users.iter().any(|user| user[..] == *owner);
-                let limit = if asks_for_user { WaitLimit::Deadline } else { WaitLimit::WouldDeadlock };
+                let limit = if asks_for_user {
+                    WaitLimit::Deadline
+                } else {
+                    WaitLimit::WouldDeadlock
+                };
                 self.check_write(&id, limit, transaction)?;
             }
 
-            let Some(entry) = transaction.read(Table::Sql, &read.key)? else { continue };
+            let Some(entry) = transaction.read(Table::Sql, &read.key)? else {
+                continue;
+            };
             let entry = decode_entry(&entry)?;
             let context = &self.large.context;
             // This thread must not wait for the catalog. If that lags, the transaction finds the database outdated, and is retried.
-            let schema = context.catalog.schema(&id.dbname, 0, Duration::ZERO, &context.limits)?;
-            if schema.is_some_and(|schema| schema.needs_large_upgrade(&entry, transaction.now_ms())) {
-                return Err(self.defer(Need::Upgrade { database: id, is_rollout: false }, transaction));
+            let schema = context
+                .catalog
+                .schema(&id.dbname, 0, Duration::ZERO, &context.limits)?;
+            if schema.is_some_and(|schema| schema.needs_large_upgrade(&entry, transaction.now_ms()))
+            {
+                return Err(self.defer(
+                    Need::Upgrade {
+                        database: id,
+                        is_rollout: false,
+                    },
+                    transaction,
+                ));
             }
         }
         Ok(())
@@ -91,8 +136,17 @@ impl Gate {
         transaction: &mut Transaction<'_>,
     ) -> Failure {
         match self.is_in_shard(&id, transaction) {
-            Ok(true) => self.defer(Need::Upgrade { database: id, is_rollout }, transaction),
-            Ok(false) => Failure::new(Reason::DatabaseBusy, "a database in another shard must be upgraded first"),
+            Ok(true) => self.defer(
+                Need::Upgrade {
+                    database: id,
+                    is_rollout,
+                },
+                transaction,
+            ),
+            Ok(false) => Failure::new(
+                Reason::DatabaseBusy,
+                "a database in another shard must be upgraded first",
+            ),
             Err(failure) => failure,
         }
     }
@@ -109,16 +163,29 @@ impl Gate {
         let shard_id = self.shard_id;
         let large = self.large.clone();
         Some(match need {
-            Need::Lock { database, limit } => Deferral::LocalLock { key: entry_key(&database).into(), limit },
-            Need::Upgrade { database, is_rollout } => {
-                Deferral::Task(Box::pin(async move { large.upgrade(shard_id, &database, is_rollout).await }))
+            Need::Lock { database, limit } => Deferral::LocalLock {
+                key: entry_key(&database).into(),
+                limit,
+            },
+            Need::Upgrade {
+                database,
+                is_rollout,
+            } => Deferral::Task(Box::pin(async move {
+                large.upgrade(shard_id, &database, is_rollout).await
+            })),
+            Need::PrivateCopy => {
+                Deferral::Offload(Box::pin(large.execute(shard_id, command.clone())))
             }
-            Need::PrivateCopy => Deferral::Offload(Box::pin(large.execute(shard_id, command.clone()))),
         })
     }
 
     fn is_in_shard(&self, id: &DatabaseId, transaction: &Transaction<'_>) -> Result<bool, Failure> {
-        Ok(self.large.context.catalog.slots_of(self.shard_id, transaction.head())?.covers(SlotRange::of_user(&id.user)))
+        Ok(self
+            .large
+            .context
+            .catalog
+            .slots_of(self.shard_id, transaction.head())?
+            .covers(SlotRange::of_user(&id.user)))
     }
 
     fn defer(&mut self, need: Need, transaction: &mut Transaction<'_>) -> Failure {

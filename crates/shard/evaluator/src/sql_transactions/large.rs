@@ -38,12 +38,21 @@ pub(crate) struct LargeChanges {
 
 impl LargeChanges {
     pub(crate) fn new(context: Arc<CopyContext>) -> Arc<Self> {
-        Arc::new(LargeChanges { context, upgrades: Mutex::default(), upgrade_permits: Semaphore::new(UPGRADES_MAX) })
+        Arc::new(LargeChanges {
+            context,
+            upgrades: Mutex::default(),
+            upgrade_permits: Semaphore::new(UPGRADES_MAX),
+        })
     }
 
     /// Starts a database's upgrade, unless it is running. If the upgrade itself fails, that is recorded in the database's entry, where
     /// the requests find it. Only a rollout is told directly.
-    pub(crate) fn upgrade(self: &Arc<Self>, shard_id: u32, id: &DatabaseId, is_rollout: bool) -> Upgrading {
+    pub(crate) fn upgrade(
+        self: &Arc<Self>,
+        shard_id: u32,
+        id: &DatabaseId,
+        is_rollout: bool,
+    ) -> Upgrading {
         let (this, key) = (self.clone(), (id.clone(), is_rollout));
         let start = || {
             let running = tokio::spawn(async move {
@@ -51,31 +60,59 @@ impl LargeChanges {
                 this.upgrades.lock().remove(&key);
                 outcome.map_err(|failure| match failure.reason {
                     // The requests that wait have done nothing yet.
-                    Reason::OutcomeUnknown | Reason::TransactionAborted => {
-                        Failure { reason: Reason::NoLeader, ..failure }
-                    }
+                    Reason::OutcomeUnknown | Reason::TransactionAborted => Failure {
+                        reason: Reason::NoLeader,
+                        ..failure
+                    },
                     _ => failure,
                 })
             });
-            running.map(|ended| ended.map_err(Failure::internal)?).boxed().shared()
+            running
+                .map(|ended| ended.map_err(Failure::internal)?)
+                .boxed()
+                .shared()
         };
-        self.upgrades.lock().entry((id.clone(), is_rollout)).or_insert_with(start).clone()
+        self.upgrades
+            .lock()
+            .entry((id.clone(), is_rollout))
+            .or_insert_with(start)
+            .clone()
     }
 
     /// Waits for a database's upgrade. Returns false if it cannot be stored: a full disk must not stop reads.
-    pub(crate) async fn upgrade_for_reader(self: &Arc<Self>, shard_id: u32, id: &DatabaseId) -> Result<bool, Failure> {
+    pub(crate) async fn upgrade_for_reader(
+        self: &Arc<Self>,
+        shard_id: u32,
+        id: &DatabaseId,
+    ) -> Result<bool, Failure> {
         match self.upgrade(shard_id, id, false).await {
             Err(failure) if failure.reason == Reason::DiskFull => Ok(false),
             outcome => outcome.map(|()| true),
         }
     }
 
-    async fn run_upgrade(&self, shard_id: u32, id: DatabaseId, is_rollout: bool) -> Result<(), Failure> {
-        let target =
-            Target::new(&self.context, &self.context.catalog.replica(shard_id)?, id, None, Instant::now() + TIMEOUT)?;
+    async fn run_upgrade(
+        &self,
+        shard_id: u32,
+        id: DatabaseId,
+        is_rollout: bool,
+    ) -> Result<(), Failure> {
+        let target = Target::new(
+            &self.context,
+            &self.context.catalog.replica(shard_id)?,
+            id,
+            None,
+            Instant::now() + TIMEOUT,
+        )?;
         let _lock = target.lock(&CommitId::default()).await?;
-        let is_large = target.blocking(|target| Ok(target.copy()?.0.size_bytes() >= LARGE_FROM_BYTES)).await?;
-        let _permit = self.upgrade_permits.acquire_many(is_large.into()).await.map_err(Failure::internal)?;
+        let is_large = target
+            .blocking(|target| Ok(target.copy()?.0.size_bytes() >= LARGE_FROM_BYTES))
+            .await?;
+        let _permit = self
+            .upgrade_permits
+            .acquire_many(is_large.into())
+            .await
+            .map_err(Failure::internal)?;
         let upgrade = move |target: &Target| {
             let (mut copy, schema) = target.copy()?;
             let (schema, exists) = (schema.unwrap_or_default(), copy.stored().is_some());
@@ -84,9 +121,18 @@ impl LargeChanges {
         };
         match target.blocking(upgrade).await? {
             (Ok(None), _) => Ok(()),
-            (Ok(Some(change)), _) => target.commit(change, &CommitId::default(), None).await.map(drop),
+            (Ok(Some(change)), _) => target
+                .commit(change, &CommitId::default(), None)
+                .await
+                .map(drop),
             (Err(failure), true) if failure.reason == Reason::SchemaUpgradeFailed => {
-                target.send(Step::UpgradeFailure(failure.clone().into()), &CommitId::default(), None).await?;
+                target
+                    .send(
+                        Step::UpgradeFailure(failure.clone().into()),
+                        &CommitId::default(),
+                        None,
+                    )
+                    .await?;
                 if is_rollout { Err(failure) } else { Ok(()) }
             }
             (Err(failure), _) => Err(failure),
@@ -94,13 +140,23 @@ impl LargeChanges {
     }
 
     /// Runs an `Execute` that the executor has found too large. This node must lead the shard.
-    pub(super) async fn execute(self: Arc<Self>, shard_id: u32, command: Arc<Command>) -> Result<Reply, Failure> {
+    pub(super) async fn execute(
+        self: Arc<Self>,
+        shard_id: u32,
+        command: Arc<Command>,
+    ) -> Result<Reply, Failure> {
         let Some(Kind::SqlExecute(execute)) = &command.kind else {
             return Err(Failure::internal("only Execute is staged"));
         };
         let id = database_id(named_database(cirrus_kv::databases(&command).next())?);
         let shard = self.context.catalog.replica(shard_id)?;
-        let target = Target::new(&self.context, &shard, id, command.caller.clone(), Instant::now() + TIMEOUT)?;
+        let target = Target::new(
+            &self.context,
+            &shard,
+            id,
+            command.caller.clone(),
+            Instant::now() + TIMEOUT,
+        )?;
 
         match run_execute(target, execute.clone(), CommitId::of(&command)).await? {
             Some(kind) => Ok(Reply { kind: Some(kind) }),
@@ -109,7 +165,11 @@ impl LargeChanges {
     }
 }
 
-async fn run_execute(target: Target, execute: SqlExecute, id: CommitId) -> Result<Option<reply::Kind>, Failure> {
+async fn run_execute(
+    target: Target,
+    execute: SqlExecute,
+    id: CommitId,
+) -> Result<Option<reply::Kind>, Failure> {
     let mut permit = target.permit()?;
     let (_lock, earlier) = target.lock(&id).await?;
     if earlier.is_some() {
@@ -117,12 +177,27 @@ async fn run_execute(target: Target, execute: SqlExecute, id: CommitId) -> Resul
     }
     let run = move |target: &Target| {
         let (mut copy, schema) = target.copy()?;
-        schema.as_deref().map(|schema| copy.upgrade(schema)).transpose()?;
-        let statements = statements(&execute.request.unwrap_or_default().statements, execute.scripts)?;
+        schema
+            .as_deref()
+            .map(|schema| copy.upgrade(schema))
+            .transpose()?;
+        let statements = statements(
+            &execute.request.unwrap_or_default().statements,
+            execute.scripts,
+        )?;
         let request = Request::new(&target.id, &statements);
-        let found =
-            copy.execute(Request { schema: schema.as_deref(), types_as_written: execute.types_as_written, ..request })?;
-        Ok((SqlExecuteResponse { results: results(found) }, copy.memory_bytes(), copy.finish().0))
+        let found = copy.execute(Request {
+            schema: schema.as_deref(),
+            types_as_written: execute.types_as_written,
+            ..request
+        })?;
+        Ok((
+            SqlExecuteResponse {
+                results: results(found),
+            },
+            copy.memory_bytes(),
+            copy.finish().0,
+        ))
     };
     let outcome = async {
         let (response, bytes, change) = target.blocking(run).await?;
@@ -136,7 +211,9 @@ async fn run_execute(target: Target, execute: SqlExecute, id: CommitId) -> Resul
     match outcome.await {
         // Otherwise each attempt would begin anew, and none would last long enough to see the failure.
         Err(failure) if failure.advice() == Advice::FixRequest => {
-            target.send(Step::Abort(Done {}), &id, failure_reply(failure).kind).await
+            target
+                .send(Step::Abort(Done {}), &id, failure_reply(failure).kind)
+                .await
         }
         outcome => outcome,
     }

@@ -75,8 +75,11 @@ impl CopyContext {
 
 /// The others keep three quarters of the configured memory while one user has the largest change.
 fn memory_capacity_bytes(limits: &SqlLimits) -> usize {
-    let largest_copy_bytes = limits.database_bytes + limits.scaled_to(limits.database_bytes).memory_bytes;
-    limits.transaction_bytes.max(largest_copy_bytes + limits.transaction_bytes / 4 * 3)
+    let largest_copy_bytes =
+        limits.database_bytes + limits.scaled_to(limits.database_bytes).memory_bytes;
+    limits
+        .transaction_bytes
+        .max(largest_copy_bytes + limits.transaction_bytes / 4 * 3)
 }
 
 /// Counts one private copy, or one connection that the leader keeps.
@@ -88,7 +91,10 @@ pub(super) struct CopyPermit {
 
 /// Returns how often a user has been erased.
 pub(crate) fn erasures_of(rights: &Rights, user: &[u8]) -> Result<u32, Failure> {
-    Ok(rights.keys().ring()?.map_or(0, |ring| ring.generation(ring.leaf(user))))
+    Ok(rights
+        .keys()
+        .ring()?
+        .map_or(0, |ring| ring.generation(ring.leaf(user))))
 }
 
 /// A database on its shard's leader, and for whom and until when it is used.
@@ -114,7 +120,10 @@ pub(super) struct CommitId {
 impl CommitId {
     pub(super) fn of(command: &Command) -> CommitId {
         let description = cirrus_kv::describe(command);
-        CommitId { request_id: description.request_id().cloned(), origin: description.without_request_id() }
+        CommitId {
+            request_id: description.request_id().cloned(),
+            origin: description.without_request_id(),
+        }
     }
 }
 
@@ -128,7 +137,14 @@ impl Target {
     ) -> Result<Self, Failure> {
         id.check(&context.limits)?;
         let erasures = erasures_of(&context.rights, &id.user)?;
-        Ok(Target { context: context.clone(), shard: shard.clone(), id, caller, deadline, erasures })
+        Ok(Target {
+            context: context.clone(),
+            shard: shard.clone(),
+            id,
+            caller,
+            deadline,
+            erasures,
+        })
     }
 
     pub(super) fn claim(&self) -> Claim<'_> {
@@ -150,29 +166,56 @@ impl Target {
     ) -> Result<R, Failure> {
         let this = self.clone();
         let measured = move |(): &mut (), _: &_| {
-            let code = if this.caller.is_some() { Code::Sql(&[]) } else { Code::Upgrade(&this.id.dbname) };
-            let supervised = || this.context.quarantine.run(&this.claim().suspect(code), || work(&this))?;
+            let code = if this.caller.is_some() {
+                Code::Sql(&[])
+            } else {
+                Code::Upgrade(&this.id.dbname)
+            };
+            let supervised = || {
+                this.context
+                    .quarantine
+                    .run(&this.claim().suspect(code), || work(&this))?
+            };
             this.context.shares.measure(this.claim(), supervised)
         };
-        self.context.pool.run_without_snapshot(&self.shard, &self.id.user, self.deadline, || Ok(()), measured).await
+        self.context
+            .pool
+            .run_without_snapshot(
+                &self.shard,
+                &self.id.user,
+                self.deadline,
+                || Ok(()),
+                measured,
+            )
+            .await
     }
 
     /// Waits for work that has the database. Fails with DATABASE_BUSY shortly before the deadline.
     pub(super) async fn wait_for<T>(&self, work: impl Future<Output = T>) -> Result<T, Failure> {
-        tokio::time::timeout_at(self.deadline - REFUSAL_MARGIN, work).await.map_err(|_| busy())
+        tokio::time::timeout_at(self.deadline - REFUSAL_MARGIN, work)
+            .await
+            .map_err(|_| busy())
     }
 
     /// Locks the database, and waits until all earlier writes are applied. Also returns the earlier reply, if the id has one.
-    pub(super) async fn lock(&self, id: &CommitId) -> Result<(LocalLock, Option<reply::Kind>), Failure> {
+    pub(super) async fn lock(
+        &self,
+        id: &CommitId,
+    ) -> Result<(LocalLock, Option<reply::Kind>), Failure> {
         let begin = self.command(Step::Begin(Done {}), id, None);
         let key = cirrus_sql::entry_key(&self.id).into();
-        match self.shard.execute_locking(begin, key, self.deadline - REFUSAL_MARGIN).await {
+        match self
+            .shard
+            .execute_locking(begin, key, self.deadline - REFUSAL_MARGIN)
+            .await
+        {
             Ok(LockOutcome::Granted(lock, executed)) => Ok((lock, stored_reply(*executed))),
             Ok(LockOutcome::Busy) => Err(busy()),
             // This step changes nothing, so the request can simply be retried.
-            Err(failure) if failure.reason == Reason::OutcomeUnknown => {
-                Err(Failure { reason: Reason::NoLeader, ..failure })
-            }
+            Err(failure) if failure.reason == Reason::OutcomeUnknown => Err(Failure {
+                reason: Reason::NoLeader,
+                ..failure
+            }),
             Err(failure) => Err(failure),
         }
     }
@@ -181,18 +224,33 @@ impl Target {
     pub(super) async fn await_readable(&self) -> Result<(), Failure> {
         self.shard.read_barrier(self.deadline).await?;
         if self.shard.may_have_locks() {
-            self.shard.await_unlocked(Footprint::of_key(&key_of_user(&self.id.user)), self.deadline).await?;
+            self.shard
+                .await_unlocked(
+                    Footprint::of_key(&key_of_user(&self.id.user)),
+                    self.deadline,
+                )
+                .await?;
         }
         Ok(())
     }
 
     /// Makes a copy, and returns the dbname's schema with it. Blocks.
     pub(super) fn copy(&self) -> Result<(PrivateCopy, Option<Arc<Schema>>), Failure> {
-        let (CopyContext { catalog, limits, .. }, snapshot) = (&*self.context, OwnedSnapshot::of(self.shard.state()));
+        let (
+            CopyContext {
+                catalog, limits, ..
+            },
+            snapshot,
+        ) = (&*self.context, OwnedSnapshot::of(self.shard.state()));
         let head = self.shard.clock().head_now(&snapshot)?;
-        head.own_slots.map_or(Ok(()), |own| own.check([cirrus_proto::v1::SlotRange::of_user(&self.id.user)]))?;
+        head.own_slots.map_or(Ok(()), |own| {
+            own.check([cirrus_proto::v1::SlotRange::of_user(&self.id.user)])
+        })?;
         let schema = catalog.schema(&self.id.dbname, head.catalog_index, CATALOG_WAIT, limits)?;
-        Ok((PrivateCopy::open(Arc::new(snapshot), self.id.clone(), *limits, head.clock_ms)?, schema))
+        Ok((
+            PrivateCopy::open(Arc::new(snapshot), self.id.clone(), *limits, head.clock_ms)?,
+            schema,
+        ))
     }
 
     /// Stores a change. Returns `reply`, or what was stored earlier with this id.
@@ -202,30 +260,52 @@ impl Target {
         id: &CommitId,
         reply: Option<reply::Kind>,
     ) -> Result<Option<reply::Kind>, Failure> {
-        let (page_set, bytes_max) = (rand::random::<u64>().max(1), self.shard.limits().write_set_bytes);
-        let is_staged =
-            !change.fits(bytes_max) || threads::are_simulated() && page_set.is_multiple_of(SIMULATED_STAGING_INTERVAL);
+        let (page_set, bytes_max) = (
+            rand::random::<u64>().max(1),
+            self.shard.limits().write_set_bytes,
+        );
+        let is_staged = !change.fits(bytes_max)
+            || threads::are_simulated() && page_set.is_multiple_of(SIMULATED_STAGING_INTERVAL);
         if is_staged {
             change = self.check_quota(change).await?;
         }
 
-        let staged = is_staged.then(|| StagedSet { target: self.clone(), page_set });
+        let staged = is_staged.then(|| StagedSet {
+            target: self.clone(),
+            page_set,
+        });
         while let Some(staged) = &staged {
             let part;
-            (part, change) = self.blocking(move |_| Ok((change.next_part(bytes_max)?, change))).await?;
+            (part, change) = self
+                .blocking(move |_| Ok((change.next_part(bytes_max)?, change)))
+                .await?;
             let Some(part) = part else { break };
-            self.context.shares.charge_bytes(self.claim(), part.encoded_len(), true);
+            self.context
+                .shares
+                .charge_bytes(self.claim(), part.encoded_len(), true);
             let began = Instant::now();
-            self.shard.execute(staged.command(Step::Stage(part)), self.deadline).await?;
+            self.shard
+                .execute(staged.command(Step::Stage(part)), self.deadline)
+                .await?;
             // Parts without a pause between them leave the replicas no time to flush, and then other users wait.
             tokio::time::sleep((began.elapsed() / 2).min(PAUSE_MAX)).await;
         }
-        self.send(Step::Change(Box::new(change.into_message(page_set))), id, reply).await
+        self.send(
+            Step::Change(Box::new(change.into_message(page_set))),
+            id,
+            reply,
+        )
+        .await
     }
 
     /// Refuses a change before its pages are replicated, if the executor would refuse the switch to them.
     async fn check_quota(&self, change: PendingChange) -> Result<PendingChange, Failure> {
-        let limit = self.context.rights.policy().quota(&self.id.user).map_or(0, |quota| quota.stored_bytes);
+        let limit = self
+            .context
+            .rights
+            .policy()
+            .quota(&self.id.user)
+            .map_or(0, |quota| quota.stored_bytes);
         let is_upgrade = self.caller.is_none();
         if limit == 0 || is_upgrade {
             return Ok(change);
@@ -233,7 +313,12 @@ impl Target {
 
         self.blocking(move |target| {
             let growth = change.staged_growth_bytes()?;
-            target.context.stored.check_growth(target.shard.id(), &target.id.user, growth, limit)?;
+            target.context.stored.check_growth(
+                target.shard.id(),
+                &target.id.user,
+                growth,
+                limit,
+            )?;
             Ok(change)
         })
         .await
@@ -246,32 +331,55 @@ impl Target {
         id: &CommitId,
         reply: Option<reply::Kind>,
     ) -> Result<Option<reply::Kind>, Failure> {
-        self.shard.execute(self.command(step, id, reply), self.deadline).await.map(stored_reply)
+        self.shard
+            .execute(self.command(step, id, reply), self.deadline)
+            .await
+            .map(stored_reply)
     }
 
     fn command(&self, step: Step, id: &CommitId, reply: Option<reply::Kind>) -> Command {
         let commit = SqlCommit {
             request_id: id.request_id.clone(),
-            origin: Command { kind: id.origin.clone(), caller: None }.encode_to_vec().into(),
+            origin: Command {
+                kind: id.origin.clone(),
+                caller: None,
+            }
+            .encode_to_vec()
+            .into(),
             reply: Reply { kind: reply }.encode_to_vec().into(),
             ..self.step(step)
         };
-        Command { kind: Some(Kind::SqlCommit(Box::new(commit))), caller: self.caller.clone() }
+        Command {
+            kind: Some(Kind::SqlCommit(Box::new(commit))),
+            caller: self.caller.clone(),
+        }
     }
 
     fn step(&self, step: Step) -> SqlCommit {
         let (database, is_upgrade) = (Some(database_message(&self.id)), self.caller.is_none());
-        SqlCommit { database, step: Some(step), is_upgrade, erasures: self.erasures, ..Default::default() }
+        SqlCommit {
+            database,
+            step: Some(step),
+            is_upgrade,
+            erasures: self.erasures,
+            ..Default::default()
+        }
     }
 }
 
 fn busy() -> Failure {
-    Failure::new(Reason::DatabaseBusy, "database is locked: by another transaction, or by its upgrade")
+    Failure::new(
+        Reason::DatabaseBusy,
+        "database is locked: by another transaction, or by its upgrade",
+    )
 }
 
 /// Returns the client's reply that a step has stored or found, if any.
 fn stored_reply(executed: Executed) -> Option<reply::Kind> {
-    executed.reply.kind.filter(|kind| !matches!(kind, reply::Kind::Done(_)))
+    executed
+        .reply
+        .kind
+        .filter(|kind| !matches!(kind, reply::Kind::Done(_)))
 }
 
 /// Pages that are being staged. However their commit ends, they are deleted unless the database uses them.
@@ -283,16 +391,26 @@ struct StagedSet {
 impl StagedSet {
     /// The command has no caller, since the pages count towards a quota only once the database uses them.
     fn command(&self, step: Step) -> Command {
-        Command::own(Kind::SqlCommit(Box::new(SqlCommit { page_set: self.page_set, ..self.target.step(step) })))
+        Command::own(Kind::SqlCommit(Box::new(SqlCommit {
+            page_set: self.page_set,
+            ..self.target.step(step)
+        })))
     }
 }
 
 impl Drop for StagedSet {
     fn drop(&mut self) {
-        let (shard, command) = (self.target.shard.clone(), self.command(Step::Discard(Done {})));
+        let (shard, command) = (
+            self.target.shard.clone(),
+            self.command(Step::Discard(Done {})),
+        );
         // If this fails, the leader deletes the pages later, as abandoned ones.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { shard.execute(command, Instant::now() + DISCARD_TIMEOUT).await });
+            runtime.spawn(async move {
+                shard
+                    .execute(command, Instant::now() + DISCARD_TIMEOUT)
+                    .await
+            });
         }
     }
 }

@@ -64,15 +64,26 @@ impl SqlTransaction {
                 None => target.await_readable().await.map(|()| None)?,
             };
             let moved = beginning.clone();
-            let Some(mut transaction) = target.blocking(move |target| Self::open(target, &moved, stores)).await? else {
+            let Some(mut transaction) = target
+                .blocking(move |target| Self::open(target, &moved, stores))
+                .await?
+            else {
                 // The upgrade needs the lock.
                 drop(lock);
-                stores = target.wait_for(large.upgrade_for_reader(target.shard.id(), &target.id)).await??;
+                stores = target
+                    .wait_for(large.upgrade_for_reader(target.shard.id(), &target.id))
+                    .await??;
                 continue;
             };
             transaction.lock = lock;
             if let Some(failure) = transaction.failed_upgrade.clone().filter(|_| id.is_some()) {
-                target.send(Step::UpgradeFailure(failure.into()), &CommitId::default(), None).await?;
+                target
+                    .send(
+                        Step::UpgradeFailure(failure.into()),
+                        &CommitId::default(),
+                        None,
+                    )
+                    .await?;
                 transaction.lock.take_if(|_| !beginning.repairs);
             }
             return Ok(ControlFlow::Continue(transaction));
@@ -85,20 +96,33 @@ impl SqlTransaction {
         if copy
             .stored()
             .zip(schema.as_deref())
-            .is_some_and(|(entry, schema)| stores && schema.needs_stored_upgrade(entry, copy.now_ms))
+            .is_some_and(|(entry, schema)| {
+                stores && schema.needs_stored_upgrade(entry, copy.now_ms)
+            })
         {
             return Ok(None);
         }
         let failed_upgrade = match schema.as_deref().map(|schema| copy.upgrade(schema)) {
-            Some(Err(failure)) if failure.reason != Reason::SchemaUpgradeFailed => return Err(failure),
+            Some(Err(failure)) if failure.reason != Reason::SchemaUpgradeFailed => {
+                return Err(failure);
+            }
             outcome => outcome.and_then(Result::err),
         };
         copy.resume(
             &beginning.state,
             schema.as_deref(),
-            beginning.temporary.as_ref().map(|tables| tables.lock()).as_deref(),
+            beginning
+                .temporary
+                .as_ref()
+                .map(|tables| tables.lock())
+                .as_deref(),
         )?;
-        Ok(Some(SqlTransaction { copy: Box::new(copy), lock: None, failed_upgrade, began: Instant::now() }))
+        Ok(Some(SqlTransaction {
+            copy: Box::new(copy),
+            lock: None,
+            failed_upgrade,
+            began: Instant::now(),
+        }))
     }
 
     /// Returns until when the transaction may go on without another request. Ask again then, since it may get more time.
@@ -131,22 +155,47 @@ impl SqlTransaction {
             Ok((self, outcome))
         };
         let (transaction, outcome) = target.blocking(run).await?;
-        Ok((SqlTransaction { lock, ..transaction }, outcome))
+        Ok((
+            SqlTransaction {
+                lock,
+                ..transaction
+            },
+            outcome,
+        ))
     }
 
-    fn act(&mut self, action: &Action, is_read_only: bool, killed: &AtomicBool) -> Result<SqlRunResponse, Failure> {
+    fn act(
+        &mut self,
+        action: &Action,
+        is_read_only: bool,
+        killed: &AtomicBool,
+    ) -> Result<SqlRunResponse, Failure> {
         match action {
             Action::Statement(message) => {
-                let result = self.copy.run(&statement(message, false)?, is_read_only, killed)?;
-                Ok(SqlRunResponse { result: results(vec![result]).pop(), ..Default::default() })
+                let result = self
+                    .copy
+                    .run(&statement(message, false)?, is_read_only, killed)?;
+                Ok(SqlRunResponse {
+                    result: results(vec![result]).pop(),
+                    ..Default::default()
+                })
             }
             Action::Describe(sql) => {
-                let Described { columns, parameters, is_read_only } = self.copy.describe(sql, killed)?;
+                let Described {
+                    columns,
+                    parameters,
+                    is_read_only,
+                } = self.copy.describe(sql, killed)?;
                 let result = Some(SqlResult {
                     columns: columns.into_iter().map(column_message).collect(),
                     ..Default::default()
                 });
-                Ok(SqlRunResponse { result, parameters, is_read_only, ..Default::default() })
+                Ok(SqlRunResponse {
+                    result,
+                    parameters,
+                    is_read_only,
+                    ..Default::default()
+                })
             }
             Action::Close(_) => Ok(SqlRunResponse::default()),
         }

@@ -37,7 +37,9 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the time on the system clock, which may be wrong. Returns 0 if the system clock shows a date before 1970.
 pub fn wall_clock() -> Moment {
-    Moment { now_ms: SystemClock::default().now_ms() }
+    Moment {
+        now_ms: SystemClock::default().now_ms(),
+    }
 }
 
 /// A node's clock.
@@ -62,12 +64,14 @@ struct Reading {
 impl Reading {
     /// Returns what the clock shows now if it has run at normal speed since this reading.
     fn now_ms(self) -> u64 {
-        self.unix_ms.saturating_add(self.at.elapsed().as_millis() as u64)
+        self.unix_ms
+            .saturating_add(self.at.elapsed().as_millis() as u64)
     }
 
     /// Returns what the clock shows now if it has run at half speed since this reading.
     fn slowed_ms(self) -> u64 {
-        self.unix_ms.saturating_add(self.at.elapsed().as_millis() as u64 / 2)
+        self.unix_ms
+            .saturating_add(self.at.elapsed().as_millis() as u64 / 2)
     }
 }
 
@@ -78,7 +82,10 @@ impl NodeClock {
             metrics::Unit::Seconds,
             "How far the system's clock is ahead of the median of all nodes' clocks"
         );
-        let own = Reading { at: Instant::now(), unix_ms: system.now_ms() };
+        let own = Reading {
+            at: Instant::now(),
+            unix_ms: system.now_ms(),
+        };
         Arc::new(NodeClock {
             system,
             own: Mutex::new(own),
@@ -96,7 +103,9 @@ impl NodeClock {
 
     /// Returns the current time.
     pub fn now(&self) -> Moment {
-        Moment { now_ms: self.own.lock().now_ms() }
+        Moment {
+            now_ms: self.own.lock().now_ms(),
+        }
     }
 
     /// Returns the uncorrected time of the system clock, which this node reports to the other nodes.
@@ -108,20 +117,33 @@ impl NodeClock {
     pub fn peers_ahead_ms(&self) -> BTreeMap<u64, i64> {
         let own_ms = self.system_ms();
         let peers = self.peers.lock();
-        peers.iter().map(|(node_id, reading)| (*node_id, difference(reading.now_ms(), own_ms))).collect()
+        peers
+            .iter()
+            .map(|(node_id, reading)| (*node_id, difference(reading.now_ms(), own_ms)))
+            .collect()
     }
 
     /// Stores what another node's clock showed, and corrects this node's clock. `round_trip` is the time between the question and its
     /// answer.
     pub(crate) fn compare_with(&self, node_id: u64, unix_ms: u64, round_trip: Duration) {
         let is_known = self.peers.lock().contains_key(&node_id);
-        let round_trip_max = if is_known { ROUND_TRIP_MAX } else { FIRST_ROUND_TRIP_MAX };
+        let round_trip_max = if is_known {
+            ROUND_TRIP_MAX
+        } else {
+            FIRST_ROUND_TRIP_MAX
+        };
         // Nodes that run an earlier version do not send their time.
         if unix_ms == 0 || round_trip > round_trip_max {
             return;
         }
         let unix_ms = unix_ms.saturating_add(round_trip.as_millis() as u64 / 2);
-        self.peers.lock().insert(node_id, Reading { at: Instant::now(), unix_ms });
+        self.peers.lock().insert(
+            node_id,
+            Reading {
+                at: Instant::now(),
+                unix_ms,
+            },
+        );
         self.correct();
     }
 
@@ -144,12 +166,25 @@ impl NodeClock {
         let own_ms = self.now().now_ms;
         // A node's clock may have been wrong when the node failed, so its last reading only counts if it agrees with this node's time.
         let counts = |reading: &&Reading| {
-            reading.at.elapsed() <= FRESH_MAX || reading.now_ms().abs_diff(own_ms) <= 2 * SKEW_MAX_MS
+            reading.at.elapsed() <= FRESH_MAX
+                || reading.now_ms().abs_diff(own_ms) <= 2 * SKEW_MAX_MS
         };
-        let peers: Vec<u64> = self.peers.lock().values().filter(counts).map(|reading| reading.now_ms()).collect();
+        let peers: Vec<u64> = self
+            .peers
+            .lock()
+            .values()
+            .filter(counts)
+            .map(|reading| reading.now_ms())
+            .collect();
         let median_ms = median(system_ms, &peers, self.committed_ms.load(Ordering::Relaxed));
-        let unix_ms = system_ms.clamp(median_ms.saturating_sub(SKEW_MAX_MS), median_ms.saturating_add(SKEW_MAX_MS));
-        *self.own.lock() = Reading { at: Instant::now(), unix_ms };
+        let unix_ms = system_ms.clamp(
+            median_ms.saturating_sub(SKEW_MAX_MS),
+            median_ms.saturating_add(SKEW_MAX_MS),
+        );
+        *self.own.lock() = Reading {
+            at: Instant::now(),
+            unix_ms,
+        };
         let skew_ms = difference(system_ms, median_ms);
         self.skew.set(skew_ms as f64 / 1000.0);
         if unix_ms != system_ms {
@@ -162,7 +197,10 @@ impl NodeClock {
         if warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             *warned_at = Some(Instant::now());
             let skew_s = skew_ms as f64 / 1000.0;
-            tracing::warn!(skew_s, "the system's clock differs from those of the other nodes; set it right");
+            tracing::warn!(
+                skew_s,
+                "the system's clock differs from those of the other nodes; set it right"
+            );
         }
     }
 }
@@ -177,13 +215,21 @@ pub struct ShardClock {
 
 impl ShardClock {
     pub(crate) fn new(node: Arc<NodeClock>) -> Arc<ShardClock> {
-        Arc::new(ShardClock { node, stored: Mutex::new(Reading { at: Instant::now(), unix_ms: 0 }) })
+        Arc::new(ShardClock {
+            node,
+            stored: Mutex::new(Reading {
+                at: Instant::now(),
+                unix_ms: 0,
+            }),
+        })
     }
 
     /// Returns the shard's current time.
     pub fn now(&self) -> Moment {
         let stored_ms = self.stored.lock().slowed_ms();
-        Moment { now_ms: self.node.now().now_ms.max(stored_ms) }
+        Moment {
+            now_ms: self.node.now().now_ms.max(stored_ms),
+        }
     }
 
     /// Returns the shard's head (its clock and counters) for a read. The head's clock is set to the current time.
@@ -203,7 +249,10 @@ impl ShardClock {
         let node_ms = self.node.now().now_ms;
         let mut reading = self.stored.lock();
         if other_ms > reading.slowed_ms() && other_ms <= node_ms.saturating_add(4 * SKEW_MAX_MS) {
-            *reading = Reading { at: Instant::now(), unix_ms: other_ms };
+            *reading = Reading {
+                at: Instant::now(),
+                unix_ms: other_ms,
+            };
         }
     }
 
@@ -212,7 +261,10 @@ impl ShardClock {
         self.node.note_committed(stored.clock_ms);
         let mut reading = self.stored.lock();
         if stored.clock_ms > reading.slowed_ms() {
-            *reading = Reading { at: Instant::now(), unix_ms: stored.clock_ms };
+            *reading = Reading {
+                at: Instant::now(),
+                unix_ms: stored.clock_ms,
+            };
         }
     }
 }
@@ -254,14 +306,25 @@ mod tests {
     fn clock(system_ms: u64) -> (Arc<NodeClock>, Arc<AtomicU64>) {
         let system = Arc::new(AtomicU64::new(system_ms));
         let read = system.clone();
-        (NodeClock::new(SystemClock::new(move || read.load(Ordering::Relaxed))), system)
+        (
+            NodeClock::new(SystemClock::new(move || read.load(Ordering::Relaxed))),
+            system,
+        )
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_clock_stays_near_the_median() {
         for (own, peers, expected) in [
-            (NOON_MS + DAY_MS, &[NOON_MS, NOON_MS + 40][..], NOON_MS + 40 + SKEW_MAX_MS),
-            (NOON_MS - DAY_MS, &[NOON_MS, NOON_MS + 40], NOON_MS - SKEW_MAX_MS),
+            (
+                NOON_MS + DAY_MS,
+                &[NOON_MS, NOON_MS + 40][..],
+                NOON_MS + 40 + SKEW_MAX_MS,
+            ),
+            (
+                NOON_MS - DAY_MS,
+                &[NOON_MS, NOON_MS + 40],
+                NOON_MS - SKEW_MAX_MS,
+            ),
             (NOON_MS + 300, &[NOON_MS, NOON_MS + 40], NOON_MS + 300),
             // One other node's clock is wrong.
             (NOON_MS, &[NOON_MS + 40, NOON_MS + DAY_MS], NOON_MS),
@@ -279,7 +342,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn of_two_clocks_one_behind_a_committed_change_is_wrong() {
-        let committed = ShardHead { clock_ms: NOON_MS - 10_000, ..ShardHead::default() };
+        let committed = ShardHead {
+            clock_ms: NOON_MS - 10_000,
+            ..ShardHead::default()
+        };
         for (own, peer, expected) in [
             (NOON_MS - DAY_MS, NOON_MS, NOON_MS - SKEW_MAX_MS),
             (NOON_MS, NOON_MS - DAY_MS, NOON_MS),
@@ -328,18 +394,35 @@ mod tests {
         };
         let shard = ShardClock::new(node.clone());
         assert_eq!(shard.now().now_ms, NOON_MS);
-        shard.follow(ShardHead { clock_ms: NOON_MS + DAY_MS, ..ShardHead::default() });
+        shard.follow(ShardHead {
+            clock_ms: NOON_MS + DAY_MS,
+            ..ShardHead::default()
+        });
         advance(2).await;
         assert_eq!(shard.now().now_ms, NOON_MS + DAY_MS + 1_000);
-        shard.follow(ShardHead { clock_ms: NOON_MS + DAY_MS, ..ShardHead::default() });
-        assert_eq!(shard.now().now_ms, NOON_MS + DAY_MS + 1_000, "it does not go back");
+        shard.follow(ShardHead {
+            clock_ms: NOON_MS + DAY_MS,
+            ..ShardHead::default()
+        });
+        assert_eq!(
+            shard.now().now_ms,
+            NOON_MS + DAY_MS + 1_000,
+            "it does not go back"
+        );
         // Each change stores the shard's time, and the shard follows it.
         for _ in 0..48 {
             advance(60 * 60).await;
-            shard.follow(ShardHead { clock_ms: shard.now().now_ms, ..ShardHead::default() });
+            shard.follow(ShardHead {
+                clock_ms: shard.now().now_ms,
+                ..ShardHead::default()
+            });
         }
         let node_ms = NOON_MS + 2 * DAY_MS + 2_000;
-        assert_eq!((shard.now().now_ms, node.now().now_ms), (node_ms, node_ms), "it is right again");
+        assert_eq!(
+            (shard.now().now_ms, node.now().now_ms),
+            (node_ms, node_ms),
+            "it is right again"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -360,6 +443,10 @@ mod tests {
         clock.compare_with(2, NOON_MS, Duration::from_millis(800));
         assert_eq!(clock.now().now_ms, NOON_MS + 400 + SKEW_MAX_MS);
         clock.compare_with(2, 1, Duration::from_millis(800));
-        assert_eq!(clock.now().now_ms, NOON_MS + 400 + SKEW_MAX_MS, "later readings must be exact");
+        assert_eq!(
+            clock.now().now_ms,
+            NOON_MS + 400 + SKEW_MAX_MS,
+            "later readings must be exact"
+        );
     }
 }

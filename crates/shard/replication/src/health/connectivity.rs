@@ -22,21 +22,35 @@ impl Connectivity {
 
     /// The same, including the links that were repaired only recently.
     pub fn recently_cut_off_from(&self, node_id: u64) -> BTreeSet<u64> {
-        other_ends(&self.broken, node_id).chain(other_ends(&self.repaired, node_id)).collect()
+        other_ends(&self.broken, node_id)
+            .chain(other_ends(&self.repaired, node_id))
+            .collect()
     }
 
     /// The same, including the links that may be broken.
     pub fn possibly_cut_off_from(&self, node_id: u64) -> BTreeSet<u64> {
-        let unproven = self.unproven.iter().filter(|(from, _)| *from == node_id).map(|(_, to)| *to);
+        let unproven = self
+            .unproven
+            .iter()
+            .filter(|(from, _)| *from == node_id)
+            .map(|(_, to)| *to);
         other_ends(&self.broken, node_id).chain(unproven).collect()
     }
 
     /// Returns the running nodes to which a node cannot connect.
     pub fn unreached_by(&self, node_id: u64) -> Vec<u64> {
-        self.broken.iter().filter(|(from, _)| *from == node_id).map(|(_, to)| *to).collect()
+        self.broken
+            .iter()
+            .filter(|(from, _)| *from == node_id)
+            .map(|(_, to)| *to)
+            .collect()
     }
 }
 
 fn other_ends(links: &BTreeSet<(u64, u64)>, node_id: u64) -> impl Iterator<Item = u64> {
-    links.iter().filter_map(move |&(from, to)| (from == node_id).then_some(to).or((to == node_id).then_some(from)))
+    links.iter().filter_map(move |&(from, to)| {
+        (from == node_id)
+            .then_some(to)
+            .or((to == node_id).then_some(from))
+    })
 }

@@ -108,20 +108,32 @@ impl Contact {
     }
 
     fn recent_report(&self, now: Instant) -> Option<&(Instant, Vec<pb::Contact>)> {
-        self.report.as_ref().filter(|(arrived, _)| now < *arrived + SILENCE_MAX)
+        self.report
+            .as_ref()
+            .filter(|(arrived, _)| now < *arrived + SILENCE_MAX)
     }
 
     /// Returns when this node last heard from a third one, on its outgoing and on its incoming link.
     fn heard_from(&self, node_id: u64) -> (Option<Instant>, Option<Instant>) {
-        let Some((arrived, report)) = &self.report else { return (None, None) };
-        let Some(third) = report.iter().find(|third| third.node_id == node_id) else { return (None, None) };
-        (before(*arrived, third.outgoing_silent_ms), before(*arrived, third.incoming_silent_ms))
+        let Some((arrived, report)) = &self.report else {
+            return (None, None);
+        };
+        let Some(third) = report.iter().find(|third| third.node_id == node_id) else {
+            return (None, None);
+        };
+        (
+            before(*arrived, third.outgoing_silent_ms),
+            before(*arrived, third.incoming_silent_ms),
+        )
     }
 }
 
 impl Contacts {
     pub(crate) fn new(own_id: u64) -> Contacts {
-        Contacts { own_id, nodes: BTreeMap::new() }
+        Contacts {
+            own_id,
+            nodes: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn forget(&mut self, node_id: u64) {
@@ -150,24 +162,41 @@ impl Contacts {
 
     /// Returns how often this node has opened its link to another.
     pub(crate) fn openings(&self, node_id: u64) -> u64 {
-        self.nodes.get(&node_id).map_or(0, |contact| contact.openings)
+        self.nodes
+            .get(&node_id)
+            .map_or(0, |contact| contact.openings)
     }
 
     /// Stores what a node reports about its links.
     pub(crate) fn note_report(&mut self, node_id: u64, report: Vec<pb::Contact>, now: Instant) {
         for third in report.iter().filter(|third| third.node_id != self.own_id) {
-            if let Some(heard) = before(now, third.outgoing_silent_ms).max(before(now, third.incoming_silent_ms)) {
-                self.nodes.entry(third.node_id).or_default().note_running(heard);
+            if let Some(heard) =
+                before(now, third.outgoing_silent_ms).max(before(now, third.incoming_silent_ms))
+            {
+                self.nodes
+                    .entry(third.node_id)
+                    .or_default()
+                    .note_running(heard);
             }
         }
-        self.nodes.entry(node_id).or_default().report = (!report.is_empty()).then_some((now, report));
+        self.nodes.entry(node_id).or_default().report =
+            (!report.is_empty()).then_some((now, report));
     }
 
     /// Returns this node's report for another. `leads` returns the shards that a node leads.
-    pub(crate) fn report(&self, to: u64, leads: impl Fn(u64) -> BTreeMap<u32, u64>, now: Instant) -> Vec<pb::Contact> {
-        let silent_ms = |link: &LinkState| u32::try_from(now.duration_since(link.heard?).as_millis()).ok();
+    pub(crate) fn report(
+        &self,
+        to: u64,
+        leads: impl Fn(u64) -> BTreeMap<u32, u64>,
+        now: Instant,
+    ) -> Vec<pb::Contact> {
+        let silent_ms =
+            |link: &LinkState| u32::try_from(now.duration_since(link.heard?).as_millis()).ok();
         let misses = |node_id| {
-            let heard = self.nodes.get(&to).and_then(|receiver| receiver.heard_from(node_id).0);
+            let heard = self
+                .nodes
+                .get(&to)
+                .and_then(|receiver| receiver.heard_from(node_id).0);
             node_id != to && !is_within(heard, REPORT_AGE_MAX, now)
         };
         let running = self.nodes.iter().filter(|(_, contact)| contact.runs(now));
@@ -189,22 +218,36 @@ impl Contacts {
 
     /// Returns the other nodes that somebody has heard in the last seconds.
     pub(crate) fn running(&self, now: Instant) -> BTreeSet<u64> {
-        self.nodes.iter().filter(|(_, contact)| contact.runs(now)).map(|(node_id, _)| *node_id).collect()
+        self.nodes
+            .iter()
+            .filter(|(_, contact)| contact.runs(now))
+            .map(|(node_id, _)| *node_id)
+            .collect()
     }
 
     /// Whether the link that a node has opened to this one works.
     pub(crate) fn is_called_by(&self, node_id: u64, now: Instant) -> bool {
-        self.nodes.get(&node_id).is_some_and(|contact| is_within(contact.incoming.heard, BROKEN_AFTER, now))
+        self.nodes
+            .get(&node_id)
+            .is_some_and(|contact| is_within(contact.incoming.heard, BROKEN_AFTER, now))
     }
 
     pub(crate) fn way_to(&self, node_id: u64, now: Instant) -> Way {
-        let Some(contact) = self.nodes.get(&node_id) else { return Way::Unknown };
+        let Some(contact) = self.nodes.get(&node_id) else {
+            return Way::Unknown;
+        };
         let answers = |contact: &Contact| is_within(contact.outgoing.heard, PING_GAP_MAX, now);
         if answers(contact) {
             return Way::Direct;
         }
-        let reaches_it = |other: &Contact| has_outlasted(other.heard_from(node_id).0, contact.outgoing.heard, now);
-        match self.nodes.iter().find(|(_, other)| answers(other) && reaches_it(other)) {
+        let reaches_it = |other: &Contact| {
+            has_outlasted(other.heard_from(node_id).0, contact.outgoing.heard, now)
+        };
+        match self
+            .nodes
+            .iter()
+            .find(|(_, other)| answers(other) && reaches_it(other))
+        {
             Some((other_id, _)) => Way::Through(*other_id),
             None if contact.outgoing.is_broken && contact.runs(now) => Way::Blocked,
             None => Way::Unknown,
@@ -213,23 +256,42 @@ impl Contacts {
 
     pub(crate) fn connectivity(&self, now: Instant) -> Connectivity {
         let mut found = Connectivity::default();
-        let mut add = |one: u64, other: u64, (outgoing, incoming): (bool, bool), is_repaired: bool| {
-            found.broken.extend(outgoing.then_some((one, other)));
-            found.broken.extend(incoming.then_some((other, one)));
-            found.repaired.extend(is_repaired.then_some((one, other)));
-        };
+        let mut add =
+            |one: u64, other: u64, (outgoing, incoming): (bool, bool), is_repaired: bool| {
+                found.broken.extend(outgoing.then_some((one, other)));
+                found.broken.extend(incoming.then_some((other, one)));
+                found.repaired.extend(is_repaired.then_some((one, other)));
+            };
         let running = || self.nodes.iter().filter(|(_, contact)| contact.runs(now));
         for (&node_id, contact) in running() {
             let broken = (contact.outgoing.is_broken, contact.incoming.is_broken);
-            add(self.own_id, node_id, broken, contact.probation.is_pausing(now));
-            for third in contact.recent_report(now).iter().flat_map(|(_, report)| report) {
-                add(node_id, third.node_id, (third.outgoing_broken, third.incoming_broken), third.repaired);
+            add(
+                self.own_id,
+                node_id,
+                broken,
+                contact.probation.is_pausing(now),
+            );
+            for third in contact
+                .recent_report(now)
+                .iter()
+                .flat_map(|(_, report)| report)
+            {
+                add(
+                    node_id,
+                    third.node_id,
+                    (third.outgoing_broken, third.incoming_broken),
+                    third.repaired,
+                );
             }
         }
         for cut_off_id in found.cut_off_from(self.own_id) {
-            let Some(cut_off) = self.nodes.get(&cut_off_id) else { continue };
+            let Some(cut_off) = self.nodes.get(&cut_off_id) else {
+                continue;
+            };
             let since = cut_off.outgoing.heard.min(cut_off.incoming.heard);
-            let works = |(outgoing, incoming): (Option<Instant>, _)| has_outlasted(outgoing.min(incoming), since, now);
+            let works = |(outgoing, incoming): (Option<Instant>, _)| {
+                has_outlasted(outgoing.min(incoming), since, now)
+            };
             for (&other_id, other) in running().filter(|(other_id, _)| **other_id != cut_off_id) {
                 let is_proven = match (&other.report, &cut_off.report) {
                     (Some(_), _) => works(other.heard_from(cut_off_id)),
@@ -237,7 +299,9 @@ impl Contacts {
                     // Earlier versions prove nothing. But no node is worse off than one to which nobody can connect.
                     (None, None) => running().all(|(_, contact)| contact.incoming.is_broken),
                 };
-                found.unproven.extend((!is_proven).then_some((other_id, cut_off_id)));
+                found
+                    .unproven
+                    .extend((!is_proven).then_some((other_id, cut_off_id)));
             }
         }
         found
@@ -260,7 +324,12 @@ mod tests {
     impl Mesh {
         fn new(old: &[u64], phase: u64) -> Mesh {
             let nodes = (0..=3).map(Contacts::new).collect();
-            let mut mesh = Mesh { nodes, now: Instant::now(), tenths: 0, old: old.to_vec() };
+            let mut mesh = Mesh {
+                nodes,
+                now: Instant::now(),
+                tenths: 0,
+                old: old.to_vec(),
+            };
             mesh.run(50 + phase, |_, _| false, |_| ());
             mesh
         }
@@ -273,10 +342,22 @@ mod tests {
         }
 
         /// Lets tenths of a second pass, and shows what node 1 knows after each.
-        fn run(&mut self, tenths: u64, is_cut: impl Fn(u64, u64) -> bool, mut look: impl FnMut(Connectivity)) {
+        fn run(
+            &mut self,
+            tenths: u64,
+            is_cut: impl Fn(u64, u64) -> bool,
+            mut look: impl FnMut(Connectivity),
+        ) {
             for _ in 0..tenths {
                 (self.now, self.tenths) = (self.now + Duration::from_millis(100), self.tenths + 1);
-                for (from, to, phase) in [(1, 2, 0), (2, 1, 1), (1, 3, 3), (3, 1, 5), (2, 3, 8), (3, 2, 9)] {
+                for (from, to, phase) in [
+                    (1, 2, 0),
+                    (2, 1, 1),
+                    (1, 3, 3),
+                    (3, 1, 5),
+                    (2, 3, 8),
+                    (3, 2, 9),
+                ] {
                     if self.tenths % 10 == phase && !is_cut(from, to) {
                         self.ping(from, to, Direction::Incoming);
                         self.ping(to, from, Direction::Outgoing);
@@ -297,18 +378,27 @@ mod tests {
             let mut mesh = Mesh::new(&[], phase);
             let is_sound = |seen| assert_eq!(seen, Connectivity::default(), "{phase}, {away}");
             mesh.run(away, |from, to| from == 2 || to == 2, is_sound);
-            assert!(matches!(mesh.nodes[1].way_to(2, mesh.now), Way::Direct | Way::Unknown));
+            assert!(matches!(
+                mesh.nodes[1].way_to(2, mesh.now),
+                Way::Direct | Way::Unknown
+            ));
             mesh.run(50, |_, _| false, is_sound);
         }
     }
 
     #[test]
     fn a_node_to_which_nobody_connects_knows_within_four_seconds_that_the_others_are_better_off() {
-        for (phase, old) in (0..10).flat_map(|phase| [(phase, &[][..]), (phase, &[2]), (phase, &[2, 3])]) {
+        for (phase, old) in
+            (0..10).flat_map(|phase| [(phase, &[][..]), (phase, &[2]), (phase, &[2, 3])])
+        {
             let mut mesh = Mesh::new(old, phase);
             mesh.run(40, |_, to| to == 1, |_| ());
             assert_eq!(mesh.seen().cut_off_from(1), BTreeSet::from([2, 3]));
-            assert_eq!(mesh.seen().possibly_cut_off_from(3), BTreeSet::from([1]), "{phase}, {old:?}");
+            assert_eq!(
+                mesh.seen().possibly_cut_off_from(3),
+                BTreeSet::from([1]),
+                "{phase}, {old:?}"
+            );
         }
     }
 
@@ -316,8 +406,9 @@ mod tests {
     fn a_node_that_connects_to_nobody_never_makes_another_look_better_off() {
         for (phase, old) in (0..10).flat_map(|phase| [(phase, &[][..]), (phase, &[2, 3])]) {
             let mut mesh = Mesh::new(old, phase);
-            let is_equal =
-                |seen: Connectivity| assert!(seen.possibly_cut_off_from(3).len() >= seen.cut_off_from(1).len());
+            let is_equal = |seen: Connectivity| {
+                assert!(seen.possibly_cut_off_from(3).len() >= seen.cut_off_from(1).len())
+            };
             mesh.run(100, |from, _| from == 2, is_equal);
             assert_eq!(mesh.seen().unreached_by(2).first(), Some(&1));
         }
@@ -330,7 +421,11 @@ mod tests {
             mesh.run(60, |from, to| from + to == 3, |_| ());
             assert_eq!(mesh.seen().broken, BTreeSet::from([(1, 2), (2, 1)]));
             assert_eq!(mesh.nodes[1].way_to(2, mesh.now), Way::Through(3));
-            mesh.run(probation_tenths, |_, _| false, |seen| assert!(seen.recently_cut_off_from(1).contains(&2)));
+            mesh.run(
+                probation_tenths,
+                |_, _| false,
+                |seen| assert!(seen.recently_cut_off_from(1).contains(&2)),
+            );
             assert_eq!(mesh.nodes[1].way_to(2, mesh.now), Way::Direct);
             mesh.run(30, |_, _| false, |_| ());
             assert_eq!(mesh.seen(), Connectivity::default());

@@ -17,7 +17,10 @@ pub struct DiskHealth {
 
 impl DiskHealth {
     pub(crate) fn of(log: &NodeLog) -> DiskHealth {
-        DiskHealth { wait: log.waits_for(), has_failed: log.failure().is_some() }
+        DiskHealth {
+            wait: log.waits_for(),
+            has_failed: log.failure().is_some(),
+        }
     }
 
     /// Whether the disk has not responded for too long.

@@ -71,19 +71,32 @@ impl DiskSpace {
     }
 
     fn look(&self) {
-        let Some(DiskUsage { total, free }) = (self.read)() else { return };
+        let Some(DiskUsage { total, free }) = (self.read)() else {
+            return;
+        };
         let (was_low, had_quarter) = (self.is_low(), !self.is_below(4));
         // The configured reserve could be most of a small disk, so limit it.
         let reserve = self.reserve.min(total / 8);
         // Require a little more free space before the node stores data again, so that it does not have to stop again immediately.
-        self.reserved.store(if was_low { reserve + reserve / 4 } else { reserve }, Ordering::Relaxed);
+        self.reserved.store(
+            if was_low {
+                reserve + reserve / 4
+            } else {
+                reserve
+            },
+            Ordering::Relaxed,
+        );
         self.free.store(free, Ordering::Relaxed);
         self.free_gauge.set(free as f64);
         if had_quarter && self.is_below(4) {
             self.last_bytes.store(free / 2, Ordering::Relaxed);
         }
         match (was_low, self.is_low()) {
-            (false, true) => tracing::error!(free, reserve, "the disk is nearly full: the node stores nothing new"),
+            (false, true) => tracing::error!(
+                free,
+                reserve,
+                "the disk is nearly full: the node stores nothing new"
+            ),
             (true, false) => tracing::info!(free, reserve, "the disk has space again"),
             _ => {}
         }
@@ -136,7 +149,9 @@ impl DiskSpace {
     pub(crate) fn refuses_entries(&self, bytes: u64, is_needed: impl FnOnce() -> bool) -> bool {
         let take_last = || {
             let left = |last: u64| last.checked_sub(bytes);
-            self.last_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left).is_ok()
+            self.last_bytes
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, left)
+                .is_ok()
         };
         // Always accept a request without data: it only begins a leader's term, changes the membership or reports a commit.
         bytes > 0 && self.is_below(2) && (!is_needed() || (self.is_below(4) && !take_last()))
@@ -147,13 +162,23 @@ impl DiskSpace {
     /// will free more space than the snapshot needs.
     pub(crate) fn promise(&self, bytes: u64, replaced_bytes: u64) -> Option<PromisedSpace<'_>> {
         let reserved = self.reserved.load(Ordering::Relaxed);
-        let kept = if bytes < replaced_bytes { reserved / 4 } else { reserved };
+        let kept = if bytes < replaced_bytes {
+            reserved / 4
+        } else {
+            reserved
+        };
         let take = |promised: u64| {
             let promised = promised.checked_add(bytes)?;
             (self.free.load(Ordering::Relaxed).checked_sub(promised)? >= kept).then_some(promised)
         };
-        self.promised.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).ok()?;
-        Some(PromisedSpace { space: self, bytes, kept })
+        self.promised
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+            .ok()?;
+        Some(PromisedSpace {
+            space: self,
+            bytes,
+            kept,
+        })
     }
 }
 
@@ -199,7 +224,12 @@ mod tests {
     fn a_disk_is_low_below_its_reserve_and_until_there_is_somewhat_more() {
         let free = Arc::new(AtomicU64::new(1000));
         let read = free.clone();
-        let usage = move || Some(DiskUsage { total: 10_000, free: read.load(Ordering::Relaxed) });
+        let usage = move || {
+            Some(DiskUsage {
+                total: 10_000,
+                free: read.load(Ordering::Relaxed),
+            })
+        };
         let space = DiskSpace::new(Arc::new(usage), 100);
         let levels = |now| {
             free.store(now, Ordering::Relaxed);
@@ -210,27 +240,67 @@ mod tests {
         assert_eq!(levels(100), (false, false, false));
         assert_eq!(levels(99), (true, false, false));
         assert_eq!(levels(49), (true, true, false));
-        assert_eq!(levels(24), (true, true, false), "12 bytes may still be used");
-        assert_eq!(levels(20), (true, true, true), "the rest is for the log itself");
-        assert!(!space.refuses_entries(0, || false), "a leader can begin its term");
-        assert_eq!(levels(110), (true, false, false), "somewhat more is needed now");
+        assert_eq!(
+            levels(24),
+            (true, true, false),
+            "12 bytes may still be used"
+        );
+        assert_eq!(
+            levels(20),
+            (true, true, true),
+            "the rest is for the log itself"
+        );
+        assert!(
+            !space.refuses_entries(0, || false),
+            "a leader can begin its term"
+        );
+        assert_eq!(
+            levels(110),
+            (true, false, false),
+            "somewhat more is needed now"
+        );
         assert_eq!(levels(130), (false, false, false));
         assert_eq!(levels(100), (false, false, false));
-        let small = DiskSpace::new(Arc::new(|| Some(DiskUsage { total: 80, free: 20 })), 100);
-        assert!(!small.is_low(), "the reserve is at most an eighth of the disk");
+        let small = DiskSpace::new(
+            Arc::new(|| {
+                Some(DiskUsage {
+                    total: 80,
+                    free: 20,
+                })
+            }),
+            100,
+        );
+        assert!(
+            !small.is_low(),
+            "the reserve is at most an eighth of the disk"
+        );
         let unknown = DiskSpace::new(Arc::new(|| None), 100);
         assert!(!unknown.is_low());
     }
 
     #[test]
     fn snapshots_share_the_space_above_the_reserve_and_smaller_states_may_use_some_of_it() {
-        let space = DiskSpace::new(Arc::new(|| Some(DiskUsage { total: 10_000, free: 300 })), 100);
+        let space = DiskSpace::new(
+            Arc::new(|| {
+                Some(DiskUsage {
+                    total: 10_000,
+                    free: 300,
+                })
+            }),
+            100,
+        );
         assert!(space.promise(201, 0).is_none());
         assert!(space.promise(u64::MAX, u64::MAX).is_none());
         let first = space.promise(150, 0);
         assert!(first.as_ref().is_some_and(|first| !first.is_lost()));
-        assert!(space.promise(100, 0).is_none(), "the first snapshot needs the space");
-        assert!(space.promise(100, 101).is_some(), "this one frees more than it needs");
+        assert!(
+            space.promise(100, 0).is_none(),
+            "the first snapshot needs the space"
+        );
+        assert!(
+            space.promise(100, 101).is_some(),
+            "this one frees more than it needs"
+        );
         drop(first);
         assert!(space.promise(200, 0).is_some());
     }

@@ -39,17 +39,24 @@ pub(crate) struct AppendWindow {
 
 impl AppendWindow {
     pub(crate) fn new(peer: PeerWindow) -> Self {
-        AppendWindow { peer, requests: Semaphore::new(APPENDS_IN_FLIGHT), waiting: Mutex::default() }
+        AppendWindow {
+            peer,
+            requests: Semaphore::new(APPENDS_IN_FLIGHT),
+            waiting: Mutex::default(),
+        }
     }
 
     /// Waits until a request with `bytes` bytes of entries may be sent. A request that is larger than the peer's whole window waits until
     /// that window is empty.
     pub(crate) async fn enter(&self, bytes: usize) {
-        let kib = u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX).clamp(1, PEER_KIB_MAX);
+        let kib = u32::try_from(bytes.div_ceil(1024))
+            .unwrap_or(u32::MAX)
+            .clamp(1, PEER_KIB_MAX);
         // Neither semaphore is ever closed, so this always succeeds.
-        if let (Ok(place), Ok(taken)) =
-            (self.requests.acquire().await, self.peer.0.clone().acquire_many_owned(kib).await)
-        {
+        if let (Ok(place), Ok(taken)) = (
+            self.requests.acquire().await,
+            self.peer.0.clone().acquire_many_owned(kib).await,
+        ) {
             place.forget();
             self.waiting.lock().push_back((taken, Instant::now()));
         }
@@ -88,7 +95,10 @@ mod tests {
         other.answered();
         assert!(enters(&one, 1));
         one.answered();
-        assert!(!enters(&other, 1 << 30), "what is larger than the window waits until it is empty");
+        assert!(
+            !enters(&other, 1 << 30),
+            "what is larger than the window waits until it is empty"
+        );
         one.answered();
         assert!(enters(&other, 1 << 30));
         drop(other);

@@ -39,7 +39,10 @@ impl AppliedIndex {
         let mut guard = self.lock.lock();
         let mut in_time = true;
         while in_time && self.next.load(Ordering::SeqCst) <= index {
-            in_time = !self.advanced.wait_until(&mut guard, deadline.into_std()).timed_out();
+            in_time = !self
+                .advanced
+                .wait_until(&mut guard, deadline.into_std())
+                .timed_out();
         }
         drop(guard);
         self.waiting.fetch_sub(1, Ordering::SeqCst);
@@ -60,15 +63,23 @@ mod tests {
         let started = Instant::now();
         thread::scope(|scope| {
             let applied = &applied;
-            let wait = |index| scope.spawn(move || applied.wait(index, started + Duration::from_secs(60)));
+            let wait =
+                |index| scope.spawn(move || applied.wait(index, started + Duration::from_secs(60)));
             let readers = [3, 3, 5].map(wait);
             for next in 1..=6 {
                 thread::sleep(Duration::from_millis(2));
                 applied.set_next(next);
             }
-            assert!(readers.into_iter().all(|reader| reader.join().is_ok_and(|in_time| in_time)));
+            assert!(
+                readers
+                    .into_iter()
+                    .all(|reader| reader.join().is_ok_and(|in_time| in_time))
+            );
         });
-        assert!(started.elapsed() < Duration::from_secs(30), "a reader was never notified");
+        assert!(
+            started.elapsed() < Duration::from_secs(30),
+            "a reader was never notified"
+        );
     }
 
     #[test]

@@ -8,13 +8,18 @@ use prost::Message as _;
 
 use crate::errors::Malformed;
 use crate::node::Node;
-use crate::raft::types::{AppendRequest, AppendResult, Entry, LogId, Payload, ProposalBytes, StoredMembership, Vote};
+use crate::raft::types::{
+    AppendRequest, AppendResult, Entry, LogId, Payload, ProposalBytes, StoredMembership, Vote,
+};
 
 /// Maximum term and index to accept from other nodes. Larger ones are refused, so that adding to them cannot overflow.
 const NUMBER_MAX: u64 = u64::MAX >> 2;
 
 pub(crate) fn log_id_to_pb(log_id: &LogId) -> pb::LogId {
-    pb::LogId { term: log_id.leader_id.term, index: log_id.index }
+    pb::LogId {
+        term: log_id.leader_id.term,
+        index: log_id.index,
+    }
 }
 
 pub(crate) fn log_id_from_pb(log_id: &pb::LogId) -> LogId {
@@ -22,18 +27,34 @@ pub(crate) fn log_id_from_pb(log_id: &pb::LogId) -> LogId {
 }
 
 pub(crate) fn vote_to_pb(vote: &Vote) -> pb::Vote {
-    pb::Vote { term: vote.leader_id().term, replica_id: vote.leader_id().voted_for, committed: vote.is_committed() }
+    pb::Vote {
+        term: vote.leader_id().term,
+        replica_id: vote.leader_id().voted_for,
+        committed: vote.is_committed(),
+    }
 }
 
 pub(crate) fn vote_from_pb(vote: &pb::Vote) -> Vote {
-    if vote.committed { Vote::new_committed(vote.term, vote.replica_id) } else { Vote::new(vote.term, vote.replica_id) }
+    if vote.committed {
+        Vote::new_committed(vote.term, vote.replica_id)
+    } else {
+        Vote::new(vote.term, vote.replica_id)
+    }
 }
 
 /// Checks and converts a vote from another node's message.
-pub(crate) fn required_vote(vote: &Option<pb::Vote>, message: &'static str) -> Result<Vote, Malformed> {
-    let vote = vote.as_ref().ok_or_else(|| Malformed::new(message, "vote is missing"))?;
+pub(crate) fn required_vote(
+    vote: &Option<pb::Vote>,
+    message: &'static str,
+) -> Result<Vote, Malformed> {
+    let vote = vote
+        .as_ref()
+        .ok_or_else(|| Malformed::new(message, "vote is missing"))?;
     if vote.term > NUMBER_MAX {
-        return Err(Malformed::new(message, format!("term {} is above {NUMBER_MAX}", vote.term)));
+        return Err(Malformed::new(
+            message,
+            format!("term {} is above {NUMBER_MAX}", vote.term),
+        ));
     }
     Ok(vote_from_pb(vote))
 }
@@ -47,7 +68,10 @@ pub(crate) fn checked_log_id(
     if let Some(log_id) = log_id
         && (log_id.index > NUMBER_MAX || log_id.term > term)
     {
-        let text = format!("entry (term {}, index {}) cannot be, in term {term}", log_id.term, log_id.index);
+        let text = format!(
+            "entry (term {}, index {}) cannot be, in term {term}",
+            log_id.term, log_id.index
+        );
         return Err(Malformed::new(message, text));
     }
     Ok(log_id.as_ref().map(log_id_from_pb))
@@ -60,16 +84,28 @@ pub(crate) fn membership_to_pb(membership: &Membership) -> pb::Membership {
         configurations: membership
             .get_joint_config()
             .iter()
-            .map(|voters| pb::VoterSet { replica_ids: voters.iter().copied().collect() })
+            .map(|voters| pb::VoterSet {
+                replica_ids: voters.iter().copied().collect(),
+            })
             .collect(),
-        nodes: membership.nodes().map(|(id, node)| (*id, node.clone().into())).collect(),
+        nodes: membership
+            .nodes()
+            .map(|(id, node)| (*id, node.clone().into()))
+            .collect(),
     }
 }
 
 pub(crate) fn membership_from_pb(membership: pb::Membership) -> Result<Membership, Malformed> {
-    let configurations: Vec<BTreeSet<u64>> =
-        membership.configurations.into_iter().map(|set| set.replica_ids.into_iter().collect()).collect();
-    let nodes: BTreeMap<u64, Node> = membership.nodes.into_iter().map(|(id, node)| (id, Node::member(node))).collect();
+    let configurations: Vec<BTreeSet<u64>> = membership
+        .configurations
+        .into_iter()
+        .map(|set| set.replica_ids.into_iter().collect())
+        .collect();
+    let nodes: BTreeMap<u64, Node> = membership
+        .nodes
+        .into_iter()
+        .map(|(id, node)| (id, Node::member(node)))
+        .collect();
     if configurations.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
@@ -83,29 +119,56 @@ pub(crate) fn stored_membership_to_pb(stored: &StoredMembership) -> pb::StoredMe
     }
 }
 
-pub(crate) fn stored_membership_from_pb(stored: pb::StoredMembership) -> Result<StoredMembership, Malformed> {
-    let membership = stored.membership.map(membership_from_pb).transpose()?.unwrap_or_default();
-    Ok(StoredMembership::new(stored.log_id.as_ref().map(log_id_from_pb), membership))
+pub(crate) fn stored_membership_from_pb(
+    stored: pb::StoredMembership,
+) -> Result<StoredMembership, Malformed> {
+    let membership = stored
+        .membership
+        .map(membership_from_pb)
+        .transpose()?
+        .unwrap_or_default();
+    Ok(StoredMembership::new(
+        stored.log_id.as_ref().map(log_id_from_pb),
+        membership,
+    ))
 }
 
 pub(crate) fn entry_to_pb(entry: Entry) -> pb::Entry {
     let payload = match entry.payload {
         Payload::Blank => pb::entry::Payload::Blank(pb::Blank {}),
         Payload::Normal(ProposalBytes::Loaded(bytes)) => pb::entry::Payload::Proposal(bytes),
-        Payload::Normal(ProposalBytes::Deferred) => unreachable!("a deferred proposal is only applied"),
-        Payload::Membership(membership) => pb::entry::Payload::Membership(membership_to_pb(&membership)),
+        Payload::Normal(ProposalBytes::Deferred) => {
+            unreachable!("a deferred proposal is only applied")
+        }
+        Payload::Membership(membership) => {
+            pb::entry::Payload::Membership(membership_to_pb(&membership))
+        }
     };
-    pb::Entry { log_id: Some(log_id_to_pb(&entry.log_id)), payload: Some(payload) }
+    pb::Entry {
+        log_id: Some(log_id_to_pb(&entry.log_id)),
+        payload: Some(payload),
+    }
 }
 
 pub(crate) fn entry_from_pb(entry: pb::Entry) -> Result<Entry, Malformed> {
-    let log_id = entry.log_id.as_ref().ok_or_else(|| Malformed::new("Entry", "log_id is missing"))?;
-    let payload = match entry.payload.ok_or_else(|| Malformed::new("Entry", "payload is missing"))? {
+    let log_id = entry
+        .log_id
+        .as_ref()
+        .ok_or_else(|| Malformed::new("Entry", "log_id is missing"))?;
+    let payload = match entry
+        .payload
+        .ok_or_else(|| Malformed::new("Entry", "payload is missing"))?
+    {
         pb::entry::Payload::Blank(_) => Payload::Blank,
         pb::entry::Payload::Proposal(proposal) => Payload::Normal(ProposalBytes::Loaded(proposal)),
-        pb::entry::Payload::Membership(membership) => Payload::Membership(membership_from_pb(membership)?),
+        pb::entry::Payload::Membership(membership) => {
+            Payload::Membership(membership_from_pb(membership)?)
+        }
     };
-    Ok(Entry { log_id: log_id_from_pb(log_id), payload })
+    Ok(Entry {
+        log_id: log_id_from_pb(log_id),
+        payload,
+    })
 }
 
 pub(crate) fn entry_from_bytes(bytes: Bytes) -> Result<Entry, Malformed> {
@@ -131,7 +194,11 @@ pub(crate) fn append_from_pb(request: pb::AppendRequest) -> Result<AppendRequest
         vote,
         prev_log_id: checked_log_id(&request.previous, term, "AppendRequest")?,
         leader_commit: checked_log_id(&request.leader_commit, term, "AppendRequest")?,
-        entries: request.entries.into_iter().map(entry_from_pb).collect::<Result<_, _>>()?,
+        entries: request
+            .entries
+            .into_iter()
+            .map(entry_from_pb)
+            .collect::<Result<_, _>>()?,
     })
 }
 
@@ -139,12 +206,16 @@ pub(crate) fn append_result_to_pb(result: AppendResult) -> pb::AppendResponse {
     use openraft::raft::AppendError;
     use pb::append_response::Outcome;
     let outcome = match result {
-        Ok(matched) => Outcome::Matched(pb::MatchedUpTo { log_id: matched.as_ref().map(log_id_to_pb) }),
+        Ok(matched) => Outcome::Matched(pb::MatchedUpTo {
+            log_id: matched.as_ref().map(log_id_to_pb),
+        }),
         // Our message has no field for the hint, which would only shorten the leader's search.
         Err(AppendError::Conflict { log_id, hint: _ }) => Outcome::Conflict(log_id_to_pb(&log_id)),
         Err(AppendError::HigherVote(vote)) => Outcome::HigherVote(vote_to_pb(&vote)),
     };
-    pb::AppendResponse { outcome: Some(outcome) }
+    pb::AppendResponse {
+        outcome: Some(outcome),
+    }
 }
 
 /// Converts the result of an append request. Returns `Err` with a description if the follower reported a problem, or if the response is
@@ -154,9 +225,13 @@ pub(crate) fn append_result_from_pb(response: pb::AppendResponse) -> Result<Appe
     use pb::append_response::Outcome;
     match response.outcome {
         Some(Outcome::Matched(matched)) => Ok(Ok(matched.log_id.as_ref().map(log_id_from_pb))),
-        Some(Outcome::Conflict(at)) => Ok(Err(AppendError::Conflict { log_id: log_id_from_pb(&at), hint: None })),
+        Some(Outcome::Conflict(at)) => Ok(Err(AppendError::Conflict {
+            log_id: log_id_from_pb(&at),
+            hint: None,
+        })),
         Some(Outcome::HigherVote(vote)) => {
-            let vote = required_vote(&Some(vote), "AppendResponse").map_err(|error| error.to_string())?;
+            let vote =
+                required_vote(&Some(vote), "AppendResponse").map_err(|error| error.to_string())?;
             Ok(Err(AppendError::HigherVote(vote)))
         }
         Some(Outcome::Failed(problem)) => Err(problem),
@@ -181,7 +256,10 @@ mod tests {
         let nodes: BTreeMap<u64, Node> = (1..=3).map(|id| (id + 10, node(id))).collect();
         let joint = vec![BTreeSet::from([11, 12]), BTreeSet::from([12, 13])];
         vec![
-            Entry { log_id: LogId::new_term_index(1, 0), payload: Payload::Blank },
+            Entry {
+                log_id: LogId::new_term_index(1, 0),
+                payload: Payload::Blank,
+            },
             Entry {
                 log_id: LogId::new_term_index(2, 7),
                 payload: Payload::Normal(ProposalBytes::Loaded(Bytes::from_static(b"xyz"))),
@@ -210,7 +288,11 @@ mod tests {
 
     #[test]
     fn malformed_entries_are_refused_by_name() {
-        let error = entry_from_pb(pb::Entry { log_id: None, payload: None }).unwrap_err();
+        let error = entry_from_pb(pb::Entry {
+            log_id: None,
+            payload: None,
+        })
+        .unwrap_err();
         assert_eq!(error.to_string(), "malformed Entry: log_id is missing");
         assert!(entry_from_bytes(Bytes::from_static(b"\xff\xff\xff")).is_err());
     }

@@ -38,7 +38,10 @@ pub(crate) struct Lease {
 impl Lease {
     /// Unless the replica `is_new`, it may have granted a lease just before it started.
     pub(crate) fn new(is_new: bool) -> Arc<Lease> {
-        Arc::new(Lease { renewed: Mutex::new((!is_new).then(Instant::now)), accepted: Mutex::default() })
+        Arc::new(Lease {
+            renewed: Mutex::new((!is_new).then(Instant::now)),
+            accepted: Mutex::default(),
+        })
     }
 
     /// Records a message from a leader. Call this before the group sees the message.
@@ -54,7 +57,9 @@ impl Lease {
 
     /// Waits until no leader can read because of the messages that have arrived so far. Allows for clocks whose rates differ by a tenth.
     pub(crate) async fn until_expired(&self) {
-        let Some(renewed) = self.renewed() else { return };
+        let Some(renewed) = self.renewed() else {
+            return;
+        };
         tokio::time::sleep_until(renewed + LENGTH * 11 / 10).await;
     }
 
@@ -63,29 +68,53 @@ impl Lease {
         let mut accepted = self.accepted.lock();
         // Drop old records, so that removed replicas do not pile up.
         accepted.retain(|_, earlier| *earlier + LENGTH > sent);
-        accepted.entry(replica_id).and_modify(|latest| *latest = sent.max(*latest)).or_insert(sent);
+        accepted
+            .entry(replica_id)
+            .and_modify(|latest| *latest = sent.max(*latest))
+            .or_insert(sent);
     }
 
     /// Whether a quorum, including the leader `own_id`, still holds back its votes.
     pub(crate) fn is_held(&self, own_id: u64, voters: &[BTreeSet<u64>]) -> bool {
         let (accepted, now) = (self.accepted.lock(), Instant::now());
-        is_quorum(voters, |id| *id == own_id || accepted.get(id).is_some_and(|sent| now < *sent + LENGTH))
+        is_quorum(voters, |id| {
+            *id == own_id || accepted.get(id).is_some_and(|sent| now < *sent + LENGTH)
+        })
     }
 
     /// Returns once openraft considers this node the leader, and all committed entries are applied. Renews a lease that has run out.
-    pub(crate) async fn confirm(&self, shard_id: u32, group: &Group, applied: &AppliedIndex) -> Result<(), Failure> {
+    pub(crate) async fn confirm(
+        &self,
+        shard_id: u32,
+        group: &Group,
+        applied: &AppliedIndex,
+    ) -> Result<(), Failure> {
         let within_lease = LinearizerOption::new(Some(LENGTH), true);
-        let linearizer = group.get_read_linearizer(within_lease).await.map_err(|error| match error {
-            RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => not_leader(shard_id),
-            RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => no_quorum(shard_id),
-            RaftError::Fatal(_) => {
-                Failure::new(Reason::NotLeader, format!("the replica of shard {shard_id} has stopped"))
-            }
-        })?;
+        let linearizer =
+            group
+                .get_read_linearizer(within_lease)
+                .await
+                .map_err(|error| match error {
+                    RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => {
+                        not_leader(shard_id)
+                    }
+                    RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => {
+                        no_quorum(shard_id)
+                    }
+                    RaftError::Fatal(_) => Failure::new(
+                        Reason::NotLeader,
+                        format!("the replica of shard {shard_id} has stopped"),
+                    ),
+                })?;
         if applied.next() > linearizer.read_log_id().index() {
             return Ok(());
         }
-        let stopped = |_| Failure::new(Reason::NotLeader, format!("the replica of shard {shard_id} has stopped"));
+        let stopped = |_| {
+            Failure::new(
+                Reason::NotLeader,
+                format!("the replica of shard {shard_id} has stopped"),
+            )
+        };
         linearizer.await_ready(group).await.map_err(stopped)?;
         Ok(())
     }

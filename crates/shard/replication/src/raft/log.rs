@@ -16,7 +16,9 @@ use tokio::sync::oneshot;
 
 use crate::raft::applied_index::AppliedIndex;
 use crate::raft::completions::Completions;
-use crate::raft::convert::{entry_from_bytes, entry_to_pb, log_id_from_pb, log_id_to_pb, vote_from_pb, vote_to_pb};
+use crate::raft::convert::{
+    entry_from_bytes, entry_to_pb, log_id_from_pb, log_id_to_pb, vote_from_pb, vote_to_pb,
+};
 use crate::raft::types::{Entry, LogId, Payload, ProposalBytes, TypeConfig, Vote};
 
 /// Maximum total size, in bytes, of the entries that are read in one step, to be sent to a follower or applied. A larger entry is read by
@@ -48,7 +50,12 @@ impl LogStore {
         applied: Arc<AppliedIndex>,
         completions: Completions,
     ) -> Self {
-        LogStore { log, state, applied, completions }
+        LogStore {
+            log,
+            state,
+            applied,
+            completions,
+        }
     }
 
     async fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
@@ -64,7 +71,10 @@ impl LogStore {
                 reading.await.map_err(io::Error::other)?.map_err(into_io)?
             }
         };
-        encoded.iter().map(|entry| Ok(entry_from_bytes(entry.bytes.clone())?)).collect()
+        encoded
+            .iter()
+            .map(|entry| Ok(entry_from_bytes(entry.bytes.clone())?))
+            .collect()
     }
 
     fn bounds(&self, range: &impl RangeBounds<u64>) -> (u64, u64) {
@@ -104,18 +114,31 @@ impl DeferredReader {
         }
 
         let index = entry.log_id.index;
-        while self.part.front().is_some_and(|passed| passed.log_id.index < index) {
+        while self
+            .part
+            .front()
+            .is_some_and(|passed| passed.log_id.index < index)
+        {
             self.part.pop_front();
         }
         if self.part.is_empty() {
             // Entries that are not committed may be truncated while they are read.
-            let last_index = log.log.committed().map_or(index, |committed| committed.index.max(index));
-            self.part = log.read(index, last_index + 1, READ_BYTES_MAX).await?.into();
+            let last_index = log
+                .log
+                .committed()
+                .map_or(index, |committed| committed.index.max(index));
+            self.part = log
+                .read(index, last_index + 1, READ_BYTES_MAX)
+                .await?
+                .into();
         }
 
         match self.part.pop_front() {
             Some(loaded) if loaded.log_id == entry.log_id => Ok(loaded),
-            _ => Err(io::Error::other(format!("the log lacks the committed entry {}", entry.log_id))),
+            _ => Err(io::Error::other(format!(
+                "the log lacks the committed entry {}",
+                entry.log_id
+            ))),
         }
     }
 }
@@ -164,12 +187,18 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.log.vote().as_ref().map(vote_from_pb))
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, io::Error> {
         let entries = self.read(start, end, READ_BYTES_MAX).await?;
         // The first of these entries may just have been purged. The others would leave a gap in the follower's log, but openraft only
         // checks this in debug builds. Without entries, it sends a heartbeat. This does not continue for long: openraft purges entries only
         // after it has decided to send a snapshot instead.
-        let continues = entries.first().is_some_and(|first| first.log_id.index == start);
+        let continues = entries
+            .first()
+            .is_some_and(|first| first.log_id.index == start);
         Ok(if continues { entries } else { Vec::new() })
     }
 }
@@ -180,8 +209,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let state = self.log.state();
         let last_purged_log_id = state.last_purged.as_ref().map(log_id_from_pb);
-        let last_log_id = state.last.as_ref().map(log_id_from_pb).or(last_purged_log_id);
-        Ok(LogState { last_purged_log_id, last_log_id })
+        let last_log_id = state
+            .last
+            .as_ref()
+            .map(log_id_from_pb)
+            .or(last_purged_log_id);
+        Ok(LogState {
+            last_purged_log_id,
+            last_log_id,
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
@@ -189,18 +225,26 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        until_durable(|done| self.log.save_vote(vote_to_pb(vote), done)).await.map_err(into_io)
+        until_durable(|done| self.log.save_vote(vote_to_pb(vote), done))
+            .await
+            .map_err(into_io)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        self.log.save_committed(committed.as_ref().map(log_id_to_pb)).map_err(into_io)
+        self.log
+            .save_committed(committed.as_ref().map(log_id_to_pb))
+            .map_err(into_io)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         Ok(self.log.committed().as_ref().map(log_id_from_pb))
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -223,19 +267,27 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let applied = self.state.applied().log_id;
-        let committed = self.log.committed().into_iter().chain(applied).map(|log_id| log_id.index).max();
+        let committed = self
+            .log
+            .committed()
+            .into_iter()
+            .chain(applied)
+            .map(|log_id| log_id.index)
+            .max();
         let kept = last_log_id.as_ref().map(|log_id| log_id.index);
         // Raft removes committed entries only if a majority of the voters lost them. Refuse that, since this log may hold the last copy of
         // them.
         if kept < committed {
             let (kept, committed) = (kept.unwrap_or(0), committed.unwrap_or(0));
             return Err(io::Error::other(format!(
-                "the leader lacks entries {} to {committed}, which were committed: other nodes lost acknowledged data, and this \
-                 replica keeps its own",
+                "the leader lacks entries {} to {committed}, which were committed: other nodes \
+                 lost acknowledged data, and this replica keeps its own",
                 kept + 1
             )));
         }
-        self.log.truncate_after(last_log_id.as_ref().map(log_id_to_pb)).map_err(into_io)
+        self.log
+            .truncate_after(last_log_id.as_ref().map(log_id_to_pb))
+            .map_err(into_io)
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
@@ -244,14 +296,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let flushed = self.state.flushed().map_err(into_io)?;
         if flushed.is_none_or(|flushed| flushed.index < log_id.index) {
             let state = self.state.clone();
-            threads::spawn_blocking(move || state.flush()).await.map_err(io::Error::other)?.map_err(into_io)?;
+            threads::spawn_blocking(move || state.flush())
+                .await
+                .map_err(io::Error::other)?
+                .map_err(into_io)?;
         }
         self.log.purge(log_id_to_pb(&log_id)).map_err(into_io)
     }
 }
 
 /// Queues an operation on the log, and waits until it is durable.
-pub(crate) async fn until_durable(queue: impl FnOnce(Done) -> Result<(), StorageError>) -> Result<(), StorageError> {
+pub(crate) async fn until_durable(
+    queue: impl FnOnce(Done) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
     let (sender, receiver) = oneshot::channel();
     // If the receiver is gone, nobody is waiting any more.
     queue(Box::new(move |result| drop(sender.send(result))))?;

@@ -12,9 +12,12 @@ use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{
-    Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
+    Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
+    RaftNetworkFactory,
 };
-use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
+use openraft::raft::{
+    SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -64,7 +67,10 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 
 impl NetworkFactory {
     fn client(&self, target: u64, node: &Node, single: bool) -> Network {
-        let target = Target { shard_id: self.shard_id, replica_id: target };
+        let target = Target {
+            shard_id: self.shard_id,
+            replica_id: target,
+        };
         let (links, followers) = (self.links.clone(), self.followers.clone());
         Network {
             target,
@@ -99,18 +105,27 @@ fn unreachable(error: LinkDown) -> RPCError<TypeConfig> {
 }
 
 fn unexpected(what: &str) -> RPCError<TypeConfig> {
-    RPCError::Network(NetworkError::from_string(format!("unexpected answer to {what}")))
+    RPCError::Network(NetworkError::from_string(format!(
+        "unexpected answer to {what}"
+    )))
 }
 
-fn append_result(links: &Links, target: Target, body: Body) -> Result<AppendResult, RPCError<TypeConfig>> {
+fn append_result(
+    links: &Links,
+    target: Target,
+    body: Body,
+) -> Result<AppendResult, RPCError<TypeConfig>> {
     match body {
         Body::Gone(_) => {
             links.set_gone(target);
-            Err(RPCError::Unreachable(Unreachable::from_string("the replica lost its data")))
+            Err(RPCError::Unreachable(Unreachable::from_string(
+                "the replica lost its data",
+            )))
         }
         Body::AppendResponse(response) | Body::HeartbeatResponse(response) => {
             links.set_answering(target);
-            append_result_from_pb(response).map_err(|problem| RPCError::Unreachable(Unreachable::from_string(problem)))
+            append_result_from_pb(response)
+                .map_err(|problem| RPCError::Unreachable(Unreachable::from_string(problem)))
         }
         Body::Failed(problem) => Err(RPCError::Unreachable(Unreachable::from_string(problem))),
         _ => Err(unexpected("an append")),
@@ -118,9 +133,17 @@ fn append_result(links: &Links, target: Target, body: Body) -> Result<AppendResu
 }
 
 impl Network {
-    async fn append_once(&self, request: AppendRequest, bound: Duration) -> Result<AppendResult, RPCError<TypeConfig>> {
+    async fn append_once(
+        &self,
+        request: AppendRequest,
+        bound: Duration,
+    ) -> Result<AppendResult, RPCError<TypeConfig>> {
         let (body, sent) = (Body::Heartbeat(append_to_pb(request)), Instant::now());
-        let answer = self.link.ask(self.target, body, bound).await.map_err(unreachable)?;
+        let answer = self
+            .link
+            .ask(self.target, body, bound)
+            .await
+            .map_err(unreachable)?;
         let result = append_result(&self.links, self.target, answer)?;
         Ok(result.inspect(|_| self.lease.note_accepted(self.target.replica_id, sent)))
     }
@@ -142,15 +165,26 @@ impl Network {
             pre_vote,
             leader_transfer: is_transfer,
         });
-        match self.link.ask(self.target, body, option.hard_ttl()).await.map_err(unreachable)? {
+        match self
+            .link
+            .ask(self.target, body, option.hard_ttl())
+            .await
+            .map_err(unreachable)?
+        {
             Body::Gone(_) => {
                 self.links.set_gone(self.target);
-                Err(RPCError::Unreachable(Unreachable::from_string("the replica lost its data")))
+                Err(RPCError::Unreachable(Unreachable::from_string(
+                    "the replica lost its data",
+                )))
             }
             Body::VoteResponse(response) => {
                 let vote = required_vote(&response.vote, "VoteResponse")
                     .map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-                Ok(VoteResponse::new(vote, response.last_log_id.as_ref().map(log_id_from_pb), response.granted))
+                Ok(VoteResponse::new(
+                    vote,
+                    response.last_log_id.as_ref().map(log_id_from_pb),
+                    response.granted,
+                ))
             }
             _ => Err(unexpected("a vote")),
         }
@@ -177,17 +211,20 @@ impl NetStreamAppend<TypeConfig> for Network {
 
         Box::pin(async move {
             if self.single {
-                let Some(request) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
+                let Some(request) = input.next().await else {
+                    return Ok(futures::stream::empty().boxed());
+                };
                 let result = self.append_once(request, option.hard_ttl()).await?;
                 return Ok(futures::stream::iter([Ok(result)]).boxed());
             }
             // openraft builds a request before it checks that it still leads. If the next leader has shortened the log, this fails one of
             // its debug assertions.
             let (followers, term) = (self.followers.clone(), self.term);
-            let mut input = futures::stream::poll_fn(move |context| match followers.term() == term {
-                true => input.poll_next_unpin(context),
-                false => Poll::Ready(None),
-            });
+            let mut input =
+                futures::stream::poll_fn(move |context| match followers.term() == term {
+                    true => input.poll_next_unpin(context),
+                    false => Poll::Ready(None),
+                });
             let gives_up = Instant::now() + LINK_WAIT_MAX;
             while !self.link.is_connected() && Instant::now() < gives_up {
                 tokio::time::sleep(LINK_WAIT_PAUSE).await;
@@ -196,16 +233,32 @@ impl NetStreamAppend<TypeConfig> for Network {
             let (call, answers) = self.link.open_appends().map_err(unreachable)?;
 
             // A follower learns of a stream by its first request. It would never answer the end of an empty one.
-            let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
+            let Some(first) = input.next().await else {
+                return Ok(futures::stream::empty().boxed());
+            };
             let input = futures::stream::iter([first]).chain(input);
 
             let call = Arc::new(call);
             self.followers.streams_to(self.target.replica_id, &call);
             let window = Arc::new(AppendWindow::new(self.link.appends()));
             let budget = self.links.budget().clone();
-            let pump = AbortOnDrop(tokio::spawn(pump(self.target, call.clone(), window.clone(), budget, input)));
+            let pump = AbortOnDrop(tokio::spawn(pump(
+                self.target,
+                call.clone(),
+                window.clone(),
+                budget,
+                input,
+            )));
             let (links, lease, target) = (self.links.clone(), self.lease.clone(), self.target);
-            let stream = AppendStream { answers, call, window, links, lease, target, _pump: pump };
+            let stream = AppendStream {
+                answers,
+                call,
+                window,
+                links,
+                lease,
+                target,
+                _pump: pump,
+            };
             Ok(futures::stream::unfold(Some(stream), next_append_result).boxed())
         })
     }
@@ -224,8 +277,13 @@ impl Drop for AbortOnDrop {
 /// A request without entries only informs the follower about a commit. On a busy stream, it is dropped if entries follow, which bring the
 /// same news, since each request costs the follower a round of its Raft group. It gets no answer, since the answer to later entries covers
 /// everything before them.
-async fn pump<S>(target: Target, call: Arc<Call>, window: Arc<AppendWindow>, budget: Arc<TransferBudget>, input: S)
-where
+async fn pump<S>(
+    target: Target,
+    call: Arc<Call>,
+    window: Arc<AppendWindow>,
+    budget: Arc<TransferBudget>,
+    input: S,
+) where
     S: Stream<Item = AppendRequest> + Unpin,
 {
     // The first request on a stream determines the follower's position, so it needs an answer even if it has no entries.
@@ -243,13 +301,20 @@ where
         }
         let silent = request.entries.is_empty() && probed;
         // Only entries that are older than the replica count as a copy of the shard's data. New writes must never wait for the budget.
-        if request.entries.first().is_some_and(|entry| entry.log_id.index < added_at(target.replica_id)) {
+        if request
+            .entries
+            .first()
+            .is_some_and(|entry| entry.log_id.index < added_at(target.replica_id))
+        {
             budget.spend(entry_bytes(&request)).await;
         }
         if !silent {
             window.enter(entry_bytes(&request)).await;
         }
-        let body = Body::Append(pb::AppendRequest { silent, ..append_to_pb(request) });
+        let body = Body::Append(pb::AppendRequest {
+            silent,
+            ..append_to_pb(request)
+        });
         if call.send(target, body).await.is_err() {
             return;
         }
@@ -269,11 +334,17 @@ struct Pace {
 impl Pace {
     fn note_entries(&mut self) {
         let now = Instant::now();
-        self.is_busy = self.last_entries.replace(now).is_some_and(|last| now - last < BUSY_INTERVAL);
+        self.is_busy = self
+            .last_entries
+            .replace(now)
+            .is_some_and(|last| now - last < BUSY_INTERVAL);
     }
 
     fn next_entries_by(&self) -> Option<Instant> {
-        self.last_entries.filter(|_| self.is_busy).map(|last| last + BUSY_INTERVAL).filter(|by| *by > Instant::now())
+        self.last_entries
+            .filter(|_| self.is_busy)
+            .map(|last| last + BUSY_INTERVAL)
+            .filter(|by| *by > Instant::now())
     }
 }
 
@@ -290,7 +361,10 @@ struct AppendStream {
 
 async fn next_append_result(
     stream: Option<AppendStream>,
-) -> Option<(Result<AppendResult, RPCError<TypeConfig>>, Option<AppendStream>)> {
+) -> Option<(
+    Result<AppendResult, RPCError<TypeConfig>>,
+    Option<AppendStream>,
+)> {
     let mut stream = stream?;
     match stream.answers.recv().await {
         Some(Body::AppendEnd(_)) => None,
@@ -335,7 +409,9 @@ impl NetSnapshot<TypeConfig> for Network {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let transfer = self.followers.send_snapshot(self.target, &self.node, &self.links, vote, snapshot);
+        let transfer =
+            self.followers
+                .send_snapshot(self.target, &self.node, &self.links, vote, snapshot);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             result = transfer => result.map(SnapshotResponse::new).map_err(StreamingError::from),
@@ -354,11 +430,16 @@ impl NetTransferLeader<TypeConfig> for Network {
             to_replica_id: *request.to_node_id(),
             last_log_id: request.last_log_id().map(log_id_to_pb),
         });
-        match self.link.ask(self.target, body, option.hard_ttl()).await.map_err(unreachable)? {
+        match self
+            .link
+            .ask(self.target, body, option.hard_ttl())
+            .await
+            .map_err(unreachable)?
+        {
             Body::TransferLeaderResponse(response) if response.refused.is_empty() => Ok(Ok(())),
-            Body::TransferLeaderResponse(response) => {
-                Err(RPCError::Network(NetworkError::from_string(response.refused)))
-            }
+            Body::TransferLeaderResponse(response) => Err(RPCError::Network(
+                NetworkError::from_string(response.refused),
+            )),
             _ => Err(unexpected("a leadership transfer")),
         }
     }

@@ -39,7 +39,11 @@ struct Known {
 impl Positions {
     /// Records the position of a state that was opened or installed.
     pub(crate) fn reset(&self, applied: LogCursor) {
-        *self.0.lock() = Known { applied, earlier: VecDeque::from([applied]), ..Known::default() };
+        *self.0.lock() = Known {
+            applied,
+            earlier: VecDeque::from([applied]),
+            ..Known::default()
+        };
     }
 
     /// Passes on all batches after the returned index, until the receiver is closed. Replaces an earlier subscriber.
@@ -55,17 +59,34 @@ impl Positions {
 
     /// `proposals` are those since the last call; `None` if they were not collected, since there was no subscriber. `bytes` is their
     /// size in either case.
-    pub(crate) fn advance(&self, applied: LogCursor, bytes: usize, proposals: Option<Vec<LoggedProposal>>) {
+    pub(crate) fn advance(
+        &self,
+        applied: LogCursor,
+        bytes: usize,
+        proposals: Option<Vec<LoggedProposal>>,
+    ) {
         let mut known = self.0.lock();
         let before = std::mem::replace(&mut known.applied, applied);
         known.subscriber.take_if(|subscriber| {
-            let after_index = if proposals.is_some() { before.index } else { applied.index };
+            let after_index = if proposals.is_some() {
+                before.index
+            } else {
+                applied.index
+            };
             subscriber
-                .try_send(AppliedBatch { after_index, proposals: proposals.unwrap_or_default(), end: applied })
+                .try_send(AppliedBatch {
+                    after_index,
+                    proposals: proposals.unwrap_or_default(),
+                    end: applied,
+                })
                 .is_err()
         });
         known.later_bytes += bytes;
-        if known.later_bytes >= STEP_BYTES || known.earlier.back().is_none_or(|last| last.index + STEP <= applied.index)
+        if known.later_bytes >= STEP_BYTES
+            || known
+                .earlier
+                .back()
+                .is_none_or(|last| last.index + STEP <= applied.index)
         {
             known.remember();
         }
@@ -79,7 +100,11 @@ impl Positions {
     /// Returns the first known position at or after an index.
     pub(crate) fn first_from(&self, index: u64) -> LogCursor {
         let mut known = self.0.lock();
-        let found = known.earlier.iter().find(|position| position.index >= index).copied();
+        let found = known
+            .earlier
+            .iter()
+            .find(|position| position.index >= index)
+            .copied();
         // Otherwise the log's beginning would move on with each entry.
         found.unwrap_or_else(|| known.remember())
     }
@@ -103,8 +128,16 @@ mod tests {
 
     fn after(entries: u64, entry_bytes: usize) -> Positions {
         let positions = Positions::default();
-        (1..=entries)
-            .for_each(|index| positions.advance(LogCursor { index, ..LogCursor::default() }, entry_bytes, None));
+        (1..=entries).for_each(|index| {
+            positions.advance(
+                LogCursor {
+                    index,
+                    ..LogCursor::default()
+                },
+                entry_bytes,
+                None,
+            )
+        });
         positions
     }
 
@@ -117,7 +150,14 @@ mod tests {
     fn the_beginning_of_a_log_does_not_move_with_its_end() {
         let positions = after(200, 10);
         assert_eq!(positions.first_from(190).index, 200);
-        positions.advance(LogCursor { index: 201, ..LogCursor::default() }, 10, None);
+        positions.advance(
+            LogCursor {
+                index: 201,
+                ..LogCursor::default()
+            },
+            10,
+            None,
+        );
         assert_eq!(positions.first_from(190).index, 200);
     }
 }

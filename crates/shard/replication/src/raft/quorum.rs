@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 /// Whether more than half of every set of voters agrees.
 pub(crate) fn is_quorum(voters: &[BTreeSet<u64>], agrees: impl Fn(&u64) -> bool) -> bool {
-    !voters.is_empty() && voters.iter().all(|set| set.iter().filter(|id| agrees(id)).count() > set.len() / 2)
+    !voters.is_empty()
+        && voters
+            .iter()
+            .all(|set| set.iter().filter(|id| agrees(id)).count() > set.len() / 2)
 }
 
 #[cfg(test)]
@@ -25,8 +28,15 @@ mod tests {
             (&[], &[1], false),
         ];
         for (voters, confirmed, expected) in cases {
-            let voters: Vec<BTreeSet<u64>> = voters.iter().map(|set| set.iter().copied().collect()).collect();
-            assert_eq!(is_quorum(&voters, |id| confirmed.contains(id)), expected, "{voters:?} {confirmed:?}");
+            let voters: Vec<BTreeSet<u64>> = voters
+                .iter()
+                .map(|set| set.iter().copied().collect())
+                .collect();
+            assert_eq!(
+                is_quorum(&voters, |id| confirmed.contains(id)),
+                expected,
+                "{voters:?} {confirmed:?}"
+            );
         }
     }
 }

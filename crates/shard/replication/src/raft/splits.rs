@@ -27,7 +27,8 @@ pub(crate) struct Child {
 }
 
 /// Makes this node's replica of a new shard durable, and starts it.
-pub(crate) type BeginChild = Box<dyn Fn(Child) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync>;
+pub(crate) type BeginChild =
+    Box<dyn Fn(Child) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync>;
 
 pub(crate) struct Splits {
     begin_child: BeginChild,
@@ -39,7 +40,11 @@ pub(crate) struct Splits {
 
 impl Splits {
     pub(crate) fn new(begin_child: BeginChild) -> Arc<Splits> {
-        Arc::new(Splits { begin_child, own_slots: Mutex::default(), proposed_in: AtomicU64::new(0) })
+        Arc::new(Splits {
+            begin_child,
+            own_slots: Mutex::default(),
+            proposed_in: AtomicU64::new(0),
+        })
     }
 
     pub(crate) fn own_slots(&self, state: &ShardState) -> Result<Option<OwnSlots>, Failure> {
@@ -48,7 +53,11 @@ impl Splits {
     }
 
     pub(crate) fn load(&self, state: &ShardState) -> io::Result<()> {
-        self.set(ShardHead::load(&StateView(state)).map_err(io::Error::other)?.own_slots);
+        self.set(
+            ShardHead::load(&StateView(state))
+                .map_err(io::Error::other)?
+                .own_slots,
+        );
         Ok(())
     }
 
@@ -77,14 +86,28 @@ impl Splits {
         shard_id: u32,
         head: Effect,
     ) -> io::Result<()> {
-        batch.effects.push(effect::put(Table::Meta, LAST_SPLIT_KEY, batch.applied.encode_to_vec().into()));
+        batch.effects.push(effect::put(
+            Table::Meta,
+            LAST_SPLIT_KEY,
+            batch.applied.encode_to_vec().into(),
+        ));
         let mut batch = batch.clone();
         batch.effects.push(head);
-        (self.begin_child)(Child { shard_id, parent: parent.clone(), batch }).await.map_err(io::Error::other)
+        (self.begin_child)(Child {
+            shard_id,
+            parent: parent.clone(),
+            batch,
+        })
+        .await
+        .map_err(io::Error::other)
     }
 }
 
 /// Returns the last entry that split the shard. This may wait for the disk.
 pub(crate) fn last_split(state: &ShardState) -> io::Result<Option<LogId>> {
-    Ok(state.get(Table::Meta, &LAST_SPLIT_KEY).map_err(into_io)?.map(LogId::decode).transpose()?)
+    Ok(state
+        .get(Table::Meta, &LAST_SPLIT_KEY)
+        .map_err(into_io)?
+        .map(LogId::decode)
+        .transpose()?)
 }

@@ -43,7 +43,10 @@ pub(crate) struct Pause {
 
 impl Default for ApplyStops {
     fn default() -> Self {
-        ApplyStops { next: AtomicU64::new(NONE), waiting: Mutex::default() }
+        ApplyStops {
+            next: AtomicU64::new(NONE),
+            waiting: Mutex::default(),
+        }
     }
 }
 
@@ -67,7 +70,10 @@ impl ApplyStops {
     }
 
     fn update(&self, waiting: &BTreeMap<u64, Vec<oneshot::Sender<Pause>>>) {
-        self.next.store(waiting.keys().next().copied().unwrap_or(NONE), Ordering::Release);
+        self.next.store(
+            waiting.keys().next().copied().unwrap_or(NONE),
+            Ordering::Release,
+        );
     }
 
     /// Returns once the entry is applied. If the state machine could be paused there in time, it stays paused until the result is dropped.
@@ -93,9 +99,10 @@ impl ApplyStops {
         };
         self.remove_cancelled();
         match outcome {
-            Err(failure) if applied_index.next() <= index => {
-                Err(Failure { reason: Reason::DeadlineExceeded, ..failure })
-            }
+            Err(failure) if applied_index.next() <= index => Err(Failure {
+                reason: Reason::DeadlineExceeded,
+                ..failure
+            }),
             Err(_) => Ok(None),
             stopped => stopped,
         }
@@ -123,7 +130,10 @@ impl ApplyStops {
         // If a sender is dropped, its receiver returns an error, which also ends the wait.
         let all = futures::future::join_all(stopped.collect::<Vec<_>>());
         if tokio::time::timeout(STOP_BOUND, all).await.is_err() {
-            tracing::warn!(index, "a snapshot for a hash was not taken in time; apply goes on");
+            tracing::warn!(
+                index,
+                "a snapshot for a hash was not taken in time; apply goes on"
+            );
         }
     }
 }
@@ -137,8 +147,12 @@ pub(crate) async fn hash_paused(
     let given_up = CancelOnDrop::default();
     let watched = given_up.0.clone();
     let hashed = threads::spawn_blocking(move || hash(&state, stopped, bytes_per_second, &watched));
-    let hashed = hashed.await.map_err(|error| Failure::internal(format!("hashing a state: {error}")))?;
-    hashed.map_err(Failure::internal)?.ok_or_else(|| Failure::internal("hashing a state was given up"))
+    let hashed = hashed
+        .await
+        .map_err(|error| Failure::internal(format!("hashing a state: {error}")))?;
+    hashed
+        .map_err(Failure::internal)?
+        .ok_or_else(|| Failure::internal("hashing a state was given up"))
 }
 
 /// Sets a flag when it is dropped. If the caller gives up, this ends the hashing.
@@ -169,7 +183,11 @@ fn hash(
             threads::sleep(part);
             remaining -= part;
         }
-        if given_up.load(Ordering::Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if given_up.load(Ordering::Relaxed) {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     })
 }
 

@@ -24,12 +24,16 @@ use tokio::task::JoinHandle;
 
 use crate::errors::Malformed;
 use crate::raft::applied_index::AppliedIndex;
-use crate::raft::convert::{log_id_from_pb, log_id_to_pb, membership_to_pb, stored_membership_from_pb};
+use crate::raft::convert::{
+    log_id_from_pb, log_id_to_pb, membership_to_pb, stored_membership_from_pb,
+};
 use crate::raft::log::{DeferredReader, LogStore, into_io};
 use crate::raft::positions::Positions;
 use crate::raft::splits::Splits;
 use crate::raft::state_hash::ApplyStops;
-use crate::raft::types::{ApplyOutcome, LogId, Payload, ProposalBytes, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::raft::types::{
+    ApplyOutcome, LogId, Payload, ProposalBytes, SnapshotMeta, StoredMembership, TypeConfig,
+};
 use crate::snapshot::source::{CurrentSnapshot, OwnState, SnapshotBuilder, SnapshotSource};
 use crate::state_view::StateView;
 
@@ -74,7 +78,10 @@ impl StateMachine {
         splits.load(&state)?;
         applied.set_next(next_index(&state));
         let shard = shard_id.to_string();
-        let (position, positions) = (position_of(shard_id, &state, fence)?, Arc::new(Positions::default()));
+        let (position, positions) = (
+            position_of(shard_id, &state, fence)?,
+            Arc::new(Positions::default()),
+        );
         positions.reset(position);
         Ok(StateMachine {
             position,
@@ -99,11 +106,19 @@ impl StateMachine {
     }
 
     fn own(&self) -> OwnState {
-        OwnState { state: self.state.clone(), folder: self.snapshots.clone() }
+        OwnState {
+            state: self.state.clone(),
+            folder: self.snapshots.clone(),
+        }
     }
 
     /// Adds one entry to the batch, and returns its result.
-    fn stage(&mut self, staged: &mut Staged, log_id: &LogId, payload: Payload) -> io::Result<ApplyOutcome> {
+    fn stage(
+        &mut self,
+        staged: &mut Staged,
+        log_id: &LogId,
+        payload: Payload,
+    ) -> io::Result<ApplyOutcome> {
         staged.batch.applied = log_id_to_pb(log_id);
         match payload {
             Payload::Blank => {}
@@ -115,10 +130,13 @@ impl StateMachine {
             }
             // An empty entry has no effects. A leader commits one only to derive the id of a new replica from its index.
             Payload::Normal(ProposalBytes::Loaded(bytes)) if bytes.is_empty() => {}
-            Payload::Normal(ProposalBytes::Deferred) => unreachable!("a proposal is loaded before it is staged"),
+            Payload::Normal(ProposalBytes::Deferred) => {
+                unreachable!("a proposal is loaded before it is staged")
+            }
             Payload::Normal(ProposalBytes::Loaded(bytes)) => {
                 let size = bytes.len();
-                let proposal = pb::Proposal::decode(bytes).map_err(|error| Malformed::new("Proposal", error))?;
+                let proposal = pb::Proposal::decode(bytes)
+                    .map_err(|error| Malformed::new("Proposal", error))?;
                 if !admits(&self.fence, log_id.leader_id.term, &proposal) {
                     self.skipped.increment(1);
                     tracing::warn!(
@@ -131,18 +149,28 @@ impl StateMachine {
                     );
                     return Ok(ApplyOutcome::Skipped);
                 }
-                self.fence = pb::StoredFence { term: proposal.term, sequence: proposal.sequence };
+                self.fence = pb::StoredFence {
+                    term: proposal.term,
+                    sequence: proposal.sequence,
+                };
                 self.applied_proposals.increment(1);
                 if !proposal.effects.is_empty() {
                     self.position.clock_ms = self.position.clock_ms.max(proposal.clock_ms);
                 }
-                self.position.slots = proposal.own_slots.map(pb::OwnSlots::range).or(self.position.slots);
+                self.position.slots = proposal
+                    .own_slots
+                    .map(pb::OwnSlots::range)
+                    .or(self.position.slots);
                 if let Some(published) = &mut staged.published {
-                    published.push(pb::LoggedProposal { index: log_id.index, proposal: Some(proposal.clone()) });
+                    published.push(pb::LoggedProposal {
+                        index: log_id.index,
+                        proposal: Some(proposal.clone()),
+                    });
                 }
                 staged.batch.effects.extend(proposal.effects);
                 staged.proposals += 1;
-                (staged.own_slots, staged.new_shard_head) = (proposal.own_slots, proposal.new_shard_head);
+                (staged.own_slots, staged.new_shard_head) =
+                    (proposal.own_slots, proposal.new_shard_head);
                 staged.bytes += size;
             }
         }
@@ -152,7 +180,15 @@ impl StateMachine {
     /// Writes the batch, and then sends the replies that waited for it.
     async fn commit(&mut self, staged: Staged) -> io::Result<()> {
         self.make_room().await?;
-        let Staged { mut batch, responses, proposals, own_slots, new_shard_head, published, bytes } = staged;
+        let Staged {
+            mut batch,
+            responses,
+            proposals,
+            own_slots,
+            new_shard_head,
+            published,
+            bytes,
+        } = staged;
         let applied_index = batch.applied.index;
         if proposals > 0 {
             batch.effects.push(pb::Effect {
@@ -163,7 +199,9 @@ impl StateMachine {
         }
         if let Some(own) = own_slots {
             if let Some(head) = new_shard_head {
-                self.splits.split_off(&self.state, &mut batch, own.shard_count, head).await?;
+                self.splits
+                    .split_off(&self.state, &mut batch, own.shard_count, head)
+                    .await?;
             }
             self.splits.set(own_slots);
         }
@@ -174,7 +212,11 @@ impl StateMachine {
         }
         self.write_back_if_due().await?;
         self.positions.advance(
-            pb::LogCursor { index: applied_index, fence: Some(self.fence), ..self.position },
+            pb::LogCursor {
+                index: applied_index,
+                fence: Some(self.fence),
+                ..self.position
+            },
             bytes,
             published,
         );
@@ -241,7 +283,11 @@ struct Staged {
 impl Staged {
     fn new(positions: &Positions) -> Self {
         let published = positions.has_subscriber().then(Vec::new);
-        let batch = ApplyBatch { effects: Vec::new(), applied: pb::LogId::default(), membership: None };
+        let batch = ApplyBatch {
+            effects: Vec::new(),
+            applied: pb::LogId::default(),
+            membership: None,
+        };
         Staged {
             batch,
             responses: Vec::new(),
@@ -256,25 +302,53 @@ impl Staged {
 
 /// Whether a proposal in an entry with `entry_term` takes effect. `fence` describes the last proposal that took effect.
 pub(crate) fn admits(fence: &pb::StoredFence, entry_term: u64, proposal: &pb::Proposal) -> bool {
-    let last_in_term = if fence.term == proposal.term { fence.sequence } else { 0 };
+    let last_in_term = if fence.term == proposal.term {
+        fence.sequence
+    } else {
+        0
+    };
     proposal.term == entry_term && proposal.sequence == last_in_term + 1
 }
 
 pub(crate) fn read_fence(state: &ShardState) -> io::Result<pb::StoredFence> {
     match state.get(pb::Table::Meta, FENCE_KEY).map_err(into_io)? {
-        Some(bytes) => Ok(pb::StoredFence::decode(bytes).map_err(|error| Malformed::new("StoredFence", error))?),
+        Some(bytes) => {
+            Ok(pb::StoredFence::decode(bytes)
+                .map_err(|error| Malformed::new("StoredFence", error))?)
+        }
         None => Ok(pb::StoredFence::default()),
     }
 }
 
-fn position_of(shard_id: u32, state: &ShardState, fence: pb::StoredFence) -> io::Result<pb::LogCursor> {
-    let ShardHead { clock_ms, own_slots, .. } = ShardHead::load(&StateView(state)).map_err(io::Error::other)?;
-    let (index, slots) = (next_index(state).saturating_sub(1), own_slots.map(pb::OwnSlots::range));
-    Ok(pb::LogCursor { shard_id, index, fence: Some(fence), slots, clock_ms, commands_read: 0 })
+fn position_of(
+    shard_id: u32,
+    state: &ShardState,
+    fence: pb::StoredFence,
+) -> io::Result<pb::LogCursor> {
+    let ShardHead {
+        clock_ms,
+        own_slots,
+        ..
+    } = ShardHead::load(&StateView(state)).map_err(io::Error::other)?;
+    let (index, slots) = (
+        next_index(state).saturating_sub(1),
+        own_slots.map(pb::OwnSlots::range),
+    );
+    Ok(pb::LogCursor {
+        shard_id,
+        index,
+        fence: Some(fence),
+        slots,
+        clock_ms,
+        commands_read: 0,
+    })
 }
 
 pub(crate) fn next_index(state: &ShardState) -> u64 {
-    state.applied().log_id.map_or(0, |applied| applied.index + 1)
+    state
+        .applied()
+        .log_id
+        .map_or(0, |applied| applied.index + 1)
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -283,7 +357,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let applied = self.state.applied();
-        Ok((applied.log_id.as_ref().map(log_id_from_pb), stored_membership_from_pb(applied.membership)?))
+        Ok((
+            applied.log_id.as_ref().map(log_id_from_pb),
+            stored_membership_from_pb(applied.membership)?,
+        ))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
@@ -304,7 +381,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             waiting = true;
             let stops_here = self.stops.are_at(index);
             if staged.bytes >= APPLY_BYTES_MAX || staged.own_slots.is_some() || stops_here {
-                self.commit(std::mem::replace(&mut staged, Staged::new(&self.positions))).await?;
+                self.commit(std::mem::replace(&mut staged, Staged::new(&self.positions)))
+                    .await?;
                 waiting = false;
             }
             if stops_here {
@@ -318,10 +396,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
-        SnapshotBuilder { own: self.own(), current: self.current.clone() }
+        SnapshotBuilder {
+            own: self.own(),
+            current: self.current.clone(),
+        }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotSource) -> Result<(), io::Error> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotSource,
+    ) -> Result<(), io::Error> {
         let state = self.state.clone();
         let (meta, directory) = snapshot.files(meta.clone()).await?;
         self.splits.forget();
@@ -343,8 +428,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_current_snapshot(
         &mut self,
-    ) -> Result<Option<openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotSource>>, io::Error> {
-        Ok(self.current.get().map(|meta| Snapshot { meta, snapshot: SnapshotSource::Own(self.own()) }))
+    ) -> Result<
+        Option<openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotSource>>,
+        io::Error,
+    > {
+        Ok(self.current.get().map(|meta| Snapshot {
+            meta,
+            snapshot: SnapshotSource::Own(self.own()),
+        }))
     }
 }
 
@@ -353,12 +444,19 @@ mod tests {
     use super::*;
 
     fn proposal(term: u64, sequence: u64) -> pb::Proposal {
-        pb::Proposal { term, sequence, ..Default::default() }
+        pb::Proposal {
+            term,
+            sequence,
+            ..Default::default()
+        }
     }
 
     #[test]
     fn the_fence_admits_only_the_chain_of_the_entrys_own_term() {
-        let fence = pb::StoredFence { term: 5, sequence: 3 };
+        let fence = pb::StoredFence {
+            term: 5,
+            sequence: 3,
+        };
         let cases = [
             (5, proposal(5, 4), true, "the next of the same term"),
             (5, proposal(5, 3), false, "a repeat"),

@@ -25,7 +25,8 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Membership = openraft::Membership<u64, Node>;
     type MembershipEdit = openraft::impls::ChangeMembers<u64, Node>;
     type Payload = openraft::EntryPayload<ProposalBytes, Self::Membership>;
-    type Entry = openraft::Entry<<LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
+    type Entry =
+        openraft::Entry<<LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
     type AsyncRuntime = openraft::impls::TokioRuntime;
     type Responder<T>
         = Completion<T>

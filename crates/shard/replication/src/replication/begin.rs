@@ -23,7 +23,10 @@ impl Replication {
     ///
     /// # Errors
     /// INTERNAL if the group cannot be started.
-    pub async fn start_shard(self: &Arc<Self>, shard_id: u32) -> Result<Option<Arc<Shard>>, Failure> {
+    pub async fn start_shard(
+        self: &Arc<Self>,
+        shard_id: u32,
+    ) -> Result<Option<Arc<Shard>>, Failure> {
         let _one_at_a_time = self.files.lock_replica(shard_id).await;
         if let Some(shard) = self.shard(shard_id) {
             return Ok(Some(shard));
@@ -39,7 +42,13 @@ impl Replication {
             // A crash may have interrupted the removal.
             return self.files.remove_state(shard_id).await.map(|()| None);
         }
-        match self.open_state(Target { shard_id, replica_id }).await? {
+        match self
+            .open_state(Target {
+                shard_id,
+                replica_id,
+            })
+            .await?
+        {
             Some(state) => self.run_shard(shard_id, state).await.map(Some),
             None => Ok(None),
         }
@@ -51,8 +60,16 @@ impl Replication {
     /// # Errors
     /// NODE_CONFLICT if the node runs on an older copy of its data; INTERNAL if the replica cannot be started, or if its id is lower than
     /// that of the shard's last replica on this node.
-    pub async fn begin_replica(self: &Arc<Self>, wanted: WantedReplica) -> Result<Arc<Shard>, Failure> {
-        let WantedReplica(target @ Target { shard_id, replica_id }) = wanted;
+    pub async fn begin_replica(
+        self: &Arc<Self>,
+        wanted: WantedReplica,
+    ) -> Result<Arc<Shard>, Failure> {
+        let WantedReplica(
+            target @ Target {
+                shard_id,
+                replica_id,
+            },
+        ) = wanted;
         let _one_at_a_time = self.files.lock_replica(shard_id).await;
         if let Some(why) = self.outdated() {
             return Err(Failure::new(Reason::NodeConflict, why));
@@ -69,19 +86,35 @@ impl Replication {
         if log.replica_id() != replica_id || self.context.log.is_removed(shard_id) {
             let begun = until_durable(|done| log.begin_replica(replica_id, done)).await;
             begun.map_err(|error| Failure::internal(format!("shard {shard_id}: {error}")))?;
-            tracing::info!(shard = shard_id, replica = replica_id, "a new replica begins");
+            tracing::info!(
+                shard = shard_id,
+                replica = replica_id,
+                "a new replica begins"
+            );
         }
         match self.open_state(target).await? {
             Some(state) => self.run_shard(shard_id, state).await,
-            None => Err(Failure::internal(format!("shard {shard_id}: the replica lost its data"))),
+            None => Err(Failure::internal(format!(
+                "shard {shard_id}: the replica lost its data"
+            ))),
         }
     }
 
     /// Stops a replica permanently. Its state stays open until `ReplicaFiles::close_retired` succeeds.
     pub(super) async fn retire(&self, shard: Arc<Shard>) {
         let (shard_id, replica_id) = (shard.id(), shard.replica_id());
-        tracing::info!(shard = shard_id, replica = replica_id, "stops a replica that the shard no longer uses");
-        self.groups.set_lost(Target { shard_id, replica_id }, "the shard no longer uses this replica".to_owned());
+        tracing::info!(
+            shard = shard_id,
+            replica = replica_id,
+            "stops a replica that the shard no longer uses"
+        );
+        self.groups.set_lost(
+            Target {
+                shard_id,
+                replica_id,
+            },
+            "the shard no longer uses this replica".to_owned(),
+        );
         self.files.retire(shard_id, shard.state().clone());
         shard.stop().await;
     }
@@ -91,7 +124,10 @@ impl Replication {
     /// # Errors
     /// INTERNAL for a temporary failure, for example if the disk is full. In that case, the replica keeps its data.
     async fn open_state(&self, target: Target) -> Result<Option<Arc<ShardState>>, Failure> {
-        let Target { shard_id, replica_id } = target;
+        let Target {
+            shard_id,
+            replica_id,
+        } = target;
         let bounds = self.context.log.shard(shard_id).state();
         let begins = bounds.last.is_none();
         let directory = self.files.state_of(shard_id);
@@ -100,13 +136,19 @@ impl Replication {
             let opened = ShardState::open_replica(&directory, replica_id, begins, &resources);
             opened.map_err(|error| (format!("{}: {error}", directory.display()), error))
         });
-        let problem = match opening.await.map_err(|error| Failure::internal(error.to_string()))? {
+        let problem = match opening
+            .await
+            .map_err(|error| Failure::internal(error.to_string()))?
+        {
             Ok(state) => {
                 let applied = state.applied().log_id;
                 // The state must contain all entries that were purged from the log.
                 match bounds.last_purged {
                     Some(purged) if applied.is_none_or(|applied| applied.index < purged.index) => {
-                        format!("entries up to {} are in neither the log nor the state", purged.index)
+                        format!(
+                            "entries up to {} are in neither the log nor the state",
+                            purged.index
+                        )
                     }
                     _ => return Ok(Some(Arc::new(state))),
                 }
@@ -115,22 +157,32 @@ impl Replication {
             Err((problem, _)) => return Err(Failure::internal(problem)),
         };
         tracing::error!(shard = shard_id, problem, "a replica's data cannot be used");
-        metrics::counter!("cirrus_replicas_lost_total", "shard" => shard_id.to_string()).increment(1);
+        metrics::counter!("cirrus_replicas_lost_total", "shard" => shard_id.to_string())
+            .increment(1);
         self.groups.set_lost(target, problem);
         Ok(None)
     }
 
     /// Starts a failed group again. openraft treats everything that it finds in the log as durable, so this first waits until the disk has
     /// what the failed group queued. Does nothing if the replica was removed or replaced in the meantime.
-    pub(super) async fn restart_shard(self: &Arc<Self>, shard_id: u32, state: Arc<ShardState>) -> Result<(), Failure> {
+    pub(super) async fn restart_shard(
+        self: &Arc<Self>,
+        shard_id: u32,
+        state: Arc<ShardState>,
+    ) -> Result<(), Failure> {
         let _one_at_a_time = self.files.lock_replica(shard_id).await;
-        if !self.shard(shard_id).is_some_and(|failed| Arc::ptr_eq(failed.state(), &state)) {
+        if !self
+            .shard(shard_id)
+            .is_some_and(|failed| Arc::ptr_eq(failed.state(), &state))
+        {
             return Ok(());
         }
         let log = self.context.log.shard(shard_id);
         // Saving a vote waits for all earlier operations. A replica without a vote has received nothing from a leader.
         if let Some(vote) = log.vote() {
-            until_durable(|done| log.save_vote(vote, done)).await.map_err(Failure::internal)?;
+            until_durable(|done| log.save_vote(vote, done))
+                .await
+                .map_err(Failure::internal)?;
         }
         self.run_shard(shard_id, state).await?;
         tracing::warn!(shard = shard_id, "the group runs again");
@@ -152,9 +204,20 @@ impl Replication {
             let make = self.make_evaluator.clone();
             let make_evaluator = Arc::new(move || make(shard_id));
             let snapshots = self.files.snapshots_of(shard_id);
-            let is_new = prepare_log(&self.context.log.shard(shard_id), &state).await.map_err(Failure::internal)?;
+            let is_new = prepare_log(&self.context.log.shard(shard_id), &state)
+                .await
+                .map_err(Failure::internal)?;
             let (lease, splits) = (Lease::new(is_new), Splits::new(self.children_of(shard_id)));
-            let shard = Shard::start(&self.context, shard_id, state, snapshots, make_evaluator, lease, splits).await?;
+            let shard = Shard::start(
+                &self.context,
+                shard_id,
+                state,
+                snapshots,
+                make_evaluator,
+                lease,
+                splits,
+            )
+            .await?;
             self.groups.insert(shard.clone());
             tokio::spawn(supervise(self.clone(), shard.clone()));
             // If the node was found to be outdated while this replica was opened, all other groups are already stopped. Stop this one, too.

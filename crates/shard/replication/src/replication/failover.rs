@@ -34,7 +34,9 @@ pub(crate) async fn replace_ended_leaders(groups: Weak<Groups>, peers: Arc<Peers
             Err(RecvError::Lagged(_)) => continue,
             Err(RecvError::Closed) => return,
         };
-        let Some(groups) = groups.upgrade() else { return };
+        let Some(groups) = groups.upgrade() else {
+            return;
+        };
         // Leaders of version 0.1 read for the whole length of openraft's lease.
         if peers.feature_level() >= feature_level::LAYOUT {
             for shard in groups.all().into_values() {
@@ -45,23 +47,39 @@ pub(crate) async fn replace_ended_leaders(groups: Weak<Groups>, peers: Arc<Peers
     }
 }
 
-async fn stand_for_election(shard: Arc<Shard>, ended_node_id: u64) -> Result<(), Fatal<TypeConfig>> {
+async fn stand_for_election(
+    shard: Arc<Shard>,
+    ended_node_id: u64,
+) -> Result<(), Fatal<TypeConfig>> {
     let (group, links, report) = (shard.group(), shard.links(), shard.report());
     let own_id = links.peers().own().node_id;
-    let candidates: Vec<u64> = report.voters.into_iter().filter(|id| *id != ended_node_id).collect();
-    let Some(position) = candidates.iter().position(|id| *id == own_id) else { return Ok(()) };
+    let candidates: Vec<u64> = report
+        .voters
+        .into_iter()
+        .filter(|id| *id != ended_node_id)
+        .collect();
+    let Some(position) = candidates.iter().position(|id| *id == own_id) else {
+        return Ok(());
+    };
     let vote = group.server_metrics().borrow_watched().vote;
     if report.leader != Some(ended_node_id) || vote.leader_id().term != report.term {
         return Ok(());
     }
     shard.sleep().forget_leader();
     // No replica has the id 0, so this transfer only ends the lease. openraft refuses only transfers to this replica.
-    let _ = group.handle_transfer_leader(TransferLeaderRequest::new(vote, 0, None)).await?;
+    let _ = group
+        .handle_transfer_leader(TransferLeaderRequest::new(vote, 0, None))
+        .await?;
     shard.lease().until_expired().await;
-    let round_trip = candidates.iter().filter_map(|id| links.peers().round_trip(*id)).max().unwrap_or_default();
+    let round_trip = candidates
+        .iter()
+        .filter_map(|id| links.peers().round_trip(*id))
+        .max()
+        .unwrap_or_default();
     let interval = ELECTION_INTERVAL + 2 * round_trip;
     // The order depends on the shard, which spreads the new leaders over the nodes.
-    tokio::time::sleep(interval * ((position + shard.id() as usize) % candidates.len()) as u32).await;
+    tokio::time::sleep(interval * ((position + shard.id() as usize) % candidates.len()) as u32)
+        .await;
     for _ in 0..ROUNDS {
         if shard.term() != report.term || shard.has_resigned() {
             break;

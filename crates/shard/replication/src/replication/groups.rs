@@ -47,7 +47,10 @@ pub struct WantedReplica(pub(crate) Target);
 impl WantedReplica {
     /// Names the `nth` replica, counted from 0, of a new shard.
     pub fn founding(shard_id: u32, nth: usize) -> Self {
-        WantedReplica(Target { shard_id, replica_id: founding_replica(nth) })
+        WantedReplica(Target {
+            shard_id,
+            replica_id: founding_replica(nth),
+        })
     }
 
     /// Returns the replica's shard.
@@ -57,8 +60,18 @@ impl WantedReplica {
 }
 
 impl Groups {
-    pub(crate) fn new(log: Arc<NodeLog>, silent_until: Option<Instant>, wanted: mpsc::Sender<WantedReplica>) -> Self {
-        Groups { running: RwLock::default(), lost: Mutex::default(), log, silent_until, wanted }
+    pub(crate) fn new(
+        log: Arc<NodeLog>,
+        silent_until: Option<Instant>,
+        wanted: mpsc::Sender<WantedReplica>,
+    ) -> Self {
+        Groups {
+            running: RwLock::default(),
+            lost: Mutex::default(),
+            log,
+            silent_until,
+            wanted,
+        }
     }
 
     pub(crate) fn get(&self, shard_id: u32) -> Option<Arc<Shard>> {
@@ -66,7 +79,11 @@ impl Groups {
     }
 
     pub(crate) fn all(&self) -> BTreeMap<u32, Arc<Shard>> {
-        self.running.read().iter().map(|(id, shard)| (*id, shard.clone())).collect()
+        self.running
+            .read()
+            .iter()
+            .map(|(id, shard)| (*id, shard.clone()))
+            .collect()
     }
 
     pub(crate) fn insert(&self, shard: Arc<Shard>) {
@@ -86,13 +103,20 @@ impl Groups {
     /// Records that a replica's data is unusable. The replica remains a member of the shard until a leader replaces it.
     pub(crate) fn set_lost(&self, replica: Target, problem: String) {
         self.running.write().remove(&replica.shard_id);
-        let lost = Lost { replica_id: replica.replica_id, problem };
+        let lost = Lost {
+            replica_id: replica.replica_id,
+            problem,
+        };
         self.lost.lock().insert(replica.shard_id, lost);
     }
 
     /// Returns what is wrong with each replica whose data is unusable, by shard.
     pub(crate) fn lost(&self) -> BTreeMap<u32, String> {
-        self.lost.lock().iter().map(|(shard_id, lost)| (*shard_id, lost.problem.clone())).collect()
+        self.lost
+            .lock()
+            .iter()
+            .map(|(shard_id, lost)| (*shard_id, lost.problem.clone()))
+            .collect()
     }
 
     /// Finds the replica that a peer addresses. If it is not running but may be started, passes it to `wanted`.
@@ -100,7 +124,10 @@ impl Groups {
         if self.has_log_failed() {
             return Found::NotHere("the node's log has failed".to_owned());
         }
-        let Target { shard_id, replica_id } = asked;
+        let Target {
+            shard_id,
+            replica_id,
+        } = asked;
         if let Some(shard) = self.get(shard_id) {
             return match shard.replica_id().cmp(&replica_id) {
                 std::cmp::Ordering::Equal if !shard.takes_part() => {
@@ -113,14 +140,21 @@ impl Groups {
                         // If the channel is full, the peer will ask again.
                         let _ = self.wanted.try_send(WantedReplica(asked));
                     }
-                    Found::NotHere(format!("replica {} of shard {shard_id} is here, and well", shard.replica_id()))
+                    Found::NotHere(format!(
+                        "replica {} of shard {shard_id} is here, and well",
+                        shard.replica_id()
+                    ))
                 }
             };
         }
         let lost = self.lost.lock().get(&shard_id).map(|lost| lost.replica_id);
         let last = self.log.replica_id(shard_id);
         // A removed replica is as gone as a lost one.
-        let lost = if self.log.is_removed(shard_id) { Some(last) } else { lost };
+        let lost = if self.log.is_removed(shard_id) {
+            Some(last)
+        } else {
+            lost
+        };
         if lost.is_some_and(|lost| replica_id <= lost) || replica_id < last {
             return Found::Gone;
         }
@@ -129,7 +163,9 @@ impl Groups {
             // If the channel is full, the peer will ask again.
             let _ = self.wanted.try_send(WantedReplica(asked));
         }
-        Found::NotHere(format!("replica {replica_id} of shard {shard_id} does not run here"))
+        Found::NotHere(format!(
+            "replica {replica_id} of shard {shard_id} does not run here"
+        ))
     }
 
     /// Whether starting this replica would replace no other.
@@ -150,8 +186,13 @@ impl Groups {
         let running = self.running.read();
         let confirm = |claim: &pb::Leadership| {
             let shard = running.get(&claim.shard_id)?;
-            let confirmed = pb::ConfirmedLeadership { shard_id: claim.shard_id, replica_id: shard.replica_id() };
-            shard.holds_to(claim.replica_id, claim.term).then_some(confirmed)
+            let confirmed = pb::ConfirmedLeadership {
+                shard_id: claim.shard_id,
+                replica_id: shard.replica_id(),
+            };
+            shard
+                .holds_to(claim.replica_id, claim.term)
+                .then_some(confirmed)
         };
         claimed.leaderships.iter().filter_map(confirm).collect()
     }
@@ -163,7 +204,10 @@ impl Groups {
                 .get(claim.shard_id)
                 .filter(|shard| shard.replica_id() != claim.replica_id && shard.rests_at(claim))?;
             shard.sleep().follow(claim.term);
-            Some(pb::ConfirmedLeadership { shard_id: claim.shard_id, replica_id: shard.replica_id() })
+            Some(pb::ConfirmedLeadership {
+                shard_id: claim.shard_id,
+                replica_id: shard.replica_id(),
+            })
         };
         claimed.leaderships.iter().filter_map(confirm).collect()
     }
@@ -172,6 +216,7 @@ impl Groups {
     /// until one election timeout has passed. Otherwise a new leader could be elected while the old one still serves lease reads, which
     /// would be stale.
     pub(crate) fn may_vote(&self) -> bool {
-        self.silent_until.is_none_or(|until| Instant::now() >= until)
+        self.silent_until
+            .is_none_or(|until| Instant::now() >= until)
     }
 }

@@ -42,7 +42,10 @@ impl<'a> HandOver<'a> {
             shard.resign();
             let preferred = preferred(shard.id(), &shard.report().voters);
             async move {
-                if timeout_at(deadline, self.hand_over_shard(shard, preferred)).await.is_err() {
+                if timeout_at(deadline, self.hand_over_shard(shard, preferred))
+                    .await
+                    .is_err()
+                {
                     tracing::warn!(shard = shard.id(), "leadership was not handed over in time");
                 }
             }
@@ -54,22 +57,32 @@ impl<'a> HandOver<'a> {
     async fn hand_over_shard(&self, shard: &Shard, preferred: Option<u64>) {
         let mut leader = shard.leader();
         let is_led_elsewhere = |view: &LeaderView| view.leader.is_some() && !view.is_here;
-        while !is_led_elsewhere(&leader.borrow()) && !shard.has_no_other_voter() && self.reaches_quorum(shard) {
+        while !is_led_elsewhere(&leader.borrow())
+            && !shard.has_no_other_voter()
+            && self.reaches_quorum(shard)
+        {
             let links = self.links.peers().contacts().connectivity(Instant::now());
             // A leader that cannot connect to this node never announces itself here.
-            if shard
-                .successor()
-                .is_some_and(|leader| links.broken.contains(&(leader, self.links.peers().own().node_id)))
-            {
+            if shard.successor().is_some_and(|leader| {
+                links
+                    .broken
+                    .contains(&(leader, self.links.peers().own().node_id))
+            }) {
                 return;
             }
             let targets = shard.transfer_targets();
-            let reached = targets.into_iter().filter(|target| self.links.is_connected(*target));
+            let reached = targets
+                .into_iter()
+                .filter(|target| self.links.is_connected(*target));
             let unfit = unfit_to_lead(self.log, self.links.peers());
             // Use the preferred target if possible, since a hand-over to it may already be running, and another target might compete with
             // it.
             let target = reached.min_by_key(|target| {
-                (unfit.contains(target), links.cut_off_from(*target).len(), Some(*target) != preferred)
+                (
+                    unfit.contains(target),
+                    links.cut_off_from(*target).len(),
+                    Some(*target) != preferred,
+                )
             });
             let attempt = async {
                 // Without a target, no reachable voter has caught up yet, or an election is running.
@@ -89,18 +102,25 @@ impl<'a> HandOver<'a> {
 
     /// Stops those of the groups that this node leads without a quorum.
     pub(super) async fn stop_stranded(&self, shards: &BTreeMap<u32, Arc<Shard>>) {
-        let stranded = shards.values().filter(|shard| shard.believes_to_lead() && !self.reaches_quorum(shard));
+        let stranded = shards
+            .values()
+            .filter(|shard| shard.believes_to_lead() && !self.reaches_quorum(shard));
         futures::future::join_all(stranded.map(|shard| shard.stop())).await;
     }
 
     /// Whether the links to a quorum of the voters are working.
     fn reaches_quorum(&self, shard: &Shard) -> bool {
         let server = shard.group().server_metrics();
-        let membership = server.borrow_watched().membership_config.membership().clone();
+        let membership = server
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .clone();
         let is_reached = |id: &u64| {
             let node_id = membership.get_node(id).map(|node| node.node_id);
-            node_id
-                .is_some_and(|node_id| node_id == self.links.peers().own().node_id || self.links.is_connected(node_id))
+            node_id.is_some_and(|node_id| {
+                node_id == self.links.peers().own().node_id || self.links.is_connected(node_id)
+            })
         };
         is_quorum(membership.get_joint_config(), is_reached)
     }

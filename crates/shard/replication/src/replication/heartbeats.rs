@@ -17,18 +17,31 @@ use crate::transport::links::Links;
 
 /// Sends the shared heartbeats, and puts groups to sleep or wakes them, until the groups are gone.
 pub(crate) async fn share_heartbeats(groups: Weak<Groups>, links: Arc<Links>, timing: Timing) {
-    metrics::describe_counter!("cirrus_group_wakes_total", "Writes that first had to wake their group");
-    metrics::describe_gauge!("cirrus_replicas_asleep", "Replicas whose groups sleep because they are idle");
+    metrics::describe_counter!(
+        "cirrus_group_wakes_total",
+        "Writes that first had to wake their group"
+    );
+    metrics::describe_gauge!(
+        "cirrus_replicas_asleep",
+        "Replicas whose groups sleep because they are idle"
+    );
     let asleep = metrics::gauge!("cirrus_replicas_asleep");
     let bound = Duration::from_millis(timing.election_min_ms);
     // A sleeping leader wakes after `bound` without a confirmation, so two heartbeats in that time are enough.
     let sleeping_steps = (timing.election_min_ms / 2 / timing.heartbeat_ms.max(1)).max(1);
     for step in 0..u64::MAX {
         tokio::time::sleep(Duration::from_millis(timing.heartbeat_ms)).await;
-        let Some(groups) = groups.upgrade() else { return };
+        let Some(groups) = groups.upgrade() else {
+            return;
+        };
         let (shards, now, mut round) = (groups.all(), Instant::now(), Round::new());
-        let is_due = |shard: &&Arc<Shard>| step.is_multiple_of(sleeping_steps) || !(shard.is_asleep() && shard.leads());
-        shards.values().filter(is_due).for_each(|shard| shard.sleep().step(shard, now, &mut round));
+        let is_due = |shard: &&Arc<Shard>| {
+            step.is_multiple_of(sleeping_steps) || !(shard.is_asleep() && shard.leads())
+        };
+        shards
+            .values()
+            .filter(is_due)
+            .for_each(|shard| shard.sleep().step(shard, now, &mut round));
         asleep.set(shards.values().filter(|shard| shard.is_asleep()).count() as f64);
         // Version 0.1 does not know shared heartbeats. Without confirmations, the groups stay awake.
         if links.peers().feature_level() < feature_level::LAYOUT {
@@ -37,14 +50,27 @@ pub(crate) async fn share_heartbeats(groups: Weak<Groups>, links: Arc<Links>, ti
         for (link, leaderships) in round.into_values() {
             let groups = Arc::downgrade(&groups);
             tokio::spawn(async move {
-                let answer =
-                    link.ask(Target::default(), Body::SharedHeartbeat(pb::ConfirmLeader { leaderships }), bound).await;
+                let answer = link
+                    .ask(
+                        Target::default(),
+                        Body::SharedHeartbeat(pb::ConfirmLeader { leaderships }),
+                        bound,
+                    )
+                    .await;
                 // Without an answer, the next steps wake the groups.
-                let (Ok(Body::ConfirmLeaderResponse(answer)), Some(groups)) = (answer, groups.upgrade()) else {
+                let (Ok(Body::ConfirmLeaderResponse(answer)), Some(groups)) =
+                    (answer, groups.upgrade())
+                else {
                     return;
                 };
-                for pb::ConfirmedLeadership { shard_id, replica_id } in answer.confirmed {
-                    groups.get(shard_id).inspect(|shard| shard.sleep().note_confirmed(replica_id, now));
+                for pb::ConfirmedLeadership {
+                    shard_id,
+                    replica_id,
+                } in answer.confirmed
+                {
+                    groups
+                        .get(shard_id)
+                        .inspect(|shard| shard.sleep().note_confirmed(replica_id, now));
                 }
             });
         }

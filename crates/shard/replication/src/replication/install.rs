@@ -38,7 +38,9 @@ pub(super) async fn receive_snapshot(
         Found::Gone => Err("the replica lost its data".to_owned()),
         Found::NotHere(problem) => Err(problem),
     };
-    let received = receive(incoming, files.disk(), find, space).await.map_err(Status::invalid_argument)?;
+    let received = receive(incoming, files.disk(), find, space)
+        .await
+        .map_err(Status::invalid_argument)?;
     let (arrived, resources) = (received.directory.clone(), files.resources().clone());
     let checkpoint = threads::spawn_blocking(move || Checkpoint::open(arrived.path(), &resources))
         .await
@@ -46,20 +48,37 @@ pub(super) async fn receive_snapshot(
         .map_err(|error| Status::invalid_argument(format!("the snapshot is not sound: {error}")))?;
     if checkpoint.applied.log_id != received.meta.last_log_id.as_ref().map(log_id_to_pb) {
         let (says, holds) = (received.meta.last_log_id, checkpoint.applied.log_id);
-        return Err(Status::invalid_argument(format!("the snapshot says it ends at {says:?}, its files at {holds:?}")));
+        return Err(Status::invalid_argument(format!(
+            "the snapshot says it ends at {says:?}, its files at {holds:?}"
+        )));
     }
     let Found::Here(shard) = groups.find(received.target, false) else {
         return Err(Status::unavailable("the replica stopped"));
     };
-    if certified_id.is_some_and(|node_id| !shard.may_be_on(vote_to_pb(&received.vote).replica_id, node_id)) {
-        return Err(Status::permission_denied("the snapshot is sent in the name of another node's replica"));
+    if certified_id
+        .is_some_and(|node_id| !shard.may_be_on(vote_to_pb(&received.vote).replica_id, node_id))
+    {
+        return Err(Status::permission_denied(
+            "the snapshot is sent in the name of another node's replica",
+        ));
     }
     let vote = install(&shard, received).await?;
-    Ok(pb::InstallSnapshotResponse { vote: Some(vote_to_pb(&vote)) })
+    Ok(pb::InstallSnapshotResponse {
+        vote: Some(vote_to_pb(&vote)),
+    })
 }
 
 /// Brings a replica up to the snapshot's last entry. Returns the replica's vote.
-async fn install(shard: &Shard, Received { vote, meta, last_split, directory, .. }: Received) -> Result<Vote, Status> {
+async fn install(
+    shard: &Shard,
+    Received {
+        vote,
+        meta,
+        last_split,
+        directory,
+        ..
+    }: Received,
+) -> Result<Vote, Status> {
     let (group, last) = (shard.group(), meta.last_log_id);
     shard.lease().renew();
     if let Some(split) = last_split {
@@ -67,21 +86,31 @@ async fn install(shard: &Shard, Received { vote, meta, last_split, directory, ..
         shard.lease().renew();
     }
     let last_index = last.map_or(0, |last| last.index);
-    let in_log = group.with_raft_state(move |state| state.log_ids.get(last_index)).await.map_err(stopped)?;
+    let in_log = group
+        .with_raft_state(move |state| state.log_ids.get(last_index))
+        .await
+        .map_err(stopped)?;
     let applied_next = shard.applied_next();
     if in_log.is_some() && in_log == last {
         // The entries have arrived after all. If openraft installed the snapshot now, it would not apply the entries after it until the
         // leader appends another one. The snapshot proves that its entries are committed, and once openraft knows that, it skips the files.
         metrics::counter!("cirrus_snapshots_skipped_total").increment(1);
-        let commit = AppendRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
+        let commit = AppendRequest {
+            vote,
+            prev_log_id: last,
+            entries: Vec::new(),
+            leader_commit: last,
+        };
         if let Err(refusal) = group.append_entries(commit).await.map_err(stopped)? {
             // The answer to the snapshot tells the sender if it no longer leads.
             tracing::debug!(shard = shard.id(), %refusal, "the commit of a snapshot's entries was refused");
         }
     } else if last_index + 1 < applied_next {
         // The snapshot is older than this replica's state, and not part of its log: a majority has lost acknowledged entries.
-        let problem =
-            format!("the leader's snapshot ends at entry {last_index}, this replica has applied {}", applied_next - 1);
+        let problem = format!(
+            "the leader's snapshot ends at entry {last_index}, this replica has applied {}",
+            applied_next - 1
+        );
         tracing::error!(
             shard = shard.id(),
             problem,
@@ -89,20 +118,45 @@ async fn install(shard: &Shard, Received { vote, meta, last_split, directory, ..
         );
         return Err(Status::failed_precondition(problem));
     }
-    let snapshot = Snapshot { meta, snapshot: SnapshotSource::Received(directory) };
-    Ok(group.install_full_snapshot(vote, snapshot).await.map_err(stopped)?.vote)
+    let snapshot = Snapshot {
+        meta,
+        snapshot: SnapshotSource::Received(directory),
+    };
+    Ok(group
+        .install_full_snapshot(vote, snapshot)
+        .await
+        .map_err(stopped)?
+        .vote)
 }
 
 /// Applies a committed split if this replica has it in its log. The snapshot would skip the entry. But this replica may be part of the
 /// majority that committed it, and then the new shard's data would be left on a minority. Only the last split matters, since a split
 /// begins only after a majority has the data of the one before.
 async fn apply_split(shard: &Shard, vote: Vote, split: LogId) -> Result<(), Status> {
-    let in_log = shard.group().with_raft_state(move |state| state.log_ids.get(split.index)).await.map_err(stopped)?;
+    let in_log = shard
+        .group()
+        .with_raft_state(move |state| state.log_ids.get(split.index))
+        .await
+        .map_err(stopped)?;
     if in_log == Some(split) && shard.applied_next() <= split.index {
-        let commit = AppendRequest { vote, prev_log_id: in_log, entries: Vec::new(), leader_commit: in_log };
+        let commit = AppendRequest {
+            vote,
+            prev_log_id: in_log,
+            entries: Vec::new(),
+            leader_commit: in_log,
+        };
         // If the group refuses this leader, it refuses the snapshot as well.
-        if shard.group().append_entries(commit).await.map_err(stopped)?.is_ok() {
-            shard.wait_applied(split.index, Instant::now() + SPLIT_BOUND).await.map_err(stopped)?;
+        if shard
+            .group()
+            .append_entries(commit)
+            .await
+            .map_err(stopped)?
+            .is_ok()
+        {
+            shard
+                .wait_applied(split.index, Instant::now() + SPLIT_BOUND)
+                .await
+                .map_err(stopped)?;
         }
     }
     Ok(())

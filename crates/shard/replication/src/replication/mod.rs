@@ -133,7 +133,8 @@ impl Replication {
         let restarted = owner.starts > 1;
         let own = Node {
             node_id: config.node_id,
-            incarnation: Incarnation::from_bytes(&owner.incarnation).map_err(|error| problem(error.to_string()))?,
+            incarnation: Incarnation::from_bytes(&owner.incarnation)
+                .map_err(|error| problem(error.to_string()))?,
             starts: owner.starts,
             address: config.address.clone(),
             http_address: config.http_address.clone(),
@@ -142,12 +143,21 @@ impl Replication {
         tokio::spawn(keep_correct(Arc::downgrade(&clock)));
         let space = DiskSpace::new(config.disk_usage.clone(), config.storage.disk_reserve_bytes);
         tokio::spawn(disk_space::watch(Arc::downgrade(&space)));
-        let peers = Arc::new(Peers::new(own, owner_record, config.start_id, Arc::downgrade(&log), clock, space));
-        let (peer_records, records) = PeerRecordsFile::open(config.machine.disk.clone(), &config.data_dir);
+        let peers = Arc::new(Peers::new(
+            own,
+            owner_record,
+            config.start_id,
+            Arc::downgrade(&log),
+            clock,
+            space,
+        ));
+        let (peer_records, records) =
+            PeerRecordsFile::open(config.machine.disk.clone(), &config.data_dir);
         let peer_records = Arc::new(peer_records);
         peers.recall(records);
         // Remove snapshots that are left over from an earlier run of the node.
-        remove_directory(&*config.machine.disk, &config.data_dir.join("snapshots")).map_err(Failure::internal)?;
+        remove_directory(&*config.machine.disk, &config.data_dir.join("snapshots"))
+            .map_err(Failure::internal)?;
         let (handover_sender, handovers) = mpsc::unbounded_channel();
         let context = ShardContext {
             handovers: handover_sender,
@@ -162,11 +172,27 @@ impl Replication {
         };
         let silence = Duration::from_millis(config.timing.election_max_ms);
         let (wanted, wanted_receiver) = mpsc::channel(64);
-        let groups = Arc::new(Groups::new(log, restarted.then(|| Instant::now() + silence), wanted));
-        let rounds = run_read_rounds(context.reads.clone(), Arc::downgrade(&groups), context.links.clone(), silence);
+        let groups = Arc::new(Groups::new(
+            log,
+            restarted.then(|| Instant::now() + silence),
+            wanted,
+        ));
+        let rounds = run_read_rounds(
+            context.reads.clone(),
+            Arc::downgrade(&groups),
+            context.links.clone(),
+            silence,
+        );
         tokio::spawn(rounds);
-        tokio::spawn(replace_ended_leaders(Arc::downgrade(&groups), peers.clone()));
-        tokio::spawn(share_heartbeats(Arc::downgrade(&groups), context.links.clone(), config.timing.clone()));
+        tokio::spawn(replace_ended_leaders(
+            Arc::downgrade(&groups),
+            peers.clone(),
+        ));
+        tokio::spawn(share_heartbeats(
+            Arc::downgrade(&groups),
+            context.links.clone(),
+            config.timing.clone(),
+        ));
         tokio::spawn(stop_outdated(Arc::downgrade(&groups), peers.clone()));
         tokio::spawn(stop_groups_if_log_fails(Arc::downgrade(&groups)));
         tokio::spawn(keep_peer_records(Arc::downgrade(&peer_records), peers));
@@ -179,7 +205,11 @@ impl Replication {
         let replication = Arc::new(Replication {
             handovers: Some(handovers).into(),
             context,
-            files: ReplicaFiles::new(config.data_dir.clone(), config.machine.disk.clone(), resources),
+            files: ReplicaFiles::new(
+                config.data_dir.clone(),
+                config.machine.disk.clone(),
+                resources,
+            ),
             groups,
             peer_records,
             make_evaluator,
@@ -212,13 +242,20 @@ impl Replication {
 
     /// Returns the nodes whose disks are nearly full.
     pub fn low_on_space(&self) -> BTreeSet<u64> {
-        self.context.links.peers().space().low_nodes(self.config.node_id)
+        self.context
+            .links
+            .peers()
+            .space()
+            .low_nodes(self.config.node_id)
     }
 
     /// Returns the owner that is recorded in the log. The same owner must also be stored in the file IDENTITY.
     pub fn owner(&self) -> LogOwner {
         let own = self.node();
-        LogOwner { incarnation: own.incarnation.to_bytes(), starts: own.starts }
+        LogOwner {
+            incarnation: own.incarnation.to_bytes(),
+            starts: own.starts,
+        }
     }
 
     /// Returns the condition of this node's disk.
@@ -266,7 +303,12 @@ impl Replication {
 
     /// Returns the reason why the node cannot continue, if it failed.
     pub fn failed(&self) -> Option<String> {
-        let of_log = || self.context.log.failure().map(|failure| format!("the log failed: {failure}"));
+        let of_log = || {
+            self.context
+                .log
+                .failure()
+                .map(|failure| format!("the log failed: {failure}"))
+        };
         self.restarts.failure().or_else(of_log)
     }
 
@@ -279,7 +321,12 @@ impl Replication {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        serve(self.context.links.peers().clone(), self.groups.clone(), stream, certified_id)
+        serve(
+            self.context.links.peers().clone(),
+            self.groups.clone(),
+            stream,
+            certified_id,
+        )
     }
 
     /// Receives a snapshot from a leader and installs it.
@@ -297,14 +344,22 @@ impl Replication {
 
     /// Hands over the leadership of every shard that has another reachable voter, and waits until the new leader has taken over.
     /// `preferred` suggests a voter, which is chosen if it is ready. All groups keep running, but no longer start elections.
-    pub async fn hand_over(&self, bound: Duration, preferred: impl Fn(u32, &BTreeSet<u64>) -> Option<u64>) {
-        HandOver::new(&self.context.links, &self.context.log).run(&self.shards(), bound, preferred).await;
+    pub async fn hand_over(
+        &self,
+        bound: Duration,
+        preferred: impl Fn(u32, &BTreeSet<u64>) -> Option<u64>,
+    ) {
+        HandOver::new(&self.context.links, &self.context.log)
+            .run(&self.shards(), bound, preferred)
+            .await;
     }
 
     /// Stops the groups that this node leads without a quorum, so that requests waiting for a commit are answered immediately instead of at
     /// their deadline.
     pub async fn stop_stranded(&self) {
-        HandOver::new(&self.context.links, &self.context.log).stop_stranded(&self.shards()).await;
+        HandOver::new(&self.context.links, &self.context.log)
+            .stop_stranded(&self.shards())
+            .await;
     }
 
     /// Stops every group, and flushes its state. Call [`Replication::hand_over`] first.
@@ -318,8 +373,12 @@ impl Replication {
             let state = shard.state().clone();
             match threads::spawn_blocking(move || state.flush()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(shard = shard_id, %error, "not flushed; the log has it all"),
-                Err(error) => tracing::warn!(shard = shard_id, %error, "not flushed; the log has it all"),
+                Ok(Err(error)) => {
+                    tracing::warn!(shard = shard_id, %error, "not flushed; the log has it all")
+                }
+                Err(error) => {
+                    tracing::warn!(shard = shard_id, %error, "not flushed; the log has it all")
+                }
             }
         });
         // Flush all states at the same time, since each flush mostly waits for the disk.
@@ -329,18 +388,60 @@ impl Replication {
 
 fn describe_metrics() {
     metrics::describe_histogram!("cirrus_batch_commands", "Commands in a proposal");
-    metrics::describe_histogram!("cirrus_commit_seconds", "From a proposal until the leader has applied it");
-    metrics::describe_histogram!("cirrus_evaluate_seconds", "Time for evaluating the commands of a proposal");
-    metrics::describe_histogram!("cirrus_lock_wait_seconds", "How long commands that met a lock have waited");
-    metrics::describe_histogram!("cirrus_read_index_reads", "Reads that one round of messages confirmed");
-    metrics::describe_counter!("cirrus_commands_yielded_total", "Slow commands that let others pass");
-    metrics::describe_counter!("cirrus_evaluator_panics_total", "Commands that caused a panic");
-    metrics::describe_counter!("cirrus_group_failures_total", "Raft groups that failed and were restarted");
-    metrics::describe_counter!("cirrus_proposals_applied_total", "Proposals that took effect");
-    metrics::describe_counter!("cirrus_proposals_skipped_total", "Proposals of deposed leaders that were skipped");
-    metrics::describe_counter!("cirrus_replicas_lost_total", "Replicas whose files were unusable");
-    metrics::describe_counter!("cirrus_replicas_removed_total", "Replicas that were deleted after a move");
-    metrics::describe_counter!("cirrus_splits_total", "Replicas of new shards that were split off");
-    metrics::describe_counter!("cirrus_early_elections_total", "Attempts to replace a leader whose process had ended");
-    metrics::describe_counter!("cirrus_vote_requests_total", "Requests for a vote or a pre-vote that this node sent");
+    metrics::describe_histogram!(
+        "cirrus_commit_seconds",
+        "From a proposal until the leader has applied it"
+    );
+    metrics::describe_histogram!(
+        "cirrus_evaluate_seconds",
+        "Time for evaluating the commands of a proposal"
+    );
+    metrics::describe_histogram!(
+        "cirrus_lock_wait_seconds",
+        "How long commands that met a lock have waited"
+    );
+    metrics::describe_histogram!(
+        "cirrus_read_index_reads",
+        "Reads that one round of messages confirmed"
+    );
+    metrics::describe_counter!(
+        "cirrus_commands_yielded_total",
+        "Slow commands that let others pass"
+    );
+    metrics::describe_counter!(
+        "cirrus_evaluator_panics_total",
+        "Commands that caused a panic"
+    );
+    metrics::describe_counter!(
+        "cirrus_group_failures_total",
+        "Raft groups that failed and were restarted"
+    );
+    metrics::describe_counter!(
+        "cirrus_proposals_applied_total",
+        "Proposals that took effect"
+    );
+    metrics::describe_counter!(
+        "cirrus_proposals_skipped_total",
+        "Proposals of deposed leaders that were skipped"
+    );
+    metrics::describe_counter!(
+        "cirrus_replicas_lost_total",
+        "Replicas whose files were unusable"
+    );
+    metrics::describe_counter!(
+        "cirrus_replicas_removed_total",
+        "Replicas that were deleted after a move"
+    );
+    metrics::describe_counter!(
+        "cirrus_splits_total",
+        "Replicas of new shards that were split off"
+    );
+    metrics::describe_counter!(
+        "cirrus_early_elections_total",
+        "Attempts to replace a leader whose process had ended"
+    );
+    metrics::describe_counter!(
+        "cirrus_vote_requests_total",
+        "Requests for a vote or a pre-vote that this node sent"
+    );
 }

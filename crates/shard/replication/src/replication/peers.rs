@@ -21,7 +21,9 @@ impl Replication {
     /// NODE_CONFLICT if this node refuses the other.
     pub fn admit(&self, greeting: &pb::Greeting) -> Result<(), Failure> {
         let admitted = self.context.links.peers().admit(greeting);
-        admitted.map(drop).map_err(|why| Failure::new(Reason::NodeConflict, why))
+        admitted
+            .map(drop)
+            .map_err(|why| Failure::new(Reason::NodeConflict, why))
     }
 
     /// Opens the link to a node if there is none. Returns whether the link is working.
@@ -54,7 +56,11 @@ impl Replication {
     /// # Errors
     /// NODE_CONFLICT.
     pub fn check_may_take_part(&self, node: &Node, greeting: &pb::Greeting) -> Result<(), Failure> {
-        let checked = self.context.links.peers().check_may_take_part(node, greeting);
+        let checked = self
+            .context
+            .links
+            .peers()
+            .check_may_take_part(node, greeting);
         checked.map_err(|why| Failure::new(Reason::NodeConflict, why))
     }
 
@@ -80,7 +86,13 @@ impl Replication {
 
     /// Whether no other node has claimed to lead the shard for longer than an election takes. Version 0.1 makes no such claims.
     pub fn is_long_unclaimed(&self, shard_id: u32) -> bool {
-        let since = self.context.links.peers().leaders().last_claimed(shard_id).unwrap_or(self.opened);
+        let since = self
+            .context
+            .links
+            .peers()
+            .leaders()
+            .last_claimed(shard_id)
+            .unwrap_or(self.opened);
         self.feature_level() >= feature_level::LAYOUT
             && since.elapsed() > self.config.timing.silence_limits().silence_max
     }
@@ -127,22 +139,38 @@ impl Replication {
 
     /// Returns a new set of gRPC connections to the other nodes.
     pub fn channels(&self, windows: Windows) -> NodeChannels {
-        NodeChannels::new(self.context.links.peers().clone(), self.context.links.connector().clone(), windows)
+        NodeChannels::new(
+            self.context.links.peers().clone(),
+            self.context.links.connector().clone(),
+            windows,
+        )
     }
 
     /// Returns the broken links between running nodes.
     pub fn connectivity(&self) -> Connectivity {
-        self.context.links.peers().contacts().connectivity(Instant::now())
+        self.context
+            .links
+            .peers()
+            .contacts()
+            .connectivity(Instant::now())
     }
 
     /// Returns the other nodes that any node has heard in the last seconds.
     pub fn running_nodes(&self) -> BTreeSet<u64> {
-        self.context.links.peers().contacts().running(Instant::now())
+        self.context
+            .links
+            .peers()
+            .contacts()
+            .running(Instant::now())
     }
 
     /// Whether a node's link to this one works.
     pub fn is_called_by(&self, node_id: u64) -> bool {
-        self.context.links.peers().contacts().is_called_by(node_id, Instant::now())
+        self.context
+            .links
+            .peers()
+            .contacts()
+            .is_called_by(node_id, Instant::now())
     }
 
     /// Whether it is worth calling a node: the link to it is open, or a third node passes calls on.
@@ -156,6 +184,9 @@ impl Replication {
 
     /// Whether a node has just answered this one, or a third node that passes calls on.
     pub fn is_answering(&self, node_id: u64) -> bool {
-        matches!(self.context.links.peers().way_to(node_id), Way::Direct | Way::Through(_))
+        matches!(
+            self.context.links.peers().way_to(node_id),
+            Way::Direct | Way::Through(_)
+        )
     }
 }

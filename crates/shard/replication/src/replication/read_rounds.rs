@@ -24,14 +24,21 @@ const ROUND_HOLDS_UP_MAX: Duration = Duration::from_millis(10);
 const ROUNDS_IN_FLIGHT: usize = 64;
 
 /// Runs rounds until the node's groups are gone. Each round lasts at most `bound`.
-pub(crate) async fn run_read_rounds(reads: Arc<ReadIndex>, groups: Weak<Groups>, links: Arc<Links>, bound: Duration) {
+pub(crate) async fn run_read_rounds(
+    reads: Arc<ReadIndex>,
+    groups: Weak<Groups>,
+    links: Arc<Links>,
+    bound: Duration,
+) {
     let rounds = Arc::new(Semaphore::new(ROUNDS_IN_FLIGHT));
     let served = metrics::histogram!("cirrus_read_index_reads");
     while let Ok(permit) = rounds.clone().acquire_owned().await {
         reads.arrived().await;
         // Yield once, so that other ready tasks run and sockets are polled: this way, reads that arrive together share a round.
         tokio::task::yield_now().await;
-        let Some(groups) = groups.upgrade() else { return };
+        let Some(groups) = groups.upgrade() else {
+            return;
+        };
         let waiting = reads.take_waiting();
         served.record(waiting.values().map(Vec::len).sum::<usize>() as f64);
         let round = Round::begin(&groups, links.peers().own().node_id, waiting);
@@ -58,12 +65,26 @@ struct Open {
 }
 
 impl Round {
-    fn begin(groups: &Groups, node_id: u64, waiting: BTreeMap<u32, Vec<oneshot::Sender<Answer>>>) -> Self {
-        let mut round = Round { node_id, open: BTreeMap::new() };
+    fn begin(
+        groups: &Groups,
+        node_id: u64,
+        waiting: BTreeMap<u32, Vec<oneshot::Sender<Answer>>>,
+    ) -> Self {
+        let mut round = Round {
+            node_id,
+            open: BTreeMap::new(),
+        };
         for (shard_id, reads) in waiting {
             match groups.led(shard_id) {
                 Some(led) => {
-                    round.open.insert(shard_id, Open { led, confirmed: BTreeSet::new(), reads });
+                    round.open.insert(
+                        shard_id,
+                        Open {
+                            led,
+                            confirmed: BTreeSet::new(),
+                            reads,
+                        },
+                    );
                 }
                 None => answer(reads, &Err(not_leader(shard_id))),
             }
@@ -80,14 +101,18 @@ impl Round {
             replica_id: open.led.replica_id,
             last_index: 0,
         });
-        pb::ConfirmLeader { leaderships: leaderships.collect() }
+        pb::ConfirmLeader {
+            leaderships: leaderships.collect(),
+        }
     }
 
     /// Asks every voter. Answers a shard's reads as soon as a quorum has confirmed its leader.
     async fn run(mut self, links: &Links, bound: Duration) {
         let nodes = self.open.values().flat_map(|open| open.led.nodes());
         // A node that lost its data may be a member of a shard twice, with its old and its new incarnation. Ask both incarnations.
-        let nodes: BTreeMap<_, _> = nodes.map(|node| ((node.node_id, node.incarnation), node)).collect();
+        let nodes: BTreeMap<_, _> = nodes
+            .map(|node| ((node.node_id, node.incarnation), node))
+            .collect();
         let question = self.question();
         let mut answers: FuturesUnordered<_> = nodes
             .into_values()
@@ -113,7 +138,11 @@ impl Round {
     }
 
     fn confirm(&mut self, confirmed: &[pb::ConfirmedLeadership]) {
-        for pb::ConfirmedLeadership { shard_id, replica_id } in confirmed {
+        for pb::ConfirmedLeadership {
+            shard_id,
+            replica_id,
+        } in confirmed
+        {
             if let Some(open) = self.open.get_mut(shard_id) {
                 open.confirmed.insert(*replica_id);
                 if is_quorum(open.led.voters(), |id| open.confirmed.contains(id))

@@ -14,14 +14,19 @@ impl Replication {
     /// Whether this node has a replica of the shard on its disk, whether or not it runs.
     pub fn stores_replica(&self, shard_id: u32) -> bool {
         let log = &self.context.log;
-        log.replica_id(shard_id) > 0 && (!log.is_removed(shard_id) || self.files.is_undeleted(shard_id))
+        log.replica_id(shard_id) > 0
+            && (!log.is_removed(shard_id) || self.files.is_undeleted(shard_id))
     }
 
     /// Deletes this node's replica if the description of another replica proves that it was removed from the shard.
     ///
     /// # Errors
     /// INTERNAL if the replica is still being read, or the disk fails.
-    pub async fn remove_if_excluded(&self, shard_id: u32, other: &pb::DescribeReplicaResponse) -> Result<(), Failure> {
+    pub async fn remove_if_excluded(
+        &self,
+        shard_id: u32,
+        other: &pb::DescribeReplicaResponse,
+    ) -> Result<(), Failure> {
         let _one_at_a_time = self.files.lock_replica(shard_id).await;
         // Version 0.1 cannot read a log with a removed replica.
         if !self.stores_replica(shard_id) || self.feature_level() < feature_level::LAYOUT {
@@ -31,7 +36,9 @@ impl Replication {
             return self.files.remove_state(shard_id).await;
         }
         let log = self.context.log.shard(shard_id);
-        let is_abandoned = self.shard(shard_id).is_none_or(|shard| shard.leader().borrow().is_overdue);
+        let is_abandoned = self
+            .shard(shard_id)
+            .is_none_or(|shard| shard.leader().borrow().is_overdue);
         let last_term = is_abandoned.then(|| log.vote().map_or(0, |vote| vote.term));
         if !excludes(other, log.replica_id(), last_term) {
             return Ok(());
@@ -40,10 +47,16 @@ impl Replication {
             self.retire(shard).await;
         }
         self.files.close_retired(shard_id).await?;
-        until_durable(|done| log.remove_replica(done)).await.map_err(Failure::internal)?;
+        until_durable(|done| log.remove_replica(done))
+            .await
+            .map_err(Failure::internal)?;
         self.groups.forget(shard_id);
         metrics::counter!("cirrus_replicas_removed_total").increment(1);
-        tracing::info!(shard = shard_id, replica = log.replica_id(), "deletes a replica that has moved away");
+        tracing::info!(
+            shard = shard_id,
+            replica = log.replica_id(),
+            "deletes a replica that has moved away"
+        );
         self.files.remove_state(shard_id).await
     }
 }
@@ -52,11 +65,18 @@ impl Replication {
 /// must have passed the entry that added `replica_id`. If a leader was deposed before it could commit this entry, there may be no later
 /// membership. The proof is then an entry from after `last_term`, the last term that the abandoned replica has seen.
 fn excludes(other: &pb::DescribeReplicaResponse, replica_id: u64, last_term: Option<u64>) -> bool {
-    let Some(pb::StoredMembership { log_id: Some(changed), membership: Some(members) }) = &other.membership else {
+    let Some(pb::StoredMembership {
+        log_id: Some(changed),
+        membership: Some(members),
+    }) = &other.membership
+    else {
         return false;
     };
-    let has_later_term = last_term.zip(other.applied).is_some_and(|(term, applied)| applied.term > term);
-    !members.nodes.contains_key(&replica_id) && (changed.index > added_at(replica_id) || has_later_term)
+    let has_later_term = last_term
+        .zip(other.applied)
+        .is_some_and(|(term, applied)| applied.term > term);
+    !members.nodes.contains_key(&replica_id)
+        && (changed.index > added_at(replica_id) || has_later_term)
 }
 
 #[cfg(test)]
@@ -64,12 +84,21 @@ mod tests {
     use super::*;
 
     fn applied(term: u64, changed_at: u64, members: &[u64]) -> pb::DescribeReplicaResponse {
-        let nodes = members.iter().map(|id| (*id, pb::MemberNode::default())).collect();
-        let membership = Some(pb::Membership { nodes, configurations: Vec::new() });
+        let nodes = members
+            .iter()
+            .map(|id| (*id, pb::MemberNode::default()))
+            .collect();
+        let membership = Some(pb::Membership {
+            nodes,
+            configurations: Vec::new(),
+        });
         pb::DescribeReplicaResponse {
             applied: Some(pb::LogId { term, index: 900 }),
             membership: Some(pb::StoredMembership {
-                log_id: Some(pb::LogId { term: 1, index: changed_at }),
+                log_id: Some(pb::LogId {
+                    term: 1,
+                    index: changed_at,
+                }),
                 membership,
             }),
             replica: None,
@@ -80,9 +109,21 @@ mod tests {
     fn only_a_committed_removal_lets_a_node_delete_a_replica() {
         assert!(excludes(&applied(2, 60, &[1, 2]), 1050, None));
         assert!(excludes(&applied(2, 60, &[1, 2]), 3, None));
-        assert!(!excludes(&applied(9, 60, &[1, 1050]), 1050, Some(2)), "it is a member");
-        assert!(!excludes(&applied(2, 40, &[1, 2]), 1050, Some(2)), "the other replica lags");
-        assert!(excludes(&applied(3, 40, &[1, 2]), 1050, Some(2)), "its addition was never committed");
-        assert!(!excludes(&pb::DescribeReplicaResponse::default(), 1050, Some(0)), "the other node knows nothing");
+        assert!(
+            !excludes(&applied(9, 60, &[1, 1050]), 1050, Some(2)),
+            "it is a member"
+        );
+        assert!(
+            !excludes(&applied(2, 40, &[1, 2]), 1050, Some(2)),
+            "the other replica lags"
+        );
+        assert!(
+            excludes(&applied(3, 40, &[1, 2]), 1050, Some(2)),
+            "its addition was never committed"
+        );
+        assert!(
+            !excludes(&pb::DescribeReplicaResponse::default(), 1050, Some(0)),
+            "the other node knows nothing"
+        );
     }
 }

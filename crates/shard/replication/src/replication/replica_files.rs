@@ -31,7 +31,14 @@ pub(super) struct ReplicaFiles {
 impl ReplicaFiles {
     pub(super) fn new(data_dir: PathBuf, disk: Arc<dyn Disk>, resources: SharedResources) -> Self {
         let (undeleted, retired, locks) = Default::default();
-        ReplicaFiles { data_dir, disk, resources, undeleted, retired, locks }
+        ReplicaFiles {
+            data_dir,
+            disk,
+            resources,
+            undeleted,
+            retired,
+            locks,
+        }
     }
 
     pub(super) fn disk(&self) -> &Arc<dyn Disk> {
@@ -65,14 +72,22 @@ impl ReplicaFiles {
     pub(super) async fn close_retired(&self, shard_id: u32) -> Result<(), Failure> {
         let deadline = Instant::now() + RETIRED_WITHIN;
         loop {
-            let Some(state) = self.retired.lock().remove(&shard_id) else { return Ok(()) };
+            let Some(state) = self.retired.lock().remove(&shard_id) else {
+                return Ok(());
+            };
             match Arc::try_unwrap(state) {
                 // Closing flushes the state. It must not hold up this thread, nor go on elsewhere while the files are deleted.
-                Ok(state) => return threads::spawn_blocking(move || drop(state)).await.map_err(Failure::internal),
+                Ok(state) => {
+                    return threads::spawn_blocking(move || drop(state))
+                        .await
+                        .map_err(Failure::internal);
+                }
                 Err(shared) => self.retired.lock().insert(shard_id, shared),
             };
             if Instant::now() > deadline {
-                return Err(Failure::internal(format!("shard {shard_id}: the stopped replica is still being read")));
+                return Err(Failure::internal(format!(
+                    "shard {shard_id}: the stopped replica is still being read"
+                )));
             }
             tokio::time::sleep(RETIRED_PAUSE).await;
         }
@@ -82,7 +97,9 @@ impl ReplicaFiles {
         let (disk, directory) = (self.disk.clone(), self.state_of(shard_id));
         self.undeleted.lock().insert(shard_id);
         let removed = threads::spawn_blocking(move || remove_directory(&*disk, &directory)).await;
-        removed.map_err(Failure::internal)?.map_err(Failure::internal)?;
+        removed
+            .map_err(Failure::internal)?
+            .map_err(Failure::internal)?;
         self.undeleted.lock().remove(&shard_id);
         Ok(())
     }

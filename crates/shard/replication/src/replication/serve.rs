@@ -38,11 +38,19 @@ const TERM_AHEAD_MAX: u64 = 1 << 32;
 const APPEND_STREAMS_MAX: usize = 4096;
 
 /// Serves one peer's link until it breaks. If the peer has shown a certificate, it can act only as that node.
-pub(crate) async fn serve<S>(peers: Arc<Peers>, groups: Arc<Groups>, mut stream: S, certified_id: Option<u64>)
-where
+pub(crate) async fn serve<S>(
+    peers: Arc<Peers>,
+    groups: Arc<Groups>,
+    mut stream: S,
+    certified_id: Option<u64>,
+) where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let answering = wire::answer(&mut stream, || peers.greeting(), |opening| admit(&peers, opening, certified_id));
+    let answering = wire::answer(
+        &mut stream,
+        || peers.greeting(),
+        |opening| admit(&peers, opening, certified_id),
+    );
     let peer = match tokio::time::timeout(SILENCE_MAX, answering).await {
         Ok(Ok(peer)) => peer,
         Ok(Err(error)) => return peers.log_refusal(error.to_string()),
@@ -63,8 +71,11 @@ where
 async fn report_leadership(peers: &Peers, to: u64, outbox: Outbox) {
     let mut own = peers.leaders().own();
     while own.changed().await.is_ok() {
-        let frame =
-            pb::LinkFrame { call_id: UNASKED_CALL_ID, body: Some(Body::Ping(peers.ping_to(to))), ..Default::default() };
+        let frame = pb::LinkFrame {
+            call_id: UNASKED_CALL_ID,
+            body: Some(Body::Ping(peers.ping_to(to))),
+            ..Default::default()
+        };
         if outbox.send(frame).await.is_err() {
             return;
         }
@@ -72,12 +83,17 @@ async fn report_leadership(peers: &Peers, to: u64, outbox: Outbox) {
 }
 
 /// Checks that the caller wants to reach this node, and may send it requests.
-fn admit(peers: &Peers, opening: pb::LinkOpening, certified_id: Option<u64>) -> Result<Caller, String> {
+fn admit(
+    peers: &Peers,
+    opening: pb::LinkOpening,
+    certified_id: Option<u64>,
+) -> Result<Caller, String> {
     let (own, greeting) = (peers.own(), opening.from.unwrap_or_default());
     let stated_id = greeting.node.as_ref().map_or(0, |node| node.node_id);
     if let Some(certified_id) = certified_id.filter(|certified_id| *certified_id != stated_id) {
         return Err(format!(
-            "the caller says that it is node {stated_id}, but has the certificate of node {certified_id}"
+            "the caller says that it is node {stated_id}, but has the certificate of node \
+             {certified_id}"
         ));
     }
     peers.note_if_foreign(&greeting);
@@ -85,7 +101,9 @@ fn admit(peers: &Peers, opening: pb::LinkOpening, certified_id: Option<u64>) -> 
         return Err(format!("this is {own}, not node {}", opening.to_node_id));
     }
     if opening.to_incarnation != own.incarnation.to_bytes() {
-        return Err(format!("{own} does not have its earlier data: its page /readyz says what it waits for"));
+        return Err(format!(
+            "{own} does not have its earlier data: its page /readyz says what it waits for"
+        ));
     }
     peers.admit(&greeting)
 }
@@ -104,30 +122,51 @@ async fn read<R: AsyncRead + Unpin>(
     while let Some(message) = tokio::time::timeout(SILENCE_MAX, incoming.next()).await?? {
         listener.note_message(Instant::now());
         for frame in message.frames {
-            let target = Target { shard_id: frame.shard_id, replica_id: frame.replica_id };
-            let asked = Exchange { target, call_id: frame.call_id, outbox: outbox.clone() };
+            let target = Target {
+                shard_id: frame.shard_id,
+                replica_id: frame.replica_id,
+            };
+            let asked = Exchange {
+                target,
+                call_id: frame.call_id,
+                outbox: outbox.clone(),
+            };
             if let (Some(node_id), Some(body)) = (certified_id, &frame.body)
                 && !speaks_for_itself(&groups, node_id, frame.shard_id, body)
             {
-                return Err(io::Error::other(format!("node {node_id} speaks for another node's replica")));
+                return Err(io::Error::other(format!(
+                    "node {node_id} speaks for another node's replica"
+                )));
             }
             match frame.body {
-                Some(Body::Append(request)) => asked.append(peers, &groups, request, &mut appends).await,
+                Some(Body::Append(request)) => {
+                    asked.append(peers, &groups, request, &mut appends).await
+                }
                 Some(Body::AppendEnd(_)) => drop(appends.remove(&frame.call_id)),
                 Some(Body::Ping(ping)) => {
                     if !peers.is_still_admitted(peer) {
                         return Err(io::Error::other("the node has started anew"));
                     }
                     listener.note_report(&ping);
-                    asked.answer(Body::Ping(peers.ping_to(peer.node.node_id))).await;
+                    asked
+                        .answer(Body::Ping(peers.ping_to(peer.node.node_id)))
+                        .await;
                 }
                 Some(Body::ConfirmLeader(claimed)) => {
                     let confirmed = groups.confirmed(&claimed);
-                    asked.answer(Body::ConfirmLeaderResponse(pb::ConfirmLeaderResponse { confirmed })).await;
+                    asked
+                        .answer(Body::ConfirmLeaderResponse(pb::ConfirmLeaderResponse {
+                            confirmed,
+                        }))
+                        .await;
                 }
                 Some(Body::SharedHeartbeat(claimed)) => {
                     let confirmed = groups.follow_idle(&claimed);
-                    asked.answer(Body::ConfirmLeaderResponse(pb::ConfirmLeaderResponse { confirmed })).await;
+                    asked
+                        .answer(Body::ConfirmLeaderResponse(pb::ConfirmLeaderResponse {
+                            confirmed,
+                        }))
+                        .await;
                 }
                 Some(body) => drop(tokio::spawn(asked.answer_one(groups.clone(), body))),
                 None => {}
@@ -138,10 +177,22 @@ async fn read<R: AsyncRead + Unpin>(
 }
 
 /// Checks that this node's replica may take a request's entries. After a refusal, the leader opens the stream again.
-fn check_entries(peers: &Peers, groups: &Groups, target: Target, request: &AppendRequest) -> Result<(), String> {
+fn check_entries(
+    peers: &Peers,
+    groups: &Groups,
+    target: Target,
+    request: &AppendRequest,
+) -> Result<(), String> {
     let shard = groups.get(target.shard_id);
-    let is_needed = || shard.as_ref().is_some_and(|shard| peers.is_majority_short_of_space(&shard.report().voters));
-    if peers.space().refuses_entries(entry_bytes(request) as u64, is_needed) {
+    let is_needed = || {
+        shard
+            .as_ref()
+            .is_some_and(|shard| peers.is_majority_short_of_space(&shard.report().voters))
+    };
+    if peers
+        .space()
+        .refuses_entries(entry_bytes(request) as u64, is_needed)
+    {
         return Err("the disk is nearly full".to_owned());
     }
     // A request with an absurd term is refused later, and must have no effect here.
@@ -149,7 +200,9 @@ fn check_entries(peers: &Peers, groups: &Groups, target: Target, request: &Appen
         shard.replica_id() == target.replica_id
             && request.vote.leader_id().term.saturating_sub(shard.term()) <= TERM_AHEAD_MAX
     };
-    shard.filter(is_meant).map_or(Ok(()), |shard| shard.check_history(request))
+    shard
+        .filter(is_meant)
+        .map_or(Ok(()), |shard| shard.check_history(request))
 }
 
 /// A request on an append stream.
@@ -175,8 +228,16 @@ struct Exchange {
 
 impl Exchange {
     async fn answer(&self, body: Body) {
-        let Target { shard_id, replica_id } = self.target;
-        let frame = pb::LinkFrame { shard_id, replica_id, call_id: self.call_id, body: Some(body) };
+        let Target {
+            shard_id,
+            replica_id,
+        } = self.target;
+        let frame = pb::LinkFrame {
+            shard_id,
+            replica_id,
+            call_id: self.call_id,
+            body: Some(body),
+        };
         // If the link has broken, nobody is waiting for the answer.
         let _ = self.outbox.send(frame).await;
     }
@@ -215,15 +276,24 @@ impl Exchange {
                 Ok((shard, term_max)) => {
                     appends.retain(|_, stream| !stream.requests.is_closed());
                     if appends.len() >= APPEND_STREAMS_MAX {
-                        let problem = format!("{APPEND_STREAMS_MAX} append streams are open, which is the limit");
+                        let problem = format!(
+                            "{APPEND_STREAMS_MAX} append streams are open, which is the limit"
+                        );
                         return self.answer(Body::Failed(problem)).await;
                     }
                     if term > term_max {
                         return self.answer(far_ahead(term)).await;
                     }
                     let (requests, receiver) = mpsc::channel(2 * APPENDS_IN_FLIGHT);
-                    tokio::spawn(run_appends(shard.group().clone(), shard.lease().clone(), receiver, self));
-                    appends.entry(call_id).or_insert(AppendStream { requests, term_max })
+                    tokio::spawn(run_appends(
+                        shard.group().clone(),
+                        shard.lease().clone(),
+                        receiver,
+                        self,
+                    ));
+                    appends
+                        .entry(call_id)
+                        .or_insert(AppendStream { requests, term_max })
                 }
                 Err(answer) => return self.answer(answer).await,
             },
@@ -240,7 +310,8 @@ impl Exchange {
         // A leader that hands over its leadership has given up its lease.
         let challenges_leader = matches!(&body, Body::Vote(request) if !request.leader_transfer);
         // A candidate may start a replica, too. A new shard may need the vote of one whose parent has passed the split by a snapshot.
-        let may_begin = matches!(body, Body::Heartbeat(_)) || challenges_leader && groups.has_room_for(self.target);
+        let may_begin = matches!(body, Body::Heartbeat(_))
+            || challenges_leader && groups.has_room_for(self.target);
         let answer = match self.replica(&groups, may_begin) {
             Ok(_) if challenges_leader && !groups.may_vote() => {
                 Body::Failed("this node restarted a moment ago and does not vote yet".to_owned())
@@ -271,12 +342,16 @@ fn term_of(body: &Body) -> u64 {
 
 /// Whether all replicas in whose name a frame is sent may be on the sending node.
 fn speaks_for_itself(groups: &Groups, node_id: u64, shard_id: u32, body: &Body) -> bool {
-    let may_be_its =
-        |shard_id, replica_id| groups.get(shard_id).is_none_or(|shard| shard.may_be_on(replica_id, node_id));
+    let may_be_its = |shard_id, replica_id| {
+        groups
+            .get(shard_id)
+            .is_none_or(|shard| shard.may_be_on(replica_id, node_id))
+    };
     match body {
-        Body::ConfirmLeader(claimed) | Body::SharedHeartbeat(claimed) => {
-            claimed.leaderships.iter().all(|claim| may_be_its(claim.shard_id, claim.replica_id))
-        }
+        Body::ConfirmLeader(claimed) | Body::SharedHeartbeat(claimed) => claimed
+            .leaderships
+            .iter()
+            .all(|claim| may_be_its(claim.shard_id, claim.replica_id)),
         _ => vote_of(body).is_none_or(|vote| may_be_its(shard_id, vote.replica_id)),
     }
 }
@@ -285,21 +360,32 @@ fn far_ahead(term: u64) -> Body {
     Body::Failed(format!("term {term} is more than {TERM_AHEAD_MAX} ahead"))
 }
 
-async fn run_appends(group: Group, lease: Arc<Lease>, requests: mpsc::Receiver<Appended>, asked: Exchange) {
+async fn run_appends(
+    group: Group,
+    lease: Arc<Lease>,
+    requests: mpsc::Receiver<Appended>,
+    asked: Exchange,
+) {
     // Results arrive in the order of their requests, so the front of this queue shows whether the next result belongs to a silent request.
     let silent: Arc<Mutex<VecDeque<bool>>> = Arc::default();
     let asks = silent.clone();
-    let requests = Box::pin(ReceiverStream::new(requests).map(move |Appended { request, silent }| {
-        lease.renew();
-        asks.lock().push_back(silent);
-        request
-    }));
+    let requests = Box::pin(ReceiverStream::new(requests).map(
+        move |Appended { request, silent }| {
+            lease.renew();
+            asks.lock().push_back(silent);
+            request
+        },
+    ));
     let mut results = Box::pin(group.stream_append(requests));
     while let Some(result) = results.next().await {
         let silent = silent.lock().pop_front().unwrap_or(false);
         match result {
             Ok(Ok(_)) if silent => {}
-            Ok(result) => asked.answer(Body::AppendResponse(append_result_to_pb(result))).await,
+            Ok(result) => {
+                asked
+                    .answer(Body::AppendResponse(append_result_to_pb(result)))
+                    .await
+            }
             Err(fatal) => return asked.answer(Body::Failed(fatal.to_string())).await,
         }
     }
@@ -310,8 +396,12 @@ async fn run_appends(group: Group, lease: Arc<Lease>, requests: mpsc::Receiver<A
 ///
 /// Our message only says that there was a hand-over. But its target stands in the very next term, and a term has only one leader.
 async fn transferring_leader(group: &Group, candidate: Vote) -> Result<Option<Vote>, String> {
-    let own = group.with_raft_state(|state| *state.vote_ref()).await.map_err(text)?;
-    let follows_predecessor = own.is_committed() && own.leader_id().term + 1 == candidate.leader_id().term;
+    let own = group
+        .with_raft_state(|state| *state.vote_ref())
+        .await
+        .map_err(text)?;
+    let follows_predecessor =
+        own.is_committed() && own.leader_id().term + 1 == candidate.leader_id().term;
     Ok(follows_predecessor.then_some(own))
 }
 
@@ -328,11 +418,24 @@ async fn answer_one(shard: &Shard, body: Body) -> Result<Body, String> {
         Body::Vote(request) => {
             let (pre_vote, is_transfer) = (request.pre_vote, request.leader_transfer);
             let vote = required_vote(&request.vote, "VoteRequest").map_err(text)?;
-            let last = checked_log_id(&request.last_log_id, vote.leader_id().term, "VoteRequest").map_err(text)?;
-            let leadership_transfer_from = if is_transfer { transferring_leader(group, vote).await? } else { None };
-            let request = VoteRequest { vote, last_log_id: last, leadership_transfer_from };
-            let response =
-                if pre_vote { group.pre_vote(request).await } else { group.vote(request).await }.map_err(text)?;
+            let last = checked_log_id(&request.last_log_id, vote.leader_id().term, "VoteRequest")
+                .map_err(text)?;
+            let leadership_transfer_from = if is_transfer {
+                transferring_leader(group, vote).await?
+            } else {
+                None
+            };
+            let request = VoteRequest {
+                vote,
+                last_log_id: last,
+                leadership_transfer_from,
+            };
+            let response = if pre_vote {
+                group.pre_vote(request).await
+            } else {
+                group.vote(request).await
+            }
+            .map_err(text)?;
             let mut granted = response.vote_granted;
             if granted && !is_transfer {
                 let heard = shard.lease().renewed();
@@ -347,15 +450,22 @@ async fn answer_one(shard: &Shard, body: Body) -> Result<Body, String> {
             }))
         }
         Body::TransferLeader(request) => {
-            let from = required_vote(&request.from_leader, "TransferLeaderRequest").map_err(text)?;
-            let last =
-                checked_log_id(&request.last_log_id, from.leader_id().term, "TransferLeaderRequest").map_err(text)?;
+            let from =
+                required_vote(&request.from_leader, "TransferLeaderRequest").map_err(text)?;
+            let last = checked_log_id(
+                &request.last_log_id,
+                from.leader_id().term,
+                "TransferLeaderRequest",
+            )
+            .map_err(text)?;
             let request = TransferLeaderRequest::new(from, request.to_replica_id, last);
             let refused = match group.handle_transfer_leader(request).await.map_err(text)? {
                 Ok(()) => String::new(),
                 Err(error) => error.to_string(),
             };
-            Ok(Body::TransferLeaderResponse(pb::TransferLeaderResponse { refused }))
+            Ok(Body::TransferLeaderResponse(pb::TransferLeaderResponse {
+                refused,
+            }))
         }
         _ => Err(Malformed::new("LinkFrame", "not a request").to_string()),
     }

@@ -27,21 +27,39 @@ const ELECTION_ATTEMPTS: u32 = 30;
 impl Replication {
     /// Returns what begins the children of a shard.
     pub(super) fn children_of(self: &Arc<Self>, parent_id: u32) -> BeginChild {
-        let (replication, replica_id) = (Arc::downgrade(self), self.context.log.replica_id(parent_id));
+        let (replication, replica_id) =
+            (Arc::downgrade(self), self.context.log.replica_id(parent_id));
         Box::new(move |child| {
-            let replication = replication.upgrade().ok_or_else(|| Failure::internal("the node has stopped"));
+            let replication = replication
+                .upgrade()
+                .ok_or_else(|| Failure::internal("the node has stopped"));
             async move { replication?.begin_child(parent_id, replica_id, child).await }.boxed()
         })
     }
 
-    async fn begin_child(self: Arc<Self>, parent_id: u32, replica_id: u64, child: Child) -> Result<(), Failure> {
-        let Child { shard_id, parent, batch } = child;
+    async fn begin_child(
+        self: Arc<Self>,
+        parent_id: u32,
+        replica_id: u64,
+        child: Child,
+    ) -> Result<(), Failure> {
+        let Child {
+            shard_id,
+            parent,
+            batch,
+        } = child;
         if shard_id <= parent_id || shard_id > SHARDS_MAX {
-            return Err(Failure::internal(format!("shard {parent_id} cannot be split into shard {shard_id}")));
+            return Err(Failure::internal(format!(
+                "shard {parent_id} cannot be split into shard {shard_id}"
+            )));
         }
         let one_at_a_time = self.files.lock_replica(shard_id).await;
         // A replica that was added to the parent later also passes this entry, if it is filled from the log.
-        let members = batch.membership.clone().unwrap_or_else(|| parent.applied().membership).membership;
+        let members = batch
+            .membership
+            .clone()
+            .unwrap_or_else(|| parent.applied().membership)
+            .membership;
         let is_member = members.is_some_and(|members| members.nodes.contains_key(&replica_id));
         if !is_member {
             return Ok(());
@@ -50,13 +68,23 @@ impl Replication {
             drop(one_at_a_time);
             return self.start_shard(shard_id).await.map(drop);
         }
-        tracing::info!(shard = parent_id, new_shard = shard_id, index = batch.applied.index, "split: forks the state");
+        tracing::info!(
+            shard = parent_id,
+            new_shard = shard_id,
+            index = batch.applied.index,
+            "split: forks the state"
+        );
         let (directory, term) = (self.files.state_of(shard_id), batch.applied.term);
-        let forked = threads::spawn_blocking(move || parent.fork(&directory, replica_id, &batch)).await;
-        let state = forked.map_err(Failure::internal)?.map_err(Failure::internal)?;
+        let forked =
+            threads::spawn_blocking(move || parent.fork(&directory, replica_id, &batch)).await;
+        let state = forked
+            .map_err(Failure::internal)?
+            .map_err(Failure::internal)?;
         tracing::info!(new_shard = shard_id, "split: records the replica");
         let log = self.context.log.shard(shard_id);
-        until_durable(|done| log.begin_replica(replica_id, done)).await.map_err(Failure::internal)?;
+        until_durable(|done| log.begin_replica(replica_id, done))
+            .await
+            .map_err(Failure::internal)?;
         tracing::info!(new_shard = shard_id, "split: starts the group");
         let shard = self.run_shard(shard_id, Arc::new(state)).await?;
         metrics::counter!("cirrus_splits_total").increment(1);
@@ -72,18 +100,36 @@ impl Replication {
 /// If a forked state has never run, makes its log begin after the split, and returns true. Without the vote, the group would elect a leader
 /// in term 1, below its own log.
 pub(super) async fn prepare_log(log: &ShardLog, state: &ShardState) -> Result<bool, StorageError> {
-    let (None, Some(split)) = (log.vote(), state.applied().log_id) else { return Ok(false) };
+    let (None, Some(split)) = (log.vote(), state.applied().log_id) else {
+        return Ok(false);
+    };
     log.purge(split)?;
-    let vote = pb::Vote { term: split.term, replica_id: log.replica_id(), committed: false };
-    until_durable(|done| log.save_vote(vote, done)).await.map(|()| true)
+    let vote = pb::Vote {
+        term: split.term,
+        replica_id: log.replica_id(),
+        committed: false,
+    };
+    until_durable(|done| log.save_vote(vote, done))
+        .await
+        .map(|()| true)
 }
 
 async fn stand_for_election(shard: Arc<Shard>, term: u64) {
-    let round_trips = shard.report().voters.into_iter().filter_map(|id| shard.links().peers().round_trip(id));
-    let (interval, with_pre_vote) = (ELECTION_INTERVAL + 2 * round_trips.min().unwrap_or_default(), true);
+    let round_trips = shard
+        .report()
+        .voters
+        .into_iter()
+        .filter_map(|id| shard.links().peers().round_trip(id));
+    let (interval, with_pre_vote) = (
+        ELECTION_INTERVAL + 2 * round_trips.min().unwrap_or_default(),
+        true,
+    );
     for _ in 0..ELECTION_ATTEMPTS {
         // If the group fails, its supervisor reports that.
-        if shard.term() != term || shard.has_resigned() || shard.group().trigger().elect(with_pre_vote).await.is_err() {
+        if shard.term() != term
+            || shard.has_resigned()
+            || shard.group().trigger().elect(with_pre_vote).await.is_err()
+        {
             return;
         }
         tokio::time::sleep(interval).await;

@@ -51,28 +51,40 @@ impl Restarts {
 /// node fails.
 pub(super) async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) {
     let shard_id = shard.id();
-    let Some(failure) = shard.failed().await else { return };
+    let Some(failure) = shard.failed().await else {
+        return;
+    };
     metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string()).increment(1);
     tracing::error!(shard = shard_id, failure, "the group failed");
     let state = shard.state().clone();
     shard.stop_to_restart().await;
     drop(shard);
     // A log that has failed never works again.
-    while replication.context.log.failure().is_none() && replication.restarts.may_restart(shard_id) {
+    while replication.context.log.failure().is_none() && replication.restarts.may_restart(shard_id)
+    {
         // A restarted replica has forgotten which leader it granted a lease to, so it must not vote until that lease has expired.
-        tokio::time::sleep(Duration::from_millis(replication.config.timing.election_max_ms)).await;
+        tokio::time::sleep(Duration::from_millis(
+            replication.config.timing.election_max_ms,
+        ))
+        .await;
         match replication.restart_shard(shard_id, state.clone()).await {
             Ok(()) => return,
-            Err(failure) => tracing::error!(shard = shard_id, %failure, "the group does not restart"),
+            Err(failure) => {
+                tracing::error!(shard = shard_id, %failure, "the group does not restart")
+            }
         }
     }
-    replication.restarts.give_up(format!("shard {shard_id} failed: {failure}"));
+    replication
+        .restarts
+        .give_up(format!("shard {shard_id} failed: {failure}"));
 }
 
 /// Stops every group once another node finds that this node runs on an older copy of its data: such a node must not vote.
 pub(super) async fn stop_outdated(groups: Weak<Groups>, peers: Arc<Peers>) {
     let why = peers.until_outdated().await;
-    let Some(groups) = groups.upgrade() else { return };
+    let Some(groups) = groups.upgrade() else {
+        return;
+    };
     tracing::error!(why, "stops all groups");
     let shards = groups.all();
     groups.clear();
@@ -83,7 +95,9 @@ pub(super) async fn stop_outdated(groups: Weak<Groups>, peers: Arc<Peers>) {
 pub(super) async fn stop_groups_if_log_fails(groups: Weak<Groups>) {
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
-        let Some(groups) = groups.upgrade() else { return };
+        let Some(groups) = groups.upgrade() else {
+            return;
+        };
         if groups.has_log_failed() {
             futures::future::join_all(groups.all().values().map(|shard| shard.stop())).await;
             return;

@@ -32,27 +32,53 @@ const SLEEPING_ROUNDS: u64 = 10;
 const ASK_MAX: Duration = Duration::from_millis(50);
 
 /// Keeps the logs short until the groups are gone.
-pub(crate) async fn keep_logs_short(groups: Weak<Groups>, log: Weak<NodeLog>, links: Arc<Links>, timing: Timing) {
-    metrics::describe_gauge!("cirrus_shard_log_bytes", metrics::Unit::Bytes, "Entries in a replica's log");
+pub(crate) async fn keep_logs_short(
+    groups: Weak<Groups>,
+    log: Weak<NodeLog>,
+    links: Arc<Links>,
+    timing: Timing,
+) {
+    metrics::describe_gauge!(
+        "cirrus_shard_log_bytes",
+        metrics::Unit::Bytes,
+        "Entries in a replica's log"
+    );
     metrics::describe_counter!(
         "cirrus_followers_left_behind_total",
         "Followers that were too slow for the log that is kept"
     );
     let mut rounds = tokio::time::interval(INTERVAL);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    metrics::describe_counter!("cirrus_snapshots_skipped_total", "Snapshots that arrived after their entries");
-    metrics::describe_counter!("cirrus_snapshot_sent_bytes_total", metrics::Unit::Bytes, "Snapshots sent to followers");
+    metrics::describe_counter!(
+        "cirrus_snapshots_skipped_total",
+        "Snapshots that arrived after their entries"
+    );
+    metrics::describe_counter!(
+        "cirrus_snapshot_sent_bytes_total",
+        metrics::Unit::Bytes,
+        "Snapshots sent to followers"
+    );
     let (mut activities, mut last_record) = (BTreeMap::new(), 0);
     let period = Duration::from_millis(timing.quiet_after_ms);
     let (to_reclaim, quiet_states) = tokio::sync::mpsc::channel(SHARDS_MAX as usize);
     tokio::spawn(reclaim_space(quiet_states));
     for round in 0..u64::MAX {
         rounds.tick().await;
-        let Some(groups) = groups.upgrade() else { return };
+        let Some(groups) = groups.upgrade() else {
+            return;
+        };
         let shards: Vec<Arc<Shard>> = groups.all().into_values().collect();
         drop(groups);
-        let sizes: Vec<u64> = shards.iter().map(|shard| shard.log().bytes_after(0)).collect();
-        let bounds = Bounds::new(&timing, sizes.iter().sum(), links.peers().space().free(), shards.len());
+        let sizes: Vec<u64> = shards
+            .iter()
+            .map(|shard| shard.log().bytes_after(0))
+            .collect();
+        let bounds = Bounds::new(
+            &timing,
+            sizes.iter().sum(),
+            links.peers().space().free(),
+            shards.len(),
+        );
         let mut due = Vec::new();
         activities.retain(|shard_id, _| shards.iter().any(|shard| shard.id() == *shard_id));
         for (shard, bytes) in shards.iter().zip(sizes) {
@@ -61,19 +87,33 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, log: Weak<NodeLog>, li
             }
             shard.log_bytes().set(bytes as f64);
             let log_status = log_status(shard, &links);
-            let activity = activities.entry(shard.id()).or_insert_with(|| Activity::new(log_status.last));
-            let quiet =
-                if activity.was_quiet(period, log_status.last, shard.log()) { quiet(shard).await } else { None };
+            let activity = activities
+                .entry(shard.id())
+                .or_insert_with(|| Activity::new(log_status.last));
+            let quiet = if activity.was_quiet(period, log_status.last, shard.log()) {
+                quiet(shard).await
+            } else {
+                None
+            };
             if quiet.is_some() {
                 // If the channel is full, the next quiet period tries again.
                 let _ = to_reclaim.try_send(Arc::downgrade(shard.state()));
             }
-            let bounds = quiet.map_or(bounds, |quiet| bounds.when_quiet(quiet.state_bytes, quiet.has_deletions));
+            let bounds = quiet.map_or(bounds, |quiet| {
+                bounds.when_quiet(quiet.state_bytes, quiet.has_deletions)
+            });
             let mut plan = Plan::new(&log_status, &bounds, shard.log());
             if plan.purge_upto.is_some() {
                 // If the state cannot be read now, assume that an archive needs everything.
                 let archived = archived(shard).await.unwrap_or(Some(0));
-                plan = Plan::new(&LogStatus { archived, ..log_status }, &bounds, shard.log());
+                plan = Plan::new(
+                    &LogStatus {
+                        archived,
+                        ..log_status
+                    },
+                    &bounds,
+                    shard.log(),
+                );
             }
             if plan.takes_snapshot {
                 due.push((quiet.is_some(), bytes, shard));
@@ -103,7 +143,10 @@ pub(crate) async fn keep_logs_short(groups: Weak<Groups>, log: Weak<NodeLog>, li
 /// Looks at a quiet shard's state. Returns `None` if it does not answer in time.
 async fn quiet(shard: &Shard) -> Option<Quiet> {
     let state = shard.state().clone();
-    tokio::time::timeout(ASK_MAX, threads::spawn_blocking(move || Quiet::of(&state))).await.ok()?.ok()
+    tokio::time::timeout(ASK_MAX, threads::spawn_blocking(move || Quiet::of(&state)))
+        .await
+        .ok()?
+        .ok()
 }
 
 fn log_status(shard: &Shard, links: &Links) -> LogStatus {
@@ -112,9 +155,17 @@ fn log_status(shard: &Shard, links: &Links) -> LogStatus {
     let index = |log_id: &Option<crate::raft::types::LogId>| log_id.map(|log_id| log_id.index);
     let server = shard.group().server_metrics();
     let membership = server.borrow_watched().membership_config.clone();
-    let is_reached =
-        |id: &u64| membership.membership().get_node(id).is_some_and(|node| links.is_connected(node.node_id));
-    let reached = metrics.replication.iter().flatten().filter(|(id, _)| is_reached(id));
+    let is_reached = |id: &u64| {
+        membership
+            .membership()
+            .get_node(id)
+            .is_some_and(|node| links.is_connected(node.node_id))
+    };
+    let reached = metrics
+        .replication
+        .iter()
+        .flatten()
+        .filter(|(id, _)| is_reached(id));
     let followers = reached.map(|(id, matched)| {
         let sent = shard.followers().snapshot_sent_to(*id);
         (*id, index(matched).max(sent).unwrap_or(0))
@@ -136,7 +187,11 @@ async fn archived(shard: &Shard) -> Option<Option<u64>> {
     }
     let state = shard.state().clone();
     let reading = threads::spawn_blocking(move || archiving::needed_after(&StateView(&state)));
-    tokio::time::timeout(ASK_MAX, reading).await.ok()?.ok()?.ok()
+    tokio::time::timeout(ASK_MAX, reading)
+        .await
+        .ok()?
+        .ok()?
+        .ok()
 }
 
 async fn purge(shard: &Shard, upto: u64, left_behind: &[u64]) {

@@ -130,7 +130,9 @@ pub(super) fn catch_panic<T>(what: impl FnOnce() -> T) -> Result<T, String> {
     // A panic may leave the transaction and the evaluator half changed. That is safe, since both are dropped afterwards.
     catch_unwind(AssertUnwindSafe(what)).map_err(|payload| {
         let text = payload.downcast_ref::<String>().map(String::as_str);
-        text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no message").to_owned()
+        text.or_else(|| payload.downcast_ref::<&str>().copied())
+            .unwrap_or("no message")
+            .to_owned()
     })
 }
 
@@ -146,24 +148,37 @@ impl Batcher {
         let may_run_long = catch_panic(|| {
             let evaluator = self.evaluator.get_or_insert_with(|| (self.make)());
             was_requested
-                || scheduler.upcoming().take(BATCH_COMMANDS_MAX).any(|command| evaluator.may_run_long(command))
+                || scheduler
+                    .upcoming()
+                    .take(BATCH_COMMANDS_MAX)
+                    .any(|command| evaluator.may_run_long(command))
         });
         match may_run_long {
             Ok(true) => Ok(ThreadKind::Own),
             Ok(false) => Ok(ThreadKind::Shared),
-            Err(panic) => {
-                Err(Failure::internal(format!("the evaluator of shard {} does not start: {panic}", self.shard_id)))
-            }
+            Err(panic) => Err(Failure::internal(format!(
+                "the evaluator of shard {} does not start: {panic}",
+                self.shard_id
+            ))),
         }
     }
 
     /// Drops the evaluator, since its state is unknown after a panic.
     fn discard_evaluator(&mut self, panic: &str) {
-        metrics::counter!("cirrus_evaluator_panics_total", "shard" => self.shard_id.to_string()).increment(1);
-        tracing::error!(shard = self.shard_id, panic, "a command panicked; the next ones get a new evaluator");
+        metrics::counter!("cirrus_evaluator_panics_total", "shard" => self.shard_id.to_string())
+            .increment(1);
+        tracing::error!(
+            shard = self.shard_id,
+            panic,
+            "a command panicked; the next ones get a new evaluator"
+        );
         let evaluator = self.evaluator.take();
         if let Err(panic) = catch_panic(move || drop(evaluator)) {
-            tracing::error!(shard = self.shard_id, panic, "dropping the evaluator panicked as well");
+            tracing::error!(
+                shard = self.shard_id,
+                panic,
+                "dropping the evaluator panicked as well"
+            );
         }
     }
 
@@ -176,13 +191,26 @@ impl Batcher {
         // All replies of a batch wait until the whole batch is applied. End the batch after some time, so that slow commands do not delay
         // the replies to earlier ones.
         let started = Instant::now();
-        let ends_at = started + if thread == ThreadKind::Shared { SHARED_TIME_TARGET } else { OWN_TIME_TARGET };
+        let ends_at = started
+            + if thread == ThreadKind::Shared {
+                SHARED_TIME_TARGET
+            } else {
+                OWN_TIME_TARGET
+            };
         let mut now = started;
         let mut batch = Batch::default();
         while batch.has_room() && now <= ends_at {
-            let Some(mut envelope) = scheduler.next(now) else { break };
+            let Some(mut envelope) = scheduler.next(now) else {
+                break;
+            };
             let outcome = catch_panic(|| {
-                let change = self.evaluate(leading, &mut envelope, &mut batch, scheduler.local_locks(), thread)?;
+                let change = self.evaluate(
+                    leading,
+                    &mut envelope,
+                    &mut batch,
+                    scheduler.local_locks(),
+                    thread,
+                )?;
                 Ok(self.add_to_batch(leading, &envelope, &mut batch, change)?)
             });
 
@@ -221,12 +249,15 @@ impl Batcher {
                 if let (Some(Kind::Resolve(resolve)), Some(reply::Kind::Resolution(resolution))) =
                     (&envelope.command.kind, &mut reply.kind)
                 {
-                    resolution.is_open = resolution.commit.is_none() && self.open.contains(resolve.transaction_id);
+                    resolution.is_open =
+                        resolution.commit.is_none() && self.open.contains(resolve.transaction_id);
                 }
                 scheduler.complete(&envelope, &mut reply);
                 batch.add_reply(*envelope, Ok(reply));
             }
-            Err(Stopped::Failed(failure)) if is_final(failure.reason) => scheduler.fail(envelope, failure),
+            Err(Stopped::Failed(failure)) if is_final(failure.reason) => {
+                scheduler.fail(envelope, failure)
+            }
             Err(Stopped::Failed(failure)) => {
                 scheduler.finish(&envelope);
                 batch.add_reply(*envelope, Err(failure));
@@ -252,7 +283,10 @@ impl Batcher {
         local_locks: &LocalLocks,
         thread: ThreadKind,
     ) -> Result<Change, Stopped> {
-        let evaluator = self.evaluator.as_deref_mut().expect("the evaluator is created before each batch");
+        let evaluator = self
+            .evaluator
+            .as_deref_mut()
+            .expect("the evaluator is created before each batch");
         // The thread was chosen before the batch, during which further commands may have come up.
         if thread == ThreadKind::Shared && evaluator.may_run_long(&envelope.command) {
             return Err(Deferral::OwnThread.into());
@@ -265,14 +299,35 @@ impl Batcher {
         }
 
         let memory = MemoryView::new(&self.state);
-        let scheduling = CommandScheduling { thread, memory, has_requested_thread: Cell::new(false), local_locks };
+        let scheduling = CommandScheduling {
+            thread,
+            memory,
+            has_requested_thread: Cell::new(false),
+            local_locks,
+        };
         let state = StateView(&self.state);
-        let applied: &dyn View = if thread == ThreadKind::Shared { &scheduling.memory } else { &state };
+        let applied: &dyn View = if thread == ThreadKind::Shared {
+            &scheduling.memory
+        } else {
+            &state
+        };
         let view = leading.overlay.over(applied);
-        let outcome = run_command(evaluator, envelope, &view, leading.head, &self.limits, &scheduling, batch);
+        let outcome = run_command(
+            evaluator,
+            envelope,
+            &view,
+            leading.head,
+            &self.limits,
+            &scheduling,
+            batch,
+        );
 
         if scheduling.needs_own_thread() {
-            assert_eq!(thread, ThreadKind::Shared, "a command has asked for the thread that it has");
+            assert_eq!(
+                thread,
+                ThreadKind::Shared,
+                "a command has asked for the thread that it has"
+            );
             return Err(Deferral::OwnThread.into());
         }
         if leading.has_old_keys(&self.state) {
@@ -289,13 +344,22 @@ impl Batcher {
         batch: &mut Batch,
         change: Change,
     ) -> Result<Reply, Failure> {
-        let Change { evaluated, mut effects, remote_effects, mut head } = change;
+        let Change {
+            evaluated,
+            mut effects,
+            remote_effects,
+            mut head,
+        } = change;
         let command = &*envelope.command;
         let sealer = leading.sealer.as_deref();
 
         let (procedure, library_version) = evaluated.procedure.unwrap_or_default();
         let writes = !effects.is_empty() || !remote_effects.is_empty();
-        let mut record = writes.then(|| pb::CommandRecord { procedure, library_version, ..record_of(command) });
+        let mut record = writes.then(|| pb::CommandRecord {
+            procedure,
+            library_version,
+            ..record_of(command)
+        });
         if let (Some(run), Some(record)) = (&envelope.run, &mut record)
             && !remote_effects.is_empty()
         {
@@ -316,8 +380,20 @@ impl Batcher {
         leading.overlay.push(leading.sequence + 1, &effects);
 
         let effect_count = effects.len() as u32;
-        let Sealed { effects, generations } = sealed.unwrap_or(Sealed { effects, generations: Default::default() });
-        batch.commands.extend(record.map(|record| pb::CommandRecord { effect_count, generations, ..record }));
+        let Sealed {
+            effects,
+            generations,
+        } = sealed.unwrap_or(Sealed {
+            effects,
+            generations: Default::default(),
+        });
+        batch
+            .commands
+            .extend(record.map(|record| pb::CommandRecord {
+                effect_count,
+                generations,
+                ..record
+            }));
         batch.bytes += effects.iter().map(effect_bytes).sum::<usize>();
         batch.effects.extend(effects);
         Ok(evaluated.reply)
@@ -330,8 +406,14 @@ impl Batcher {
         command: &pb::Command,
         effects: &[pb::Effect],
     ) -> Result<Option<Sealed>, Failure> {
-        let evaluator = self.evaluator.as_deref().expect("the evaluator is created before each batch");
-        self.state.cipher().map(|_| seal(sealer, evaluator, command, effects)).transpose()
+        let evaluator = self
+            .evaluator
+            .as_deref()
+            .expect("the evaluator is created before each batch");
+        self.state
+            .cipher()
+            .map(|_| seal(sealer, evaluator, command, effects))
+            .transpose()
     }
 }
 
@@ -352,9 +434,12 @@ fn run_command(
         check_users_are_free(lock, view, &head)?;
     }
 
-    let boundary = needs_isolation(command, &head).then(|| evaluator.boundary(&head)).transpose()?;
+    let boundary = needs_isolation(command, &head)
+        .then(|| evaluator.boundary(&head))
+        .transpose()?;
     envelope.boundary = boundary;
-    let mut isolation = boundary.map(|boundary| Isolation::new(view, &head, boundary, describe(command).scope()));
+    let mut isolation =
+        boundary.map(|boundary| Isolation::new(view, &head, boundary, describe(command).scope()));
     if let Some(run) = &envelope.run {
         isolation = isolation.map(|isolation| isolation.with_remote(&run.remote));
         head.revision = head.revision.max(run.remote.revision());
@@ -369,16 +454,23 @@ fn run_command(
     if let Some(preparation) = envelope.preparation.take() {
         preparation.deliver();
     }
-    let attempt = Attempt { thread: scheduling.thread, is_prepared, may_yield: envelope.yields < YIELDS_MAX };
+    let attempt = Attempt {
+        thread: scheduling.thread,
+        is_prepared,
+        may_yield: envelope.yields < YIELDS_MAX,
+    };
     let cpu_before = envelope.run.as_ref().map(|_| threads::cpu_time());
     let outcome = evaluator.evaluate(command, &mut transaction, attempt);
 
     // A call that an operator has killed must not run again.
-    let was_killed = matches!(&outcome, Err(Stopped::Failed(failure)) if failure.reason == Reason::CallKilled);
+    let was_killed =
+        matches!(&outcome, Err(Stopped::Failed(failure)) if failure.reason == Reason::CallKilled);
     if let Some(boundary) = boundary.filter(|_| !was_killed)
         && let Some(interruption) = isolation.as_ref().and_then(Isolation::take_interruption)
     {
-        let cpu = cpu_before.map_or(Duration::ZERO, |before| threads::cpu_time().saturating_sub(before));
+        let cpu = cpu_before.map_or(Duration::ZERO, |before| {
+            threads::cpu_time().saturating_sub(before)
+        });
         return Err(stopped_by(interruption, boundary, cpu));
     }
     batch.expiry_ms = batch.expiry_ms.max(transaction.expiry().latest_ms());
@@ -389,7 +481,12 @@ fn run_command(
         Some(isolation) if envelope.run.is_some() => isolation.take_remote_effects(&mut effects),
         _ => Vec::new(),
     };
-    Ok(Change { evaluated, effects, remote_effects, head })
+    Ok(Change {
+        evaluated,
+        effects,
+        remote_effects,
+        head,
+    })
 }
 
 fn check_users_are_free(lock: &pb::Lock, view: &dyn View, head: &ShardHead) -> Result<(), Stopped> {
@@ -398,7 +495,10 @@ fn check_users_are_free(lock: &pb::Lock, view: &dyn View, head: &ShardHead) -> R
     if holders.is_empty() {
         return Ok(());
     }
-    let mut blocked = Blocked { footprint, ..Blocked::default() };
+    let mut blocked = Blocked {
+        footprint,
+        ..Blocked::default()
+    };
     blocked.add_holders(&holders);
     Err(Deferral::UserLocks(blocked).into())
 }
@@ -409,7 +509,11 @@ fn stopped_by(interruption: Interruption, boundary: Boundary, cpu: Duration) -> 
         Interruption::Blocked(blocked) => Deferral::UserLocks(blocked).into(),
         Interruption::Incomplete(mut needs) if boundary.is_open => {
             needs.cpu = cpu;
-            Deferral::OtherShards { needs, home_slot: boundary.slots.first }.into()
+            Deferral::OtherShards {
+                needs,
+                home_slot: boundary.slots.first,
+            }
+            .into()
         }
         Interruption::Incomplete(_) => Failure::cross_shard().into(),
     }
@@ -425,7 +529,10 @@ fn needs_isolation(command: &pb::Command, head: &ShardHead) -> bool {
 }
 
 fn time_taken(measured: Duration, thread: ThreadKind) -> Duration {
-    if thread == ThreadKind::Own && threads::are_simulated() && rand::random_ratio(1, SIMULATED_SLOW_ONE_IN) {
+    if thread == ThreadKind::Own
+        && threads::are_simulated()
+        && rand::random_ratio(1, SIMULATED_SLOW_ONE_IN)
+    {
         return TIME_SLICE;
     }
     measured
@@ -433,21 +540,30 @@ fn time_taken(measured: Duration, thread: ThreadKind) -> Duration {
 
 impl Batch {
     fn has_room(&self) -> bool {
-        self.replies.len() < BATCH_COMMANDS_MAX && self.bytes < BATCH_BYTES_TARGET && self.own_slots.is_none()
+        self.replies.len() < BATCH_COMMANDS_MAX
+            && self.bytes < BATCH_BYTES_TARGET
+            && self.own_slots.is_none()
     }
 
     fn add_reply(&mut self, envelope: Envelope, result: Result<Reply, Failure>) {
         self.first.get_or_insert(envelope.command);
-        self.replies.push(PendingReply { reply_to: envelope.reply_to, result, span: envelope.span });
+        self.replies.push(PendingReply {
+            reply_to: envelope.reply_to,
+            result,
+            span: envelope.span,
+        });
     }
 
     /// Later leaders need to know which catalog index the shard requires, so a new index must be stored even if there are no other effects.
     /// They also need the clock if a reply treats a value as expired that has not expired according to the stored clock. In all other
     /// cases, a batch without effects stores nothing.
     fn store_head_if_needed(&mut self, leading: &mut Leadership, before: &ShardHead) {
-        let required = |head: &ShardHead| (head.catalog_index, head.security_index, head.next_timer_ms);
+        let required =
+            |head: &ShardHead| (head.catalog_index, head.security_index, head.next_timer_ms);
         let relies_on_clock = self.expiry_ms > leading.stored_clock_ms;
-        let must_store = !self.effects.is_empty() || required(&leading.head) != required(before) || relies_on_clock;
+        let must_store = !self.effects.is_empty()
+            || required(&leading.head) != required(before)
+            || relies_on_clock;
 
         // A batch without replies is not proposed.
         if must_store && !self.replies.is_empty() {
@@ -474,5 +590,10 @@ pub fn is_final(reason: Reason) -> bool {
 }
 
 fn effect_bytes(effect: &pb::Effect) -> usize {
-    effect.key.len() + if let Some(pb::effect::Change::Put(value)) = &effect.change { value.len() } else { 0 }
+    effect.key.len()
+        + if let Some(pb::effect::Change::Put(value)) = &effect.change {
+            value.len()
+        } else {
+            0
+        }
 }

@@ -30,15 +30,23 @@ impl Divergence {
         term: impl Fn() -> u64,
         request: &AppendRequest,
     ) -> Result<(), String> {
-        let mut sent = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
-        let Some(other) = sent.find(|id| contradicts(log_id_to_pb(id), committed)) else { return Ok(()) };
+        let mut sent = request
+            .prev_log_id
+            .iter()
+            .chain(request.entries.iter().map(|entry| &entry.log_id));
+        let Some(other) = sent.find(|id| contradicts(log_id_to_pb(id), committed)) else {
+            return Ok(());
+        };
         // A deposed leader may have other entries. The group refuses it anyway.
         if request.vote.leader_id().term < term() {
             return Ok(());
         }
 
         let first_lost = other.index.min(committed.index);
-        let problem = format!("the leader lacks entries {first_lost} to {}, which were committed", committed.index);
+        let problem = format!(
+            "the leader lacks entries {first_lost} to {}, which were committed",
+            committed.index
+        );
         if !self.is_found.swap(true, Ordering::Relaxed) {
             tracing::error!(
                 shard = shard_id,
@@ -76,7 +84,9 @@ mod tests {
             leader_commit: None,
         };
         let divergence = Divergence::default();
-        let is_refused = divergence.check(1, COMMITTED, || OWN_TERM, &request).is_err();
+        let is_refused = divergence
+            .check(1, COMMITTED, || OWN_TERM, &request)
+            .is_err();
         assert_eq!(divergence.is_found(), is_refused);
         is_refused
     }
@@ -84,15 +94,24 @@ mod tests {
     #[test]
     fn a_leader_whose_log_cannot_contain_the_committed_entry_is_refused_unless_it_is_deposed() {
         for (term, index) in [(6, 9), (6, 10), (4, 10), (4, 11)] {
-            assert!(diverges(OWN_TERM, pb::LogId { term, index }), "term {term}, index {index}");
-            assert!(!diverges(OWN_TERM - 1, pb::LogId { term, index }), "term {term}, index {index}");
+            assert!(
+                diverges(OWN_TERM, pb::LogId { term, index }),
+                "term {term}, index {index}"
+            );
+            assert!(
+                !diverges(OWN_TERM - 1, pb::LogId { term, index }),
+                "term {term}, index {index}"
+            );
         }
     }
 
     #[test]
     fn a_leader_whose_log_may_contain_it_is_accepted() {
         for (term, index) in [(4, 9), (5, 9), (5, 10), (5, 11), (6, 11)] {
-            assert!(!diverges(OWN_TERM, pb::LogId { term, index }), "term {term}, index {index}");
+            assert!(
+                !diverges(OWN_TERM, pb::LogId { term, index }),
+                "term {term}, index {index}"
+            );
         }
     }
 }

@@ -74,12 +74,20 @@ impl Evaluation {
             open,
             needs_own_thread: false,
         };
-        Evaluation { shard_id, state, limits, batcher: Some(Box::new(batcher)), own_thread: None }
+        Evaluation {
+            shard_id,
+            state,
+            limits,
+            batcher: Some(Box::new(batcher)),
+            own_thread: None,
+        }
     }
 
     /// Drops the evaluator when leadership ends. Its caches hold users' data unencrypted, and only a leader's evaluator learns of erasures.
     pub(crate) fn drop_evaluator(&mut self) {
-        let Some(batcher) = &mut self.batcher else { return };
+        let Some(batcher) = &mut self.batcher else {
+            return;
+        };
         if let Some(evaluator) = batcher.evaluator.take() {
             // Closing a thousand databases takes a while.
             threads::spawn_blocking(move || drop(evaluator));
@@ -98,7 +106,8 @@ impl Evaluation {
             let pinned = state.pin();
             let applied = SnapshotView(pinned.snapshot(), state.cipher());
             let place = job.place;
-            let outcome = catch_panic(|| run_preparation(job, &overlay.over(&applied), head, &limits));
+            let outcome =
+                catch_panic(|| run_preparation(job, &overlay.over(&applied), head, &limits));
             let prepared = outcome.unwrap_or_else(|panic| {
                 tracing::error!(shard, panic, "the preparation of a slow command panicked");
                 Prepared::Failed(fault())
@@ -111,12 +120,19 @@ impl Evaluation {
     ///
     /// # Errors
     /// If the shard's evaluator cannot be created, or if its thread cannot be started or panics.
-    pub(crate) async fn next_batch(&mut self, mut input: BatchInput) -> Result<(BatchInput, Batch), EvaluationError> {
+    pub(crate) async fn next_batch(
+        &mut self,
+        mut input: BatchInput,
+    ) -> Result<(BatchInput, Batch), EvaluationError> {
         let panicked = |shard_id| EvaluationError {
-            failure: Failure::internal(format!("the thread that evaluates for shard {shard_id} panicked")),
+            failure: Failure::internal(format!(
+                "the thread that evaluates for shard {shard_id} panicked"
+            )),
             scheduler: None,
         };
-        let Some(mut batcher) = self.batcher.take() else { return Err(panicked(self.shard_id)) };
+        let Some(mut batcher) = self.batcher.take() else {
+            return Err(panicked(self.shard_id));
+        };
         match batcher.choose_thread(&input.scheduler) {
             // A simulation has no other threads, so it runs everything here.
             Ok(thread) if thread == ThreadKind::Shared || threads::are_simulated() => {
@@ -127,17 +143,32 @@ impl Evaluation {
                 return Ok((input, batch));
             }
             Ok(_) => {}
-            Err(failure) => return Err(EvaluationError { failure, scheduler: Some(input.scheduler) }),
+            Err(failure) => {
+                return Err(EvaluationError {
+                    failure,
+                    scheduler: Some(input.scheduler),
+                });
+            }
         }
         let jobs = match &self.own_thread {
             Some(jobs) => jobs,
             None => match start_thread(self.shard_id) {
                 Ok(jobs) => self.own_thread.insert(jobs),
-                Err(failure) => return Err(EvaluationError { failure, scheduler: Some(input.scheduler) }),
+                Err(failure) => {
+                    return Err(EvaluationError {
+                        failure,
+                        scheduler: Some(input.scheduler),
+                    });
+                }
             },
         };
         let (done, evaluated) = oneshot::channel();
-        jobs.send(Job { batcher, input, done }).map_err(|_| panicked(self.shard_id))?;
+        jobs.send(Job {
+            batcher,
+            input,
+            done,
+        })
+        .map_err(|_| panicked(self.shard_id))?;
         let (batcher, input, batch) = evaluated.await.map_err(|_| panicked(self.shard_id))?;
         self.batcher = Some(batcher);
         Ok((input, batch))
@@ -147,7 +178,12 @@ impl Evaluation {
 fn start_thread(shard_id: u32) -> Result<mpsc::Sender<Job>, Failure> {
     let (sender, jobs) = mpsc::channel::<Job>();
     let serve = move || {
-        for Job { mut batcher, mut input, done } in jobs {
+        for Job {
+            mut batcher,
+            mut input,
+            done,
+        } in jobs
+        {
             let batch = batcher.fill_batch(&mut input, ThreadKind::Own);
             // If this fails, the executor was stopped. Dropping the batch then closes its reply channels, so its clients get an error.
             let _ = done.send((batcher, input, batch));
@@ -159,16 +195,30 @@ fn start_thread(shard_id: u32) -> Result<mpsc::Sender<Job>, Failure> {
 }
 
 /// Runs a preparation on a view that no longer changes.
-fn run_preparation(job: PreparationJob, view: &dyn View, head: ShardHead, limits: &Limits) -> Prepared {
-    let PreparationJob { command, remote, mut preparation, .. } = job;
+fn run_preparation(
+    job: PreparationJob,
+    view: &dyn View,
+    head: ShardHead,
+    limits: &Limits,
+) -> Prepared {
+    let PreparationJob {
+        command,
+        remote,
+        mut preparation,
+        ..
+    } = job;
     let Some(RemoteView { data, boundary }) = remote else {
         preparation.run(&mut Transaction::new(view, head, limits));
         return Prepared::Done(preparation);
     };
 
     // Users' locks only matter when the command itself is evaluated.
-    let without_locks = ShardHead { lock_buckets: 0, ..head };
-    let isolation = Isolation::new(view, &without_locks, boundary, describe(&command).scope()).with_remote(&data);
+    let without_locks = ShardHead {
+        lock_buckets: 0,
+        ..head
+    };
+    let isolation = Isolation::new(view, &without_locks, boundary, describe(&command).scope())
+        .with_remote(&data);
     preparation.run(&mut Transaction::isolated(&isolation, head, limits));
     match isolation.take_interruption() {
         Some(Interruption::Incomplete(needs)) => Prepared::Incomplete(needs),

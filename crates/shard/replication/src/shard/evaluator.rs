@@ -15,14 +15,22 @@ use futures::future::BoxFuture;
 /// Runs commands. Owns the tools that they need, such as Luau VMs and SQLite connections.
 pub trait Evaluator: Send + 'static {
     /// Runs one command. Unless it is done, the executor discards the transaction, so no effect remains.
-    fn evaluate(&mut self, command: &Arc<Command>, transaction: &mut Transaction<'_>, attempt: Attempt) -> Outcome;
+    fn evaluate(
+        &mut self,
+        command: &Arc<Command>,
+        transaction: &mut Transaction<'_>,
+        attempt: Attempt,
+    ) -> Outcome;
 
     /// Whether the command may keep the processor busy for a long time, as users' code can, and therefore needs the shard's own thread.
     fn may_run_long(&self, command: &Command) -> bool;
 
     /// Returns where the shard ends.
     fn boundary(&self, _head: &ShardHead) -> Result<Boundary, Failure> {
-        Ok(Boundary { slots: SlotRange::ALL, is_open: false })
+        Ok(Boundary {
+            slots: SlotRange::ALL,
+            is_open: false,
+        })
     }
 
     /// Returns the user with whose key one of a command's effects is sealed, if the cluster encrypts. `None`: it holds no user's data.

@@ -100,14 +100,24 @@ impl Executor {
                 match message {
                     Message::Command(envelope) => scheduler.push(envelope),
                     Message::Lead { term } => leadership = self.begin(term),
-                    Message::Follow { term } if leadership.as_ref().is_some_and(|leading| leading.term == term) => {
+                    Message::Follow { term }
+                        if leadership
+                            .as_ref()
+                            .is_some_and(|leading| leading.term == term) =>
+                    {
                         leadership = None;
                         self.evaluation.drop_evaluator();
                     }
                     Message::Follow { .. } | Message::Due => {}
-                    Message::Settled { term, sequence, outcome } => {
+                    Message::Settled {
+                        term,
+                        sequence,
+                        outcome,
+                    } => {
                         leadership = match leadership {
-                            Some(leading) if leading.term == term => self.settle(leading, sequence, outcome),
+                            Some(leading) if leading.term == term => {
+                                self.settle(leading, sequence, outcome)
+                            }
                             other => other,
                         };
                     }
@@ -136,7 +146,9 @@ impl Executor {
     async fn next_message(&mut self) -> Option<Message> {
         match self.wakes_at.take() {
             None => self.inbox.wait().await,
-            Some(at) => tokio::time::timeout_at(at, self.inbox.wait()).await.unwrap_or(Some(Message::Due)),
+            Some(at) => tokio::time::timeout_at(at, self.inbox.wait())
+                .await
+                .unwrap_or(Some(Message::Due)),
         }
     }
 
@@ -144,7 +156,14 @@ impl Executor {
     fn begin(&self, term: u64) -> Option<Leadership> {
         let loaded = revisions::head_for_leader(&StateView(&self.state)).and_then(|head| {
             let fence = read_fence(&self.state).map_err(Failure::internal)?;
-            Ok((head, if fence.term == term { fence.sequence } else { 0 }))
+            Ok((
+                head,
+                if fence.term == term {
+                    fence.sequence
+                } else {
+                    0
+                },
+            ))
         });
         match loaded {
             Ok((head, sequence)) => {
@@ -168,7 +187,12 @@ impl Executor {
         }
     }
 
-    fn settle(&self, mut leading: Leadership, sequence: u64, outcome: Settlement) -> Option<Leadership> {
+    fn settle(
+        &self,
+        mut leading: Leadership,
+        sequence: u64,
+        outcome: Settlement,
+    ) -> Option<Leadership> {
         leading.in_flight -= 1;
         match outcome {
             Settlement::Applied => leading.overlay.settle(sequence),
@@ -180,7 +204,11 @@ impl Executor {
         if leading.split_sequence == Some(sequence) && outcome != Settlement::Unknown {
             self.splits.set_proposed_in(None);
         }
-        if leading.broken && leading.in_flight == 0 { self.begin(leading.term) } else { Some(leading) }
+        if leading.broken && leading.in_flight == 0 {
+            self.begin(leading.term)
+        } else {
+            Some(leading)
+        }
     }
 
     /// Fails all waiting commands. They had no effect, so another leader, or this one after its restart, can run them.
@@ -210,7 +238,11 @@ impl Executor {
     ) -> Result<BatchInput, EvaluationError> {
         scheduler.advance();
         while !leading.broken && scheduler.runnable_count() > 0 {
-            match self.window.departure(leading.in_flight, leading.overlay.bytes(), scheduler.runnable_count()) {
+            match self.window.departure(
+                leading.in_flight,
+                leading.overlay.bytes(),
+                scheduler.runnable_count(),
+            ) {
                 Departure::Now => {}
                 Departure::At(at) => {
                     self.wakes_at = Some(at);
@@ -228,8 +260,12 @@ impl Executor {
             let (input, batch) = self.evaluation.next_batch(input).await?;
             BatchInput { leading, scheduler } = input;
             let Some(first) = &batch.first else { continue };
-            self.metrics.batch_commands.record(batch.replies.len() as f64);
-            self.metrics.evaluate_seconds.record(batch.evaluated_in.as_secs_f64());
+            self.metrics
+                .batch_commands
+                .record(batch.replies.len() as f64);
+            self.metrics
+                .evaluate_seconds
+                .record(batch.evaluated_in.as_secs_f64());
             self.load.record(first, batch.evaluated_in);
             self.sleep.wake().await;
             self.window.note_proposed(batch.replies.len());
@@ -248,13 +284,27 @@ impl Executor {
 
     async fn propose(&mut self, leading: &mut Leadership, batch: Batch) {
         let (term, sequence) = (leading.term, leading.sequence + 1);
-        let Batch { effects, commands, own_slots, new_shard_head, .. } = batch;
+        let Batch {
+            effects,
+            commands,
+            own_slots,
+            new_shard_head,
+            ..
+        } = batch;
         if new_shard_head.is_some() {
             leading.split_sequence = Some(sequence);
             self.splits.set_proposed_in(Some(term));
         }
         let clock_ms = leading.head.clock_ms;
-        let proposal = pb::Proposal { term, sequence, effects, commands, own_slots, new_shard_head, clock_ms };
+        let proposal = pb::Proposal {
+            term,
+            sequence,
+            effects,
+            commands,
+            own_slots,
+            new_shard_head,
+            clock_ms,
+        };
         for pending in &batch.replies {
             tracing::debug!(parent: &pending.span, sequence, "propose");
         }
@@ -272,7 +322,12 @@ impl Executor {
     }
 
     /// Returns the callback that runs once the proposal has ended. It sends the batch's replies, and then notifies the executor.
-    fn completion(&self, term: u64, sequence: u64, replies: Vec<PendingReply>) -> Completion<WriteResult> {
+    fn completion(
+        &self,
+        term: u64,
+        sequence: u64,
+        replies: Vec<PendingReply>,
+    ) -> Completion<WriteResult> {
         let (mailbox, shard_id) = (self.mailbox.clone(), self.shard_id);
         let (commit_seconds, proposed) = (self.metrics.commit_seconds.clone(), Instant::now());
         Completion::new(move |result| {
@@ -281,14 +336,21 @@ impl Executor {
             for pending in replies {
                 tracing::debug!(parent: &pending.span, ?outcome, index, "applied");
                 let result = match outcome {
-                    Settlement::Applied => pending.result.map(|reply| Executed { reply, applied_index: index }),
+                    Settlement::Applied => pending.result.map(|reply| Executed {
+                        reply,
+                        applied_index: index,
+                    }),
                     Settlement::Rejected => Err(not_leader(shard_id)),
                     Settlement::Unknown => Err(outcome_unknown(shard_id)),
                 };
                 // If this fails, the client has given up and is no longer waiting.
                 let _ = pending.reply_to.send(result);
             }
-            mailbox.tell(Message::Settled { term, sequence, outcome });
+            mailbox.tell(Message::Settled {
+                term,
+                sequence,
+                outcome,
+            });
         })
     }
 }

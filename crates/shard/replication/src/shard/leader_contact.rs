@@ -35,14 +35,21 @@ pub(crate) async fn announce(
         let view = known.borrow_and_update().clone();
         let silence = match &view.leader {
             None => None,
-            Some(_) if view.is_here => Some(silence_of_quorum(replica_id, &group, &mut unacknowledged_since)),
+            Some(_) if view.is_here => Some(silence_of_quorum(
+                replica_id,
+                &group,
+                &mut unacknowledged_since,
+            )),
             // The silence is `None` if this replica has not heard from the leader since it started.
             Some(_) => match silence_of_leader(&group).await {
                 Ok(silence) => silence,
                 Err(_) => return,
             },
         };
-        let silence = silence.into_iter().chain(view.leader.as_ref().and_then(|_| sleep.silence())).min();
+        let silence = silence
+            .into_iter()
+            .chain(view.leader.as_ref().and_then(|_| sleep.silence()))
+            .min();
         let (view, look_again) = match silence.filter(|silence| *silence < limits.silence_max) {
             Some(silence) => {
                 leaderless_since = None;
@@ -54,7 +61,15 @@ pub(crate) async fn announce(
                     now.checked_sub(silence.unwrap_or_default()).unwrap_or(now)
                 });
                 let is_overdue = since.elapsed() >= limits.silence_max;
-                (LeaderView { leader: None, is_here: false, is_overdue, ..view }, limits.listen_interval)
+                (
+                    LeaderView {
+                        leader: None,
+                        is_here: false,
+                        is_overdue,
+                        ..view
+                    },
+                    limits.listen_interval,
+                )
             }
         };
         announced.send_if_modified(|current| {
@@ -72,15 +87,24 @@ pub(crate) async fn announce(
 /// Returns how long ago this follower last heard from its leader.
 async fn silence_of_leader(group: &Group) -> Result<Option<Duration>, Fatal<TypeConfig>> {
     // The time of the vote would not do: openraft also renews it when the replica starts.
-    group.with_raft_state(|state| state.last_leader_contact().map(|heard| heard.elapsed())).await
+    group
+        .with_raft_state(|state| state.last_leader_contact().map(|heard| heard.elapsed()))
+        .await
 }
 
 /// Returns how long ago this leader last heard from a quorum.
-fn silence_of_quorum(replica_id: u64, group: &Group, unacknowledged_since: &mut Option<Instant>) -> Duration {
+fn silence_of_quorum(
+    replica_id: u64,
+    group: &Group,
+    unacknowledged_since: &mut Option<Instant>,
+) -> Duration {
     let alone = {
         let server = group.server_metrics();
         let membership = server.borrow_watched().membership_config.clone();
-        membership.membership().voter_ids().all(|id| id == replica_id)
+        membership
+            .membership()
+            .voter_ids()
+            .all(|id| id == replica_id)
     };
     if alone {
         *unacknowledged_since = None;
@@ -92,6 +116,8 @@ fn silence_of_quorum(replica_id: u64, group: &Group, unacknowledged_since: &mut 
             acknowledged.elapsed()
         }
         // Until now, this leader was the only voter. Its first followers have only just become voters.
-        None => unacknowledged_since.get_or_insert_with(Instant::now).elapsed(),
+        None => unacknowledged_since
+            .get_or_insert_with(Instant::now)
+            .elapsed(),
     }
 }

@@ -29,17 +29,37 @@ pub(super) async fn follow_leadership(
             // Open a follower's links in advance. If an election first had to wait for connections, it would fail, and the next one would
             // only begin after another timeout.
             let own = links.peers().own().node_id;
-            for (_, node) in metrics.membership_config.membership().nodes().filter(|(_, node)| node.node_id != own) {
+            for (_, node) in metrics
+                .membership_config
+                .membership()
+                .nodes()
+                .filter(|(_, node)| node.node_id != own)
+            {
                 links.to(node);
             }
             let term = metrics.vote.leader_id().term;
-            let leads = metrics.state == ServerState::Leader && metrics.current_leader == Some(replica_id);
+            let leads =
+                metrics.state == ServerState::Leader && metrics.current_leader == Some(replica_id);
             // If the leader is an earlier replica on this node, whose data was lost, it no longer leads.
             let leader = metrics
                 .current_leader
-                .and_then(|id| metrics.membership_config.membership().get_node(&id).cloned())
+                .and_then(|id| {
+                    metrics
+                        .membership_config
+                        .membership()
+                        .get_node(&id)
+                        .cloned()
+                })
                 .filter(|node| leads || node.node_id != own);
-            (leads.then_some(term), LeaderView { term, leader, is_here: leads, is_overdue: false })
+            (
+                leads.then_some(term),
+                LeaderView {
+                    term,
+                    leader,
+                    is_here: leads,
+                    is_overdue: false,
+                },
+            )
         };
         if now_leading != leading {
             if let Some(term) = leading {
@@ -51,14 +71,24 @@ pub(super) async fn follow_leadership(
         // that earlier leaders acknowledged.
         if let Some(term) = leading
             && !told
-            && data.borrow_watched().last_applied.is_some_and(|applied| applied.leader_id.term == term)
+            && data
+                .borrow_watched()
+                .last_applied
+                .is_some_and(|applied| applied.leader_id.term == term)
         {
             mailbox.tell(Message::Lead { term });
             told = true;
         }
         // Announce this leader only once its executor accepts commands.
-        let announced =
-            if leading.is_some() && !told { LeaderView { leader: None, is_here: false, ..view } } else { view };
+        let announced = if leading.is_some() && !told {
+            LeaderView {
+                leader: None,
+                is_here: false,
+                ..view
+            }
+        } else {
+            view
+        };
         leader.send_if_modified(|current| {
             let changed = *current != announced;
             *current = announced;
@@ -76,7 +106,11 @@ pub(super) async fn follow_leadership(
 }
 
 /// Keeps the other nodes informed about whether this node leads the shard, until the group has stopped.
-pub(super) async fn publish(shard_id: u32, mut leader: watch::Receiver<LeaderView>, links: Arc<Links>) {
+pub(super) async fn publish(
+    shard_id: u32,
+    mut leader: watch::Receiver<LeaderView>,
+    links: Arc<Links>,
+) {
     let leaders = links.peers().leaders();
     while leader.changed().await.is_ok() {
         let view = leader.borrow_and_update();

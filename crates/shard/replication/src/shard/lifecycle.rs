@@ -22,9 +22,21 @@ pub(super) struct Lifecycle {
 }
 
 impl Lifecycle {
-    pub(super) fn new(shard_id: u32, group: Group, mailbox: Mailbox, executor: JoinHandle<()>) -> Self {
+    pub(super) fn new(
+        shard_id: u32,
+        group: Group,
+        mailbox: Mailbox,
+        executor: JoinHandle<()>,
+    ) -> Self {
         let (stopping, restarting) = Default::default();
-        Lifecycle { shard_id, group, mailbox, executor: Mutex::new(Some(executor)), stopping, restarting }
+        Lifecycle {
+            shard_id,
+            group,
+            mailbox,
+            executor: Mutex::new(Some(executor)),
+            stopping,
+            restarting,
+        }
     }
 
     /// Waits until the group or its executor ends. Returns the reason, or `None` if it was stopped on purpose.

@@ -24,6 +24,9 @@ impl Load {
     /// Returns the times for the other slots and for the `upper` ones, since the last call with the same slots.
     pub fn take(&self, upper: SlotRange) -> [Duration; 2] {
         let before = self.0.lock().replace((upper, Default::default()));
-        before.filter(|(slots, _)| *slots == upper).unwrap_or_default().1
+        before
+            .filter(|(slots, _)| *slots == upper)
+            .unwrap_or_default()
+            .1
     }
 }

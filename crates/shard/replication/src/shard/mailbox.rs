@@ -76,7 +76,11 @@ pub(crate) struct Envelope {
 impl Envelope {
     /// Wraps a command, and returns the end at which its reply arrives.
     #[inline]
-    pub(crate) fn new(shard_id: u32, command: Arc<Command>, deadline: Instant) -> (Box<Envelope>, Submitted) {
+    pub(crate) fn new(
+        shard_id: u32,
+        command: Arc<Command>,
+        deadline: Instant,
+    ) -> (Box<Envelope>, Submitted) {
         let (reply_to, reply) = oneshot::channel();
         let ticket = Arc::new(Ticket::default());
         let envelope = Box::new(Envelope {
@@ -95,13 +99,23 @@ impl Envelope {
             boundary: None,
             run: None,
         });
-        (envelope, Submitted { shard_id, reply, ticket, deadline })
+        (
+            envelope,
+            Submitted {
+                shard_id,
+                reply,
+                ticket,
+                deadline,
+            },
+        )
     }
 
     /// Returns the user for whom the command counts: that of its first key or database. Empty if it has none.
     #[inline]
     pub(crate) fn user(&self) -> &[u8] {
-        self.on_behalf_of.as_deref().unwrap_or_else(|| cirrus_kv::describe(&self.command).scope().user())
+        self.on_behalf_of
+            .as_deref()
+            .unwrap_or_else(|| cirrus_kv::describe(&self.command).scope().user())
     }
 
     /// Whether this is a later step of a SQL transaction. The commands that fill its user's share may be waiting for just that.
@@ -161,25 +175,45 @@ pub(crate) struct Mailbox {
 pub(crate) fn mailbox_full(refusal: Failure, doing: &str) -> Failure {
     let number = |name| refusal.metadata.get(name).map_or("?", String::as_str);
     let message = format!(
-        "too many commands {doing}, in all or of this user: {}, and the limit is {} (limits.mailbox_commands)",
+        "too many commands {doing}, in all or of this user: {}, and the limit is {} \
+         (limits.mailbox_commands)",
         number("actual"),
         number("limit"),
     );
-    Failure { reason: Reason::MailboxFull, message, ..refusal }.retry_after(RETRY_DELAY)
+    Failure {
+        reason: Reason::MailboxFull,
+        message,
+        ..refusal
+    }
+    .retry_after(RETRY_DELAY)
 }
 
 impl Mailbox {
     pub(crate) fn new(capacity: usize) -> (Mailbox, Inbox) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let limiter = Limiter::new("commands for a shard", capacity);
-        (Mailbox { sender, limiter, capacity }, Inbox { receiver })
+        (
+            Mailbox {
+                sender,
+                limiter,
+                capacity,
+            },
+            Inbox { receiver },
+        )
     }
 
     /// Queues a command. Fails immediately if the mailbox is full, or the command's user has its share of it.
     pub(crate) fn submit(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
         let is_contended = self.limiter.in_use() >= self.capacity / UNSHARED_FRACTION;
-        let tenant = if is_contended { Tenant::of_user(envelope.user()) } else { Tenant::NONE };
-        let permit = self.limiter.try_acquire(tenant).map_err(|refusal| mailbox_full(refusal, "wait for the shard"))?;
+        let tenant = if is_contended {
+            Tenant::of_user(envelope.user())
+        } else {
+            Tenant::NONE
+        };
+        let permit = self
+            .limiter
+            .try_acquire(tenant)
+            .map_err(|refusal| mailbox_full(refusal, "wait for the shard"))?;
         self.send(envelope, permit)
     }
 
@@ -192,7 +226,9 @@ impl Mailbox {
     fn send(&self, mut envelope: Box<Envelope>, permit: Permit) -> Result<(), Failure> {
         envelope.permit = Some(permit);
         let stopped = |_| Failure::new(Reason::ShuttingDown, "the shard's executor has stopped");
-        self.sender.send(Message::Command(envelope)).map_err(stopped)
+        self.sender
+            .send(Message::Command(envelope))
+            .map_err(stopped)
     }
 
     /// Tells the scheduler of an event, unless the executor has stopped.
@@ -268,10 +304,15 @@ mod tests {
     fn one_user_cannot_fill_the_mailbox() {
         let (mailbox, _inbox) = Mailbox::new(64);
         let put = |user: &'static str| {
-            let command = Command::own(Kind::Put(PutRequest { key: user.into(), ..Default::default() }));
+            let command = Command::own(Kind::Put(PutRequest {
+                key: user.into(),
+                ..Default::default()
+            }));
             mailbox.submit(Envelope::new(1, Arc::new(command), Instant::now()).0)
         };
-        let refusal = std::iter::repeat_with(|| put("ada")).find_map(Result::err).unwrap();
+        let refusal = std::iter::repeat_with(|| put("ada"))
+            .find_map(Result::err)
+            .unwrap();
         assert_eq!(refusal.reason, Reason::MailboxFull);
         put("bob").unwrap();
     }

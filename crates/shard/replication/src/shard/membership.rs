@@ -43,8 +43,15 @@ impl Shard {
     /// # Errors
     /// INTERNAL if the group failed.
     pub async fn initialize(&self, nodes: &[Node]) -> Result<(), Failure> {
-        let voters = nodes.iter().enumerate().map(|(nth, node)| (founding_replica(nth), node.clone()));
-        match self.group().initialize(voters.collect::<BTreeMap<_, _>>()).await {
+        let voters = nodes
+            .iter()
+            .enumerate()
+            .map(|(nth, node)| (founding_replica(nth), node.clone()));
+        match self
+            .group()
+            .initialize(voters.collect::<BTreeMap<_, _>>())
+            .await
+        {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(Failure::internal(format!("shard {}: {error}", self.id()))),
         }
@@ -57,7 +64,10 @@ impl Shard {
     pub async fn add_learner(&self, node: Node, bound: Duration) -> Result<(), Failure> {
         let change = async {
             let replica_id = LATER_REPLICAS_FROM + self.commit_empty_entry().await?;
-            self.group().add_learner(replica_id, node, false).await.map_err(|error| self.change_failure(error))
+            self.group()
+                .add_learner(replica_id, node, false)
+                .await
+                .map_err(|error| self.change_failure(error))
         };
         self.bounded(bound, change).await
     }
@@ -67,15 +77,23 @@ impl Shard {
     async fn commit_empty_entry(&self) -> Result<u64, Failure> {
         let (sender, committed) = oneshot::channel();
         // If the receiver is gone, nobody is waiting for the result.
-        let completion = Completion::new(move |result: Option<WriteResult>| drop(sender.send(result)));
+        let completion =
+            Completion::new(move |result: Option<WriteResult>| drop(sender.send(result)));
         let term = self.term();
-        let write = self.group().write(ProposalBytes::Loaded(Bytes::new())).with_leader(term).responder(completion);
+        let write = self
+            .group()
+            .write(ProposalBytes::Loaded(Bytes::new()))
+            .with_leader(term)
+            .responder(completion);
         // If the group has stopped, it drops the completion, which ends the wait below.
         let _ = write.await;
         match committed.await.ok().flatten() {
             Some(Ok(response)) => Ok(response.log_id.index),
             Some(Err(ClientWriteError::ForwardToLeader(_))) => Err(self.elsewhere()),
-            Some(Err(error)) => Err(Failure::new(Reason::OutcomeUnknown, format!("shard {}: {error}", self.id()))),
+            Some(Err(error)) => Err(Failure::new(
+                Reason::OutcomeUnknown,
+                format!("shard {}: {error}", self.id()),
+            )),
             None => Err(self.elsewhere()),
         }
     }
@@ -95,19 +113,36 @@ impl Shard {
     ///
     /// # Errors
     /// INVALID_FIELD if the successor has no suitable learner; NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
-    pub async fn demote(&self, node_id: u64, successor: Option<u64>, bound: Duration) -> Result<(), Failure> {
+    pub async fn demote(
+        &self,
+        node_id: u64,
+        successor: Option<u64>,
+        bound: Duration,
+    ) -> Result<(), Failure> {
         let members = self.members();
-        let promoted = successor.map(|successor| self.learner_on(&members, successor)).transpose()?;
-        self.change_members(voters_after(&members, node_id, promoted), bound).await
+        let promoted = successor
+            .map(|successor| self.learner_on(&members, successor))
+            .transpose()?;
+        self.change_members(voters_after(&members, node_id, promoted), bound)
+            .await
     }
 
     /// Returns a node's learner, if it may become a voter.
     fn learner_on(&self, members: &[Member], node_id: u64) -> Result<u64, Failure> {
         let on_node = |member: &&Member| member.node.node_id == node_id;
-        let learner = members.iter().filter(on_node).rfind(|member| !member.votes && !member.is_gone);
-        let keeps_place = members.iter().filter(on_node).any(|member| member.votes && !member.is_gone);
+        let learner = members
+            .iter()
+            .filter(on_node)
+            .rfind(|member| !member.votes && !member.is_gone);
+        let keeps_place = members
+            .iter()
+            .filter(on_node)
+            .any(|member| member.votes && !member.is_gone);
         let Some(learner) = learner.filter(|_| !keeps_place) else {
-            let text = format!("node {node_id} has no learner of shard {} that may vote", self.id());
+            let text = format!(
+                "node {node_id} has no learner of shard {} that may vote",
+                self.id()
+            );
             return Err(Failure::invalid_field("node_id", text));
         };
         Ok(learner.replica_id)
@@ -118,8 +153,15 @@ impl Shard {
     /// # Errors
     /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
     pub async fn remove_learner(&self, node_id: u64, bound: Duration) -> Result<(), Failure> {
-        let learners = self.members().into_iter().filter(|member| member.node.node_id == node_id && !member.votes);
-        self.change_members(ChangeMembers::RemoveNodes(learners.map(|member| member.replica_id).collect()), bound).await
+        let learners = self
+            .members()
+            .into_iter()
+            .filter(|member| member.node.node_id == node_id && !member.votes);
+        self.change_members(
+            ChangeMembers::RemoveNodes(learners.map(|member| member.replica_id).collect()),
+            bound,
+        )
+        .await
     }
 
     /// Completes an interrupted change of voters, for example after the leader died. Until the change is complete, every decision needs a
@@ -128,7 +170,8 @@ impl Shard {
     /// # Errors
     /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
     pub async fn complete_change(&self, bound: Duration) -> Result<(), Failure> {
-        self.change_members(ChangeMembers::AddVoterIds(BTreeSet::new()), bound).await
+        self.change_members(ChangeMembers::AddVoterIds(BTreeSet::new()), bound)
+            .await
     }
 
     /// Removes learners that lost their data, and learners on nodes that already have a working voter. Only the leader can do this.
@@ -138,13 +181,20 @@ impl Shard {
     pub async fn remove_idle_learners(&self, bound: Duration) -> Result<(), Failure> {
         let members = self.members();
         let votes_well = |member: &Member| member.votes && !member.is_gone && member.has_answered;
-        let votes_on = |node_id| members.iter().any(|member| member.node.node_id == node_id && votes_well(member));
-        let idle = members.iter().filter(|member| !member.votes && (member.is_gone || votes_on(member.node.node_id)));
+        let votes_on = |node_id| {
+            members
+                .iter()
+                .any(|member| member.node.node_id == node_id && votes_well(member))
+        };
+        let idle = members
+            .iter()
+            .filter(|member| !member.votes && (member.is_gone || votes_on(member.node.node_id)));
         let idle: BTreeSet<u64> = idle.map(|member| member.replica_id).collect();
         if idle.is_empty() {
             return Ok(());
         }
-        self.change_members(ChangeMembers::RemoveNodes(idle), bound).await
+        self.change_members(ChangeMembers::RemoveNodes(idle), bound)
+            .await
     }
 
     /// Updates a node's address in the group's membership. Only the leader can do this.
@@ -152,10 +202,17 @@ impl Shard {
     /// # Errors
     /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
     pub async fn update_node(&self, node: Node, bound: Duration) -> Result<(), Failure> {
-        let is_it =
-            |member: &Member| (member.node.node_id, member.node.incarnation) == (node.node_id, node.incarnation);
-        let nodes = self.members().into_iter().filter(is_it).map(|member| (member.replica_id, node.clone())).collect();
-        self.change_members(ChangeMembers::SetNodes(nodes), bound).await
+        let is_it = |member: &Member| {
+            (member.node.node_id, member.node.incarnation) == (node.node_id, node.incarnation)
+        };
+        let nodes = self
+            .members()
+            .into_iter()
+            .filter(is_it)
+            .map(|member| (member.replica_id, node.clone()))
+            .collect();
+        self.change_members(ChangeMembers::SetNodes(nodes), bound)
+            .await
     }
 
     /// Returns the group's replicas, sorted by id.
@@ -167,7 +224,13 @@ impl Shard {
         let member = |(replica_id, node): (&u64, &Node)| Member {
             replica_id: *replica_id,
             votes: voters.contains(replica_id),
-            is_gone: self.links().is_gone(Target { shard_id: self.id(), replica_id: *replica_id }, node),
+            is_gone: self.links().is_gone(
+                Target {
+                    shard_id: self.id(),
+                    replica_id: *replica_id,
+                },
+                node,
+            ),
             has_answered: matched.get(replica_id).is_some_and(Option::is_some),
             node: node.clone(),
         };
@@ -181,19 +244,31 @@ impl Shard {
     ) -> Result<(), Failure> {
         // A voter that loses its vote stays as a learner, so that it hears of the change, whichever leader completes it.
         let change = self.group().change_membership(change, true);
-        self.bounded(bound, async { change.await.map_err(|error| self.change_failure(error)) }).await
+        self.bounded(bound, async {
+            change.await.map_err(|error| self.change_failure(error))
+        })
+        .await
     }
 
-    fn change_failure(&self, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Failure {
+    fn change_failure(
+        &self,
+        error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
+    ) -> Failure {
         match error {
             RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => self.elsewhere(),
             RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::UncommittedLeaderLog(_),
             )) => Failure::new(
                 Reason::NoLeader,
-                format!("shard {}: its new leader has not committed an entry yet", self.id()),
+                format!(
+                    "shard {}: its new leader has not committed an entry yet",
+                    self.id()
+                ),
             ),
-            error => Failure::new(Reason::OutcomeUnknown, format!("shard {}: membership: {error}", self.id())),
+            error => Failure::new(
+                Reason::OutcomeUnknown,
+                format!("shard {}: membership: {error}", self.id()),
+            ),
         }
     }
 
@@ -210,7 +285,11 @@ impl Shard {
             Ok(changed) => changed.map(drop),
             Err(_) => Err(Failure::new(
                 Reason::OutcomeUnknown,
-                format!("shard {}: the membership change took over {} ms", self.id(), bound.as_millis()),
+                format!(
+                    "shard {}: the membership change took over {} ms",
+                    self.id(),
+                    bound.as_millis()
+                ),
             )),
         }
     }
@@ -222,23 +301,36 @@ impl Shard {
     pub async fn transfer_leader(&self, to: u64, bound: Duration) -> Result<(), Failure> {
         let report = self.report();
         if report.leader == Some(to) || !report.voters.contains(&to) {
-            return Err(Failure::invalid_field("to", format!("node {to} is no other voter of shard {}", self.id())));
+            return Err(Failure::invalid_field(
+                "to",
+                format!("node {to} is no other voter of shard {}", self.id()),
+            ));
         }
         let matched = report.matched.get(&to).copied().unwrap_or(0);
         if matched + TRANSFER_LAG_MAX < report.last_log_index {
             let lag = report.last_log_index - matched;
             return Err(Failure::new(
                 Reason::NoLeader,
-                format!("node {to} lags {lag} entries behind on shard {}, above {TRANSFER_LAG_MAX}", self.id()),
+                format!(
+                    "node {to} lags {lag} entries behind on shard {}, above {TRANSFER_LAG_MAX}",
+                    self.id()
+                ),
             ));
         }
         let stopped = |error| Failure::internal(format!("shard {}: {error}", self.id()));
-        let Some(replica_id) = self.replica_of(to) else { return Err(self.elsewhere()) };
+        let Some(replica_id) = self.replica_of(to) else {
+            return Err(self.elsewhere());
+        };
         self.sleep().hand_over(report.term);
-        self.group().trigger().transfer_leader(replica_id).await.map_err(stopped)?;
+        self.group()
+            .trigger()
+            .transfer_leader(replica_id)
+            .await
+            .map_err(stopped)?;
         let deadline = Instant::now() + bound;
         let mut leader = self.leader();
-        let took_over = leader.wait_for(|view| view.leader.as_ref().is_some_and(|node| node.node_id == to));
+        let took_over =
+            leader.wait_for(|view| view.leader.as_ref().is_some_and(|node| node.node_id == to));
         // A new leader that cannot connect to this node only shows in its answers to pings.
         let is_reported = async {
             while self.successor() != Some(to) {
@@ -255,7 +347,11 @@ impl Shard {
             Ok(true) => Ok(()),
             _ => Err(Failure::new(
                 Reason::NoLeader,
-                format!("node {to} did not take over shard {} in {} ms", self.id(), bound.as_millis()),
+                format!(
+                    "node {to} did not take over shard {} in {} ms",
+                    self.id(),
+                    bound.as_millis()
+                ),
             )),
         }
     }
@@ -269,8 +365,12 @@ impl Shard {
 
     /// Returns the voting replica on a node.
     fn replica_of(&self, node_id: u64) -> Option<u64> {
-        let is_it = |member: &Member| member.node.node_id == node_id && member.votes && !member.is_gone;
-        self.members().into_iter().find(is_it).map(|member| member.replica_id)
+        let is_it =
+            |member: &Member| member.node.node_id == node_id && member.votes && !member.is_gone;
+        self.members()
+            .into_iter()
+            .find(is_it)
+            .map(|member| member.replica_id)
     }
 
     /// Whether the replica `replica_id`, which a leader wants to start on this node, may replace this one. Ids grow with the log, so a
@@ -278,9 +378,17 @@ impl Shard {
     /// membership change, or a later leader removed it. A voter, or one of the shard's first replicas, is never replaced, since its
     /// acknowledgements may have counted towards a commit.
     pub(crate) fn gives_way_to(&self, replica_id: u64) -> bool {
-        let membership = self.group().server_metrics().borrow_watched().membership_config.clone();
+        let membership = self
+            .group()
+            .server_metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
         let own = self.replica_id();
-        let votes = membership.membership().voter_ids().any(|voter| voter == own);
+        let votes = membership
+            .membership()
+            .voter_ids()
+            .any(|voter| voter == own);
         own < replica_id && own >= LATER_REPLICAS_FROM && !votes
     }
 
@@ -290,7 +398,11 @@ impl Shard {
         let server = self.group().server_metrics();
         self.applied_next() > 0
             && votes_in_all(
-                server.borrow_watched().membership_config.membership().get_joint_config(),
+                server
+                    .borrow_watched()
+                    .membership_config
+                    .membership()
+                    .get_joint_config(),
                 self.replica_id(),
             )
     }
@@ -319,13 +431,21 @@ impl Shard {
 
 /// Returns the voters without those on the node `leaving`, and with the replica `promoted`.
 fn voters_after(members: &[Member], leaving: u64, promoted: Option<u64>) -> BTreeSet<u64> {
-    let staying = members.iter().filter(|member| member.votes && member.node.node_id != leaving);
-    staying.map(|member| member.replica_id).chain(promoted).collect()
+    let staying = members
+        .iter()
+        .filter(|member| member.votes && member.node.node_id != leaving);
+    staying
+        .map(|member| member.replica_id)
+        .chain(promoted)
+        .collect()
 }
 
 /// Whether the replica is a voter in all configurations of a membership. While a membership changes, it has two.
 fn votes_in_all(configurations: &[BTreeSet<u64>], replica_id: u64) -> bool {
-    !configurations.is_empty() && configurations.iter().all(|voters| voters.contains(&replica_id))
+    !configurations.is_empty()
+        && configurations
+            .iter()
+            .all(|voters| voters.contains(&replica_id))
 }
 
 #[cfg(test)]
@@ -336,8 +456,14 @@ mod tests {
     fn a_replacement_is_established_once_the_replaced_replica_is_no_longer_needed() {
         let [before, after] = [BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2, 1066])];
         assert!(!votes_in_all(&[], 1066));
-        assert!(!votes_in_all(std::slice::from_ref(&before), 1066), "a learner");
-        assert!(!votes_in_all(&[before, after.clone()], 1066), "the change is not complete");
+        assert!(
+            !votes_in_all(std::slice::from_ref(&before), 1066),
+            "a learner"
+        );
+        assert!(
+            !votes_in_all(&[before, after.clone()], 1066),
+            "the change is not complete"
+        );
         assert!(votes_in_all(&[after], 1066));
     }
 }

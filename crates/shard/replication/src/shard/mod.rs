@@ -139,7 +139,12 @@ impl Shard {
         let applied = Arc::new(AppliedIndex::default());
         let apply_stops = Arc::new(ApplyStops::default());
         let log = context.log.shard(shard_id);
-        let log_store = LogStore::new(log.clone(), state.clone(), applied.clone(), context.completions.clone());
+        let log_store = LogStore::new(
+            log.clone(),
+            state.clone(),
+            applied.clone(),
+            context.completions.clone(),
+        );
         let state_machine = StateMachine::open(
             shard_id,
             state.clone(),
@@ -152,8 +157,10 @@ impl Shard {
         .map_err(|error| Failure::internal(format!("shard {shard_id}: {error}")))?;
         let positions = state_machine.positions();
         let replica_id = log.replica_id();
-        let config =
-            context.timing.raft_config(shard_id).map_err(|error| Failure::invalid_field("replication", error))?;
+        let config = context
+            .timing
+            .raft_config(shard_id)
+            .map_err(|error| Failure::invalid_field("replication", error))?;
         let followers = Followers::new(shard_id, log.clone(), context.transfers.clone());
         let network = NetworkFactory {
             shard_id,
@@ -163,14 +170,21 @@ impl Shard {
         };
         let group = Group::new(replica_id, config, network, log_store, state_machine)
             .await
-            .map_err(|fatal| Failure::internal(format!("shard {shard_id} does not start: {fatal}")))?;
+            .map_err(|fatal| {
+                Failure::internal(format!("shard {shard_id} does not start: {fatal}"))
+            })?;
         let (mailbox, inbox) = Mailbox::new(context.limits.get().mailbox_commands);
         let clock = ShardClock::new(context.links.peers().clock().clone());
         let sleep = Sleep::new(group.clone(), context.timing.clone());
         let load = Arc::new(Load::default());
         let open = OpenIds::default();
         let contention = Arc::new(ContentionMeter::new());
-        let scheduler = Scheduler::new(shard_id, &mailbox, context.handovers.clone(), contention.clone());
+        let scheduler = Scheduler::new(
+            shard_id,
+            &mailbox,
+            context.handovers.clone(),
+            contention.clone(),
+        );
         let executor = Executor {
             splits: splits.clone(),
             load: load.clone(),
@@ -196,7 +210,13 @@ impl Shard {
         };
         let (known_sender, known) = watch::channel(LeaderView::default());
         let links = context.links.clone();
-        tokio::spawn(leadership::follow_leadership(replica_id, group.clone(), mailbox.clone(), links, known_sender));
+        tokio::spawn(leadership::follow_leadership(
+            replica_id,
+            group.clone(),
+            mailbox.clone(),
+            links,
+            known_sender,
+        ));
         let (leader_sender, leader) = watch::channel(LeaderView::default());
         tokio::spawn(announce(
             replica_id,
@@ -206,10 +226,20 @@ impl Shard {
             known,
             leader_sender,
         ));
-        tokio::spawn(leadership::publish(shard_id, leader.clone(), context.links.clone()));
+        tokio::spawn(leadership::publish(
+            shard_id,
+            leader.clone(),
+            context.links.clone(),
+        ));
         // An alert on an increase needs the value before the first failure.
-        metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string()).increment(0);
-        let lifecycle = Lifecycle::new(shard_id, group.clone(), mailbox.clone(), tokio::spawn(executor.run(scheduler)));
+        metrics::counter!("cirrus_group_failures_total", "shard" => shard_id.to_string())
+            .increment(0);
+        let lifecycle = Lifecycle::new(
+            shard_id,
+            group.clone(),
+            mailbox.clone(),
+            tokio::spawn(executor.run(scheduler)),
+        );
         Ok(Arc::new(Shard {
             id: shard_id,
             replica_id,
@@ -361,30 +391,41 @@ impl Shard {
             let view = self.leader.borrow();
             view.is_here.then_some(view.term)?
         };
-        let members = self.group.server_metrics().borrow_watched().membership_config.clone();
-        Some(LedShard { term, replica_id: self.replica_id, members })
+        let members = self
+            .group
+            .server_metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
+        Some(LedShard {
+            term,
+            replica_id: self.replica_id,
+            members,
+        })
     }
 
     /// Whether this replica's newest vote is for `replica_id` in `term`. A vote counts even while it is still being saved.
     pub(crate) fn holds_to(&self, replica_id: u64, term: u64) -> bool {
-        self.log.vote().is_some_and(|vote| vote.term == term && vote.replica_id == replica_id)
+        self.log
+            .vote()
+            .is_some_and(|vote| vote.term == term && vote.replica_id == replica_id)
     }
 
     /// Whether this replica runs, accepts that leader, and has applied a log that ends where the leader's does.
     pub(crate) fn rests_at(&self, claim: &Leadership) -> bool {
         self.takes_part()
             && self.holds_to(claim.replica_id, claim.term)
-            && self
-                .log
-                .state()
-                .last
-                .is_some_and(|last| last.index == claim.last_index && last.index < self.applied_next())
+            && self.log.state().last.is_some_and(|last| {
+                last.index == claim.last_index && last.index < self.applied_next()
+            })
     }
 
     /// Returns the error that redirects a caller: NOT_LEADER with the leader's address, or NO_LEADER.
     pub fn elsewhere(&self) -> Failure {
         let view = self.leader.borrow().clone();
-        view.redirect(self.id, |node| self.links.peers().addresses(node).swap_remove(0))
+        view.redirect(self.id, |node| {
+            self.links.peers().addresses(node).swap_remove(0)
+        })
     }
 
     /// Waits until this replica has applied `index`.
@@ -396,9 +437,16 @@ impl Shard {
             return Ok(());
         }
         let bound = deadline.saturating_duration_since(Instant::now());
-        self.group.wait(Some(bound)).applied_index_at_least(Some(index), "catch up").await.map_err(|error| {
-            Failure::new(Reason::DeadlineExceeded, format!("shard {} has not applied entry {index}: {error}", self.id))
-        })?;
+        self.group
+            .wait(Some(bound))
+            .applied_index_at_least(Some(index), "catch up")
+            .await
+            .map_err(|error| {
+                Failure::new(
+                    Reason::DeadlineExceeded,
+                    format!("shard {} has not applied entry {index}: {error}", self.id),
+                )
+            })?;
         Ok(())
     }
 
@@ -413,8 +461,12 @@ impl Shard {
 
     /// Checks a leader's request. After a contradiction, the replica takes no further part in its group.
     pub(crate) fn check_history(&self, request: &AppendRequest) -> Result<(), String> {
-        let Some(committed) = self.log.committed() else { return Ok(()) };
-        self.divergence.check(self.id, committed, || self.term(), request).inspect_err(|_| self.resign())
+        let Some(committed) = self.log.committed() else {
+            return Ok(());
+        };
+        self.divergence
+            .check(self.id, committed, || self.term(), request)
+            .inspect_err(|_| self.resign())
     }
 
     /// Whether the replica accepts messages from its peers.

@@ -58,13 +58,20 @@ impl LedShard {
 
     /// Returns the voters' nodes, some of them twice while the membership changes.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = &Node> {
-        self.voters().iter().flatten().filter_map(|id| self.members.membership().get_node(id))
+        self.voters()
+            .iter()
+            .flatten()
+            .filter_map(|id| self.members.membership().get_node(id))
     }
 }
 
 impl ReadIndex {
     pub(crate) fn new(bound: usize) -> Arc<Self> {
-        Arc::new(ReadIndex { bound, waiting: Mutex::default(), arrived: Notify::new() })
+        Arc::new(ReadIndex {
+            bound,
+            waiting: Mutex::default(),
+            arrived: Notify::new(),
+        })
     }
 
     /// Returns once a quorum has confirmed that this node led the shard after the call began.
@@ -74,7 +81,10 @@ impl ReadIndex {
             let mut waiting = self.waiting.lock();
             let reads = waiting.entry(shard_id).or_default();
             if reads.len() >= self.bound {
-                let text = format!("{} reads wait for the shard, which is the limit", self.bound);
+                let text = format!(
+                    "{} reads wait for the shard, which is the limit",
+                    self.bound
+                );
                 return Err(Failure::new(Reason::MailboxFull, text)
                     .with("limit", self.bound)
                     .retry_after(Duration::from_millis(20)));
@@ -82,7 +92,9 @@ impl ReadIndex {
             reads.push(sender);
         }
         self.arrived.notify_one();
-        receiver.await.map_err(|_| Failure::new(Reason::ShuttingDown, "the node is stopping"))?
+        receiver
+            .await
+            .map_err(|_| Failure::new(Reason::ShuttingDown, "the node is stopping"))?
     }
 
     /// Waits until a read has arrived since the last wait.

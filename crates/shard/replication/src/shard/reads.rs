@@ -44,7 +44,8 @@ impl Shard {
     pub async fn read_barrier(&self, deadline: Instant) -> Result<(), Failure> {
         // A follower may have applied this entry already, and shown it to the caller.
         let commit_index = self.followers.announced_commit_index();
-        self.bounded_read(deadline, self.reads.barrier(self.id)).await?;
+        self.bounded_read(deadline, self.reads.barrier(self.id))
+            .await?;
         if self.applied_next() > commit_index {
             return Ok(());
         }
@@ -55,8 +56,10 @@ impl Shard {
             // The replica has stopped.
             Err(_) if Instant::now() < deadline => Err(self.elsewhere()),
             Err(_) => {
-                let text =
-                    format!("the leader of shard {} did not apply entry {commit_index} before the deadline", self.id);
+                let text = format!(
+                    "the leader of shard {} did not apply entry {commit_index} before the deadline",
+                    self.id
+                );
                 Err(Failure::new(Reason::DeadlineExceeded, text))
             }
         }
@@ -72,16 +75,28 @@ impl Shard {
             // Only the group's own heartbeats renew the lease.
             self.sleep.stay_awake();
             let confirmed = async {
-                self.lease.confirm(self.id, &self.group, &self.applied).await?;
-                if self.holds_lease() { Ok(()) } else { self.reads.barrier(self.id).await }
+                self.lease
+                    .confirm(self.id, &self.group, &self.applied)
+                    .await?;
+                if self.holds_lease() {
+                    Ok(())
+                } else {
+                    self.reads.barrier(self.id).await
+                }
             };
             self.bounded_read(deadline, confirmed).await
         })
     }
 
     fn holds_lease(&self) -> bool {
-        let members = self.group.server_metrics().borrow_watched().membership_config.clone();
-        self.lease.is_held(self.replica_id, members.membership().get_joint_config())
+        let members = self
+            .group
+            .server_metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
+        self.lease
+            .is_held(self.replica_id, members.membership().get_joint_config())
     }
 
     /// Stores the shard's clock, so that later leaders agree about which values have expired. This replica must lead.
@@ -133,15 +148,26 @@ impl Shard {
     ///
     /// # Errors
     /// DEADLINE_EXCEEDED if the entry is not applied within `wait`; INTERNAL if the state is unreadable.
-    pub async fn hash_state(&self, index: u64, wait: Duration, bytes_per_second: u64) -> Result<StateHash, Failure> {
+    pub async fn hash_state(
+        &self,
+        index: u64,
+        wait: Duration,
+        bytes_per_second: u64,
+    ) -> Result<StateHash, Failure> {
         let pause = self.pause_after(index, wait).await?;
         hash_paused(self.state.clone(), pause, bytes_per_second).await
     }
 
     /// Waits until the entry at `index` is applied, and pauses the state machine there. Returns `None` if it has gone on already.
-    pub(crate) async fn pause_after(&self, index: u64, wait: Duration) -> Result<Option<Pause>, Failure> {
+    pub(crate) async fn pause_after(
+        &self,
+        index: u64,
+        wait: Duration,
+    ) -> Result<Option<Pause>, Failure> {
         let applied = self.wait_applied(index, Instant::now() + wait);
-        self.apply_stops.pause_at(index, &self.applied, applied).await
+        self.apply_stops
+            .pause_at(index, &self.applied, applied)
+            .await
     }
 
     async fn bounded_read(
@@ -152,7 +178,10 @@ impl Shard {
         // A read that arrives before a split is proposed needs no wait, since it can be ordered before the split.
         while self.is_splitting() && self.leads() {
             if Instant::now() >= deadline {
-                let text = format!("the deadline passed while shard {} was being split", self.id);
+                let text = format!(
+                    "the deadline passed while shard {} was being split",
+                    self.id
+                );
                 return Err(Failure::new(Reason::DeadlineExceeded, text));
             }
             Box::pin(tokio::time::sleep(SPLIT_POLL)).await;
@@ -165,7 +194,10 @@ impl Shard {
             Ok(result) => result,
             Err(_) => Err(Failure::new(
                 Reason::DeadlineExceeded,
-                format!("the leader of shard {} did not reach a quorum before the deadline", self.id),
+                format!(
+                    "the leader of shard {} did not reach a quorum before the deadline",
+                    self.id
+                ),
             )),
         }
     }
@@ -173,6 +205,8 @@ impl Shard {
     /// Whether this leader has proposed a split, and has not applied it. The followers may be faster, and the new shard may already accept
     /// writes on their nodes. A read here would miss these writes.
     fn is_splitting(&self) -> bool {
-        self.splits.proposed_in().is_some_and(|term| term == self.leader.borrow().term)
+        self.splits
+            .proposed_in()
+            .is_some_and(|term| term == self.leader.borrow().term)
     }
 }

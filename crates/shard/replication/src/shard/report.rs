@@ -47,23 +47,41 @@ pub struct ShardReport {
 impl ShardReport {
     /// On the leader: returns the number of entries that a node's replica lacks.
     pub fn lag(&self, node_id: u64) -> u64 {
-        self.last_log_index.saturating_sub(self.matched.get(&node_id).copied().unwrap_or(0))
+        self.last_log_index
+            .saturating_sub(self.matched.get(&node_id).copied().unwrap_or(0))
     }
 }
 
 impl Shard {
     /// Whether a replica may be on a node. One that this replica does not know may have been added by entries that it still lacks.
     pub(crate) fn may_be_on(&self, replica_id: u64, node_id: u64) -> bool {
-        let members = self.group.server_metrics().borrow_watched().membership_config.clone();
-        members.membership().get_node(&replica_id).is_none_or(|node| node.node_id == node_id)
+        let members = self
+            .group
+            .server_metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
+        members
+            .membership()
+            .get_node(&replica_id)
+            .is_none_or(|node| node.node_id == node_id)
     }
 
     /// Describes this replica for a recovery.
     pub fn survivor(&self) -> Survivor {
-        let membership = membership_to_pb(self.group.server_metrics().borrow_watched().membership_config.membership());
+        let membership = membership_to_pb(
+            self.group
+                .server_metrics()
+                .borrow_watched()
+                .membership_config
+                .membership(),
+        );
         let (bounds, clock_ms) = (self.log.state(), self.position().clock_ms);
         let last_log_id = bounds.last.or(bounds.last_purged);
-        let was_leader = self.log.vote().is_some_and(|vote| vote.committed && vote.replica_id == self.replica_id);
+        let was_leader = self
+            .log
+            .vote()
+            .is_some_and(|vote| vote.committed && vote.replica_id == self.replica_id);
         // A replica with an unreadable state cannot lead, so the recovery fails in a later step.
         let head = ShardHead::load(&self.view()).unwrap_or_default();
         Survivor {
@@ -93,14 +111,23 @@ impl Shard {
                 _ => "candidate",
             },
             term: metrics.current_term,
-            membership_index: metrics.membership_config.log_id().map_or(0, |changed| changed.index),
+            membership_index: metrics
+                .membership_config
+                .log_id()
+                .map_or(0, |changed| changed.index),
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied_index: metrics.last_applied.map_or(0, |applied| applied.index),
             ..ShardReport::default()
         };
         report.is_changing = membership.get_joint_config().len() > 1;
         let is_lost = |replica_id: &u64, node: &Node| {
-            self.links.is_gone(Target { shard_id: self.id, replica_id: *replica_id }, node)
+            self.links.is_gone(
+                Target {
+                    shard_id: self.id,
+                    replica_id: *replica_id,
+                },
+                node,
+            )
         };
         // Look at voters first, since a node with a voter needs no learner.
         let mut members: Vec<(&u64, &Node)> = membership.nodes().collect();
@@ -117,7 +144,12 @@ impl Shard {
             } else if report.nodes.contains_key(&node_id) {
                 // The group has two replicas on that node. The node runs only one of them, but this leader does not yet know which one.
             } else {
-                if votes { &mut report.voters } else { &mut report.learners }.insert(node_id);
+                if votes {
+                    &mut report.voters
+                } else {
+                    &mut report.learners
+                }
+                .insert(node_id);
                 report.nodes.insert(node_id, node.clone());
                 if let Some(matched) = matched.get(replica_id).cloned().flatten() {
                     report.matched.insert(node_id, matched.index);

@@ -24,29 +24,44 @@ pub(crate) fn seal(
     command: &Command,
     effects: &[Effect],
 ) -> Result<Sealed, Failure> {
-    let waits = || Failure::new(Reason::NotReady, "this node does not have the cluster's key ring yet");
+    let waits = || {
+        Failure::new(
+            Reason::NotReady,
+            "this node does not have the cluster's key ring yet",
+        )
+    };
     let (mut sealed, mut last_owner) = (Sealed::default(), None);
     for effect in effects {
         let user = evaluator.sealed_for(command, effect);
         sealed.effects.push(match (&effect.change, &user) {
             // A restore loads replies as they were sealed.
             (Some(Change::Put(plain)), Some(user)) if !is_sealed(plain) => {
-                let value = sealer.ok_or_else(waits)?.seal(user, effect.table(), &effect.key, plain)?;
+                let value =
+                    sealer
+                        .ok_or_else(waits)?
+                        .seal(user, effect.table(), &effect.key, plain)?;
                 effect::put(effect.table(), effect.key.clone(), value)
             }
             _ => effect.clone(),
         });
         if user != last_owner && tables::user_data(effect.table()).is_some() {
-            let holder = sealer.zip(user.as_ref()).and_then(|(sealer, user)| sealer.generation_of(user));
+            let holder = sealer
+                .zip(user.as_ref())
+                .and_then(|(sealer, user)| sealer.generation_of(user));
             sealed.generations.extend(holder);
             last_owner = user;
         }
     }
-    sealed.generations.sort_unstable_by_key(|holder| holder.leaf);
+    sealed
+        .generations
+        .sort_unstable_by_key(|holder| holder.leaf);
     sealed.generations.dedup();
     if matches!(command.kind, Some(Kind::RemoveErased(_))) {
         // These are the last changes to the former holder's data.
-        sealed.generations.iter_mut().for_each(|holder| holder.generation -= 1);
+        sealed
+            .generations
+            .iter_mut()
+            .for_each(|holder| holder.generation -= 1);
     }
     Ok(sealed)
 }

@@ -85,7 +85,11 @@ pub(crate) type Round = BTreeMap<u64, (Arc<PeerLink>, Vec<pb::Leadership>)>;
 
 impl Sleep {
     pub(crate) fn new(group: Group, timing: Timing) -> Arc<Sleep> {
-        Arc::new(Sleep { group, timing, state: Mutex::default() })
+        Arc::new(Sleep {
+            group,
+            timing,
+            state: Mutex::default(),
+        })
     }
 
     pub(crate) fn is_asleep(&self) -> bool {
@@ -99,7 +103,8 @@ impl Sleep {
 
     /// Whether the replica should refuse votes, as openraft does while it hears from a leader.
     pub(crate) fn has_leader(&self) -> bool {
-        self.silence().is_some_and(|silence| silence < Duration::from_millis(self.timing.election_max_ms))
+        self.silence()
+            .is_some_and(|silence| silence < Duration::from_millis(self.timing.election_max_ms))
     }
 
     /// Lets a follower vote again, since its leader's process has ended.
@@ -133,7 +138,10 @@ impl Sleep {
         self.stay_awake();
         if self.state.lock().has_slept {
             metrics::counter!("cirrus_group_wakes_total").increment(1);
-            let recent = LinearizerOption::new(Some(Duration::from_millis(self.timing.election_max_ms / 2)), true);
+            let recent = LinearizerOption::new(
+                Some(Duration::from_millis(self.timing.election_max_ms / 2)),
+                true,
+            );
             if let Err(error) = Box::pin(self.group.get_read_linearizer(recent)).await {
                 tracing::debug!(%error, "a leader has woken without a quorum");
             }
@@ -164,17 +172,32 @@ impl Sleep {
 
     /// Puts a follower to sleep, since it has confirmed a shared heartbeat.
     pub(crate) fn follow(&self, term: u64) {
-        let Timing { election_min_ms, election_max_ms, .. } = self.timing;
-        let timeout = Duration::from_millis(election_max_ms + rand::random_range(election_min_ms..election_max_ms));
+        let Timing {
+            election_min_ms,
+            election_max_ms,
+            ..
+        } = self.timing;
+        let timeout = Duration::from_millis(
+            election_max_ms + rand::random_range(election_min_ms..election_max_ms),
+        );
         let (mut state, now) = (self.state.lock(), Instant::now());
-        (state.mode, state.contact) = (Mode::Following { term, until: now + timeout }, Some(now));
+        (state.mode, state.contact) = (
+            Mode::Following {
+                term,
+                until: now + timeout,
+            },
+            Some(now),
+        );
         self.set_asleep(&mut state, true);
     }
 
     pub(crate) fn note_confirmed(&self, replica_id: u64, sent: Instant) {
         if let Mode::Idle(idle) = &mut self.state.lock().mode
             && sent >= idle.since
-            && let Some(follower) = idle.followers.iter_mut().find(|follower| follower.replica_id == replica_id)
+            && let Some(follower) = idle
+                .followers
+                .iter_mut()
+                .find(|follower| follower.replica_id == replica_id)
         {
             follower.confirmed = follower.confirmed.max(Some(sent));
         }
@@ -185,21 +208,30 @@ impl Sleep {
         let patience = Duration::from_millis(self.timing.election_min_ms);
         let mut state = self.state.lock();
         state.mode = match std::mem::take(&mut state.mode) {
-            Mode::Following { term, until } if now < until && shard.term() == term => Mode::Following { term, until },
+            Mode::Following { term, until } if now < until && shard.term() == term => {
+                Mode::Following { term, until }
+            }
             _ if !shard.leads() || state.handed_over_in == Some(shard.term()) => Mode::Awake,
             Mode::Idle(idle)
-                if shard.rests_at(&idle.claim) && now < idle.confirmed(now).unwrap_or(idle.since) + patience =>
+                if shard.rests_at(&idle.claim)
+                    && now < idle.confirmed(now).unwrap_or(idle.since) + patience =>
             {
                 Mode::Idle(idle)
             }
-            Mode::Counting(count) if count < self.timing.idle_heartbeats => Mode::Counting(count + 1),
+            Mode::Counting(count) if count < self.timing.idle_heartbeats => {
+                Mode::Counting(count + 1)
+            }
             Mode::Counting(_) => Idle::begin(shard, now, patience).map_or(Mode::Awake, Mode::Idle),
             _ => Mode::Counting(1),
         };
         let mut is_asleep = matches!(state.mode, Mode::Following { .. });
         if let Mode::Idle(idle) = &state.mode {
             for follower in &idle.followers {
-                round.entry(follower.node_id).or_insert_with(|| (follower.link.clone(), Vec::new())).1.push(idle.claim);
+                round
+                    .entry(follower.node_id)
+                    .or_insert_with(|| (follower.link.clone(), Vec::new()))
+                    .1
+                    .push(idle.claim);
             }
             let confirmed = idle.confirmed(now);
             (is_asleep, state.contact) = (confirmed.is_some(), confirmed.or(state.contact));
@@ -211,10 +243,22 @@ impl Sleep {
 impl Idle {
     fn begin(shard: &Shard, now: Instant, patience: Duration) -> Option<Idle> {
         let last_index = shard.applied_next().checked_sub(1)?;
-        let claim =
-            pb::Leadership { shard_id: shard.id(), term: shard.term(), replica_id: shard.replica_id(), last_index };
-        let members = shard.group().server_metrics().borrow_watched().membership_config.clone();
-        let others = members.membership().nodes().filter(|(id, _)| **id != claim.replica_id);
+        let claim = pb::Leadership {
+            shard_id: shard.id(),
+            term: shard.term(),
+            replica_id: shard.replica_id(),
+            last_index,
+        };
+        let members = shard
+            .group()
+            .server_metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
+        let others = members
+            .membership()
+            .nodes()
+            .filter(|(id, _)| **id != claim.replica_id);
         let followers: Vec<Follower> = others
             .map(|(id, node)| Follower {
                 replica_id: *id,
@@ -223,15 +267,31 @@ impl Idle {
                 confirmed: None,
             })
             .collect();
-        let acknowledged = shard.group().data_metrics().borrow_watched().last_quorum_acked;
-        let is_in_touch = followers.is_empty() || acknowledged.is_some_and(|at| at.elapsed() < patience);
-        let may_rest =
-            is_in_touch && shard.rests_at(&claim) && followers.iter().all(|follower| follower.link.is_connected());
-        may_rest.then_some(Idle { claim, since: now, followers })
+        let acknowledged = shard
+            .group()
+            .data_metrics()
+            .borrow_watched()
+            .last_quorum_acked;
+        let is_in_touch =
+            followers.is_empty() || acknowledged.is_some_and(|at| at.elapsed() < patience);
+        let may_rest = is_in_touch
+            && shard.rests_at(&claim)
+            && followers
+                .iter()
+                .all(|follower| follower.link.is_connected());
+        may_rest.then_some(Idle {
+            claim,
+            since: now,
+            followers,
+        })
     }
 
     /// Returns when the last heartbeat that all followers have confirmed was sent.
     fn confirmed(&self, now: Instant) -> Option<Instant> {
-        self.followers.iter().map(|follower| follower.confirmed).min().unwrap_or(Some(now))
+        self.followers
+            .iter()
+            .map(|follower| follower.confirmed)
+            .min()
+            .unwrap_or(Some(now))
     }
 }

@@ -92,7 +92,9 @@ impl Submitted {
             let text = format!("the deadline passed while the request waited for shard {shard_id}");
             return Failure::new(Reason::DeadlineExceeded, text);
         }
-        let text = format!("shard {shard_id} did not commit the request before its deadline; it may yet do so");
+        let text = format!(
+            "shard {shard_id} did not commit the request before its deadline; it may yet do so"
+        );
         Failure::new(Reason::OutcomeUnknown, text)
     }
 }

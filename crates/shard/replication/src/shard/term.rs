@@ -30,6 +30,11 @@ impl Leadership {
     /// Whether the node has another key ring by now.
     pub(crate) fn has_old_keys(&self, state: &ShardState) -> bool {
         let address = |sealer: &Arc<dyn Sealer>| Arc::as_ptr(sealer).cast::<()>();
-        state.cipher().and_then(Cipher::sealer).as_ref().map(address) != self.sealer.as_ref().map(address)
+        state
+            .cipher()
+            .and_then(Cipher::sealer)
+            .as_ref()
+            .map(address)
+            != self.sealer.as_ref().map(address)
     }
 }

@@ -53,7 +53,13 @@ pub(crate) struct Window {
 
 impl Window {
     pub(crate) fn new(group: Group, links: Arc<Links>) -> Window {
-        Window { group, links, measured: None, last_proposed: Instant::now(), last_commands: 0 }
+        Window {
+            group,
+            links,
+            measured: None,
+            last_proposed: Instant::now(),
+            last_commands: 0,
+        }
     }
 
     pub(crate) fn note_proposed(&mut self, commands: usize) {
@@ -61,7 +67,12 @@ impl Window {
     }
 
     /// `bytes` is the size of the effects in flight, and `waiting` the number of commands that could be proposed.
-    pub(crate) fn departure(&mut self, in_flight: usize, bytes: usize, waiting: usize) -> Departure {
+    pub(crate) fn departure(
+        &mut self,
+        in_flight: usize,
+        bytes: usize,
+        waiting: usize,
+    ) -> Departure {
         if in_flight == 0 || in_flight < IN_FLIGHT_MIN && waiting >= self.last_commands {
             return Departure::Now;
         }
@@ -79,20 +90,35 @@ impl Window {
 
     /// Returns the distance of the farthest voter that a quorum needs.
     fn round_trip_to_quorum(&self) -> Duration {
-        let members = self.group.server_metrics().borrow_watched().membership_config.clone();
+        let members = self
+            .group
+            .server_metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
         let voters: Vec<u64> = members.voter_ids().collect();
-        let nodes = voters.iter().filter_map(|id| members.membership().get_node(id));
+        let nodes = voters
+            .iter()
+            .filter_map(|id| members.membership().get_node(id));
         // This node itself has no distance.
-        let mut others: Vec<Duration> = nodes.filter_map(|node| self.links.peers().distance(node.node_id)).collect();
+        let mut others: Vec<Duration> = nodes
+            .filter_map(|node| self.links.peers().distance(node.node_id))
+            .collect();
         others.sort_unstable();
-        others.into_iter().take(voters.len() / 2).next_back().unwrap_or_default()
+        others
+            .into_iter()
+            .take(voters.len() / 2)
+            .next_back()
+            .unwrap_or_default()
     }
 }
 
 /// Returns how long after the last proposal a further one may leave; `None` if the window is full.
 fn interval(round_trip: Duration, in_flight: usize) -> Option<Duration> {
-    let further = (round_trip.as_micros() / INTERVAL_MIN.as_micros()).min(FURTHER_MAX.into()) as u32;
-    (round_trip >= DISTANT_FROM && in_flight < IN_FLIGHT_MIN + further as usize).then(|| round_trip / further)
+    let further =
+        (round_trip.as_micros() / INTERVAL_MIN.as_micros()).min(FURTHER_MAX.into()) as u32;
+    (round_trip >= DISTANT_FROM && in_flight < IN_FLIGHT_MIN + further as usize)
+        .then(|| round_trip / further)
 }
 
 #[cfg(test)]
@@ -105,8 +131,15 @@ mod tests {
             interval(Duration::from_millis(round_trip_ms), in_flight).map(|gap| gap.as_millis())
         };
         assert_eq!([of(0, 1), of(0, 2), of(4, 2)], [None; 3]);
-        assert_eq!(of(20, 1), Some(2), "between distant nodes, a small batch does not wait for a round trip");
-        assert_eq!([of(20, 2), of(20, 11), of(20, 12)], [Some(2), Some(2), None]);
+        assert_eq!(
+            of(20, 1),
+            Some(2),
+            "between distant nodes, a small batch does not wait for a round trip"
+        );
+        assert_eq!(
+            [of(20, 2), of(20, 11), of(20, 12)],
+            [Some(2), Some(2), None]
+        );
         assert_eq!([of(240, 25), of(240, 26)], [Some(10), None]);
     }
 }

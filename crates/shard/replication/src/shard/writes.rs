@@ -49,22 +49,42 @@ impl Shard {
     /// # Errors
     /// Those of [`Shard::submit`] and of the command; DEADLINE_EXCEEDED if it was never evaluated, OUTCOME_UNKNOWN if it may have been
     /// committed.
-    pub async fn execute(&self, command: impl Into<Arc<Command>>, deadline: Instant) -> CommandResult {
+    pub async fn execute(
+        &self,
+        command: impl Into<Arc<Command>>,
+        deadline: Instant,
+    ) -> CommandResult {
         self.execute_holding(command.into(), deadline, ()).await
     }
 
     /// Like [`Shard::execute`], with the same errors. Drops `permit` as soon as the command waits for a lock.
-    pub async fn execute_holding<P>(&self, command: Arc<Command>, deadline: Instant, permit: P) -> CommandResult {
-        let result = self.submit(command, deadline, None)?.outcome_holding(permit).await;
+    pub async fn execute_holding<P>(
+        &self,
+        command: Arc<Command>,
+        deadline: Instant,
+        permit: P,
+    ) -> CommandResult {
+        let result = self
+            .submit(command, deadline, None)?
+            .outcome_holding(permit)
+            .await;
         result.map_err(|failure| self.name_leader(failure))
     }
 
     /// Like [`Shard::execute`], with the same errors, for a command that does not name its user. It takes turns with that user's others.
-    pub async fn execute_on_behalf_of(&self, user: &[u8], command: Command, deadline: Instant) -> CommandResult {
+    pub async fn execute_on_behalf_of(
+        &self,
+        user: &[u8],
+        command: Command,
+        deadline: Instant,
+    ) -> CommandResult {
         let (mut envelope, submitted) = Envelope::new(self.id, Arc::new(command), deadline);
         envelope.on_behalf_of = Some(Bytes::copy_from_slice(user));
         self.enqueue(envelope)?;
-        submitted.outcome().await.map_err(|failure| self.name_leader(failure))
+        submitted
+            .outcome()
+            .await
+            .map_err(|failure| self.name_leader(failure))
     }
 
     /// Like [`Shard::execute`], with the same errors. The command waits for its turn at the local lock with this key, and takes it.
@@ -82,14 +102,20 @@ impl Shard {
         let ticket = submitted.ticket.clone();
         match submitted.outcome().await {
             Ok(executed) => Ok(LockOutcome::Granted(lock, Box::new(executed))),
-            Err(failure) if failure.reason == Reason::DeadlineExceeded && ticket.is_blocked() => Ok(LockOutcome::Busy),
+            Err(failure) if failure.reason == Reason::DeadlineExceeded && ticket.is_blocked() => {
+                Ok(LockOutcome::Busy)
+            }
             Err(failure) => Err(self.name_leader(failure)),
         }
     }
 
     /// The executor does not know who leads after it, so this adds that to its NOT_LEADER.
     fn name_leader(&self, failure: Failure) -> Failure {
-        if failure.reason == Reason::NotLeader { self.elsewhere() } else { failure }
+        if failure.reason == Reason::NotLeader {
+            self.elsewhere()
+        } else {
+            failure
+        }
     }
 
     fn enqueue(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
@@ -99,7 +125,10 @@ impl Shard {
         self.check_space(&envelope.command)?;
 
         let queued = match envelope.command.kind {
-            Some(Kind::Release(Release { clock_ms, .. }) | Kind::ForgetCommit(ForgetCommit { clock_ms, .. })) => {
+            Some(
+                Kind::Release(Release { clock_ms, .. })
+                | Kind::ForgetCommit(ForgetCommit { clock_ms, .. }),
+            ) => {
                 // A batch has one time, so the clock must move before the command can become part of one.
                 self.clock.catch_up(clock_ms);
                 self.mailbox.submit_beyond_bound(envelope)
@@ -118,14 +147,19 @@ impl Shard {
     fn check_space(&self, command: &Command) -> Result<(), Failure> {
         let peers = self.links().peers();
         let (space, own_id) = (peers.space(), peers.own().node_id);
-        if space.low_nodes(own_id).is_empty() || describe(command).properties().space == Space::NotNeeded {
+        if space.low_nodes(own_id).is_empty()
+            || describe(command).properties().space == Space::NotNeeded
+        {
             return Ok(());
         }
-        if !space.is_low() && !peers.is_majority_short_of_space(&self.report().voters) || self.has_reply(command) {
+        if !space.is_low() && !peers.is_majority_short_of_space(&self.report().voters)
+            || self.has_reply(command)
+        {
             return Ok(());
         }
         let text = format!(
-            "the disks of the nodes with shard {} are nearly full; this attempt wrote nothing, and deletions are still possible",
+            "the disks of the nodes with shard {} are nearly full; this attempt wrote nothing, \
+             and deletions are still possible",
             self.id
         );
         Err(Failure::new(Reason::DiskFull, text).retry_after(RETRY_DELAY))
@@ -134,8 +168,13 @@ impl Shard {
     /// Whether the shard has already stored a reply to this request. If so, the client must get that reply again.
     fn has_reply(&self, command: &Command) -> bool {
         let view = self.view();
-        let Ok(head) = ShardHead::load(&view) else { return false };
-        let admitted = sessions::admit(&mut Transaction::new(&view, head, &self.limits.get()), command);
+        let Ok(head) = ShardHead::load(&view) else {
+            return false;
+        };
+        let admitted = sessions::admit(
+            &mut Transaction::new(&view, head, &self.limits.get()),
+            command,
+        );
         matches!(admitted, Ok(Admission::Repeat(_)))
     }
 }

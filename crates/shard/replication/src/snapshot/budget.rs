@@ -19,12 +19,16 @@ pub(crate) struct TransferBudget {
 
 impl TransferBudget {
     pub(crate) fn set_rate(&self, bytes_per_second: u64) {
-        self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
+        self.bytes_per_second
+            .store(bytes_per_second, Ordering::Relaxed);
     }
 
     /// Waits until this many bytes may be sent.
     pub(crate) async fn spend(&self, bytes: usize) {
-        let (rate, now) = (self.bytes_per_second.load(Ordering::Relaxed), Instant::now());
+        let (rate, now) = (
+            self.bytes_per_second.load(Ordering::Relaxed),
+            Instant::now(),
+        );
         if rate == 0 {
             return;
         }

@@ -88,7 +88,8 @@ impl Followers {
     /// Records the commit index of a request. Call this before the request is sent.
     pub(crate) fn note_request(&self, request: &AppendRequest) {
         if let Some(committed) = request.leader_commit {
-            self.announced_commit_index.fetch_max(committed.index, Ordering::AcqRel);
+            self.announced_commit_index
+                .fetch_max(committed.index, Ordering::AcqRel);
         }
     }
 
@@ -107,7 +108,10 @@ impl Followers {
 
     /// Ends the streams to all followers. Call this after the group has stopped.
     pub(crate) fn end_streams(&self) {
-        self.followers.lock().values().for_each(Follower::end_stream);
+        self.followers
+            .lock()
+            .values()
+            .for_each(Follower::end_stream);
     }
 
     /// Returns the index of the last entry in the snapshot that a follower is receiving or has just received.
@@ -120,7 +124,9 @@ impl Followers {
     /// Cancels everything that is being sent to a follower whose next entries are about to be purged. openraft then starts over with a
     /// snapshot.
     pub(crate) fn leave_behind(&self, follower: u64) {
-        let Some(left) = self.followers.lock().remove(&follower) else { return };
+        let Some(left) = self.followers.lock().remove(&follower) else {
+            return;
+        };
         tracing::warn!(
             shard = self.shard_id,
             follower,
@@ -143,26 +149,46 @@ impl Followers {
         vote: Vote,
         snapshot: SnapshotOf<TypeConfig, SnapshotSource>,
     ) -> Result<Vote, RPCError<TypeConfig>> {
-        let unreachable = |problem: String| RPCError::Unreachable(Unreachable::from_string(problem));
+        let unreachable =
+            |problem: String| RPCError::Unreachable(Unreachable::from_string(problem));
         let follower = target.replica_id;
         if !links.to(node).is_connected() {
             return Err(unreachable("there is no link to it".to_owned()));
         }
         let last_index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
         let sending = self.begin(follower, last_index);
-        if self.log.state().last_purged.is_some_and(|purged| purged.index > last_index) {
+        if self
+            .log
+            .state()
+            .last_purged
+            .is_some_and(|purged| purged.index > last_index)
+        {
             // openraft tries again immediately, with the newest snapshot.
-            return Err(RPCError::Network(NetworkError::from_string("the log no longer continues the snapshot")));
+            return Err(RPCError::Network(NetworkError::from_string(
+                "the log no longer continues the snapshot",
+            )));
         }
         let transfer = async {
             // The node will probably refuse the snapshot. Do not try too often, since each attempt flushes the shard's state on this node.
             if links.peers().space().is_peer_low(node.node_id) {
                 tokio::time::sleep(LOW_DISK_DELAY).await;
             }
-            let _place = self.transfers.acquire().await.map_err(|error| error.to_string())?;
-            let (meta, files) =
-                snapshot.snapshot.clone().files(snapshot.meta).await.map_err(|error| error.to_string())?;
-            let last_split = snapshot.snapshot.last_split().await.map_err(|error| error.to_string())?;
+            let _place = self
+                .transfers
+                .acquire()
+                .await
+                .map_err(|error| error.to_string())?;
+            let (meta, files) = snapshot
+                .snapshot
+                .clone()
+                .files(snapshot.meta)
+                .await
+                .map_err(|error| error.to_string())?;
+            let last_split = snapshot
+                .snapshot
+                .last_split()
+                .await
+                .map_err(|error| error.to_string())?;
             transfer::send(links, node, target, vote, meta, last_split, files).await
         };
         tokio::select! {
@@ -176,9 +202,17 @@ impl Followers {
 
     fn begin(&self, follower: u64, last_index: u64) -> Sending<'_> {
         let given_up = Arc::new(Notify::new());
-        let snapshot = SentSnapshot { last_index, ended: None, given_up: given_up.clone() };
+        let snapshot = SentSnapshot {
+            last_index,
+            ended: None,
+            given_up: given_up.clone(),
+        };
         self.followers.lock().entry(follower).or_default().snapshot = Some(snapshot);
-        Sending { followers: self, follower, given_up }
+        Sending {
+            followers: self,
+            follower,
+            given_up,
+        }
     }
 }
 
@@ -192,9 +226,13 @@ struct Sending<'a> {
 impl Drop for Sending<'_> {
     fn drop(&mut self) {
         let mut followers = self.followers.followers.lock();
-        let snapshot = followers.get_mut(&self.follower).and_then(|follower| follower.snapshot.as_mut());
+        let snapshot = followers
+            .get_mut(&self.follower)
+            .and_then(|follower| follower.snapshot.as_mut());
         // Ignore the snapshot if it belongs to a later transfer.
-        if let Some(snapshot) = snapshot.filter(|snapshot| Arc::ptr_eq(&snapshot.given_up, &self.given_up)) {
+        if let Some(snapshot) =
+            snapshot.filter(|snapshot| Arc::ptr_eq(&snapshot.given_up, &self.given_up))
+        {
             snapshot.ended = Some(Instant::now());
         }
     }

@@ -29,7 +29,10 @@ impl Quiet {
         let (sizes, deletions) = (state.statistics(), state.unflushed_deletions());
         let is_large = sizes.disk_bytes + sizes.memory_bytes >= STATE_BYTES_MIN;
         let has_deletions = is_large && deletions > 0 && deletions >= sizes.entries_estimate / 10;
-        Quiet { state_bytes: sizes.disk_bytes, has_deletions }
+        Quiet {
+            state_bytes: sizes.disk_bytes,
+            has_deletions,
+        }
     }
 }
 
@@ -59,7 +62,11 @@ pub(crate) struct Activity {
 
 impl Activity {
     pub(crate) fn new(last_index: u64) -> Activity {
-        Activity { began: Instant::now(), after_index: last_index, repeats: false }
+        Activity {
+            began: Instant::now(),
+            after_index: last_index,
+            repeats: false,
+        }
     }
 
     /// Reports the last quiet period again, since its flush had to wait for those of other shards.
@@ -68,9 +75,15 @@ impl Activity {
     }
 
     /// Whether a period has just ended in which the shard was quiet. A period of zero never ends.
-    pub(crate) fn was_quiet(&mut self, period: Duration, last_index: u64, log: &impl Sizes) -> bool {
+    pub(crate) fn was_quiet(
+        &mut self,
+        period: Duration,
+        last_index: u64,
+        log: &impl Sizes,
+    ) -> bool {
         // A period begins anew as soon as it has too many writes. At its end, that could take twice as long.
-        let is_busy = last_index != self.after_index && log.bytes_after(self.after_index) >= QUIET_BYTES_MAX;
+        let is_busy =
+            last_index != self.after_index && log.bytes_after(self.after_index) >= QUIET_BYTES_MAX;
         if !is_busy && (period.is_zero() || self.began.elapsed() < period) {
             return std::mem::take(&mut self.repeats);
         }

@@ -41,7 +41,9 @@ impl Bounds {
             keep_bytes: timing.keep_log_bytes,
             catch_up_bytes: timing.catch_up_log_bytes,
         };
-        let most = timing.node_log_bytes.min((bytes.saturating_add(free) / 4).max(NODE_BYTES_MIN));
+        let most = timing
+            .node_log_bytes
+            .min((bytes.saturating_add(free) / 4).max(NODE_BYTES_MIN));
         if bytes <= most {
             return own;
         }
@@ -58,7 +60,11 @@ impl Bounds {
     pub(crate) fn when_quiet(self, state_bytes: u64, has_deletions: bool) -> Self {
         let most = (state_bytes / 4).max(QUIET_BYTES_MIN);
         Bounds {
-            snapshot_entries: if has_deletions { 1 } else { self.snapshot_entries },
+            snapshot_entries: if has_deletions {
+                1
+            } else {
+                self.snapshot_entries
+            },
             snapshot_bytes: self.snapshot_bytes.min(most),
             keep_bytes: self.keep_bytes.min(most),
             ..self
@@ -111,23 +117,55 @@ impl Plan {
     pub(crate) fn new(log_status: &LogStatus, bounds: &Bounds, log: &impl Sizes) -> Self {
         let since = log_status.snapshot.unwrap_or(0);
         let entries = log_status.applied.saturating_sub(since);
-        let bytes = log.bytes_after(since).saturating_sub(log.bytes_after(log_status.applied));
-        let takes_snapshot = entries > 0 && (entries >= bounds.snapshot_entries || bytes >= bounds.snapshot_bytes);
+        let bytes = log
+            .bytes_after(since)
+            .saturating_sub(log.bytes_after(log_status.applied));
+        let takes_snapshot =
+            entries > 0 && (entries >= bounds.snapshot_entries || bytes >= bounds.snapshot_bytes);
 
-        let Some(snapshot) = log_status.snapshot else { return Plan { takes_snapshot, ..Plan::default() } };
+        let Some(snapshot) = log_status.snapshot else {
+            return Plan {
+                takes_snapshot,
+                ..Plan::default()
+            };
+        };
         let purged = log_status.purged.unwrap_or(0);
         let by_bytes = log.index_before(snapshot, bounds.keep_bytes);
-        let wanted = by_bytes.max(snapshot.checked_sub(bounds.keep_entries)).unwrap_or(0);
+        let wanted = by_bytes
+            .max(snapshot.checked_sub(bounds.keep_entries))
+            .unwrap_or(0);
         // A follower that needs entries which are already purged gets a snapshot instead, so the log need not keep any entries for it.
-        let following = || log_status.followers.iter().filter(|(_, has)| *has >= purged);
-        let needed = following().map(|(_, has)| *has).chain(log_status.archived).min().unwrap_or(u64::MAX);
-        let most = log.index_before(log_status.last, bounds.catch_up_bytes).unwrap_or(0).min(snapshot);
+        let following = || {
+            log_status
+                .followers
+                .iter()
+                .filter(|(_, has)| *has >= purged)
+        };
+        let needed = following()
+            .map(|(_, has)| *has)
+            .chain(log_status.archived)
+            .min()
+            .unwrap_or(u64::MAX);
+        let most = log
+            .index_before(log_status.last, bounds.catch_up_bytes)
+            .unwrap_or(0)
+            .min(snapshot);
         let upto = wanted.min(needed).max(most);
         if upto <= purged {
-            return Plan { takes_snapshot, ..Plan::default() };
+            return Plan {
+                takes_snapshot,
+                ..Plan::default()
+            };
         }
-        let left_behind = following().filter(|(_, has)| *has < upto).map(|(id, _)| *id).collect();
-        Plan { takes_snapshot, purge_upto: Some(upto), left_behind }
+        let left_behind = following()
+            .filter(|(_, has)| *has < upto)
+            .map(|(id, _)| *id)
+            .collect();
+        Plan {
+            takes_snapshot,
+            purge_upto: Some(upto),
+            left_behind,
+        }
     }
 }
 
@@ -162,22 +200,42 @@ mod tests {
 
     fn at(last: u64, snapshot: u64, purged: u64, followers: &[(u64, u64)]) -> LogStatus {
         let (snapshot, purged) = (Some(snapshot), Some(purged));
-        LogStatus { last, applied: last, snapshot, purged, followers: followers.to_vec(), archived: None }
+        LogStatus {
+            last,
+            applied: last,
+            snapshot,
+            purged,
+            followers: followers.to_vec(),
+            archived: None,
+        }
     }
 
     fn purge(upto: u64) -> Plan {
-        Plan { purge_upto: Some(upto), ..Plan::default() }
+        Plan {
+            purge_upto: Some(upto),
+            ..Plan::default()
+        }
     }
 
     #[test]
     fn a_snapshot_is_due_after_bytes_or_entries_that_were_applied() {
-        let new = |last, applied| LogStatus { last, applied, ..LogStatus::default() };
+        let new = |last, applied| LogStatus {
+            last,
+            applied,
+            ..LogStatus::default()
+        };
         assert!(!plan(new(49, 49)).takes_snapshot);
         assert!(plan(new(50, 50)).takes_snapshot);
-        assert!(!plan(new(90, 49)).takes_snapshot, "what is not applied is in no snapshot");
+        assert!(
+            !plan(new(90, 49)).takes_snapshot,
+            "what is not applied is in no snapshot"
+        );
         assert!(!plan(at(149, 100, 100, &[])).takes_snapshot);
         assert!(plan(at(150, 100, 100, &[])).takes_snapshot);
-        let few_entries = Bounds { snapshot_entries: 5, ..BOUNDS };
+        let few_entries = Bounds {
+            snapshot_entries: 5,
+            ..BOUNDS
+        };
         assert!(Plan::new(&at(105, 100, 100, &[]), &few_entries, &Tens(105)).takes_snapshot);
     }
 
@@ -185,50 +243,107 @@ mod tests {
     fn what_is_kept_behind_a_snapshot_is_bounded_in_bytes_and_entries() {
         assert_eq!(plan(at(100, 100, 0, &[])), purge(80));
         assert_eq!(plan(at(100, 100, 80, &[])), Plan::default());
-        let few_entries = Bounds { keep_entries: 5, ..BOUNDS };
-        assert_eq!(Plan::new(&at(100, 100, 0, &[]), &few_entries, &Tens(100)), purge(95));
+        let few_entries = Bounds {
+            keep_entries: 5,
+            ..BOUNDS
+        };
+        assert_eq!(
+            Plan::new(&at(100, 100, 0, &[]), &few_entries, &Tens(100)),
+            purge(95)
+        );
     }
 
     #[test]
     fn entries_stay_for_a_follower_that_is_reached_until_they_are_too_many() {
         assert_eq!(plan(at(149, 100, 10, &[(2, 149), (3, 30)])), purge(30));
-        assert_eq!(plan(at(149, 100, 30, &[(2, 149), (3, 30)])), Plan::default());
-        assert_eq!(plan(at(340, 330, 30, &[(2, 340), (3, 30)])), Plan { left_behind: vec![3], ..purge(40) });
-        assert_eq!(plan(at(149, 100, 30, &[(2, 149), (3, 29)])), purge(80), "it gets a snapshot in any case");
+        assert_eq!(
+            plan(at(149, 100, 30, &[(2, 149), (3, 30)])),
+            Plan::default()
+        );
+        assert_eq!(
+            plan(at(340, 330, 30, &[(2, 340), (3, 30)])),
+            Plan {
+                left_behind: vec![3],
+                ..purge(40)
+            }
+        );
+        assert_eq!(
+            plan(at(149, 100, 30, &[(2, 149), (3, 29)])),
+            purge(80),
+            "it gets a snapshot in any case"
+        );
     }
 
     #[test]
     fn entries_stay_for_an_archive_until_they_are_too_many() {
-        let archived = |index, log_status| plan(LogStatus { archived: Some(index), ..log_status });
+        let archived = |index, log_status| {
+            plan(LogStatus {
+                archived: Some(index),
+                ..log_status
+            })
+        };
         assert_eq!(archived(30, at(149, 100, 10, &[])), purge(30));
-        assert_eq!(archived(5, at(149, 100, 10, &[])), Plan::default(), "a new shard has its parent's index");
+        assert_eq!(
+            archived(5, at(149, 100, 10, &[])),
+            Plan::default(),
+            "a new shard has its parent's index"
+        );
         assert_eq!(archived(30, at(340, 330, 30, &[])), purge(40));
     }
 
     #[test]
     fn a_node_with_too_much_log_gives_each_shard_its_share() {
-        let timing = Timing { node_log_bytes: 4000, snapshot_log_bytes: 500, keep_log_bytes: 500, ..Timing::default() };
+        let timing = Timing {
+            node_log_bytes: 4000,
+            snapshot_log_bytes: 500,
+            keep_log_bytes: 500,
+            ..Timing::default()
+        };
         let bounds = |bytes| Bounds::new(&timing, bytes, u64::MAX, 8);
-        assert_eq!((bounds(4000).snapshot_bytes, bounds(4000).keep_bytes), (500, 500));
+        assert_eq!(
+            (bounds(4000).snapshot_bytes, bounds(4000).keep_bytes),
+            (500, 500)
+        );
         let short = bounds(4001);
-        assert_eq!((short.snapshot_bytes, short.keep_bytes, short.catch_up_bytes), (250, 125, 500));
+        assert_eq!(
+            (short.snapshot_bytes, short.keep_bytes, short.catch_up_bytes),
+            (250, 125, 500)
+        );
     }
 
     #[test]
     fn a_quiet_shard_flushes_its_deletions_and_keeps_a_log_that_fits_its_state() {
         let busy = Bounds::new(&Timing::default(), 0, u64::MAX, 8);
-        assert!(Plan::new(&at(101, 100, 0, &[]), &busy.when_quiet(0, true), &Tens(101)).takes_snapshot);
-        assert!(!Plan::new(&at(101, 100, 0, &[]), &busy.when_quiet(0, false), &Tens(101)).takes_snapshot);
-        let kept_mib = [0, 40 << 20, 1 << 40].map(|state_bytes| busy.when_quiet(state_bytes, false).keep_bytes >> 20);
+        assert!(
+            Plan::new(&at(101, 100, 0, &[]), &busy.when_quiet(0, true), &Tens(101)).takes_snapshot
+        );
+        assert!(
+            !Plan::new(
+                &at(101, 100, 0, &[]),
+                &busy.when_quiet(0, false),
+                &Tens(101)
+            )
+            .takes_snapshot
+        );
+        let kept_mib = [0, 40 << 20, 1 << 40]
+            .map(|state_bytes| busy.when_quiet(state_bytes, false).keep_bytes >> 20);
         assert_eq!(kept_mib, [1, 10, 64]);
     }
 
     #[test]
     fn on_a_small_disk_the_logs_leave_space_for_data() {
         let bounds = |bytes, free| Bounds::new(&Timing::default(), bytes, free, 8);
-        assert_eq!(bounds(600 << 20, 10 << 30), bounds(0, u64::MAX), "there is enough space");
+        assert_eq!(
+            bounds(600 << 20, 10 << 30),
+            bounds(0, u64::MAX),
+            "there is enough space"
+        );
         assert_eq!(bounds(600 << 20, 40 << 20).catch_up_bytes, 20 << 20);
         assert_eq!(bounds(100 << 20, 0).catch_up_bytes, NODE_BYTES_MIN / 8);
-        assert_eq!(bounds(NODE_BYTES_MIN, 0), bounds(0, u64::MAX), "short logs stay as they are");
+        assert_eq!(
+            bounds(NODE_BYTES_MIN, 0),
+            bounds(0, u64::MAX),
+            "short logs stay as they are"
+        );
     }
 }

@@ -54,7 +54,9 @@ impl Drop for OwnedDirectory {
             Ok(()) => {}
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             // When the node starts again, it removes all snapshots.
-            Err(error) => tracing::warn!(path = %path.display(), %error, "could not remove a snapshot"),
+            Err(error) => {
+                tracing::warn!(path = %path.display(), %error, "could not remove a snapshot")
+            }
         };
         // A disk that does not respond must not hold up this thread, which may also send heartbeats.
         match tokio::runtime::Handle::try_current() {
@@ -84,7 +86,9 @@ impl fmt::Debug for SnapshotSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             SnapshotSource::Own(own) => write!(f, "own state, to {}", own.folder.display()),
-            SnapshotSource::Received(directory) => write!(f, "received in {}", directory.path().display()),
+            SnapshotSource::Received(directory) => {
+                write!(f, "received in {}", directory.path().display())
+            }
         }
     }
 }
@@ -92,13 +96,20 @@ impl fmt::Debug for SnapshotSource {
 impl SnapshotSource {
     /// Returns the last entry that split this replica's shard.
     pub(crate) async fn last_split(self) -> std::io::Result<Option<pb::LogId>> {
-        let SnapshotSource::Own(own) = self else { return Ok(None) };
-        threads::spawn_blocking(move || last_split(&own.state)).await.map_err(std::io::Error::other)?
+        let SnapshotSource::Own(own) = self else {
+            return Ok(None);
+        };
+        threads::spawn_blocking(move || last_split(&own.state))
+            .await
+            .map_err(std::io::Error::other)?
     }
 
     /// Returns the snapshot's files and their position. Received files end at the last entry of `meta`. Files that are created only now may
     /// end at a later one.
-    pub(crate) async fn files(self, meta: SnapshotMeta) -> std::io::Result<(SnapshotMeta, SnapshotDirectory)> {
+    pub(crate) async fn files(
+        self,
+        meta: SnapshotMeta,
+    ) -> std::io::Result<(SnapshotMeta, SnapshotDirectory)> {
         let OwnState { state, folder } = match self {
             SnapshotSource::Own(own) => own,
             SnapshotSource::Received(directory) => return Ok((meta, directory)),
@@ -130,7 +141,10 @@ impl CurrentSnapshot {
     /// while this one was being built.
     pub(crate) fn advance(&self, meta: SnapshotMeta) {
         let mut current = self.0.lock();
-        if current.as_ref().is_none_or(|current| current.last_log_id <= meta.last_log_id) {
+        if current
+            .as_ref()
+            .is_none_or(|current| current.last_log_id <= meta.last_log_id)
+        {
             *current = Some(meta);
         }
     }
@@ -149,15 +163,23 @@ pub(crate) struct SnapshotBuilder {
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotSource;
 
-    async fn build_snapshot(&mut self) -> Result<SnapshotOf<TypeConfig, SnapshotSource>, std::io::Error> {
+    async fn build_snapshot(
+        &mut self,
+    ) -> Result<SnapshotOf<TypeConfig, SnapshotSource>, std::io::Error> {
         // Read the position before the flush, so that the flush covers at least everything up to this position.
         let applied = self.own.state.applied();
         let snapshot = SnapshotSource::Own(self.own.clone());
         if applied.log_id.is_none() {
-            return Ok(Snapshot { meta: SnapshotMeta::default(), snapshot });
+            return Ok(Snapshot {
+                meta: SnapshotMeta::default(),
+                snapshot,
+            });
         }
         let state = self.own.state.clone();
-        threads::spawn_blocking(move || state.flush()).await.map_err(std::io::Error::other)?.map_err(into_io)?;
+        threads::spawn_blocking(move || state.flush())
+            .await
+            .map_err(std::io::Error::other)?
+            .map_err(into_io)?;
         let meta = meta_of(applied)?;
         self.current.advance(meta.clone());
         Ok(Snapshot { meta, snapshot })

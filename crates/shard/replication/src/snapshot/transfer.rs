@@ -24,8 +24,8 @@ use tonic::Streaming;
 use crate::health::disk_space::DiskSpace;
 use crate::node::Node;
 use crate::raft::convert::{
-    checked_log_id, log_id_to_pb, required_vote, stored_membership_from_pb, stored_membership_to_pb, vote_from_pb,
-    vote_to_pb,
+    checked_log_id, log_id_to_pb, required_vote, stored_membership_from_pb,
+    stored_membership_to_pb, vote_from_pb, vote_to_pb,
 };
 use crate::raft::types::{LogId, SnapshotMeta, Vote};
 use crate::snapshot::budget::TransferBudget;
@@ -62,14 +62,24 @@ pub(crate) async fn send(
     let mut request = tonic::Request::new(ReceiverStream::new(receiver));
     let cluster_id = links.peers().greeting().cluster_id.parse().map_err(text)?;
     request.metadata_mut().insert(CLUSTER_METADATA, cluster_id);
-    request.metadata_mut().insert(RECEIVER_METADATA, node.node_id.into());
+    request
+        .metadata_mut()
+        .insert(RECEIVER_METADATA, node.node_id.into());
     let sent = Arc::new(AtomicU64::new(0));
-    let output = ChunkSender { sender, sent: sent.clone(), budget: links.budget().clone() };
+    let output = ChunkSender {
+        sender,
+        sent: sent.clone(),
+        budget: links.budget().clone(),
+    };
     let reading = async {
         let result = read_all(target, vote, &meta, last_split, &files, output).await;
         if let Err(problem) = &result {
             // The receiver will refuse the transfer, since the end mark is missing.
-            tracing::warn!(shard = target.shard_id, problem, "could not read a snapshot");
+            tracing::warn!(
+                shard = target.shard_id,
+                problem,
+                "could not read a snapshot"
+            );
         }
         result
     };
@@ -82,7 +92,10 @@ pub(crate) async fn send(
         response = sending => response?,
         problem = standstill(&sent) => return Err(problem),
     };
-    let vote = response.into_inner().vote.ok_or("install response without a vote")?;
+    let vote = response
+        .into_inner()
+        .vote
+        .ok_or("install response without a vote")?;
     Ok(vote_from_pb(&vote))
 }
 
@@ -93,7 +106,11 @@ const ALL_SENT: u64 = 1 << 63;
 async fn standstill(sent: &AtomicU64) -> String {
     loop {
         let before = sent.load(Ordering::Relaxed);
-        let bound = if before & ALL_SENT == 0 { STANDSTILL_MAX } else { INSTALL_MAX };
+        let bound = if before & ALL_SENT == 0 {
+            STANDSTILL_MAX
+        } else {
+            INSTALL_MAX
+        };
         tokio::time::sleep(bound).await;
         if sent.load(Ordering::Relaxed) == before {
             return format!("the transfer stood still for {} s", bound.as_secs());
@@ -113,14 +130,21 @@ impl ChunkSender {
     async fn emit(&self, part: Part) -> Result<(), String> {
         let last = matches!(part, Part::End(_));
         let chunk = pb::SnapshotChunk { part: Some(part) };
-        self.sender.send(chunk).await.map_err(|_| "the receiver stopped the transfer".to_owned())?;
-        self.sent.fetch_add(if last { ALL_SENT } else { 1 }, Ordering::Relaxed);
+        self.sender
+            .send(chunk)
+            .await
+            .map_err(|_| "the receiver stopped the transfer".to_owned())?;
+        self.sent
+            .fetch_add(if last { ALL_SENT } else { 1 }, Ordering::Relaxed);
         Ok(())
     }
 }
 
 async fn read_all(
-    Target { shard_id, replica_id }: Target,
+    Target {
+        shard_id,
+        replica_id,
+    }: Target,
     vote: Vote,
     meta: &SnapshotMeta,
     last_split: Option<pb::LogId>,
@@ -145,7 +169,9 @@ async fn read_all(
     let file_count = files.len() as u32;
     for (name, bytes) in files {
         let path = directory.path().join(&name);
-        output.emit(Part::FileStart(pb::FileStart { name, bytes })).await?;
+        output
+            .emit(Part::FileStart(pb::FileStart { name, bytes }))
+            .await?;
         let crc32c = read_file(directory.disk().clone(), path, bytes, &output).await?;
         output.emit(Part::FileEnd(pb::FileEnd { crc32c })).await?;
     }
@@ -153,7 +179,12 @@ async fn read_all(
 }
 
 /// Sends the contents of a file. Returns their checksum.
-async fn read_file(disk: Arc<dyn Disk>, path: PathBuf, bytes: u64, output: &ChunkSender) -> Result<u32, String> {
+async fn read_file(
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    bytes: u64,
+    output: &ChunkSender,
+) -> Result<u32, String> {
     let file = blocking(move || disk.open(&path, OpenMode::Existing)).await?;
     let (mut offset, mut whole) = (0, 0);
     while offset < bytes {
@@ -170,7 +201,9 @@ async fn read_file(disk: Arc<dyn Disk>, path: PathBuf, bytes: u64, output: &Chun
         whole = crc32c::crc32c_combine(whole, crc32c, length);
         output.budget.spend(length).await;
         metrics::counter!("cirrus_snapshot_sent_bytes_total").increment(length as u64);
-        output.emit(Part::FileChunk(pb::FileChunk { data, crc32c })).await?;
+        output
+            .emit(Part::FileChunk(pb::FileChunk { data, crc32c }))
+            .await?;
     }
     Ok(whole)
 }
@@ -214,26 +247,55 @@ pub(crate) async fn receive(
     };
     let vote = required_vote(&header.vote, "SnapshotHeader").map_err(text)?;
     let meta = header.meta.ok_or("the snapshot's header lacks its meta")?;
-    let membership = meta.membership.map(stored_membership_from_pb).transpose().map_err(text)?.unwrap_or_default();
-    let last_log_id = checked_log_id(&meta.last_log_id, vote.leader_id().term, "SnapshotMeta").map_err(text)?;
-    let meta = SnapshotMeta { last_log_id, last_membership: membership };
-    let last_split = checked_log_id(&header.last_split, vote.leader_id().term, "SnapshotHeader").map_err(text)?;
-    let target = Target { shard_id: header.shard_id, replica_id: header.replica_id };
-    let Recipient { folder, state_bytes } = find(target)?;
+    let membership = meta
+        .membership
+        .map(stored_membership_from_pb)
+        .transpose()
+        .map_err(text)?
+        .unwrap_or_default();
+    let last_log_id =
+        checked_log_id(&meta.last_log_id, vote.leader_id().term, "SnapshotMeta").map_err(text)?;
+    let meta = SnapshotMeta {
+        last_log_id,
+        last_membership: membership,
+    };
+    let last_split = checked_log_id(&header.last_split, vote.leader_id().term, "SnapshotHeader")
+        .map_err(text)?;
+    let target = Target {
+        shard_id: header.shard_id,
+        replica_id: header.replica_id,
+    };
+    let Recipient {
+        folder,
+        state_bytes,
+    } = find(target)?;
     let promised = space
         .promise(header.total_bytes, state_bytes)
         .ok_or_else(|| format!("the disk has no room for {} bytes", header.total_bytes))?;
     let directory = SnapshotDirectory::new(disk.clone(), fresh_path(&folder, "received"));
     let created = directory.clone();
-    blocking(move || create_directory(&**created.disk(), created.path()).map_err(io::Error::other)).await?;
-    let mut arriving = IncomingSnapshot { directory: directory.clone(), open: None, file_count: 0 };
+    blocking(move || create_directory(&**created.disk(), created.path()).map_err(io::Error::other))
+        .await?;
+    let mut arriving = IncomingSnapshot {
+        directory: directory.clone(),
+        open: None,
+        file_count: 0,
+    };
     loop {
-        let part = next_part(&mut incoming).await?.ok_or("the snapshot ended early")?;
+        let part = next_part(&mut incoming)
+            .await?
+            .ok_or("the snapshot ended early")?;
         if promised.is_lost() {
             return Err("the disk is nearly full".to_owned());
         }
         if arriving.accept(part).await? {
-            return Ok(Received { target, vote, meta, last_split, directory });
+            return Ok(Received {
+                target,
+                vote,
+                meta,
+                last_split,
+                directory,
+            });
         }
     }
 }
@@ -241,7 +303,12 @@ pub(crate) async fn receive(
 async fn next_part(incoming: &mut Streaming<pb::SnapshotChunk>) -> Result<Option<Part>, String> {
     let chunk = tokio::time::timeout(STANDSTILL_MAX, incoming.message())
         .await
-        .map_err(|_| format!("the transfer stood still for {} s", STANDSTILL_MAX.as_secs()))?
+        .map_err(|_| {
+            format!(
+                "the transfer stood still for {} s",
+                STANDSTILL_MAX.as_secs()
+            )
+        })?
         .map_err(|status| status.message().to_owned())?;
     Ok(chunk.and_then(|chunk| chunk.part))
 }
@@ -281,7 +348,10 @@ impl IncomingSnapshot {
                 return Ok(true);
             }
             (Part::End(end), None) => {
-                return Err(format!("the snapshot has {} files, {} arrived", end.file_count, self.file_count));
+                return Err(format!(
+                    "the snapshot has {} files, {} arrived",
+                    end.file_count, self.file_count
+                ));
             }
             (_, Some(open)) => return Err(format!("{}: a part is out of order", open.name)),
             (_, None) => return Err("a snapshot's part is out of order".to_owned()),
@@ -289,13 +359,23 @@ impl IncomingSnapshot {
         Ok(false)
     }
 
-    async fn create(&self, pb::FileStart { name, bytes }: pb::FileStart) -> Result<OpenFile, String> {
+    async fn create(
+        &self,
+        pb::FileStart { name, bytes }: pb::FileStart,
+    ) -> Result<OpenFile, String> {
         if name.is_empty() || name.contains(['/', '\\', '\0']) || name == "." || name == ".." {
             return Err(format!("a snapshot's file may not be named {name:?}"));
         }
         let (directory, path) = (self.directory.clone(), self.directory.path().join(&name));
         let file = blocking(move || directory.disk().open(&path, OpenMode::New)).await?;
-        Ok(OpenFile { name, file, bytes, written: 0, synced: 0, whole: 0 })
+        Ok(OpenFile {
+            name,
+            file,
+            bytes,
+            written: 0,
+            synced: 0,
+            whole: 0,
+        })
     }
 }
 
@@ -304,19 +384,26 @@ impl OpenFile {
         let offset = self.written;
         self.written += chunk.data.len() as u64;
         if self.written > self.bytes {
-            return Err(format!("{}: more than the {} bytes announced", self.name, self.bytes));
+            return Err(format!(
+                "{}: more than the {} bytes announced",
+                self.name, self.bytes
+            ));
         }
         let syncs = self.written - self.synced >= UNSYNCED_BYTES_MAX;
         let file = self.file.clone();
         let (length, expected) = (chunk.data.len(), chunk.crc32c);
         let write = move || {
             if crc32c::crc32c(&chunk.data) != expected {
-                return Err(io::Error::other(format!("a chunk's checksum is wrong at byte {offset}")));
+                return Err(io::Error::other(format!(
+                    "a chunk's checksum is wrong at byte {offset}"
+                )));
             }
             file.write_all_at(&chunk.data, offset)?;
             if syncs { file.sync_data() } else { Ok(()) }
         };
-        blocking(write).await.map_err(|problem| format!("{}: {problem}", self.name))?;
+        blocking(write)
+            .await
+            .map_err(|problem| format!("{}: {problem}", self.name))?;
         self.whole = crc32c::crc32c_combine(self.whole, expected, length);
         if syncs {
             self.synced = self.written;
@@ -326,15 +413,23 @@ impl OpenFile {
 
     async fn finish(self, end: pb::FileEnd) -> Result<(), String> {
         if self.written != self.bytes || self.whole != end.crc32c {
-            return Err(format!("{}: {} of {} bytes, or a wrong checksum", self.name, self.written, self.bytes));
+            return Err(format!(
+                "{}: {} of {} bytes, or a wrong checksum",
+                self.name, self.written, self.bytes
+            ));
         }
         blocking(move || self.file.sync_all()).await
     }
 }
 
 /// Runs a file operation on a thread for blocking work.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, String> {
-    threads::spawn_blocking(work).await.map_err(text)?.map_err(text)
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, String> {
+    threads::spawn_blocking(work)
+        .await
+        .map_err(text)?
+        .map_err(text)
 }
 
 fn text(error: impl std::fmt::Display) -> String {

@@ -28,6 +28,7 @@ impl Backoff {
 
     /// Whether the latest pause still lasts.
     pub fn is_pausing(&self, now: Instant) -> bool {
-        self.latest.is_some_and(|(began, pause)| now < began + pause)
+        self.latest
+            .is_some_and(|(began, pause)| now < began + pause)
     }
 }

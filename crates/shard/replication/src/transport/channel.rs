@@ -25,14 +25,21 @@ pub struct Windows {
 
 impl Windows {
     /// For answers that are read at once.
-    pub const WIDE: Windows = Windows { stream_bytes: 8 << 20, connection_bytes: 16 << 20 };
+    pub const WIDE: Windows = Windows {
+        stream_bytes: 8 << 20,
+        connection_bytes: 16 << 20,
+    };
 
     /// For at most `streams_max` streams whose readers may stall. The connection has room for the unread data of all of them, so that a
     /// stalled stream does not block the others.
     pub fn for_slow_streams(streams_max: usize) -> Windows {
-        let (stream_bytes, streams_max) = (256u32 << 10, u32::try_from(streams_max).unwrap_or(u32::MAX));
+        let (stream_bytes, streams_max) =
+            (256u32 << 10, u32::try_from(streams_max).unwrap_or(u32::MAX));
         // HTTP/2 allows no larger window.
-        Windows { stream_bytes, connection_bytes: stream_bytes.saturating_mul(streams_max).min((1 << 31) - 1) }
+        Windows {
+            stream_bytes,
+            connection_bytes: stream_bytes.saturating_mul(streams_max).min((1 << 31) - 1),
+        }
     }
 }
 
@@ -66,9 +73,13 @@ fn with_shared_timeout(connector: Connector) -> Connector {
     Connector::new(Arc::new(move |address, _| {
         let (connector, timed_out) = (connector.clone(), timed_out.clone());
         async move {
-            let is_paused = timed_out.lock().is_some_and(|at| at.elapsed() < REDIAL_PAUSE);
+            let is_paused = timed_out
+                .lock()
+                .is_some_and(|at| at.elapsed() < REDIAL_PAUSE);
             if !is_paused {
-                if let Ok(connected) = tokio::time::timeout(CONNECT_TIMEOUT, connector.connect(&address)).await {
+                if let Ok(connected) =
+                    tokio::time::timeout(CONNECT_TIMEOUT, connector.connect(&address)).await
+                {
                     return Ok(Box::new(connected?) as Box<dyn Stream>);
                 }
                 *timed_out.lock() = Some(Instant::now());
@@ -91,9 +102,21 @@ mod tests {
     async fn calls_to_a_silent_address_all_fail_after_one_timeout() {
         let silent = Connector::new(Arc::new(|_, _| std::future::pending().boxed()));
         let (channel, began) = (channel(&silent, "node-2:7100").unwrap(), Instant::now());
-        let call = async |_| ClusterClient::new(channel.clone()).status(StatusRequest::default()).await.unwrap_err();
+        let call = async |_| {
+            ClusterClient::new(channel.clone())
+                .status(StatusRequest::default())
+                .await
+                .unwrap_err()
+        };
         let refusals = futures::future::join_all((0..20).map(call)).await;
-        assert!(refusals.iter().all(cirrus_proto::was_never_sent), "{refusals:?}");
-        assert!(began.elapsed() < 2 * CONNECT_TIMEOUT, "{:?}", began.elapsed());
+        assert!(
+            refusals.iter().all(cirrus_proto::was_never_sent),
+            "{refusals:?}"
+        );
+        assert!(
+            began.elapsed() < 2 * CONNECT_TIMEOUT,
+            "{:?}",
+            began.elapsed()
+        );
     }
 }

@@ -43,12 +43,20 @@ impl Leaders {
     }
 
     pub(crate) fn note(&self, node: &Node, terms: Terms) {
-        self.store(Report { node: node.clone(), terms, expires: None });
+        self.store(Report {
+            node: node.clone(),
+            terms,
+            expires: None,
+        });
     }
 
     /// Stores what a third node says about a node that this one does not reach.
     pub(crate) fn note_passed_on(&self, node: &Node, terms: Terms) {
-        self.store(Report { node: node.clone(), terms, expires: Some(Instant::now() + REPORT_AGE_MAX) });
+        self.store(Report {
+            node: node.clone(),
+            terms,
+            expires: Some(Instant::now() + REPORT_AGE_MAX),
+        });
     }
 
     /// Returns the shards that a node has itself reported to lead.
@@ -63,7 +71,12 @@ impl Leaders {
 
     fn store(&self, report: Report) {
         let now = Instant::now();
-        self.claimed.lock().extend(report.terms.range(..=u32::from(SLOT_COUNT)).map(|(shard_id, _)| (*shard_id, now)));
+        self.claimed.lock().extend(
+            report
+                .terms
+                .range(..=u32::from(SLOT_COUNT))
+                .map(|(shard_id, _)| (*shard_id, now)),
+        );
         self.reported.lock().insert(report.node.node_id, report);
     }
 
@@ -76,14 +89,23 @@ impl Leaders {
     }
 
     pub(crate) fn forget(&self, node_id: u64) {
-        self.reported.lock().retain(|id, report| *id != node_id || report.expires.is_some());
+        self.reported
+            .lock()
+            .retain(|id, report| *id != node_id || report.expires.is_some());
     }
 
     /// Returns the highest term in which another node claims to lead the shard, and that node.
     pub(crate) fn of(&self, shard_id: u32) -> Option<(u64, Node)> {
         let reported = self.reported.lock();
-        let current = reported.values().filter(|report| report.expires.is_none_or(|expires| Instant::now() < expires));
-        let claims = current.filter_map(|report| Some((*report.terms.get(&shard_id)?, &report.node)));
-        claims.max_by_key(|(term, _)| *term).map(|(term, node)| (term, node.clone()))
+        let current = reported.values().filter(|report| {
+            report
+                .expires
+                .is_none_or(|expires| Instant::now() < expires)
+        });
+        let claims =
+            current.filter_map(|report| Some((*report.terms.get(&shard_id)?, &report.node)));
+        claims
+            .max_by_key(|(term, _)| *term)
+            .map(|(term, node)| (term, node.clone()))
     }
 }

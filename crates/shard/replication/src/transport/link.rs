@@ -91,10 +91,17 @@ impl PeerLink {
             connector,
             next_call: AtomicU64::new(1),
             connected: AtomicBool::new(false),
-            connection: Mutex::new(Connection { problem: "not connected yet".to_owned(), ..Default::default() }),
+            connection: Mutex::new(Connection {
+                problem: "not connected yet".to_owned(),
+                ..Default::default()
+            }),
         });
         let task = tokio::spawn(keep_connected(node, shared.clone()));
-        PeerLink { shared, appends: PeerWindow::new(), task }
+        PeerLink {
+            shared,
+            appends: PeerWindow::new(),
+            task,
+        }
     }
 
     /// Returns the window that limits the entries on all append streams to this peer.
@@ -107,7 +114,12 @@ impl PeerLink {
     }
 
     /// Sends one request, and waits at most `bound` for its answer.
-    pub(crate) async fn ask(&self, target: Target, body: Body, bound: Duration) -> Result<Body, LinkDown> {
+    pub(crate) async fn ask(
+        &self,
+        target: Target,
+        body: Body,
+        bound: Duration,
+    ) -> Result<Body, LinkDown> {
         let (sender, receiver) = oneshot::channel();
         let call = self.register(Waiter::Answer(sender))?;
         let answered = tokio::time::timeout(bound, async {
@@ -116,11 +128,15 @@ impl PeerLink {
         })
         .await;
         match answered {
-            Ok(Ok(Body::Failed(problem))) => Err(LinkDown { peer: self.shared.peer, problem }),
+            Ok(Ok(Body::Failed(problem))) => Err(LinkDown {
+                peer: self.shared.peer,
+                problem,
+            }),
             Ok(result) => result,
-            Err(_) => {
-                Err(LinkDown { peer: self.shared.peer, problem: format!("no answer in {} ms", bound.as_millis()) })
-            }
+            Err(_) => Err(LinkDown {
+                peer: self.shared.peer,
+                problem: format!("no answer in {} ms", bound.as_millis()),
+            }),
         }
     }
 
@@ -133,11 +149,18 @@ impl PeerLink {
     fn register(&self, waiter: Waiter) -> Result<Call, LinkDown> {
         let mut connection = self.shared.connection.lock();
         let Some(outbox) = connection.outbox.clone() else {
-            return Err(LinkDown { peer: self.shared.peer, problem: connection.problem.clone() });
+            return Err(LinkDown {
+                peer: self.shared.peer,
+                problem: connection.problem.clone(),
+            });
         };
         let id = self.shared.next_call.fetch_add(1, Ordering::Relaxed);
         connection.waiting.insert(id, waiter);
-        Ok(Call { id, outbox, shared: self.shared.clone() })
+        Ok(Call {
+            id,
+            outbox,
+            shared: self.shared.clone(),
+        })
     }
 }
 
@@ -157,11 +180,26 @@ pub(crate) struct Call {
 impl Call {
     /// Sends a frame of this call. Waits while the outbox is full.
     pub(crate) async fn send(&self, target: Target, body: Body) -> Result<(), LinkDown> {
-        self.outbox.send(self.frame(target, body)).await.map_err(|_| self.shared.down())
+        self.outbox
+            .send(self.frame(target, body))
+            .await
+            .map_err(|_| self.shared.down())
     }
 
-    fn frame(&self, Target { shard_id, replica_id }: Target, body: Body) -> pb::LinkFrame {
-        pb::LinkFrame { shard_id, call_id: self.id, replica_id, body: Some(body) }
+    fn frame(
+        &self,
+        Target {
+            shard_id,
+            replica_id,
+        }: Target,
+        body: Body,
+    ) -> pb::LinkFrame {
+        pb::LinkFrame {
+            shard_id,
+            call_id: self.id,
+            replica_id,
+            body: Some(body),
+        }
     }
 
     pub(crate) fn down(&self) -> LinkDown {
@@ -187,7 +225,10 @@ impl Drop for Call {
 
 impl Shared {
     fn down(&self) -> LinkDown {
-        LinkDown { peer: self.peer, problem: self.connection.lock().problem.clone() }
+        LinkDown {
+            peer: self.peer,
+            problem: self.connection.lock().problem.clone(),
+        }
     }
 
     fn deliver(&self, frame: pb::LinkFrame) {
@@ -216,7 +257,8 @@ impl Shared {
     /// Fails all waiting calls: dropping a waiter closes its channel.
     fn set_disconnected(&self, problem: String) {
         // A peer that must greet again has just answered. It counts as connected unless the next attempt fails.
-        self.connected.store(problem == MUST_GREET_AGAIN, Ordering::Relaxed);
+        self.connected
+            .store(problem == MUST_GREET_AGAIN, Ordering::Relaxed);
         let mut connection = self.connection.lock();
         connection.outbox = None;
         connection.waiting.clear();
@@ -239,7 +281,10 @@ async fn keep_connected(node: Node, shared: Arc<Shared>) {
                 pause = RECONNECT_MIN;
                 attempt = 0;
                 // After a very quick restart, no connection was refused.
-                if last_start.replace(reached.starts).is_some_and(|starts| starts < reached.starts) {
+                if last_start
+                    .replace(reached.starts)
+                    .is_some_and(|starts| starts < reached.starts)
+                {
                     report_end();
                 }
                 shared.peers.refused_by(node.node_id, None);
@@ -249,7 +294,10 @@ async fn keep_connected(node: Node, shared: Arc<Shared>) {
                 tracing::info!(peer = node.node_id, address, problem, "link down");
                 problem
             }
-            Err(NoLink { problem, has_no_process }) => {
+            Err(NoLink {
+                problem,
+                has_no_process,
+            }) => {
                 attempt += 1;
                 if has_no_process && last_start.take().is_some() {
                     report_end();
@@ -277,15 +325,24 @@ struct NoLink {
 
 impl From<String> for NoLink {
     fn from(problem: String) -> Self {
-        NoLink { problem, has_no_process: false }
+        NoLink {
+            problem,
+            has_no_process: false,
+        }
     }
 }
 
 impl From<std::io::Error> for NoLink {
     fn from(error: std::io::Error) -> Self {
         use std::io::ErrorKind::{ConnectionRefused, ConnectionReset, UnexpectedEof};
-        let has_no_process = matches!(error.kind(), ConnectionRefused | ConnectionReset | UnexpectedEof);
-        NoLink { problem: error.to_string(), has_no_process }
+        let has_no_process = matches!(
+            error.kind(),
+            ConnectionRefused | ConnectionReset | UnexpectedEof
+        );
+        NoLink {
+            problem: error.to_string(),
+            has_no_process,
+        }
     }
 }
 
@@ -298,12 +355,17 @@ async fn connect(shared: &Shared, node: &Node, address: &str) -> Result<(Socket,
         to_incarnation: node.incarnation.to_bytes(),
     };
     let connecting = async {
-        let mut stream = shared.connector.to_node(node.node_id).connect(address).await?;
+        let mut stream = shared
+            .connector
+            .to_node(node.node_id)
+            .connect(address)
+            .await?;
         let asked = Instant::now();
         let answer = wire::call(&mut stream, &opening).await?;
         Ok::<_, std::io::Error>((stream, answer, asked.elapsed()))
     };
-    let (stream, answer, round_trip) = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
+    let (stream, answer, round_trip) = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await
+    {
         Ok(connected) => connected?,
         Err(_) => return Err(format!("no link within {} ms", CONNECT_TIMEOUT.as_millis()).into()),
     };
@@ -317,7 +379,9 @@ async fn connect(shared: &Shared, node: &Node, address: &str) -> Result<(Socket,
         return Err(format!("{reached} answered instead of node {}", node.node_id).into());
     }
     // Compare the clocks before this node can receive a vote over this link and become a shard's leader.
-    peers.clock().compare_with(node.node_id, greeting.clock_ms, round_trip);
+    peers
+        .clock()
+        .compare_with(node.node_id, greeting.clock_ms, round_trip);
     Ok((stream, reached))
 }
 
@@ -404,10 +468,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_on_a_link_that_is_down_fails_at_once_and_says_why() {
-        let node = |node_id| Node { node_id, address: "127.0.0.1:1".to_owned(), ..Node::default() };
-        let link = PeerLink::open(Arc::new(Peers::alone(node(1), 1, 7)), Connector::default(), node(2));
+        let node = |node_id| Node {
+            node_id,
+            address: "127.0.0.1:1".to_owned(),
+            ..Node::default()
+        };
+        let link = PeerLink::open(
+            Arc::new(Peers::alone(node(1), 1, 7)),
+            Connector::default(),
+            node(2),
+        );
         let body = Body::AppendEnd(pb::Blank {});
-        let error = link.ask(Target::default(), body, Duration::from_secs(5)).await.unwrap_err();
+        let error = link
+            .ask(Target::default(), body, Duration::from_secs(5))
+            .await
+            .unwrap_err();
         assert!(error.to_string().starts_with("node 2: "), "{error}");
         assert!(!link.is_connected());
     }

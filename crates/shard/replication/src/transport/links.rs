@@ -50,20 +50,34 @@ impl Links {
 
     /// Returns the link to a node, which is opened on first use. A node that lost its data counts as a new peer.
     pub(crate) fn to(&self, node: &Node) -> Arc<PeerLink> {
-        let open = || Arc::new(PeerLink::open(self.peers.clone(), self.connector.clone(), node.clone()));
-        self.open.lock().entry((node.node_id, node.incarnation)).or_insert_with(open).clone()
+        let open = || {
+            Arc::new(PeerLink::open(
+                self.peers.clone(),
+                self.connector.clone(),
+                node.clone(),
+            ))
+        };
+        self.open
+            .lock()
+            .entry((node.node_id, node.incarnation))
+            .or_insert_with(open)
+            .clone()
     }
 
     /// Whether a link to the node is working. Returns false if none was ever opened.
     pub(crate) fn is_connected(&self, node_id: u64) -> bool {
         let open = self.open.lock();
-        open.iter().any(|((peer, _), link)| *peer == node_id && link.is_connected())
+        open.iter()
+            .any(|((peer, _), link)| *peer == node_id && link.is_connected())
     }
 
     /// Returns the nodes with a working link.
     pub(crate) fn connected(&self) -> Vec<u64> {
         let open = self.open.lock();
-        open.iter().filter(|(_, link)| link.is_connected()).map(|((peer, _), _)| *peer).collect()
+        open.iter()
+            .filter(|(_, link)| link.is_connected())
+            .map(|((peer, _), _)| *peer)
+            .collect()
     }
 
     /// Records that a replica has responded. If it counted as lost, for example because its disk was not mounted, it no longer does.
@@ -77,7 +91,11 @@ impl Links {
     pub(crate) fn set_gone(&self, replica: Target) {
         self.has_gone.store(true, Ordering::Relaxed);
         if self.gone.lock().insert(replica) {
-            tracing::warn!(shard = replica.shard_id, replica = replica.replica_id, "a replica lost its data");
+            tracing::warn!(
+                shard = replica.shard_id,
+                replica = replica.replica_id,
+                "a replica lost its data"
+            );
         }
     }
 

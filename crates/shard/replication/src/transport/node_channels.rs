@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use cirrus_platform::Connector;
 use cirrus_proto::{
-    CLUSTER_METADATA, Failure, NODE_METADATA, PASS_TO_METADATA, RECEIVER_METADATA, Reason, was_never_sent,
+    CLUSTER_METADATA, Failure, NODE_METADATA, PASS_TO_METADATA, RECEIVER_METADATA, Reason,
+    was_never_sent,
 };
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
@@ -38,7 +39,10 @@ pub struct Recipient {
 impl Recipient {
     /// Returns the leader that a NOT_LEADER names.
     pub fn leader_in(failure: &Failure) -> Option<Recipient> {
-        let address = failure.metadata.get("leader").filter(|address| !address.is_empty())?;
+        let address = failure
+            .metadata
+            .get("leader")
+            .filter(|address| !address.is_empty())?;
         Some(Recipient {
             node_id: failure.metadata.get("leader_node_id")?.parse().ok()?,
             address: address.as_str().into(),
@@ -48,7 +52,10 @@ impl Recipient {
 
 impl From<&Node> for Recipient {
     fn from(node: &Node) -> Recipient {
-        Recipient { node_id: node.node_id, address: node.address.as_str().into() }
+        Recipient {
+            node_id: node.node_id,
+            address: node.address.as_str().into(),
+        }
     }
 }
 
@@ -86,12 +93,21 @@ pub struct NodeChannel {
 
 impl NodeChannels {
     pub(crate) fn new(peers: Arc<Peers>, connector: Connector, windows: Windows) -> NodeChannels {
-        NodeChannels(Arc::new(Pool { peers, connector, windows, open: Mutex::default() }))
+        NodeChannels(Arc::new(Pool {
+            peers,
+            connector,
+            windows,
+            open: Mutex::default(),
+        }))
     }
 
     /// Returns the channel to a node.
     pub fn to(&self, recipient: &Recipient) -> NodeChannel {
-        NodeChannel { pool: self.0.clone(), recipient: recipient.clone(), may_detour: true }
+        NodeChannel {
+            pool: self.0.clone(),
+            recipient: recipient.clone(),
+            may_detour: true,
+        }
     }
 
     /// Returns a channel that never goes by way of a third node, so that a call which is passed on cannot go round in circles.
@@ -99,30 +115,53 @@ impl NodeChannels {
     /// # Errors
     /// NO_LEADER if the node is not known.
     pub fn straight_to(&self, node_id: u64) -> Result<NodeChannel, Failure> {
-        Ok(NodeChannel { pool: self.0.clone(), recipient: self.0.recipient(node_id)?, may_detour: false })
+        Ok(NodeChannel {
+            pool: self.0.clone(),
+            recipient: self.0.recipient(node_id)?,
+            may_detour: false,
+        })
     }
 }
 
 fn unreached(node: impl std::fmt::Display, problem: &str) -> Failure {
-    Failure::new(Reason::NoLeader, format!("{node} is not reached: {problem}")).retry_after(Duration::from_millis(100))
+    Failure::new(
+        Reason::NoLeader,
+        format!("{node} is not reached: {problem}"),
+    )
+    .retry_after(Duration::from_millis(100))
 }
 
 impl Pool {
     fn recipient(&self, node_id: u64) -> Result<Recipient, Failure> {
-        let node = self.peers.node(node_id).ok_or_else(|| unreached(format!("node {node_id}"), "it is not known"))?;
-        Ok(Recipient { node_id, address: self.peers.addresses(&node).swap_remove(0).into() })
+        let node = self
+            .peers
+            .node(node_id)
+            .ok_or_else(|| unreached(format!("node {node_id}"), "it is not known"))?;
+        Ok(Recipient {
+            node_id,
+            address: self.peers.addresses(&node).swap_remove(0).into(),
+        })
     }
 
     fn connection(&self, to: &Recipient) -> Result<Arc<Open>, Failure> {
         let link_openings = self.peers.contacts().openings(to.node_id);
         let mut open = self.open.lock();
-        let is_current = |open: &&Arc<Open>| open.address == to.address && open.link_openings == link_openings;
+        let is_current =
+            |open: &&Arc<Open>| open.address == to.address && open.link_openings == link_openings;
         if let Some(current) = open.get(&to.node_id).filter(is_current) {
             return Ok(current.clone());
         }
-        let channel = channel_with(&self.connector.to_node(to.node_id), &to.address, self.windows)
-            .map_err(|error| Failure::invalid_field("address", format!("{:?}: {error}", to.address)))?;
-        let new = Arc::new(Open { address: to.address.clone(), link_openings, channel });
+        let channel = channel_with(
+            &self.connector.to_node(to.node_id),
+            &to.address,
+            self.windows,
+        )
+        .map_err(|error| Failure::invalid_field("address", format!("{:?}: {error}", to.address)))?;
+        let new = Arc::new(Open {
+            address: to.address.clone(),
+            link_openings,
+            channel,
+        });
         open.retain(|node_id, _| !self.peers.is_removed(*node_id));
         open.insert(to.node_id, new.clone());
         Ok(new)
@@ -131,7 +170,11 @@ impl Pool {
 
 impl NodeChannel {
     async fn send(self, mut request: Request<Body>) -> Result<Response<Body>, Status> {
-        let NodeChannel { pool, recipient, may_detour } = self;
+        let NodeChannel {
+            pool,
+            recipient,
+            may_detour,
+        } = self;
         let headers = request.headers_mut();
         headers.remove(PASS_TO_METADATA);
         let next = match pool.peers.way_to(recipient.node_id) {
@@ -140,13 +183,18 @@ impl NodeChannel {
                 pool.recipient(other_id)?
             }
             // The connection may still look open, but a write that vanishes in it has an unknown outcome.
-            Way::Blocked => return Err(unreached(&recipient, "it runs, but the link to it is broken").into()),
+            Way::Blocked => {
+                return Err(unreached(&recipient, "it runs, but the link to it is broken").into());
+            }
             Way::Direct | Way::Through(_) | Way::Unknown => recipient,
         };
         headers.insert(RECEIVER_METADATA, next.node_id.into());
         headers.insert(NODE_METADATA, pool.peers.own().node_id.into());
         if let Some(cluster_id) = pool.peers.cluster_id() {
-            headers.insert(CLUSTER_METADATA, HeaderValue::from_str(cluster_id).map_err(Failure::internal)?);
+            headers.insert(
+                CLUSTER_METADATA,
+                HeaderValue::from_str(cluster_id).map_err(Failure::internal)?,
+            );
         }
         let open = pool.connection(&next)?;
         let mut channel = open.channel.clone();
@@ -154,14 +202,21 @@ impl NodeChannel {
             std::future::poll_fn(|context| channel.poll_ready(context)).await?;
             channel.call(request).await
         };
-        let response = sending.await.map_err(|error| match Status::from_error(error.into()) {
-            status if was_never_sent(&status) => unreached(&next, status.message()).into(),
-            status => status,
-        })?;
-        let refusal = Status::from_header_map(response.headers()).and_then(|status| Failure::from_status(&status));
-        match refusal.filter(|failure| matches!(failure.reason, Reason::WrongNode | Reason::WrongCluster)) {
+        let response = sending
+            .await
+            .map_err(|error| match Status::from_error(error.into()) {
+                status if was_never_sent(&status) => unreached(&next, status.message()).into(),
+                status => status,
+            })?;
+        let refusal = Status::from_header_map(response.headers())
+            .and_then(|status| Failure::from_status(&status));
+        match refusal
+            .filter(|failure| matches!(failure.reason, Reason::WrongNode | Reason::WrongCluster))
+        {
             Some(failure) => {
-                pool.open.lock().retain(|_, other| !Arc::ptr_eq(other, &open));
+                pool.open
+                    .lock()
+                    .retain(|_, other| !Arc::ptr_eq(other, &open));
                 Err(unreached(&next, &failure.message).into())
             }
             None => Ok(response),

@@ -62,7 +62,12 @@ impl Outbox {
 /// Creates an outbox, and the stream of its messages.
 pub(crate) fn outbox() -> (Outbox, impl Stream<Item = pb::LinkMessage> + Send + 'static) {
     let (sender, frames) = mpsc::channel(FRAMES_MAX);
-    let packer = Packer { frames, packed: Vec::new(), bytes: 0, leaves_at: None };
+    let packer = Packer {
+        frames,
+        packed: Vec::new(),
+        bytes: 0,
+        leaves_at: None,
+    };
     let messages = futures::stream::unfold(packer, |mut packer| async move {
         let message = packer.next_message().await?;
         Some((message, packer))
@@ -98,7 +103,8 @@ impl Packer {
             let rides = rides(&frame);
             self.pack(frame);
             if rides {
-                self.leaves_at.get_or_insert_with(|| Instant::now() + RIDE_MAX);
+                self.leaves_at
+                    .get_or_insert_with(|| Instant::now() + RIDE_MAX);
                 continue;
             }
             // Let other ready tasks run first, so that their frames join this message.
@@ -112,7 +118,9 @@ impl Packer {
         }
         self.leaves_at = None;
         self.bytes = 0;
-        Some(pb::LinkMessage { frames: std::mem::take(&mut self.packed) })
+        Some(pb::LinkMessage {
+            frames: std::mem::take(&mut self.packed),
+        })
     }
 
     fn has_room(&self) -> bool {
@@ -123,7 +131,8 @@ impl Packer {
         // Drop the stream's earlier commit notices, since every later append request repeats the newest commit.
         if let Some(Body::Append(_)) = &frame.body {
             let superseded = |packed: &pb::LinkFrame| {
-                packed.call_id == frame.call_id && matches!(&packed.body, Some(Body::Append(append)) if append.silent)
+                packed.call_id == frame.call_id
+                    && matches!(&packed.body, Some(Body::Append(append)) if append.silent)
             };
             self.packed.retain(|packed| !superseded(packed));
         }
@@ -140,16 +149,32 @@ mod tests {
     use super::*;
 
     fn frame(call_id: u64) -> pb::LinkFrame {
-        pb::LinkFrame { shard_id: 1, replica_id: 1, call_id, body: Some(Body::AppendEnd(pb::Blank {})) }
+        pb::LinkFrame {
+            shard_id: 1,
+            replica_id: 1,
+            call_id,
+            body: Some(Body::AppendEnd(pb::Blank {})),
+        }
     }
 
     fn riding(call_id: u64) -> pb::LinkFrame {
-        pb::LinkFrame { body: Some(Body::Heartbeat(pb::AppendRequest::default())), ..frame(call_id) }
+        pb::LinkFrame {
+            body: Some(Body::Heartbeat(pb::AppendRequest::default())),
+            ..frame(call_id)
+        }
     }
 
     fn append(call_id: u64, silent: bool) -> pb::LinkFrame {
-        let body = Body::Append(pb::AppendRequest { silent, ..Default::default() });
-        pb::LinkFrame { shard_id: 1, replica_id: 1, call_id, body: Some(body) }
+        let body = Body::Append(pb::AppendRequest {
+            silent,
+            ..Default::default()
+        });
+        pb::LinkFrame {
+            shard_id: 1,
+            replica_id: 1,
+            call_id,
+            body: Some(body),
+        }
     }
 
     fn calls(message: &pb::LinkMessage) -> Vec<u64> {
@@ -165,7 +190,10 @@ mod tests {
         drop(outbox);
         let messages: Vec<pb::LinkMessage> = messages.collect().await;
         assert_eq!(messages.len(), 2);
-        assert_eq!(messages.iter().flat_map(calls).collect::<Vec<_>>(), (0..300).collect::<Vec<u64>>());
+        assert_eq!(
+            messages.iter().flat_map(calls).collect::<Vec<_>>(),
+            (0..300).collect::<Vec<u64>>()
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -185,7 +213,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_ping_leaves_at_once_so_that_a_near_node_does_not_look_distant() {
         let ((outbox, messages), before) = (outbox(), Instant::now());
-        outbox.try_send(pb::LinkFrame { body: Some(Body::Ping(pb::Ping::default())), ..frame(1) });
+        outbox.try_send(pb::LinkFrame {
+            body: Some(Body::Ping(pb::Ping::default())),
+            ..frame(1)
+        });
         assert_eq!(calls(&Box::pin(messages).next().await.unwrap()), [1]);
         assert_eq!(before.elapsed(), Duration::ZERO);
     }

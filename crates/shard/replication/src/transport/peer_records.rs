@@ -29,7 +29,9 @@ impl PeerRecordsFile {
         let path = data_dir.join(FILE_NAME);
         let stored = match disk.read(&path) {
             Ok(bytes) => unseal(&bytes).map_err(|error| error.to_string()),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(PeerRecords::default()),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                Ok(PeerRecords::default())
+            }
             Err(error) => Err(error.to_string()),
         };
         let stored = stored.unwrap_or_else(|problem| {
@@ -37,7 +39,14 @@ impl PeerRecordsFile {
             tracing::warn!(%path, problem, "unreadable: other nodes on older copies of their data may not be noticed");
             PeerRecords::default()
         });
-        (PeerRecordsFile { disk, path, stored: tokio::sync::Mutex::new(stored.clone()) }, stored)
+        (
+            PeerRecordsFile {
+                disk,
+                path,
+                stored: tokio::sync::Mutex::new(stored.clone()),
+            },
+            stored,
+        )
     }
 
     /// Stores the current records if they have changed.
@@ -56,7 +65,11 @@ impl PeerRecordsFile {
             file.sync_data()?;
             disk.rename(&new, &path)
         };
-        match threads::spawn_blocking(write).await.map_err(std::io::Error::other).flatten() {
+        match threads::spawn_blocking(write)
+            .await
+            .map_err(std::io::Error::other)
+            .flatten()
+        {
             Ok(()) => *stored = records,
             Err(error) => tracing::warn!(%error, "what other nodes reported is not stored"),
         }

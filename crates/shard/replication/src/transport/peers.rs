@@ -96,8 +96,9 @@ const REFUSAL_LOGGED_EVERY: Duration = Duration::from_secs(60);
 const REFUSALS_LOGGED_MAX: usize = 32;
 
 /// The message that refuses a node which runs on an older copy of its data. The refused node recognises this text, and stops its groups.
-pub(crate) const OLDER_COPY: &str = "runs on an older copy of its data, which lacks what it acknowledged later. While most nodes are well, \
-                          remove its data directory and start it: they fill it again";
+pub(crate) const OLDER_COPY: &str = "runs on an older copy of its data, which lacks what it \
+                                     acknowledged later. While most nodes are well, remove its \
+                                     data directory and start it: they fill it again";
 
 impl Known {
     fn new(node: Node, replaced: Vec<Incarnation>) -> Self {
@@ -125,7 +126,8 @@ impl Known {
 
     /// Whether the process of the node's latest start is still running. When a process ends, its links close or become silent.
     fn runs(&self) -> bool {
-        self.heard.is_some_and(|heard| heard.elapsed() < SILENCE_MAX)
+        self.heard
+            .is_some_and(|heard| heard.elapsed() < SILENCE_MAX)
     }
 
     /// Whether the log of the greeting node lacks records that this incarnation has already reported.
@@ -144,7 +146,14 @@ impl Peers {
     /// A node that has no log and no limit on its disk space.
     #[cfg(test)]
     pub(crate) fn alone(own: Node, start_record: u64, start_id: u64) -> Self {
-        Peers::new(own, start_record, start_id, Weak::new(), NodeClock::of_system(), DiskSpace::unlimited())
+        Peers::new(
+            own,
+            start_record,
+            start_id,
+            Weak::new(),
+            NodeClock::of_system(),
+            DiskSpace::unlimited(),
+        )
     }
 
     pub(crate) fn new(
@@ -201,7 +210,10 @@ impl Peers {
         let low = self.space.low_nodes(self.own.node_id);
         let known = self.known.lock();
         let runs = |id: &u64| *id == self.own.node_id || known.get(id).is_some_and(Known::runs);
-        let short = voters.iter().filter(|id| low.contains(id) || !runs(id)).count();
+        let short = voters
+            .iter()
+            .filter(|id| low.contains(id) || !runs(id))
+            .count();
         // If this replica is new, `voters` is empty, since the replica does not know them yet.
         !voters.is_disjoint(&low) && short * 2 >= voters.len()
     }
@@ -209,7 +221,9 @@ impl Peers {
     /// Returns a ping, which reports on this node's log, clock and disk.
     pub(crate) fn ping(&self) -> pb::Ping {
         let log = self.log.upgrade();
-        let (last_record, disk) = log.map(|log| (log.last_record(), DiskHealth::of(&log))).unwrap_or_default();
+        let (last_record, disk) = log
+            .map(|log| (log.last_record(), DiskHealth::of(&log)))
+            .unwrap_or_default();
         pb::Ping {
             last_record,
             disk_wait_ms: disk.wait.as_millis() as u64,
@@ -288,7 +302,10 @@ impl Peers {
         {
             known.hint = node.address.clone();
         }
-        Ok(Caller { node, start_id: greeting.start_id })
+        Ok(Caller {
+            node,
+            start_id: greeting.start_id,
+        })
     }
 
     /// Checks a node to which this one has connected, and stores what it reports.
@@ -298,7 +315,9 @@ impl Peers {
     pub(crate) fn meet(&self, greeting: &pb::Greeting) -> Result<Node, String> {
         let node = self.check(greeting)?;
         let mut known = self.known.lock();
-        let known = known.entry(node.node_id).or_insert_with(|| Known::new(node.clone(), Vec::new()));
+        let known = known
+            .entry(node.node_id)
+            .or_insert_with(|| Known::new(node.clone(), Vec::new()));
         if known.node.incarnation == node.incarnation {
             known.note(&node, greeting);
         }
@@ -308,21 +327,32 @@ impl Peers {
     fn check(&self, greeting: &pb::Greeting) -> Result<Node, String> {
         let node = greeting.node.clone().ok_or("the greeting names no node")?;
         let node = Node::try_from(node).map_err(|error| error.to_string())?;
-        let own_cluster = self.cluster_id.get().ok_or_else(|| format!("{} belongs to no cluster yet", self.own))?;
+        let own_cluster = self
+            .cluster_id
+            .get()
+            .ok_or_else(|| format!("{} belongs to no cluster yet", self.own))?;
         if greeting.cluster_id != *own_cluster {
             let other = &greeting.cluster_id;
-            return Err(format!("{node} belongs to cluster {other:?}, {} to cluster {own_cluster}", self.own));
+            return Err(format!(
+                "{node} belongs to cluster {other:?}, {} to cluster {own_cluster}",
+                self.own
+            ));
         }
         if node.node_id == self.own.node_id {
-            return Err(format!("{} has the same id as the one at {}", self.own, node.address));
+            return Err(format!(
+                "{} has the same id as the one at {}",
+                self.own, node.address
+            ));
         }
         self.check_may_take_part(&node, greeting)?;
         let known = self.known.lock();
-        let Some(known) = known.get(&node.node_id) else { return Ok(node) };
+        let Some(known) = known.get(&node.node_id) else {
+            return Ok(node);
+        };
         if known.replaced.contains(&node.incarnation) {
             return Err(format!(
-                "{node} runs on data that was given up: node {} once joined without it. Move the data \
-                 directory aside, and keep it until `cirrus status` shows no warning",
+                "{node} runs on data that was given up: node {} once joined without it. Move the \
+                 data directory aside, and keep it until `cirrus status` shows no warning",
                 node.node_id
             ));
         }
@@ -334,7 +364,9 @@ impl Peers {
             // ended.
             if node.starts > known.node.starts && known.runs() {
                 let (id, address) = (node.node_id, &known.node.address);
-                return Err(format!("{node} has the data of node {id}, which runs at {address}: stop one of them"));
+                return Err(format!(
+                    "{node} has the data of node {id}, which runs at {address}: stop one of them"
+                ));
             }
         }
         Ok(node)
@@ -346,11 +378,14 @@ impl Peers {
             return false;
         }
         let (node, known) = (&caller.node, self.known.lock());
-        let Some(known) = known.get(&node.node_id) else { return true };
+        let Some(known) = known.get(&node.node_id) else {
+            return true;
+        };
         if known.replaced.contains(&node.incarnation) {
             return false;
         }
-        let is_another = known.node.starts > node.starts || (known.runs() && known.start_id != caller.start_id);
+        let is_another =
+            known.node.starts > node.starts || (known.runs() && known.start_id != caller.start_id);
         known.node.incarnation != node.incarnation || !is_another
     }
 
@@ -371,7 +406,9 @@ impl Peers {
             return false;
         }
         let mut known = self.known.lock();
-        let Some(known) = known.get_mut(&node.node_id) else { return true };
+        let Some(known) = known.get_mut(&node.node_id) else {
+            return true;
+        };
         if known.replaced.contains(&node.incarnation) {
             return false;
         }
@@ -391,31 +428,50 @@ impl Peers {
     /// Stores the condition of a node's disk, as reported on its link.
     pub(crate) fn note_disk(&self, node_id: u64, ping: &pb::Ping) {
         if let Some(known) = self.known.lock().get_mut(&node_id) {
-            known.disk = DiskHealth { wait: Duration::from_millis(ping.disk_wait_ms), has_failed: ping.disk_failed };
+            known.disk = DiskHealth {
+                wait: Duration::from_millis(ping.disk_wait_ms),
+                has_failed: ping.disk_failed,
+            };
         }
     }
 
     pub(crate) fn note_round_trip(&self, node_id: u64, round_trip: Duration) {
         if let Some(known) = self.known.lock().get_mut(&node_id) {
             known.round_trip = Some(round_trip);
-            known.distance = Some(known.distance.map_or(round_trip, |before| round_trip.min(before * 3 / 2)));
+            known.distance = Some(
+                known
+                    .distance
+                    .map_or(round_trip, |before| round_trip.min(before * 3 / 2)),
+            );
         }
     }
 
     /// Returns how long the last ping to a running node took.
     pub(crate) fn round_trip(&self, node_id: u64) -> Option<Duration> {
-        self.known.lock().get(&node_id).filter(|known| known.runs())?.round_trip
+        self.known
+            .lock()
+            .get(&node_id)
+            .filter(|known| known.runs())?
+            .round_trip
     }
 
     /// Returns how long a ping to a running node takes if neither side is busy.
     pub(crate) fn distance(&self, node_id: u64) -> Option<Duration> {
-        self.known.lock().get(&node_id).filter(|known| known.runs())?.distance
+        self.known
+            .lock()
+            .get(&node_id)
+            .filter(|known| known.runs())?
+            .distance
     }
 
     /// Returns the condition of each running node's disk.
     pub(crate) fn disks(&self) -> BTreeMap<u64, DiskHealth> {
         let known = self.known.lock();
-        known.iter().filter(|(_, known)| known.runs()).map(|(node_id, known)| (*node_id, known.disk)).collect()
+        known
+            .iter()
+            .filter(|(_, known)| known.runs())
+            .map(|(node_id, known)| (*node_id, known.disk))
+            .collect()
     }
 
     /// Returns the records about other nodes, to be restored when this node is started again.
@@ -426,15 +482,33 @@ impl Peers {
             start_id: known.start_id,
             last_record: known.last_record,
         };
-        pb::PeerRecords { peers: known.values().filter(|known| known.start_id != 0).map(record).collect() }
+        pb::PeerRecords {
+            peers: known
+                .values()
+                .filter(|known| known.start_id != 0)
+                .map(record)
+                .collect(),
+        }
     }
 
     /// Restores the records that this node stored before it was restarted.
     pub(crate) fn recall(&self, records: pb::PeerRecords) {
         let mut known = self.known.lock();
-        for pb::PeerRecord { node, start_id, last_record } in records.peers {
+        for pb::PeerRecord {
+            node,
+            start_id,
+            last_record,
+        } in records.peers
+        {
             if let Some(Ok(node)) = node.map(Node::try_from) {
-                known.insert(node.node_id, Known { start_id, last_record, ..Known::new(node, Vec::new()) });
+                known.insert(
+                    node.node_id,
+                    Known {
+                        start_id,
+                        last_record,
+                        ..Known::new(node, Vec::new())
+                    },
+                );
             }
         }
     }
@@ -458,7 +532,10 @@ impl Peers {
 
     /// Whether the node lost the data of this incarnation.
     pub(crate) fn is_replaced(&self, node: &Node) -> bool {
-        self.known.lock().get(&node.node_id).is_some_and(|known| known.replaced.contains(&node.incarnation))
+        self.known
+            .lock()
+            .get(&node.node_id)
+            .is_some_and(|known| known.replaced.contains(&node.incarnation))
     }
 
     /// Records that a node refuses this one, or that it no longer does.

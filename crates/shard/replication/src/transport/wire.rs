@@ -51,11 +51,21 @@ pub(crate) async fn answer<S: AsyncRead + AsyncWrite + Unpin, T>(
 ) -> io::Result<T> {
     let judged = judge(read_opening(stream).await?);
     let refusal = judged.as_ref().err().cloned().unwrap_or_default();
-    write_opening(stream, &pb::LinkAnswer { from: Some(greeting()), refused: refusal }).await?;
+    write_opening(
+        stream,
+        &pb::LinkAnswer {
+            from: Some(greeting()),
+            refused: refusal,
+        },
+    )
+    .await?;
     judged.map_err(refused)
 }
 
-async fn write_opening<S: AsyncWrite + Unpin>(stream: &mut S, message: &impl prost::Message) -> io::Result<()> {
+async fn write_opening<S: AsyncWrite + Unpin>(
+    stream: &mut S,
+    message: &impl prost::Message,
+) -> io::Result<()> {
     let mut opening = BytesMut::new();
     opening.put_slice(&PREFACE);
     opening.put_u32(message.encoded_len() as u32);
@@ -64,19 +74,27 @@ async fn write_opening<S: AsyncWrite + Unpin>(stream: &mut S, message: &impl pro
     stream.flush().await
 }
 
-async fn read_opening<S: AsyncRead + Unpin, M: prost::Message + Default>(stream: &mut S) -> io::Result<M> {
+async fn read_opening<S: AsyncRead + Unpin, M: prost::Message + Default>(
+    stream: &mut S,
+) -> io::Result<M> {
     let mut preface = [0; PREFACE.len()];
     stream.read_exact(&mut preface).await?;
     if preface != PREFACE {
-        return Err(refused(format!("a link of another version begins with \"{}\"", preface.escape_ascii())));
+        return Err(refused(format!(
+            "a link of another version begins with \"{}\"",
+            preface.escape_ascii()
+        )));
     }
     let length = stream.read_u32().await?;
     if length > OPENING_BYTES_MAX {
-        return Err(refused(format!("an opening of {length} bytes, the limit is {OPENING_BYTES_MAX}")));
+        return Err(refused(format!(
+            "an opening of {length} bytes, the limit is {OPENING_BYTES_MAX}"
+        )));
     }
     let mut message = vec![0; length as usize];
     stream.read_exact(&mut message).await?;
-    M::decode(message.as_slice()).map_err(|error| refused(format!("an opening that is no message: {error}")))
+    M::decode(message.as_slice())
+        .map_err(|error| refused(format!("an opening that is no message: {error}")))
 }
 
 /// Writes the messages of a stream until it ends.
@@ -107,7 +125,10 @@ pub(crate) struct MessageReader<R> {
 
 impl<R: AsyncRead + Unpin> MessageReader<R> {
     pub(crate) fn new(reader: R) -> Self {
-        MessageReader { reader, buffer: BytesMut::new() }
+        MessageReader {
+            reader,
+            buffer: BytesMut::new(),
+        }
     }
 
     /// Reads the next message. Returns `None` if the peer has closed the link after a complete message. This is cancel-safe, so it can be
@@ -118,7 +139,9 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
                 Some(mut length) => {
                     let length = length.get_u32() as usize;
                     if length > MESSAGE_BYTES_MAX {
-                        let text = format!("a message of {length} bytes, the limit is {MESSAGE_BYTES_MAX}");
+                        let text = format!(
+                            "a message of {length} bytes, the limit is {MESSAGE_BYTES_MAX}"
+                        );
                         return Err(refused(text));
                     }
                     if self.buffer.len() >= LENGTH_BYTES + length {
@@ -138,7 +161,10 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
                 return if self.buffer.is_empty() {
                     Ok(None)
                 } else {
-                    Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the link ended inside a message"))
+                    Err(io::Error::new(
+                        io::ErrorKind::UnexpectedEof,
+                        "the link ended inside a message",
+                    ))
                 };
             }
         }
@@ -154,7 +180,9 @@ pub fn fuzz_link(bytes: &[u8]) {
     use crate::raft::convert::{append_from_pb, append_result_from_pb, required_vote};
     drop(read_opening::<_, pb::LinkOpening>(&mut &[&PREFACE, bytes].concat()[..]).now_or_never());
     let framed = [&(bytes.len() as u32).to_be_bytes(), bytes].concat();
-    let Some(Ok(Some(message))) = MessageReader::new(&framed[..]).next().now_or_never() else { return };
+    let Some(Ok(Some(message))) = MessageReader::new(&framed[..]).next().now_or_never() else {
+        return;
+    };
     for body in message.frames.into_iter().filter_map(|frame| frame.body) {
         match body {
             Body::Append(request) | Body::Heartbeat(request) => drop(append_from_pb(request)),
@@ -174,15 +202,28 @@ mod tests {
 
     fn message(call_id: u64, text_bytes: usize) -> pb::LinkMessage {
         let body = Some(Body::Failed("x".repeat(text_bytes)));
-        pb::LinkMessage { frames: vec![pb::LinkFrame { shard_id: 1, replica_id: 1, call_id, body }] }
+        pb::LinkMessage {
+            frames: vec![pb::LinkFrame {
+                shard_id: 1,
+                replica_id: 1,
+                call_id,
+                body,
+            }],
+        }
     }
 
     #[tokio::test]
     async fn messages_arrive_whole_however_the_bytes_are_cut() {
         // Tiny pieces are slow. The 23rd message is the first that exceeds the 16 KiB which the reader reserves.
-        let few = if std::env::var_os("CIRRUS_TEST_FULL").is_some() { 50 } else { 23 };
+        let few = if std::env::var_os("CIRRUS_TEST_FULL").is_some() {
+            50
+        } else {
+            23
+        };
         for (capacity, count) in [(1, few), (3, few), (4096, 50), (1 << 20, 50_u64)] {
-            let sent: Vec<pb::LinkMessage> = (0..count).map(|nth| message(nth, (nth * nth * 37) as usize)).collect();
+            let sent: Vec<pb::LinkMessage> = (0..count)
+                .map(|nth| message(nth, (nth * nth * 37) as usize))
+                .collect();
             let (near, far) = tokio::io::duplex(capacity);
             let writing = tokio::spawn(write_messages(near, futures::stream::iter(sent.clone())));
             let mut reader = MessageReader::new(far);
@@ -199,38 +240,64 @@ mod tests {
     async fn what_is_no_message_is_refused() {
         // Each frame takes two bytes here, but several hundred once it is decoded.
         let empty_frames = [0x0a, 0].repeat(1_000_000);
-        let many = [&(empty_frames.len() as u32).to_be_bytes()[..], &empty_frames].concat();
+        let many = [
+            &(empty_frames.len() as u32).to_be_bytes()[..],
+            &empty_frames,
+        ]
+        .concat();
         let cases: [(&[u8], &str); 4] = [
             (&many, "bytes or more in memory"),
-            (b"\xff\xff\xff\xff", "4294967295 bytes, the limit is 67108864"),
+            (
+                b"\xff\xff\xff\xff",
+                "4294967295 bytes, the limit is 67108864",
+            ),
             (b"\0\0\0\x01\xff", "not a message"),
             (b"\0\0\0\x05ab", "ended inside"),
         ];
         for (bytes, expected) in cases {
-            let error = MessageReader::new(bytes).next().await.unwrap_err().to_string();
+            let error = MessageReader::new(bytes)
+                .next()
+                .await
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(expected), "{error}");
         }
     }
 
     #[tokio::test]
     async fn each_side_of_a_link_learns_who_the_other_is_and_why_it_is_refused() {
-        let opening = pb::LinkOpening { to_node_id: 7, ..Default::default() };
-        let greeting = || pb::Greeting { cluster_id: "c".to_owned(), ..Default::default() };
+        let opening = pb::LinkOpening {
+            to_node_id: 7,
+            ..Default::default()
+        };
+        let greeting = || pb::Greeting {
+            cluster_id: "c".to_owned(),
+            ..Default::default()
+        };
         for refusal in [None, Some("not you")] {
             let (mut near, mut far) = tokio::io::duplex(64);
-            let judge = |opening: pb::LinkOpening| refusal.map_or(Ok(opening.to_node_id), |why| Err(why.to_owned()));
-            let (called, answered) = tokio::join!(call(&mut near, &opening), answer(&mut far, greeting, judge));
+            let judge = |opening: pb::LinkOpening| {
+                refusal.map_or(Ok(opening.to_node_id), |why| Err(why.to_owned()))
+            };
+            let (called, answered) =
+                tokio::join!(call(&mut near, &opening), answer(&mut far, greeting, judge));
             let called = called.unwrap();
-            assert_eq!((called.from, called.refused.as_str()), (Some(greeting()), refusal.unwrap_or_default()));
+            assert_eq!(
+                (called.from, called.refused.as_str()),
+                (Some(greeting()), refusal.unwrap_or_default())
+            );
             assert_eq!(answered.ok(), refusal.is_none().then_some(7));
         }
     }
 
     #[tokio::test]
     async fn what_is_no_opening_is_refused() {
-        for opening in
-            [b"\0CIRRUS1\0\0\0\0".as_slice(), b"\0CIRRUS2\xff\0\0\0", b"\0CIRRUS2\0\0\0\x01\xff", b"PRI * HTTP/2.0\r\n"]
-        {
+        for opening in [
+            b"\0CIRRUS1\0\0\0\0".as_slice(),
+            b"\0CIRRUS2\xff\0\0\0",
+            b"\0CIRRUS2\0\0\0\x01\xff",
+            b"PRI * HTTP/2.0\r\n",
+        ] {
             let (mut near, mut far) = tokio::io::duplex(64);
             near.write_all(opening).await.unwrap();
             let answered = answer(&mut far, pb::Greeting::default, |_| Ok(())).await;

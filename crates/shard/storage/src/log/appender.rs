@@ -78,24 +78,45 @@ impl Appender {
     }
 
     /// Writes the operations as one record, and fsyncs it. After an error, the caller must not write anything more.
-    pub(super) fn write(&mut self, core: &Core, operations: &[Operation], bytes: usize) -> Result<(), StorageError> {
+    pub(super) fn write(
+        &mut self,
+        core: &Core,
+        operations: &[Operation],
+        bytes: usize,
+    ) -> Result<(), StorageError> {
         let relocates = |operation: &Operation| matches!(operation.change, Change::Relocate);
-        let bytes = if operations.iter().any(relocates) { usize::MAX } else { bytes };
+        let bytes = if operations.iter().any(relocates) {
+            usize::MAX
+        } else {
+            bytes
+        };
         let runs = relocation::collect(core, &mut self.space, bytes, self.segment_bytes)?;
         if runs.is_empty() && operations.iter().all(relocates) {
-            core.is_sparse.store(false, std::sync::atomic::Ordering::Relaxed);
+            core.is_sparse
+                .store(false, std::sync::atomic::Ordering::Relaxed);
             return Ok(());
         }
         self.buffer.begin(self.batch_bytes_max.saturating_mul(2));
         for run in &runs {
-            self.buffer.entries(run.shard_id, EntriesKind::Relocate, &run.entries);
+            self.buffer
+                .entries(run.shard_id, EntriesKind::Relocate, &run.entries);
         }
         let appended_bytes = self.encode(operations);
 
         let started = Instant::now();
         let starts_segment = self.make_room(core)?;
-        let End { segment, salt, next_sequence: sequence, offset, .. } = self.end;
-        let record = self.buffer.finish(RecordId { segment, sequence, salt })?;
+        let End {
+            segment,
+            salt,
+            next_sequence: sequence,
+            offset,
+            ..
+        } = self.end;
+        let record = self.buffer.finish(RecordId {
+            segment,
+            sequence,
+            salt,
+        })?;
         let record_bytes = record.len() as u64;
         let failed = |error: std::io::Error| {
             let path = path_of(&self.directory, segment, SEGMENT);
@@ -104,12 +125,14 @@ impl Appender {
         self.end.file.write_all_at(record, offset).map_err(failed)?;
         self.end.file.sync_data().map_err(failed)?;
         #[cfg(test)]
-        core.fsyncs.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+        core.fsyncs
+            .fetch_add(1, std::sync::atomic::Ordering::SeqCst);
         self.fsync_seconds.record(started.elapsed());
         self.batch_operations.record(operations.len() as f64);
         self.append_bytes.increment(appended_bytes);
 
-        core.last_record.store(sequence, std::sync::atomic::Ordering::Release);
+        core.last_record
+            .store(sequence, std::sync::atomic::Ordering::Release);
         self.end.next_sequence += 1;
         self.end.offset += record_bytes;
         self.end.file_bytes = self.end.file_bytes.max(self.end.offset);
@@ -119,7 +142,8 @@ impl Appender {
         self.space.grown(self.end.file_bytes);
         self.account(core, &runs, operations, offset, record_bytes)?;
         let has_freed = self.free(core);
-        core.is_sparse.store(self.space.is_sparse(), std::sync::atomic::Ordering::Relaxed);
+        core.is_sparse
+            .store(self.space.is_sparse(), std::sync::atomic::Ordering::Relaxed);
         if starts_segment || has_freed {
             self.report();
         }
@@ -137,12 +161,19 @@ impl Appender {
         for Operation { shard_id, change } in operations {
             let change = match change {
                 Change::Append { entries, .. } => {
-                    appended_bytes += entries.iter().map(|entry| entry.bytes.len() as u64).sum::<u64>();
+                    appended_bytes += entries
+                        .iter()
+                        .map(|entry| entry.bytes.len() as u64)
+                        .sum::<u64>();
                     self.buffer.entries(*shard_id, EntriesKind::Append, entries);
                     continue;
                 }
                 Change::Committed { log_id } => {
-                    match self.committed.iter_mut().find(|(shard, _)| shard == shard_id) {
+                    match self
+                        .committed
+                        .iter_mut()
+                        .find(|(shard, _)| shard == shard_id)
+                    {
                         Some((_, last)) => *last = *log_id,
                         None => self.committed.push((*shard_id, *log_id)),
                     }
@@ -163,7 +194,10 @@ impl Appender {
             self.buffer.operation(*shard_id, change);
         }
         for (shard_id, log_id) in &self.committed {
-            self.buffer.operation(*shard_id, StoredChange::Committed(LogCommitted { log_id: *log_id }));
+            self.buffer.operation(
+                *shard_id,
+                StoredChange::Committed(LogCommitted { log_id: *log_id }),
+            );
         }
         appended_bytes
     }
@@ -175,10 +209,19 @@ impl Appender {
             let segment = self.end.segment + 1;
             let file = self.preparer.take(segment)?;
             let path = path_of(&self.directory, segment, SEGMENT);
-            let file_bytes = file.bytes().map_err(StorageError::file("read the size of", &path))?;
+            let file_bytes = file
+                .bytes()
+                .map_err(StorageError::file("read the size of", &path))?;
             core.files.insert(segment, file.clone());
             let next_sequence = self.end.next_sequence;
-            self.end = End { segment, file, file_bytes, offset: 0, salt: new_salt(), next_sequence };
+            self.end = End {
+                segment,
+                file,
+                file_bytes,
+                offset: 0,
+                salt: new_salt(),
+                next_sequence,
+            };
         }
         // If the record is larger than a segment, the new segment grows to the record's size.
         let starts_segment = self.end.offset == 0;
@@ -201,7 +244,10 @@ impl Appender {
         offset: u64,
         record_bytes: u64,
     ) -> Result<(), StorageError> {
-        let overhead = overhead_of_each(record_bytes, self.buffer.placed().iter().map(|placed| placed.length));
+        let overhead = overhead_of_each(
+            record_bytes,
+            self.buffer.placed().iter().map(|placed| placed.length),
+        );
         let mut unused = self.buffer.placed();
         let segment = self.end.segment;
         let space = &mut self.space;
@@ -225,7 +271,10 @@ impl Appender {
             let shard = core.known_shard(*shard_id)?;
             let mut on_disk = shard.on_disk.lock();
             for (index, position) in (first..).zip(positions) {
-                on_disk.relocate(index, position).into_iter().for_each(|old| space.freed(old));
+                on_disk
+                    .relocate(index, position)
+                    .into_iter()
+                    .for_each(|old| space.freed(old));
             }
         }
         for Operation { shard_id, change } in operations {
@@ -247,10 +296,14 @@ impl Appender {
                     }
                 }
                 Change::Vote { vote, .. } => on_disk.vote = Some(*vote),
-                Change::Replica { replica_id, .. } => on_disk.begin_replica(*replica_id, |old| space.freed(old)),
+                Change::Replica { replica_id, .. } => {
+                    on_disk.begin_replica(*replica_id, |old| space.freed(old))
+                }
                 Change::Owner { .. } | Change::Relocate => {}
                 Change::Committed { log_id } => on_disk.committed = *log_id,
-                Change::Truncate { removed } => on_disk.truncate_from(*removed.start(), |old| space.freed(old)),
+                Change::Truncate { removed } => {
+                    on_disk.truncate_from(*removed.start(), |old| space.freed(old))
+                }
                 Change::Purge { log_id } => on_disk.purge(*log_id, |old| space.freed(old)),
             }
         }

@@ -34,9 +34,14 @@ impl EncodedEntry {
     /// # Errors
     /// `Refused` if the entry has no log id.
     pub fn encode(entry: &Entry) -> Result<Self, StorageError> {
-        let LogId { term, index } =
-            entry.log_id.ok_or_else(|| StorageError::Refused("a log entry without a log id".to_owned()))?;
-        Ok(Self { term, index, bytes: entry.encode_to_vec().into() })
+        let LogId { term, index } = entry
+            .log_id
+            .ok_or_else(|| StorageError::Refused("a log entry without a log id".to_owned()))?;
+        Ok(Self {
+            term,
+            index,
+            bytes: entry.encode_to_vec().into(),
+        })
     }
 
     /// Decodes the entry. The payload shares the memory of `bytes`.
@@ -50,7 +55,10 @@ impl EncodedEntry {
 
     /// Returns the entry's term and index.
     pub fn log_id(&self) -> LogId {
-        LogId { term: self.term, index: self.index }
+        LogId {
+            term: self.term,
+            index: self.index,
+        }
     }
 
     /// Returns the size that counts towards memory limits.
@@ -67,10 +75,14 @@ pub(super) fn damaged(shard_id: u32, index: u64, what: &str) -> StorageError {
 /// Reads the id of an entry on disk, and checks that the entry belongs at `index`.
 pub(super) fn stored_id(shard_id: u32, index: u64, bytes: &[u8]) -> Result<LogId, StorageError> {
     let damaged = |what: &str| damaged(shard_id, index, what);
-    let head = EntryHead::decode(bytes).map_err(|error| damaged(&format!("not an entry ({error})")))?;
+    let head =
+        EntryHead::decode(bytes).map_err(|error| damaged(&format!("not an entry ({error})")))?;
     match head.log_id {
         Some(log_id) if log_id.index == index => Ok(log_id),
-        Some(log_id) => Err(damaged(&format!("holds the entry of index {}", log_id.index))),
+        Some(log_id) => Err(damaged(&format!(
+            "holds the entry of index {}",
+            log_id.index
+        ))),
         None => Err(damaged("an entry without an id")),
     }
 }

@@ -148,14 +148,25 @@ impl NodeLog {
     ///
     /// # Errors
     /// Like [`Self::open`].
-    pub fn open_on(disk: Arc<dyn Disk>, directory: &Path, config: LogConfig) -> Result<Self, StorageError> {
+    pub fn open_on(
+        disk: Arc<dyn Disk>,
+        directory: &Path,
+        config: LogConfig,
+    ) -> Result<Self, StorageError> {
         create_directory(&*disk, directory)?;
         refuse_earlier_format(&*disk, directory)?;
         let lock = lock(&*disk, directory)?;
-        let segment_bytes = config.segment_bytes.clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end());
+        let segment_bytes = config
+            .segment_bytes
+            .clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end());
         let segment_bytes = segment_bytes.next_multiple_of(SECTOR_BYTES) as u64;
         let recovered = recovery::recover(&*disk, directory, segment_bytes)?;
-        let preparer = Preparer::start(disk.clone(), directory.to_owned(), segment_bytes, recovered.spares)?;
+        let preparer = Preparer::start(
+            disk.clone(),
+            directory.to_owned(),
+            segment_bytes,
+            recovered.spares,
+        )?;
         let last_record = AtomicU64::new(recovered.end.next_sequence - 1);
         let appender = Appender::new(
             directory.to_owned(),
@@ -170,14 +181,20 @@ impl NodeLog {
         let shards = recovered.shards.into_iter();
         let core = Arc::new(Core {
             disk,
-            queue: Queue::new(config.queue_bytes_max, config.batch_bytes_max, config.lazy_delay_max),
+            queue: Queue::new(
+                config.queue_bytes_max,
+                config.batch_bytes_max,
+                config.lazy_delay_max,
+            ),
             cache: CacheBudget {
                 bytes: AtomicUsize::new(0),
                 bytes_max: config.cache_bytes,
                 written: AtomicU64::new(0),
             },
             shards: RwLock::new(
-                shards.map(|(shard_id, on_disk)| (shard_id, Arc::new(Shard::recovered(on_disk)))).collect(),
+                shards
+                    .map(|(shard_id, on_disk)| (shard_id, Arc::new(Shard::recovered(on_disk))))
+                    .collect(),
             ),
             files: SegmentFiles::new(recovered.files),
             owner: Mutex::new(recovered.owner),
@@ -189,7 +206,10 @@ impl NodeLog {
             fsyncs: AtomicU64::new(0),
         });
         let writer = Writer::start(core.clone(), appender)?;
-        Ok(Self { core, writer: Mutex::new(Some(writer)) })
+        Ok(Self {
+            core,
+            writer: Mutex::new(Some(writer)),
+        })
     }
 
     /// Reads and checks a log without changing it.
@@ -204,15 +224,32 @@ impl NodeLog {
             let tail = Shard::recovered(on_disk).tail.into_inner();
             let LogState { last_purged, last } = tail.state();
             let exists = tail.replica_id != 0 && tail.replica_id & shard::REMOVED == 0;
-            exists.then_some((shard_id, LoggedReplica { replica_id: tail.replica_id, last_purged, last }))
+            exists.then_some((
+                shard_id,
+                LoggedReplica {
+                    replica_id: tail.replica_id,
+                    last_purged,
+                    last,
+                },
+            ))
         };
-        Ok(InspectedLog { owner, replicas: replay.finish()?.0.into_iter().filter_map(replica).collect() })
+        Ok(InspectedLog {
+            owner,
+            replicas: replay.finish()?.0.into_iter().filter_map(replica).collect(),
+        })
     }
 
     /// Returns one shard's log, which is empty if the node has not seen the shard before. All handles of a shard share the same data.
     pub fn shard(self: &Arc<Self>, shard_id: u32) -> ShardLog {
         let known = self.core.shards.read().get(&shard_id).cloned();
-        let shard = known.unwrap_or_else(|| self.core.shards.write().entry(shard_id).or_default().clone());
+        let shard = known.unwrap_or_else(|| {
+            self.core
+                .shards
+                .write()
+                .entry(shard_id)
+                .or_default()
+                .clone()
+        });
         ShardLog::new(shard_id, shard, self.clone())
     }
 
@@ -230,7 +267,10 @@ impl NodeLog {
         let (sender, written) = std::sync::mpsc::channel();
         // Sending cannot fail, since the receiver below waits for the outcome.
         let done = Box::new(move |outcome| drop(sender.send(outcome)));
-        queue.push(Operation { shard_id: 0, change: Change::Owner { owner, done } })?;
+        queue.push(Operation {
+            shard_id: 0,
+            change: Change::Owner { owner, done },
+        })?;
         if let Some(writer) = &*self.writer.lock() {
             writer.write_if_task();
         }
@@ -250,19 +290,30 @@ impl NodeLog {
     /// The error that stopped the log, or `Closed`.
     pub fn compact(&self) -> Result<(), StorageError> {
         if self.core.is_sparse.swap(false, Ordering::Relaxed) {
-            self.core.queue.push(Operation { shard_id: 0, change: Change::Relocate })?;
+            self.core.queue.push(Operation {
+                shard_id: 0,
+                change: Change::Relocate,
+            })?;
         }
         Ok(())
     }
 
     /// Returns the id of the replica to which a shard's log belongs; 0 if this node has not had a replica of the shard yet.
     pub fn replica_id(&self, shard_id: u32) -> u64 {
-        self.core.shards.read().get(&shard_id).map_or(0, |shard| shard.tail.lock().replica_id & !shard::REMOVED)
+        self.core
+            .shards
+            .read()
+            .get(&shard_id)
+            .map_or(0, |shard| shard.tail.lock().replica_id & !shard::REMOVED)
     }
 
     /// Whether this node's last replica of the shard was removed.
     pub fn is_removed(&self, shard_id: u32) -> bool {
-        self.core.shards.read().get(&shard_id).is_some_and(|shard| shard.tail.lock().replica_id & shard::REMOVED != 0)
+        self.core
+            .shards
+            .read()
+            .get(&shard_id)
+            .is_some_and(|shard| shard.tail.lock().replica_id & shard::REMOVED != 0)
     }
 
     /// Returns the ids of all shards that the log knows, in ascending order. Some of them may have no data yet.
@@ -274,7 +325,10 @@ impl NodeLog {
 
     /// Returns the error that made the log fail, if it has failed.
     pub fn failure(&self) -> Option<StorageError> {
-        self.core.queue.refusal().filter(|refusal| *refusal != StorageError::Closed)
+        self.core
+            .queue
+            .refusal()
+            .filter(|refusal| *refusal != StorageError::Closed)
     }
 
     /// Returns how long the log has been waiting for its disk. This is more than a second only if the disk does not respond.
@@ -301,7 +355,8 @@ impl Drop for NodeLog {
 fn refuse_earlier_format(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
     if disk.exists(&directory.join("CURRENT")) {
         return Err(StorageError::Refused(format!(
-            "{} holds the log of an earlier version of Cirrus, in RocksDB, which this one does not read",
+            "{} holds the log of an earlier version of Cirrus, in RocksDB, which this one does \
+             not read",
             directory.display()
         )));
     }
@@ -311,9 +366,10 @@ fn refuse_earlier_format(disk: &dyn Disk, directory: &Path) -> Result<(), Storag
 fn lock(disk: &dyn Disk, directory: &Path) -> Result<Box<dyn Any + Send + Sync>, StorageError> {
     let path = directory.join("LOCK");
     disk.lock(&path).map_err(|error| match error.kind() {
-        std::io::ErrorKind::WouldBlock => {
-            StorageError::Refused(format!("{} is in use by another process", directory.display()))
-        }
+        std::io::ErrorKind::WouldBlock => StorageError::Refused(format!(
+            "{} is in use by another process",
+            directory.display()
+        )),
         _ => StorageError::file("lock", &path)(error),
     })
 }
@@ -325,14 +381,39 @@ fn describe_metrics() {
         Unit::Seconds,
         "Writing and fsyncing one batch of the log"
     );
-    metrics::describe_histogram!("cirrus_log_batch_operations", "Operations that shared one fsync");
-    metrics::describe_counter!("cirrus_log_append_bytes_total", Unit::Bytes, "Bytes of entries appended");
-    metrics::describe_gauge!("cirrus_log_cache_bytes", Unit::Bytes, "Log entries kept in memory");
-    metrics::describe_counter!("cirrus_log_disk_reads_total", "Log reads that the cache could not serve alone");
+    metrics::describe_histogram!(
+        "cirrus_log_batch_operations",
+        "Operations that shared one fsync"
+    );
+    metrics::describe_counter!(
+        "cirrus_log_append_bytes_total",
+        Unit::Bytes,
+        "Bytes of entries appended"
+    );
+    metrics::describe_gauge!(
+        "cirrus_log_cache_bytes",
+        Unit::Bytes,
+        "Log entries kept in memory"
+    );
+    metrics::describe_counter!(
+        "cirrus_log_disk_reads_total",
+        "Log reads that the cache could not serve alone"
+    );
     metrics::describe_gauge!("cirrus_log_segments", "Segment files of the log");
-    metrics::describe_gauge!("cirrus_log_segment_bytes", Unit::Bytes, "Size of the log's segment files");
-    metrics::describe_gauge!("cirrus_log_live_bytes", Unit::Bytes, "What of the log's segments is still needed");
-    metrics::describe_counter!("cirrus_log_failures_total", "I/O errors that failed the node's log");
+    metrics::describe_gauge!(
+        "cirrus_log_segment_bytes",
+        Unit::Bytes,
+        "Size of the log's segment files"
+    );
+    metrics::describe_gauge!(
+        "cirrus_log_live_bytes",
+        Unit::Bytes,
+        "What of the log's segments is still needed"
+    );
+    metrics::describe_counter!(
+        "cirrus_log_failures_total",
+        "I/O errors that failed the node's log"
+    );
     metrics::counter!("cirrus_log_failures_total").increment(0);
 }
 
@@ -345,8 +426,13 @@ impl Core {
 
     /// Evicts entries until the cache is within its limit, but only those of shards that use more than an equal share of it.
     fn evict(&self) {
-        let mut over = self.cache.bytes.load(Ordering::Relaxed).saturating_sub(self.cache.bytes_max);
-        metrics::gauge!("cirrus_log_cache_bytes").set(self.cache.bytes.load(Ordering::Relaxed) as f64);
+        let mut over = self
+            .cache
+            .bytes
+            .load(Ordering::Relaxed)
+            .saturating_sub(self.cache.bytes_max);
+        metrics::gauge!("cirrus_log_cache_bytes")
+            .set(self.cache.bytes.load(Ordering::Relaxed) as f64);
         if over == 0 {
             return;
         }

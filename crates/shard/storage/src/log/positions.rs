@@ -27,7 +27,14 @@ pub(super) const UNKNOWN_TERM: u64 = 0;
 
 impl Position {
     fn missing(term: u64) -> Self {
-        Self { term, segment: 0, offset: 0, length: 0, crc: 0, charge: 0 }
+        Self {
+            term,
+            segment: 0,
+            offset: 0,
+            length: 0,
+            crc: 0,
+            charge: 0,
+        }
     }
 
     pub(super) fn is_missing(&self) -> bool {
@@ -57,9 +64,14 @@ impl OnDisk {
     pub(super) fn restated(shard: &LogShard) -> Result<Self, String> {
         let mut positions = VecDeque::new();
         if let Some(last) = shard.last {
-            let count = last.index.checked_sub(shard.first_index).and_then(|count| usize::try_from(count).ok());
+            let count = last
+                .index
+                .checked_sub(shard.first_index)
+                .and_then(|count| usize::try_from(count).ok());
             // The record's checksum is valid, so this only guards against an absurdly high count.
-            let count = count.filter(|count| *count < 1 << 32).ok_or("the bounds make no sense")?;
+            let count = count
+                .filter(|count| *count < 1 << 32)
+                .ok_or("the bounds make no sense")?;
             positions.resize(count, Position::missing(UNKNOWN_TERM));
             positions.push_back(Position::missing(last.term));
         }
@@ -86,8 +98,16 @@ impl OnDisk {
 
     /// Returns the total size of all entries up to and including the one at `index`, counted as in [`Self::ends`].
     fn end_of(&self, index: u64) -> u64 {
-        match index.checked_sub(self.first).map(|place| usize::try_from(place).unwrap_or(usize::MAX)) {
-            Some(place) => self.ends.get(place).or(self.ends.back()).copied().unwrap_or(self.start),
+        match index
+            .checked_sub(self.first)
+            .map(|place| usize::try_from(place).unwrap_or(usize::MAX))
+        {
+            Some(place) => self
+                .ends
+                .get(place)
+                .or(self.ends.back())
+                .copied()
+                .unwrap_or(self.start),
             None => self.start,
         }
     }
@@ -110,7 +130,10 @@ impl OnDisk {
     /// Returns the summary of the shard's log that the first record of every segment contains; `None` if the shard has no data.
     pub(super) fn restate(&self, shard_id: u32) -> Option<LogShard> {
         let entries = self.entries();
-        let nothing = LogShard { shard_id, ..LogShard::default() };
+        let nothing = LogShard {
+            shard_id,
+            ..LogShard::default()
+        };
         let shard = LogShard {
             vote: self.vote,
             committed: self.committed,
@@ -130,20 +153,34 @@ impl OnDisk {
     /// Returns the index of the first entry and the id of the last.
     pub(super) fn entries(&self) -> Option<(u64, LogId)> {
         let last = self.positions.back()?;
-        Some((self.first, LogId { term: last.term, index: self.first + self.positions.len() as u64 - 1 }))
+        Some((
+            self.first,
+            LogId {
+                term: last.term,
+                index: self.first + self.positions.len() as u64 - 1,
+            },
+        ))
     }
 
     pub(super) fn position(&self, index: u64) -> Option<&Position> {
-        self.positions.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
+        self.positions
+            .get(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
     /// Returns the index of the first entry whose position is unknown.
     pub(super) fn first_missing(&self) -> Option<u64> {
-        self.positions.iter().position(Position::is_missing).map(|place| self.first + place as u64)
+        self.positions
+            .iter()
+            .position(Position::is_missing)
+            .map(|place| self.first + place as u64)
     }
 
     /// Returns the entries in `segment` whose indexes are in `indexes`.
-    pub(super) fn lying_in(&self, segment: u64, indexes: RangeInclusive<u64>) -> impl Iterator<Item = (u64, Position)> {
+    pub(super) fn lying_in(
+        &self,
+        segment: u64,
+        indexes: RangeInclusive<u64>,
+    ) -> impl Iterator<Item = (u64, Position)> {
         let start = self.first.max(*indexes.start());
         let skip = usize::try_from(start - self.first).unwrap_or(usize::MAX);
         let positions = (start..=*indexes.end()).zip(self.positions.iter().copied().skip(skip));
@@ -163,9 +200,14 @@ impl OnDisk {
 
     /// Checks that an entry continues the log.
     pub(super) fn check_append(&self, log_id: LogId) -> Result<(), String> {
-        let Some(previous) = self.entries().map(|(_, last)| last).or(self.last_purged) else { return Ok(()) };
+        let Some(previous) = self.entries().map(|(_, last)| last).or(self.last_purged) else {
+            return Ok(());
+        };
         if previous.index.checked_add(1) != Some(log_id.index) {
-            return Err(format!("the entry before it is missing (found {} before)", previous.index));
+            return Err(format!(
+                "the entry before it is missing (found {} before)",
+                previous.index
+            ));
         }
         if previous.term > log_id.term {
             return Err(format!("term {} after term {}", log_id.term, previous.term));
@@ -179,7 +221,8 @@ impl OnDisk {
             self.first = index;
         }
         debug_assert_eq!(self.first + self.positions.len() as u64, index);
-        self.ends.push_back(self.ends.back().unwrap_or(&self.start) + u64::from(position.length));
+        self.ends
+            .push_back(self.ends.back().unwrap_or(&self.start) + u64::from(position.length));
         self.positions.push_back(position);
     }
 
@@ -191,13 +234,19 @@ impl OnDisk {
 
     /// Begins the log of a new replica.
     pub(super) fn begin_replica(&mut self, replica_id: u64, freed: impl FnMut(Position)) {
-        std::mem::take(self).positions.into_iter().filter(|position| !position.is_missing()).for_each(freed);
+        std::mem::take(self)
+            .positions
+            .into_iter()
+            .filter(|position| !position.is_missing())
+            .for_each(freed);
         self.replica_id = replica_id;
     }
 
     pub(super) fn truncate_from(&mut self, index: u64, mut freed: impl FnMut(Position)) {
         let kept = usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX);
-        self.positions.drain(kept.min(self.positions.len())..).for_each(&mut freed);
+        self.positions
+            .drain(kept.min(self.positions.len())..)
+            .for_each(&mut freed);
         self.ends.truncate(kept);
     }
 
@@ -219,7 +268,14 @@ mod tests {
     use super::*;
 
     fn position(length: u32) -> Position {
-        Position { term: 1, segment: 1, offset: 0, length, crc: 0, charge: length }
+        Position {
+            term: 1,
+            segment: 1,
+            offset: 0,
+            length,
+            crc: 0,
+            charge: length,
+        }
     }
 
     #[test]
@@ -229,17 +285,30 @@ mod tests {
         for index in 5..=9 {
             log.append(index, position(10));
         }
-        assert_eq!([0, 4, 5, 8, 9, 50].map(|index| log.bytes_after(index)), [50, 50, 40, 10, 0, 0]);
+        assert_eq!(
+            [0, 4, 5, 8, 9, 50].map(|index| log.bytes_after(index)),
+            [50, 50, 40, 10, 0, 0]
+        );
         assert_eq!(log.index_before(9, 50), None);
-        assert_eq!([49, 40, 39, 10, 9, 0].map(|bytes| log.index_before(9, bytes).unwrap()), [5, 5, 6, 8, 9, 9]);
-        assert_eq!(log.index_before(7, 10), Some(6), "counted back from an entry that is not the last");
+        assert_eq!(
+            [49, 40, 39, 10, 9, 0].map(|bytes| log.index_before(9, bytes).unwrap()),
+            [5, 5, 6, 8, 9, 9]
+        );
+        assert_eq!(
+            log.index_before(7, 10),
+            Some(6),
+            "counted back from an entry that is not the last"
+        );
 
         log.truncate_from(8, |_| {});
         assert_eq!(log.bytes_after(5), 20);
         log.purge(LogId { term: 1, index: 5 }, |_| {});
         assert_eq!((log.bytes_after(0), log.index_before(7, 19)), (20, Some(6)));
         log.append(8, position(100));
-        assert_eq!((log.bytes_after(6), log.index_before(8, 100)), (110, Some(7)));
+        assert_eq!(
+            (log.bytes_after(6), log.index_before(8, 100)),
+            (110, Some(7))
+        );
         log.purge(LogId { term: 1, index: 20 }, |_| {});
         assert_eq!((log.bytes_after(0), log.index_before(20, 0)), (0, None));
         log.append(21, position(7));
@@ -248,13 +317,20 @@ mod tests {
 
     #[test]
     fn sizes_of_relocated_entries_are_counted_once_they_are_known() {
-        let restated = LogShard { first_index: 3, last: Some(LogId { term: 1, index: 5 }), ..LogShard::default() };
+        let restated = LogShard {
+            first_index: 3,
+            last: Some(LogId { term: 1, index: 5 }),
+            ..LogShard::default()
+        };
         let mut log = OnDisk::restated(&restated).unwrap();
         log.append(6, position(1));
         for index in 3..=5 {
             log.relocate(index, position(10)).unwrap();
         }
         log.measure();
-        assert_eq!([2, 3, 5, 6].map(|index| log.bytes_after(index)), [31, 21, 1, 0]);
+        assert_eq!(
+            [2, 3, 5, 6].map(|index| log.bytes_after(index)),
+            [31, 21, 1, 0]
+        );
     }
 }

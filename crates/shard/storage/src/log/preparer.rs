@@ -21,8 +21,13 @@ pub(super) const SPARES_MAX: usize = 2;
 type Prepared = Result<Arc<dyn DiskFile>, StorageError>;
 
 enum Request {
-    Prepare { number: u64 },
-    Retire { number: u64, file: Arc<dyn DiskFile> },
+    Prepare {
+        number: u64,
+    },
+    Retire {
+        number: u64,
+        file: Arc<dyn DiskFile>,
+    },
 }
 
 /// The writer's handle to the thread.
@@ -51,18 +56,38 @@ impl Preparer {
         segment_bytes: u64,
         spares: VecDeque<u64>,
     ) -> Result<Self, StorageError> {
-        let mut files = SpareFiles { disk, directory, segment_bytes, spares, retired: VecDeque::new() };
+        let mut files = SpareFiles {
+            disk,
+            directory,
+            segment_bytes,
+            spares,
+            retired: VecDeque::new(),
+        };
         if threads::are_simulated() {
-            return Ok(Self { worker: Worker::Writer { files, prepared: VecDeque::new() }, asked: false });
+            return Ok(Self {
+                worker: Worker::Writer {
+                    files,
+                    prepared: VecDeque::new(),
+                },
+                asked: false,
+            });
         }
         let (requests, received) = channel();
         let (reply, prepared) = channel();
         // If sending fails, the log is being closed, and nobody is waiting for the answer.
         let serve = move || files.serve_all(&received, |file| drop(reply.send(file)));
-        let thread = threads::spawn("cirrus-log-files", serve)
-            .map_err(|error| StorageError::Failed(format!("start the log's file thread: {error}")))?;
-        let worker = Worker::Thread { requests: Some(requests), prepared, thread: Some(thread) };
-        Ok(Self { worker, asked: false })
+        let thread = threads::spawn("cirrus-log-files", serve).map_err(|error| {
+            StorageError::Failed(format!("start the log's file thread: {error}"))
+        })?;
+        let worker = Worker::Thread {
+            requests: Some(requests),
+            prepared,
+            thread: Some(thread),
+        };
+        Ok(Self {
+            worker,
+            asked: false,
+        })
     }
 
     /// Requests the next segment, unless it has already been requested.
@@ -91,7 +116,9 @@ impl Preparer {
     fn send(&mut self, request: Request) {
         match &mut self.worker {
             // If this fails, the thread has panicked, which the next `receive` reports.
-            Worker::Thread { requests, .. } => drop(requests.as_ref().map(|requests| requests.send(request))),
+            Worker::Thread { requests, .. } => {
+                drop(requests.as_ref().map(|requests| requests.send(request)))
+            }
             Worker::Writer { files, prepared } => {
                 prepared.extend(files.serve(request));
                 while files.put_away_oldest().is_continue() {}
@@ -105,13 +132,22 @@ impl Preparer {
             Worker::Thread { prepared, .. } => prepared.recv().ok(),
             Worker::Writer { prepared, .. } => prepared.pop_front(),
         };
-        received.unwrap_or_else(|| Err(StorageError::Failed("the log's file thread is gone".to_owned())))
+        received.unwrap_or_else(|| {
+            Err(StorageError::Failed(
+                "the log's file thread is gone".to_owned(),
+            ))
+        })
     }
 }
 
 impl Drop for Preparer {
     fn drop(&mut self) {
-        let Worker::Thread { requests, thread, .. } = &mut self.worker else { return };
+        let Worker::Thread {
+            requests, thread, ..
+        } = &mut self.worker
+        else {
+            return;
+        };
         *requests = None;
         if thread.take().is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the log's file thread panicked");
@@ -177,7 +213,9 @@ impl SpareFiles {
     /// Recycles or removes the oldest freed segment. Breaks if there is none, or after a failure. That only wastes disk space, so the thread
     /// tries again after the next request.
     fn put_away_oldest(&mut self) -> ControlFlow<()> {
-        let Some((number, file)) = self.retired.pop_front() else { return ControlFlow::Break(()) };
+        let Some((number, file)) = self.retired.pop_front() else {
+            return ControlFlow::Break(());
+        };
         if let Err(error) = self.put_away(number, &file) {
             tracing::warn!(%error, "a freed segment of the log stays for now");
             self.retired.push_front((number, file));
@@ -188,7 +226,9 @@ impl SpareFiles {
 
     fn put_away(&mut self, number: u64, file: &Arc<dyn DiskFile>) -> Result<(), StorageError> {
         let path = path_of(&self.directory, number, SEGMENT);
-        let length = file.bytes().map_err(StorageError::file("read the size of", &path))?;
+        let length = file
+            .bytes()
+            .map_err(StorageError::file("read the size of", &path))?;
         // Do not reuse a file while a reader uses it, since its contents must not change.
         let unused = Arc::strong_count(file) == 1;
         if unused && length == self.segment_bytes && self.spares.len() < SPARES_MAX {
@@ -210,7 +250,9 @@ pub(super) fn keep_spares(
     let mut kept = VecDeque::new();
     for number in list(disk, directory, SPARE)? {
         let path = path_of(directory, number, SPARE);
-        let kind = disk.kind(&path).map_err(StorageError::file("read the size of", &path))?;
+        let kind = disk
+            .kind(&path)
+            .map_err(StorageError::file("read the size of", &path))?;
         if kind == Kind::File(segment_bytes) && kept.len() < SPARES_MAX {
             kept.push_back(number);
         } else {
@@ -238,7 +280,13 @@ mod tests {
     }
 
     fn start(directory: &Path) -> Preparer {
-        Preparer::start(Arc::new(SystemDisk), directory.to_owned(), BYTES, VecDeque::new()).unwrap()
+        Preparer::start(
+            Arc::new(SystemDisk),
+            directory.to_owned(),
+            BYTES,
+            VecDeque::new(),
+        )
+        .unwrap()
     }
 
     #[test]
@@ -259,7 +307,12 @@ mod tests {
     fn serve_purge(directory: &Path, deliver: impl FnMut(Prepared)) {
         let (requests, received) = channel();
         for number in 1..=5 {
-            requests.send(Request::Retire { number, file: segment(directory, number) }).unwrap();
+            requests
+                .send(Request::Retire {
+                    number,
+                    file: segment(directory, number),
+                })
+                .unwrap();
         }
         requests.send(Request::Prepare { number: 6 }).unwrap();
         drop(requests);
@@ -278,7 +331,9 @@ mod tests {
     fn freed_files_are_used_again_and_few_are_kept() {
         let directory = tempfile::tempdir().unwrap();
         let mut read = [0; 14];
-        serve_purge(directory.path(), |next| next.unwrap().read_exact_at(&mut read, 0).unwrap());
+        serve_purge(directory.path(), |next| {
+            next.unwrap().read_exact_at(&mut read, 0).unwrap()
+        });
 
         assert_eq!(&read, b"what was there");
         assert_eq!(list(&SystemDisk, directory.path(), SEGMENT).unwrap(), [6]);
@@ -289,7 +344,9 @@ mod tests {
     fn the_writer_does_not_wait_for_the_removal_of_freed_files() {
         let directory = tempfile::tempdir().unwrap();
         let mut segments_at_delivery = Vec::new();
-        serve_purge(directory.path(), |_| segments_at_delivery = list(&SystemDisk, directory.path(), SEGMENT).unwrap());
+        serve_purge(directory.path(), |_| {
+            segments_at_delivery = list(&SystemDisk, directory.path(), SEGMENT).unwrap()
+        });
 
         assert_eq!(segments_at_delivery, [2, 3, 4, 5, 6]);
     }

@@ -71,7 +71,10 @@ pub(super) enum Change {
 
 impl Operation {
     fn is_urgent(&self) -> bool {
-        !matches!(self.change, Change::Committed { .. } | Change::Truncate { .. } | Change::Purge { .. })
+        !matches!(
+            self.change,
+            Change::Committed { .. } | Change::Truncate { .. } | Change::Purge { .. }
+        )
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -88,13 +91,20 @@ impl Operation {
             | Change::Vote { done, .. }
             | Change::Replica { done, .. }
             | Change::Owner { done, .. } => done(outcome),
-            Change::Committed { .. } | Change::Truncate { .. } | Change::Purge { .. } | Change::Relocate => {}
+            Change::Committed { .. }
+            | Change::Truncate { .. }
+            | Change::Purge { .. }
+            | Change::Relocate => {}
         }
     }
 }
 
 fn append_bytes(entries: &[Arc<EncodedEntry>]) -> usize {
-    OPERATION_BYTES + entries.iter().map(|entry| entry.memory_bytes()).sum::<usize>()
+    OPERATION_BYTES
+        + entries
+            .iter()
+            .map(|entry| entry.memory_bytes())
+            .sum::<usize>()
 }
 
 pub(super) struct Queue {
@@ -134,7 +144,11 @@ enum Sleep {
 }
 
 impl Queue {
-    pub(super) fn new(queue_bytes_max: usize, batch_bytes_max: usize, lazy_delay_max: Duration) -> Self {
+    pub(super) fn new(
+        queue_bytes_max: usize,
+        batch_bytes_max: usize,
+        lazy_delay_max: Duration,
+    ) -> Self {
         Self {
             state: Mutex::default(),
             urgent: AtomicUsize::new(0),
@@ -160,10 +174,13 @@ impl Queue {
             return Err(refusal.clone());
         }
         state.bytes += operation.bytes();
-        state.waits_since.get_or_insert_with(tokio::time::Instant::now);
+        state
+            .waits_since
+            .get_or_insert_with(tokio::time::Instant::now);
         let urgent = operation.is_urgent();
         state.operations.push_back(operation);
-        self.urgent.fetch_add(usize::from(urgent), Ordering::Relaxed);
+        self.urgent
+            .fetch_add(usize::from(urgent), Ordering::Relaxed);
         state.pushed += 1;
         let sequence = state.pushed;
         if let Some(wake_task) = &self.wake_task {
@@ -196,7 +213,10 @@ impl Queue {
                 idle = false;
             } else {
                 state.sleep = Sleep::Timed;
-                let timed_out = self.wake.wait_for(&mut state, self.lazy_delay_max).timed_out();
+                let timed_out = self
+                    .wake
+                    .wait_for(&mut state, self.lazy_delay_max)
+                    .timed_out();
                 if timed_out && !state.operations.is_empty() {
                     break;
                 }
@@ -218,7 +238,8 @@ impl Queue {
             && let Some(operation) = state.operations.pop_front()
         {
             bytes += operation.bytes();
-            self.urgent.fetch_sub(usize::from(operation.is_urgent()), Ordering::Relaxed);
+            self.urgent
+                .fetch_sub(usize::from(operation.is_urgent()), Ordering::Relaxed);
             state.taken += 1;
             batch.push(operation);
         }
@@ -236,10 +257,15 @@ impl Queue {
             if self.has_urgent() || is_closed {
                 return !is_empty;
             }
-            let Some(woken) = self.wake_task.as_ref().map(Notify::notified) else { return false };
+            let Some(woken) = self.wake_task.as_ref().map(Notify::notified) else {
+                return false;
+            };
             if is_empty {
                 woken.await;
-            } else if tokio::time::timeout(self.lazy_delay_max, woken).await.is_err() {
+            } else if tokio::time::timeout(self.lazy_delay_max, woken)
+                .await
+                .is_err()
+            {
                 return true;
             }
         }
@@ -268,7 +294,10 @@ impl Queue {
 
     /// Returns how long the queue has been waiting for the disk.
     pub(super) fn waits_for(&self) -> Duration {
-        self.state.lock().waits_since.map_or(Duration::ZERO, |since| since.elapsed())
+        self.state
+            .lock()
+            .waits_since
+            .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Refuses new operations; queued ones are still written. If this is called several times, callers get the first reason.

@@ -57,7 +57,11 @@ pub(super) fn read(
                 Some(last) if last.position.segment == position.segment => last.file.clone(),
                 _ => files.get(position.segment).ok_or_else(missing)?,
             };
-            locations.push(EntryLocation { index, position, file });
+            locations.push(EntryLocation {
+                index,
+                position,
+                file,
+            });
         }
     }
     read_locations(shard_id, &locations)
@@ -86,23 +90,47 @@ pub(super) fn read_locations(
             count += 1;
         }
         buffer.resize((span.end - span.start) as usize, 0);
-        first.file.read_exact_at(&mut buffer, span.start).map_err(|error| match error.kind() {
-            std::io::ErrorKind::UnexpectedEof => damaged(shard_id, first.index, "its segment has been cut off"),
-            _ => StorageError::Failed(format!("read the log of shard {shard_id}, index {}: {error}", first.index)),
-        })?;
+        first
+            .file
+            .read_exact_at(&mut buffer, span.start)
+            .map_err(|error| match error.kind() {
+                std::io::ErrorKind::UnexpectedEof => {
+                    damaged(shard_id, first.index, "its segment has been cut off")
+                }
+                _ => StorageError::Failed(format!(
+                    "read the log of shard {shard_id}, index {}: {error}",
+                    first.index
+                )),
+            })?;
         for location in &rest[..count] {
             let start = (location.span().start - span.start) as usize;
-            entries.push(check(shard_id, location, &buffer[start..start + location.position.length as usize])?);
+            entries.push(check(
+                shard_id,
+                location,
+                &buffer[start..start + location.position.length as usize],
+            )?);
         }
         rest = &rest[count..];
     }
     Ok(entries)
 }
 
-fn check(shard_id: u32, location: &EntryLocation, bytes: &[u8]) -> Result<Arc<EncodedEntry>, StorageError> {
+fn check(
+    shard_id: u32,
+    location: &EntryLocation,
+    bytes: &[u8],
+) -> Result<Arc<EncodedEntry>, StorageError> {
     if crc32c::crc32c(bytes) != location.position.crc {
-        return Err(damaged(shard_id, location.index, "the entry does not match its checksum"));
+        return Err(damaged(
+            shard_id,
+            location.index,
+            "the entry does not match its checksum",
+        ));
     }
     let LogId { term, index } = stored_id(shard_id, location.index, bytes)?;
-    Ok(Arc::new(EncodedEntry { term, index, bytes: Bytes::copy_from_slice(bytes) }))
+    Ok(Arc::new(EncodedEntry {
+        term,
+        index,
+        bytes: Bytes::copy_from_slice(bytes),
+    }))
 }

@@ -81,12 +81,20 @@ impl RecordBuffer {
     }
 
     pub(super) fn operation(&mut self, shard_id: u32, change: Change) {
-        let operation = LogOperation { shard_id, change: Some(change) };
+        let operation = LogOperation {
+            shard_id,
+            change: Some(change),
+        };
         prost::encoding::message::encode(RECORD_OPERATIONS, &operation, &mut self.bytes);
     }
 
     /// Encodes consecutive entries. The protobuf encoding is written by hand, so that each entry is copied only once.
-    pub(super) fn entries(&mut self, shard_id: u32, kind: EntriesKind, entries: &[Arc<EncodedEntry>]) {
+    pub(super) fn entries(
+        &mut self,
+        shard_id: u32,
+        kind: EntriesKind,
+        entries: &[Arc<EncodedEntry>],
+    ) {
         let Some(first) = entries.first() else { return };
         let field = match kind {
             EntriesKind::Append => OPERATION_APPEND,
@@ -96,8 +104,12 @@ impl RecordBuffer {
         let delimited = |bytes: usize| 1 + encoded_len_varint(bytes as u64) + bytes;
         let entries_bytes = 1
             + encoded_len_varint(first.index)
-            + entries.iter().map(|entry| delimited(entry.bytes.len())).sum::<usize>();
-        let operation_bytes = 1 + encoded_len_varint(u64::from(shard_id)) + delimited(entries_bytes);
+            + entries
+                .iter()
+                .map(|entry| delimited(entry.bytes.len()))
+                .sum::<usize>();
+        let operation_bytes =
+            1 + encoded_len_varint(u64::from(shard_id)) + delimited(entries_bytes);
 
         let buffer = &mut self.bytes;
         let begin = |buffer: &mut Vec<u8>, field, bytes: usize| {
@@ -124,7 +136,12 @@ impl RecordBuffer {
     /// Marks the record as the first one of a segment, and adds the data that every segment must repeat at its start. Protobuf fields may
     /// come in any order, so this data can follow the operations that are already encoded.
     pub(super) fn start_segment(&mut self, owner: Option<LogOwner>, shards: Vec<LogShard>) {
-        let record = LogRecord { starts_segment: true, shards, operations: Vec::new(), owner };
+        let record = LogRecord {
+            starts_segment: true,
+            shards,
+            operations: Vec::new(),
+            owner,
+        };
         // Encoding into a `Vec` cannot fail, since it grows as needed.
         let _ = record.encode(&mut self.bytes);
     }
@@ -143,7 +160,9 @@ impl RecordBuffer {
         let length = u32::try_from(self.bytes.len() - HEADER_BYTES)
             .ok()
             .filter(|length| *length < u32::MAX - (1 << 20))
-            .ok_or_else(|| StorageError::Failed(format!("a log record of {} bytes", self.bytes.len())))?;
+            .ok_or_else(|| {
+                StorageError::Failed(format!("a log record of {} bytes", self.bytes.len()))
+            })?;
         self.bytes[..4].copy_from_slice(&MAGIC);
         self.bytes[8..16].copy_from_slice(&id.segment.to_le_bytes());
         self.bytes[16..24].copy_from_slice(&id.sequence.to_le_bytes());
@@ -170,14 +189,26 @@ impl IntactRecord {
         if header[..4] != MAGIC || header[8..16] != segment.to_le_bytes() {
             return None;
         }
-        let number =
-            |from: usize| u32::from_le_bytes([header[from], header[from + 1], header[from + 2], header[from + 3]]);
+        let number = |from: usize| {
+            u32::from_le_bytes([
+                header[from],
+                header[from + 1],
+                header[from + 2],
+                header[from + 3],
+            ])
+        };
         let sequence = u64::from(number(16)) | u64::from(number(20)) << 32;
         let start = offset + HEADER_BYTES;
         let end = start.checked_add(number(24) as usize)?;
         let checked = file.get(offset + CHECKED_FROM..end)?;
-        (crc32c::crc32c(checked) == number(4))
-            .then(|| Self { id: RecordId { segment, sequence, salt: number(28) }, payload: file.slice(start..end) })
+        (crc32c::crc32c(checked) == number(4)).then(|| Self {
+            id: RecordId {
+                segment,
+                sequence,
+                salt: number(28),
+            },
+            payload: file.slice(start..end),
+        })
     }
 
     pub(super) fn disk_bytes(&self) -> usize {
@@ -187,14 +218,23 @@ impl IntactRecord {
     /// Returns the position and the checksum of a part of the payload.
     pub(super) fn place(&self, part: &Bytes) -> Placed {
         let in_payload = part.as_ptr() as usize - self.payload.as_ptr() as usize;
-        Placed { offset: (HEADER_BYTES + in_payload) as u32, length: part.len() as u32, crc: crc32c::crc32c(part) }
+        Placed {
+            offset: (HEADER_BYTES + in_payload) as u32,
+            length: part.len() as u32,
+            crc: crc32c::crc32c(part),
+        }
     }
 }
 
 /// Returns each entry's share of its record's header and padding, in bytes.
 pub(super) fn overhead_of_each(record_bytes: u64, entries: impl Iterator<Item = u32>) -> u32 {
-    let (count, bytes) = entries.fold((0, 0), |(count, bytes), length| (count + 1, bytes + u64::from(length)));
-    record_bytes.saturating_sub(bytes).checked_div(count).unwrap_or(0) as u32
+    let (count, bytes) = entries.fold((0, 0), |(count, bytes), length| {
+        (count + 1, bytes + u64::from(length))
+    });
+    record_bytes
+        .saturating_sub(bytes)
+        .checked_div(count)
+        .unwrap_or(0) as u32
 }
 
 fn padded(bytes: usize) -> usize {
@@ -207,10 +247,20 @@ pub fn fuzz_record(bytes: &[u8]) {
     let mut file = [&MAGIC[..], &[0; 12], bytes].concat();
     let crc = crc32c::crc32c(&file[CHECKED_FROM..]);
     file[4..8].copy_from_slice(&crc.to_le_bytes());
-    let payload =
-        IntactRecord::parse(&file.into(), 0, 0).map_or(Bytes::copy_from_slice(bytes), |record| record.payload);
-    drop((LogRecord::decode(payload.clone()), crate::unseal::<LogOwner>(bytes)));
-    drop(EncodedEntry { term: 1, index: 1, bytes: payload }.decode());
+    let payload = IntactRecord::parse(&file.into(), 0, 0)
+        .map_or(Bytes::copy_from_slice(bytes), |record| record.payload);
+    drop((
+        LogRecord::decode(payload.clone()),
+        crate::unseal::<LogOwner>(bytes),
+    ));
+    drop(
+        EncodedEntry {
+            term: 1,
+            index: 1,
+            bytes: payload,
+        }
+        .decode(),
+    );
 }
 
 #[cfg(test)]
@@ -224,9 +274,20 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Step {
-        Entries { shard_id: u32, relocate: bool, first: u64, payloads: Vec<Vec<u8>> },
-        Vote { shard_id: u32, term: u64 },
-        Purge { shard_id: u32, index: u64 },
+        Entries {
+            shard_id: u32,
+            relocate: bool,
+            first: u64,
+            payloads: Vec<Vec<u8>>,
+        },
+        Vote {
+            shard_id: u32,
+            term: u64,
+        },
+        Purge {
+            shard_id: u32,
+            index: u64,
+        },
     }
 
     fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -234,55 +295,122 @@ mod tests {
         let payloads = proptest::collection::vec(payload, 1..5);
         let step = prop_oneof![
             (any::<u32>(), any::<bool>(), 0..u64::MAX - 10, payloads).prop_map(
-                |(shard_id, relocate, first, payloads)| Step::Entries { shard_id, relocate, first, payloads }
+                |(shard_id, relocate, first, payloads)| Step::Entries {
+                    shard_id,
+                    relocate,
+                    first,
+                    payloads
+                }
             ),
             (any::<u32>(), any::<u64>()).prop_map(|(shard_id, term)| Step::Vote { shard_id, term }),
-            (any::<u32>(), any::<u64>()).prop_map(|(shard_id, index)| Step::Purge { shard_id, index }),
+            (any::<u32>(), any::<u64>())
+                .prop_map(|(shard_id, index)| Step::Purge { shard_id, index }),
         ];
         proptest::collection::vec(step, 0..8)
     }
 
     /// Encodes a record. Returns its bytes, and what they should decode to.
-    fn encode(buffer: &mut RecordBuffer, steps: &[Step], starts_segment: bool, id: RecordId) -> (Bytes, LogRecord) {
+    fn encode(
+        buffer: &mut RecordBuffer,
+        steps: &[Step],
+        starts_segment: bool,
+        id: RecordId,
+    ) -> (Bytes, LogRecord) {
         let mut operations = Vec::new();
         buffer.begin(1 << 20);
         for step in steps {
             match step {
-                Step::Entries { shard_id, relocate, first, payloads } => {
+                Step::Entries {
+                    shard_id,
+                    relocate,
+                    first,
+                    payloads,
+                } => {
                     let bytes: Vec<Bytes> = payloads.iter().cloned().map(Bytes::from).collect();
                     let indexed = (*first..).zip(&bytes);
                     let entries: Vec<_> = indexed
-                        .map(|(index, bytes)| Arc::new(EncodedEntry { term: 1, index, bytes: bytes.clone() }))
+                        .map(|(index, bytes)| {
+                            Arc::new(EncodedEntry {
+                                term: 1,
+                                index,
+                                bytes: bytes.clone(),
+                            })
+                        })
                         .collect();
-                    let kind = if *relocate { EntriesKind::Relocate } else { EntriesKind::Append };
+                    let kind = if *relocate {
+                        EntriesKind::Relocate
+                    } else {
+                        EntriesKind::Append
+                    };
                     buffer.entries(*shard_id, kind, &entries);
-                    let entries = LogEntries { first_index: *first, entries: bytes };
-                    let change = if *relocate { Change::Relocate(entries) } else { Change::Append(entries) };
-                    operations.push(LogOperation { shard_id: *shard_id, change: Some(change) });
+                    let entries = LogEntries {
+                        first_index: *first,
+                        entries: bytes,
+                    };
+                    let change = if *relocate {
+                        Change::Relocate(entries)
+                    } else {
+                        Change::Append(entries)
+                    };
+                    operations.push(LogOperation {
+                        shard_id: *shard_id,
+                        change: Some(change),
+                    });
                 }
                 Step::Vote { shard_id, term } => {
-                    let change = Change::Vote(Vote { term: *term, replica_id: 2, committed: true });
+                    let change = Change::Vote(Vote {
+                        term: *term,
+                        replica_id: 2,
+                        committed: true,
+                    });
                     buffer.operation(*shard_id, change.clone());
-                    operations.push(LogOperation { shard_id: *shard_id, change: Some(change) });
+                    operations.push(LogOperation {
+                        shard_id: *shard_id,
+                        change: Some(change),
+                    });
                 }
                 Step::Purge { shard_id, index } => {
-                    let change = Change::Purge(LogId { term: 3, index: *index });
+                    let change = Change::Purge(LogId {
+                        term: 3,
+                        index: *index,
+                    });
                     buffer.operation(*shard_id, change.clone());
-                    operations.push(LogOperation { shard_id: *shard_id, change: Some(change) });
+                    operations.push(LogOperation {
+                        shard_id: *shard_id,
+                        change: Some(change),
+                    });
                 }
             }
         }
-        let shard = LogShard { shard_id: 9, first_index: 4, ..LogShard::default() };
-        let shards = if starts_segment { vec![shard] } else { Vec::new() };
-        let owner =
-            starts_segment.then(|| LogOwner { incarnation: Bytes::from_static(b"0123456789abcdef"), starts: 3 });
+        let shard = LogShard {
+            shard_id: 9,
+            first_index: 4,
+            ..LogShard::default()
+        };
+        let shards = if starts_segment {
+            vec![shard]
+        } else {
+            Vec::new()
+        };
+        let owner = starts_segment.then(|| LogOwner {
+            incarnation: Bytes::from_static(b"0123456789abcdef"),
+            starts: 3,
+        });
         if starts_segment {
             buffer.start_segment(owner.clone(), shards.clone());
         }
         let disk_bytes = buffer.disk_bytes();
         let record = Bytes::copy_from_slice(buffer.finish(id).unwrap());
         assert_eq!(record.len() as u64, disk_bytes);
-        (record, LogRecord { starts_segment, shards, operations, owner })
+        (
+            record,
+            LogRecord {
+                starts_segment,
+                shards,
+                operations,
+                owner,
+            },
+        )
     }
 
     proptest! {

@@ -58,9 +58,15 @@ pub(super) fn check(disk: &dyn Disk, directory: &Path) -> Result<Checked, Storag
     for (place, number) in numbers.iter().copied().enumerate() {
         let path = path_of(directory, number, SEGMENT);
         if place > 0 && numbers[place - 1] + 1 != number {
-            return Err(StorageError::Damaged(format!("the log's segment {} is missing", numbers[place - 1] + 1)));
+            return Err(StorageError::Damaged(format!(
+                "the log's segment {} is missing",
+                numbers[place - 1] + 1
+            )));
         }
-        let contents = Bytes::from(disk.read(&path).map_err(StorageError::file("read", &path))?);
+        let contents = Bytes::from(
+            disk.read(&path)
+                .map_err(StorageError::file("read", &path))?,
+        );
         let in_segment = read_segment(&contents, number, &mut expected, &mut replay, &path)?;
         match in_segment {
             Some(end) => {
@@ -68,19 +74,38 @@ pub(super) fn check(disk: &dyn Disk, directory: &Path) -> Result<Checked, Storag
                 found = Some(end);
             }
             // The next segment is created before anything is written to it, so the last one may have no records.
-            None if place + 1 == numbers.len() && (found.is_some() || number == 1) => unused = Some(path),
+            None if place + 1 == numbers.len() && (found.is_some() || number == 1) => {
+                unused = Some(path)
+            }
             None => {
-                return Err(StorageError::Damaged(format!("{}: its first record is broken", path.display())));
+                return Err(StorageError::Damaged(format!(
+                    "{}: its first record is broken",
+                    path.display()
+                )));
             }
         }
     }
 
-    Ok(Checked { replay, files, found, unused })
+    Ok(Checked {
+        replay,
+        files,
+        found,
+        unused,
+    })
 }
 
 /// Reads and checks the whole log, and prepares its files for further records.
-pub(super) fn recover(disk: &dyn Disk, directory: &Path, segment_bytes: u64) -> Result<Recovered, StorageError> {
-    let Checked { replay, mut files, found, unused } = check(disk, directory)?;
+pub(super) fn recover(
+    disk: &dyn Disk,
+    directory: &Path,
+    segment_bytes: u64,
+) -> Result<Recovered, StorageError> {
+    let Checked {
+        replay,
+        mut files,
+        found,
+        unused,
+    } = check(disk, directory)?;
     let owner = replay.owner.clone();
     let (shards, mut space) = replay.finish()?;
     // Remove the unused segment. It may contain parts of an incomplete record, which must not remain in a file with this number.
@@ -99,17 +124,35 @@ pub(super) fn recover(disk: &dyn Disk, directory: &Path, segment_bytes: u64) -> 
     }
     let spares = keep_spares(disk, directory, segment_bytes)?;
     sync_directory(disk, directory)?;
-    Ok(Recovered { owner, shards, space, files, end, spares })
+    Ok(Recovered {
+        owner,
+        shards,
+        space,
+        files,
+        end,
+        spares,
+    })
 }
 
-fn first_segment(disk: &dyn Disk, directory: &Path, segment_bytes: u64) -> Result<End, StorageError> {
+fn first_segment(
+    disk: &dyn Disk,
+    directory: &Path,
+    segment_bytes: u64,
+) -> Result<End, StorageError> {
     // There is no log, so any spare segments are left over from an earlier log. Remove them: their records have the same segment numbers,
     // and could be mistaken for records of the new log.
     for number in segment::list(disk, directory, SPARE)? {
         segment::remove(disk, &path_of(directory, number, SPARE))?;
     }
     let file = segment::create(disk, directory, 1, segment_bytes)?;
-    Ok(End { segment: 1, file, file_bytes: segment_bytes, offset: 0, salt: new_salt(), next_sequence: 1 })
+    Ok(End {
+        segment: 1,
+        file,
+        file_bytes: segment_bytes,
+        offset: 0,
+        salt: new_salt(),
+        next_sequence: 1,
+    })
 }
 
 /// Where the records in a segment end.
@@ -139,12 +182,14 @@ impl Found {
             None => segment::open(disk, &path)?,
         };
         let (last, offset) = &self.last;
-        file.write_all_at(last, *offset).map_err(StorageError::file("write", &path))?;
+        file.write_all_at(last, *offset)
+            .map_err(StorageError::file("write", &path))?;
         if self.leftovers {
             segment::fill_with_zeros(&*file, self.offset, self.file_bytes)
                 .map_err(StorageError::file("clear the end of", &path))?;
         }
-        file.sync_all().map_err(StorageError::file("fsync", &path))?;
+        file.sync_all()
+            .map_err(StorageError::file("fsync", &path))?;
         Ok(End {
             segment: self.number,
             file,
@@ -176,7 +221,9 @@ fn read_segment(
         let first = salt.is_none();
         if let Some(expected) = expected.filter(|expected| *expected != record.id.sequence) {
             let sequence = record.id.sequence;
-            return Err(damaged(format!("record {expected} is missing (found {sequence} at offset {offset})")));
+            return Err(damaged(format!(
+                "record {expected} is missing (found {sequence} at offset {offset})"
+            )));
         }
         if first {
             replay.space.push(number, contents.len() as u64);
@@ -200,7 +247,9 @@ fn read_segment(
             )));
         }
     }
-    let (Some(salt), Some(next_sequence)) = (salt, *expected) else { return Ok(None) };
+    let (Some(salt), Some(next_sequence)) = (salt, *expected) else {
+        return Ok(None);
+    };
     Ok(Some(Found {
         number,
         salt,
@@ -208,6 +257,9 @@ fn read_segment(
         offset: offset as u64,
         file_bytes: contents.len() as u64,
         leftovers: contents[end..].iter().any(|byte| *byte != 0),
-        last: (contents.slice(last.start..last.end.min(end)), last.start as u64),
+        last: (
+            contents.slice(last.start..last.end.min(end)),
+            last.start as u64,
+        ),
     }))
 }

@@ -32,7 +32,9 @@ pub(super) fn collect(
     if !space.is_sparse() {
         return Ok(runs);
     }
-    let bytes_max = batch_bytes.clamp(BYTES_MIN, BYTES_MAX).min((segment_bytes / 4) as usize);
+    let bytes_max = batch_bytes
+        .clamp(BYTES_MIN, BYTES_MAX)
+        .min((segment_bytes / 4) as usize);
     let mut bytes = 0;
     while bytes < bytes_max
         && let Some((segment, shard_id, (first, last))) = space.oldest()
@@ -40,19 +42,34 @@ pub(super) fn collect(
         let file = core.files.get(segment);
         let mut locations = Vec::new();
         let mut next = None;
-        for (index, position) in core.known_shard(shard_id)?.on_disk.lock().lying_in(segment, first..=last) {
+        for (index, position) in core
+            .known_shard(shard_id)?
+            .on_disk
+            .lock()
+            .lying_in(segment, first..=last)
+        {
             if bytes >= bytes_max {
                 next = Some(index);
                 break;
             }
-            let file =
-                file.clone().ok_or_else(|| StorageError::Failed(format!("the log's segment {segment} is not open")))?;
+            let file = file.clone().ok_or_else(|| {
+                StorageError::Failed(format!("the log's segment {segment} is not open"))
+            })?;
             bytes += position.length as usize;
-            locations.push(EntryLocation { index, position, file });
+            locations.push(EntryLocation {
+                index,
+                position,
+                file,
+            });
         }
         let entries = read_locations(shard_id, &locations)?;
         runs.extend(
-            entries.chunk_by(|a, b| a.index + 1 == b.index).map(|entries| Run { shard_id, entries: entries.to_vec() }),
+            entries
+                .chunk_by(|a, b| a.index + 1 == b.index)
+                .map(|entries| Run {
+                    shard_id,
+                    entries: entries.to_vec(),
+                }),
         );
         space.relocated(shard_id, next);
     }

@@ -52,17 +52,24 @@ pub(super) fn path_of(directory: &Path, number: u64, kind: &str) -> PathBuf {
 }
 
 /// Returns the numbers of all files of a kind, sorted.
-pub(super) fn list(disk: &dyn Disk, directory: &Path, kind: &str) -> Result<Vec<u64>, StorageError> {
+pub(super) fn list(
+    disk: &dyn Disk,
+    directory: &Path,
+    kind: &str,
+) -> Result<Vec<u64>, StorageError> {
     let mut numbers = Vec::new();
-    for entry in disk.list(directory).map_err(StorageError::file("list", directory))? {
+    for entry in disk
+        .list(directory)
+        .map_err(StorageError::file("list", directory))?
+    {
         let path = directory.join(entry.name);
         if path.extension().is_some_and(|extension| extension == kind) {
-            let number = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
-            numbers.push(
-                number.ok_or_else(|| {
-                    StorageError::Damaged(format!("{}: not a name that the log gives", path.display()))
-                })?,
-            );
+            let number = path
+                .file_stem()
+                .and_then(|stem| stem.to_str()?.parse().ok());
+            numbers.push(number.ok_or_else(|| {
+                StorageError::Damaged(format!("{}: not a name that the log gives", path.display()))
+            })?);
         }
     }
     numbers.sort_unstable();
@@ -70,15 +77,18 @@ pub(super) fn list(disk: &dyn Disk, directory: &Path, kind: &str) -> Result<Vec<
 }
 
 pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn DiskFile>, StorageError> {
-    disk.open(path, OpenMode::Existing).map_err(StorageError::file("open", path))
+    disk.open(path, OpenMode::Existing)
+        .map_err(StorageError::file("open", path))
 }
 
 pub(super) fn rename(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), StorageError> {
-    disk.rename(from, to).map_err(StorageError::file("rename", from))
+    disk.rename(from, to)
+        .map_err(StorageError::file("rename", from))
 }
 
 pub(super) fn remove(disk: &dyn Disk, path: &Path) -> Result<(), StorageError> {
-    disk.remove_file(path).map_err(StorageError::file("remove", path))
+    disk.remove_file(path)
+        .map_err(StorageError::file("remove", path))
 }
 
 /// Creates a new segment that is filled with zeros, and makes it durable.
@@ -89,9 +99,12 @@ pub(super) fn create(
     bytes: u64,
 ) -> Result<Arc<dyn DiskFile>, StorageError> {
     let temporary = temporary_path(directory);
-    let file = disk.open(&temporary, OpenMode::Empty).map_err(StorageError::file("create", &temporary))?;
+    let file = disk
+        .open(&temporary, OpenMode::Empty)
+        .map_err(StorageError::file("create", &temporary))?;
     fill_with_zeros(&*file, 0, bytes).map_err(StorageError::file("fill", &temporary))?;
-    file.sync_all().map_err(StorageError::file("fsync", &temporary))?;
+    file.sync_all()
+        .map_err(StorageError::file("fsync", &temporary))?;
     rename(disk, &temporary, &path_of(directory, number, SEGMENT))?;
     sync_directory(disk, directory)?;
     Ok(file)

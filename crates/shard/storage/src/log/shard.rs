@@ -48,13 +48,20 @@ impl Shard {
             on_disk.last_purged(),
             on_disk.entries(),
         );
-        Self { tail: Mutex::new(tail), on_disk: Mutex::new(on_disk) }
+        Self {
+            tail: Mutex::new(tail),
+            on_disk: Mutex::new(on_disk),
+        }
     }
 }
 
 impl ShardLog {
     pub(super) fn new(shard_id: u32, shard: Arc<Shard>, node: Arc<NodeLog>) -> Self {
-        Self { shard_id, shard, node }
+        Self {
+            shard_id,
+            shard,
+            node,
+        }
     }
 
     /// Returns the shard's id.
@@ -124,10 +131,16 @@ impl ShardLog {
         let core = &self.node.core;
         let mut tail = self.shard.tail.lock();
         tail.check_append(&entries)?;
-        let change = Change::Append { entries: entries.clone(), done };
+        let change = Change::Append {
+            entries: entries.clone(),
+            done,
+        };
         // This thread holds the tail's lock while it queues the entries and adds them to the tail. Readers therefore never see only one of
         // these steps, and the queue has the same order as the log.
-        let sequence = core.queue.push(Operation { shard_id: self.shard_id, change })?;
+        let sequence = core.queue.push(Operation {
+            shard_id: self.shard_id,
+            change,
+        })?;
         let added = tail.append(&entries, sequence);
         core.cache.bytes.fetch_add(added, Ordering::Relaxed);
         Ok(())
@@ -161,7 +174,11 @@ impl ShardLog {
     /// # Errors
     /// `Refused` if `log_id` was purged; the error that stopped the log; or `Closed`.
     pub fn truncate_after(&self, log_id: Option<LogId>) -> Result<(), StorageError> {
-        self.remove(|tail| Ok(tail.truncate_after(log_id)?.map(|removed| Change::Truncate { removed })))
+        self.remove(|tail| {
+            Ok(tail
+                .truncate_after(log_id)?
+                .map(|removed| Change::Truncate { removed }))
+        })
     }
 
     /// Removes all entries up to `log_id`. Their effects must already be on disk in the state. If `log_id` is after the last entry, the
@@ -181,16 +198,26 @@ impl ShardLog {
         self.push(|tail| {
             let before = tail.cached_bytes();
             let change = change(tail)?;
-            self.node.core.cache.bytes.fetch_sub(before - tail.cached_bytes(), Ordering::Relaxed);
+            self.node
+                .core
+                .cache
+                .bytes
+                .fetch_sub(before - tail.cached_bytes(), Ordering::Relaxed);
             Ok(change)
         })
     }
 
     /// Changes the tail and queues the operation while holding the tail's lock, so that the queue has the same order as the log.
-    fn push(&self, change: impl FnOnce(&mut Tail) -> Result<Option<Change>, StorageError>) -> Result<(), StorageError> {
+    fn push(
+        &self,
+        change: impl FnOnce(&mut Tail) -> Result<Option<Change>, StorageError>,
+    ) -> Result<(), StorageError> {
         let mut tail = self.shard.tail.lock();
         if let Some(change) = change(&mut tail)? {
-            self.node.core.queue.push(Operation { shard_id: self.shard_id, change })?;
+            self.node.core.queue.push(Operation {
+                shard_id: self.shard_id,
+                change,
+            })?;
         }
         Ok(())
     }
@@ -200,7 +227,11 @@ impl ShardLog {
     ///
     /// # Errors
     /// `Damaged`, with the shard and the index; `Failed`.
-    pub fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Arc<EncodedEntry>>, StorageError> {
+    pub fn read(
+        &self,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> Result<Vec<Arc<EncodedEntry>>, StorageError> {
         loop {
             let plan = self.shard.tail.lock().plan_read(range.clone(), max_bytes);
             if plan.disk.is_empty() {
@@ -227,7 +258,11 @@ impl ShardLog {
     }
 
     /// Like [`Self::read`], but returns `None` if the disk must be read.
-    pub fn read_cached(&self, range: Range<u64>, max_bytes: usize) -> Option<Vec<Arc<EncodedEntry>>> {
+    pub fn read_cached(
+        &self,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> Option<Vec<Arc<EncodedEntry>>> {
         let plan = self.shard.tail.lock().plan_read(range, max_bytes);
         plan.disk.is_empty().then_some(plan.cached)
     }
@@ -241,7 +276,10 @@ impl ShardLog {
         if let Some(known) = self.shard.tail.lock().known_id(index) {
             return Ok(known);
         }
-        Ok(self.read(index..index.saturating_add(1), 0)?.first().map(|entry| entry.log_id()))
+        Ok(self
+            .read(index..index.saturating_add(1), 0)?
+            .first()
+            .map(|entry| entry.log_id()))
     }
 
     /// Returns the total size of the entries after `index` that are on disk.
@@ -260,8 +298,18 @@ impl ShardLog {
         self.node.core.queue.is_full(bytes)
     }
 
-    fn read_disk(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Arc<EncodedEntry>>, StorageError> {
+    fn read_disk(
+        &self,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> Result<Vec<Arc<EncodedEntry>>, StorageError> {
         metrics::counter!("cirrus_log_disk_reads_total").increment(1);
-        reader::read(self.shard_id, &self.shard.on_disk, &self.node.core.files, range, max_bytes)
+        reader::read(
+            self.shard_id,
+            &self.shard.on_disk,
+            &self.node.core.files,
+            range,
+            max_bytes,
+        )
     }
 }

@@ -29,8 +29,17 @@ pub(super) struct Space {
 impl Space {
     /// Adds a new segment at the end of the log.
     pub(super) fn push(&mut self, number: u64, file_bytes: u64) {
-        debug_assert!(self.segments.back().is_none_or(|last| last.number + 1 == number));
-        self.segments.push_back(Segment { number, file_bytes, live: 0, indexes: HashMap::new() });
+        debug_assert!(
+            self.segments
+                .back()
+                .is_none_or(|last| last.number + 1 == number)
+        );
+        self.segments.push_back(Segment {
+            number,
+            file_bytes,
+            live: 0,
+            indexes: HashMap::new(),
+        });
     }
 
     /// Updates the size of the last segment's file after it has grown.
@@ -47,9 +56,16 @@ impl Space {
 
     /// Adds consecutive entries, which were all written to one segment, to the live data.
     pub(super) fn written(&mut self, shard_id: u32, first: u64, positions: &[Position]) {
-        let Some(position) = positions.first() else { return };
-        let Some(segment) = self.segment(position.segment) else { return };
-        segment.live += positions.iter().map(|position| u64::from(position.charge)).sum::<u64>();
+        let Some(position) = positions.first() else {
+            return;
+        };
+        let Some(segment) = self.segment(position.segment) else {
+            return;
+        };
+        segment.live += positions
+            .iter()
+            .map(|position| u64::from(position.charge))
+            .sum::<u64>();
         let last = first + (positions.len() as u64 - 1);
         let indexes = segment.indexes.entry(shard_id).or_insert((first, last));
         *indexes = (indexes.0.min(first), indexes.1.max(last));
@@ -68,7 +84,9 @@ impl Space {
         if self.segments.len() < 2 {
             return None;
         }
-        self.segments.pop_front_if(|oldest| oldest.live == 0).map(|oldest| oldest.number)
+        self.segments
+            .pop_front_if(|oldest| oldest.live == 0)
+            .map(|oldest| oldest.number)
     }
 
     /// Whether the oldest segment's live entries should be relocated.
@@ -80,12 +98,18 @@ impl Space {
     /// entries. Relocate them, call [`Self::relocated`], and then call this again for the next shard.
     pub(super) fn oldest(&self) -> Option<(u64, u32, (u64, u64))> {
         let oldest = self.segments.front()?;
-        oldest.indexes.iter().next().map(|(shard_id, indexes)| (oldest.number, *shard_id, *indexes))
+        oldest
+            .indexes
+            .iter()
+            .next()
+            .map(|(shard_id, indexes)| (oldest.number, *shard_id, *indexes))
     }
 
     /// Marks a shard's entries in the oldest segment as relocated: those before `next`, or all of them if `next` is `None`.
     pub(super) fn relocated(&mut self, shard_id: u32, next: Option<u64>) {
-        let Some(oldest) = self.segments.front_mut() else { return };
+        let Some(oldest) = self.segments.front_mut() else {
+            return;
+        };
         match (next, oldest.indexes.get_mut(&shard_id)) {
             (Some(next), Some(indexes)) if next <= indexes.1 => indexes.0 = next,
             _ => drop(oldest.indexes.remove(&shard_id)),

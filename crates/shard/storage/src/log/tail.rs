@@ -69,16 +69,30 @@ impl Tail {
         last_purged: Option<LogId>,
         entries: Option<(u64, LogId)>,
     ) -> Self {
-        Self { replica_id, vote, committed, last_purged, entries, ..Self::default() }
+        Self {
+            replica_id,
+            vote,
+            committed,
+            last_purged,
+            entries,
+            ..Self::default()
+        }
     }
 
     /// Begins the log of a new replica: empty, and without a vote.
     pub(super) fn begin_replica(&mut self, replica_id: u64) {
-        *self = Self { replica_id, removals: self.removals + 1, ..Self::default() };
+        *self = Self {
+            replica_id,
+            removals: self.removals + 1,
+            ..Self::default()
+        };
     }
 
     pub(super) fn state(&self) -> LogState {
-        LogState { last_purged: self.last_purged, last: self.last() }
+        LogState {
+            last_purged: self.last_purged,
+            last: self.last(),
+        }
     }
 
     pub(super) fn removals(&self) -> u64 {
@@ -103,7 +117,8 @@ impl Tail {
         let mut previous = self.last();
         for entry in entries {
             if let Some(previous) = previous
-                && (previous.index.checked_add(1) != Some(entry.index) || entry.term < previous.term)
+                && (previous.index.checked_add(1) != Some(entry.index)
+                    || entry.term < previous.term)
             {
                 return Err(StorageError::Refused(format!(
                     "entry (term {}, index {}) does not follow (term {}, index {})",
@@ -123,7 +138,10 @@ impl Tail {
             let first = self.entries.map_or(entry.index, |(first, _)| first);
             self.entries = Some((first, entry.log_id()));
             self.cached_bytes += entry.memory_bytes();
-            self.cached.push_back(Cached { sequence, entry: entry.clone() });
+            self.cached.push_back(Cached {
+                sequence,
+                entry: entry.clone(),
+            });
         }
         self.cached_bytes - before
     }
@@ -142,7 +160,9 @@ impl Tail {
                 log_id.index, purged.index
             )));
         }
-        let Some((first, last)) = self.entries else { return Ok(None) };
+        let Some((first, last)) = self.entries else {
+            return Ok(None);
+        };
         let from = match log_id {
             Some(log_id) if log_id.index >= last.index => return Ok(None),
             Some(log_id) => first.max(log_id.index + 1),
@@ -151,7 +171,9 @@ impl Tail {
         while let Some(cached) = self.cached.pop_back_if(|cached| cached.entry.index >= from) {
             self.cached_bytes -= cached.entry.memory_bytes();
         }
-        self.entries = log_id.filter(|_| from > first).map(|log_id| (first, log_id));
+        self.entries = log_id
+            .filter(|_| from > first)
+            .map(|log_id| (first, log_id));
         self.removals += 1;
         Ok(Some(from..=last.index))
     }
@@ -159,7 +181,10 @@ impl Tail {
     /// Removes the entries up to `log_id`, which may be after the last one if a snapshot was installed. Returns the indexes of the removed
     /// entries, possibly an empty range. Returns `None` if these entries were already purged.
     pub(super) fn purge(&mut self, log_id: LogId) -> Result<Option<Range<u64>>, StorageError> {
-        if self.last_purged.is_some_and(|purged| purged.index >= log_id.index) {
+        if self
+            .last_purged
+            .is_some_and(|purged| purged.index >= log_id.index)
+        {
             return Ok(None);
         }
         let mut removed = 0..0;
@@ -171,7 +196,10 @@ impl Tail {
                 )));
             }
             removed = first..log_id.index.min(last.index) + 1;
-            while let Some(cached) = self.cached.pop_front_if(|cached| cached.entry.index <= log_id.index) {
+            while let Some(cached) = self
+                .cached
+                .pop_front_if(|cached| cached.entry.index <= log_id.index)
+            {
                 self.cached_bytes -= cached.entry.memory_bytes();
             }
             self.entries = (log_id.index < last.index).then_some((log_id.index + 1, last));
@@ -186,7 +214,12 @@ impl Tail {
     pub(super) fn evict(&mut self, written: u64, bytes_target: usize) -> usize {
         let before = self.cached_bytes;
         while self.cached_bytes > bytes_target {
-            let Some(cached) = self.cached.pop_front_if(|cached| cached.sequence <= written) else { break };
+            let Some(cached) = self
+                .cached
+                .pop_front_if(|cached| cached.sequence <= written)
+            else {
+                break;
+            };
             self.cached_bytes -= cached.entry.memory_bytes();
         }
         before - self.cached_bytes
@@ -194,8 +227,14 @@ impl Tail {
 
     /// Plans a read of the entries in `range`, up to about `max_bytes`.
     pub(super) fn plan_read(&self, range: Range<u64>, max_bytes: usize) -> ReadPlan {
-        let mut plan = ReadPlan { disk: 0..0, cached: Vec::new(), removals: self.removals };
-        let Some((first, last)) = self.entries else { return plan };
+        let mut plan = ReadPlan {
+            disk: 0..0,
+            cached: Vec::new(),
+            removals: self.removals,
+        };
+        let Some((first, last)) = self.entries else {
+            return plan;
+        };
         let start = range.start.max(first);
         let end = range.end.min(last.index.saturating_add(1));
         if start >= end {
@@ -227,7 +266,10 @@ impl Tail {
         if let Some(purged) = self.last_purged.filter(|purged| purged.index == index) {
             return Some(Some(purged));
         }
-        let Some((first, last)) = self.entries.filter(|(first, last)| (*first..=last.index).contains(&index)) else {
+        let Some((first, last)) = self
+            .entries
+            .filter(|(first, last)| (*first..=last.index).contains(&index))
+        else {
             return Some(None);
         };
         if index == last.index {
@@ -235,7 +277,9 @@ impl Tail {
         }
         let cached_from = self.cached_from().filter(|from| *from <= index)?;
         debug_assert!(cached_from >= first);
-        Some(Some(self.cached[(index - cached_from) as usize].entry.log_id()))
+        Some(Some(
+            self.cached[(index - cached_from) as usize].entry.log_id(),
+        ))
     }
 }
 
@@ -249,7 +293,11 @@ mod tests {
     use super::*;
 
     fn entry(term: u64, index: u64) -> Arc<EncodedEntry> {
-        Arc::new(EncodedEntry { term, index, bytes: Bytes::from(vec![7; 100]) })
+        Arc::new(EncodedEntry {
+            term,
+            index,
+            bytes: Bytes::from(vec![7; 100]),
+        })
     }
 
     fn id(term: u64, index: u64) -> LogId {
@@ -287,15 +335,25 @@ mod tests {
         tail.evict(1, 0);
         assert_eq!(tail.plan_read(1..9, usize::MAX), {
             let cached = vec![entry(2, 4)];
-            ReadPlan { disk: 1..4, cached, removals: 1 }
+            ReadPlan {
+                disk: 1..4,
+                cached,
+                removals: 1,
+            }
         });
     }
 
     #[test]
     fn a_gap_or_an_older_term_is_refused() {
         let tail = with_entries(1..=3, 1);
-        assert!(matches!(tail.check_append(&[entry(1, 5)]), Err(StorageError::Refused(_))));
-        assert!(matches!(tail.check_append(&[entry(0, 4)]), Err(StorageError::Refused(_))));
+        assert!(matches!(
+            tail.check_append(&[entry(1, 5)]),
+            Err(StorageError::Refused(_))
+        ));
+        assert!(matches!(
+            tail.check_append(&[entry(0, 4)]),
+            Err(StorageError::Refused(_))
+        ));
         assert!(tail.check_append(&[entry(1, 4), entry(2, 5)]).is_ok());
     }
 
@@ -303,7 +361,13 @@ mod tests {
     fn purging_past_the_end_leaves_an_empty_log_at_that_id() {
         let mut tail = with_entries(1..=3, 1);
         assert_eq!(tail.purge(id(4, 10)).unwrap(), Some(1..4));
-        assert_eq!(tail.state(), LogState { last_purged: Some(id(4, 10)), last: Some(id(4, 10)) });
+        assert_eq!(
+            tail.state(),
+            LogState {
+                last_purged: Some(id(4, 10)),
+                last: Some(id(4, 10))
+            }
+        );
         assert!(tail.check_append(&[entry(4, 4)]).is_err());
         assert!(tail.check_append(&[entry(4, 11)]).is_ok());
         assert_eq!(tail.purge(id(4, 9)).unwrap(), None);
@@ -323,7 +387,13 @@ mod tests {
         let mut tail = with_entries(1..=5, 1);
         tail.purge(id(1, 2)).unwrap();
         assert_eq!(tail.truncate_after(None).unwrap(), Some(3..=5));
-        assert_eq!(tail.state(), LogState { last_purged: Some(id(1, 2)), last: Some(id(1, 2)) });
+        assert_eq!(
+            tail.state(),
+            LogState {
+                last_purged: Some(id(1, 2)),
+                last: Some(id(1, 2))
+            }
+        );
         assert!(tail.truncate_after(Some(id(1, 1))).is_err());
         assert_eq!(tail.truncate_after(None).unwrap(), None);
     }

@@ -15,12 +15,18 @@ use super::{EncodedEntry, LogConfig, NodeLog};
 const PATIENCE: Duration = Duration::from_secs(20);
 
 fn entry(index: u64) -> Arc<EncodedEntry> {
-    let entry = Entry { log_id: Some(LogId { term: 1, index }), payload: None };
+    let entry = Entry {
+        log_id: Some(LogId { term: 1, index }),
+        payload: None,
+    };
     Arc::new(EncodedEntry::encode(&entry).unwrap())
 }
 
 fn config() -> LogConfig {
-    LogConfig { segment_bytes: 256 << 10, ..LogConfig::default() }
+    LogConfig {
+        segment_bytes: 256 << 10,
+        ..LogConfig::default()
+    }
 }
 
 fn open(directory: &Path, config: LogConfig) -> Arc<NodeLog> {
@@ -44,7 +50,15 @@ fn a_callback_comes_after_an_fsync_that_came_after_the_call() {
         if index % 2 == 0 {
             log.append(vec![entry(index / 2)], done).unwrap();
         } else {
-            log.save_vote(Vote { term: index, replica_id: 1, committed: false }, done).unwrap();
+            log.save_vote(
+                Vote {
+                    term: index,
+                    replica_id: 1,
+                    committed: false,
+                },
+                done,
+            )
+            .unwrap();
         }
         let (outcome, at_callback) = receiver.recv_timeout(PATIENCE).unwrap();
         assert_eq!(outcome, Ok(()));
@@ -64,7 +78,12 @@ fn operations_that_wait_together_share_one_fsync() {
     node.shard(0).append(vec![entry(0)], hold).unwrap();
     for shard_id in 1..=50 {
         let sender = sender.clone();
-        node.shard(shard_id).append(vec![entry(0)], Box::new(move |outcome| sender.send(outcome).unwrap())).unwrap();
+        node.shard(shard_id)
+            .append(
+                vec![entry(0)],
+                Box::new(move |outcome| sender.send(outcome).unwrap()),
+            )
+            .unwrap();
     }
     release.send(()).unwrap();
     for _ in 1..=50 {
@@ -78,10 +97,15 @@ fn operations_that_wait_together_share_one_fsync() {
 #[test]
 fn lazy_operations_are_fsynced_within_their_delay() {
     let directory = tempfile::tempdir().unwrap();
-    let config = LogConfig { lazy_delay_max: Duration::from_millis(10), ..config() };
+    let config = LogConfig {
+        lazy_delay_max: Duration::from_millis(10),
+        ..config()
+    };
     let node = open(directory.path(), config);
     let before = fsyncs(&node);
-    node.shard(1).save_committed(Some(LogId { term: 1, index: 1 })).unwrap();
+    node.shard(1)
+        .save_committed(Some(LogId { term: 1, index: 1 }))
+        .unwrap();
     let deadline = Instant::now() + PATIENCE;
     while fsyncs(&node) == before {
         assert!(Instant::now() < deadline, "it was never fsynced");

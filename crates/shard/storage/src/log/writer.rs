@@ -34,7 +34,11 @@ pub(super) struct Batches {
 impl Writer {
     /// Starts the writer.
     pub(super) fn start(core: Arc<Core>, appender: Appender) -> Result<Writer, StorageError> {
-        let mut batches = Batches { core, appender, batch: Vec::new() };
+        let mut batches = Batches {
+            core,
+            appender,
+            batch: Vec::new(),
+        };
         if threads::are_simulated() {
             let batches = Arc::new(Mutex::new(batches));
             tokio::spawn(write_as_task(batches.clone()));
@@ -50,7 +54,9 @@ impl Writer {
         };
         threads::spawn("cirrus-log", write)
             .map(Writer::Thread)
-            .map_err(|error| StorageError::Failed(format!("start the log's writer thread: {error}")))
+            .map_err(|error| {
+                StorageError::Failed(format!("start the log's writer thread: {error}"))
+            })
     }
 
     /// If the writer is a task, writes the queued operations now. A thread writes them by itself.
@@ -77,7 +83,11 @@ impl Writer {
 impl Batches {
     /// Writes one batch, and calls its callbacks. Returns false if the log has failed.
     fn write(&mut self, sequence: u64) -> bool {
-        let Batches { core, appender, batch } = self;
+        let Batches {
+            core,
+            appender,
+            batch,
+        } = self;
         let bytes = batch.iter().map(Operation::bytes).sum();
         match appender.write(core, batch, bytes) {
             Ok(()) => {

@@ -9,7 +9,10 @@ use super::store::Store;
 use crate::{SharedResources, StorageError};
 
 /// Opens or creates the store in a directory.
-pub(super) fn open(directory: &Path, resources: &SharedResources) -> Result<Box<dyn Store>, StorageError> {
+pub(super) fn open(
+    directory: &Path,
+    resources: &SharedResources,
+) -> Result<Box<dyn Store>, StorageError> {
     Ok(match resources.rocksdb() {
         Some(rocksdb) => Box::new(RocksDbStore::open(directory, resources.config(), rocksdb)?),
         None => Box::new(MemoryStore::open(resources.disk().clone(), directory)?),
@@ -17,9 +20,14 @@ pub(super) fn open(directory: &Path, resources: &SharedResources) -> Result<Box<
 }
 
 /// Checks the store in a checkpoint, and returns its position in the log.
-pub(super) fn applied_of_checkpoint(directory: &Path, resources: &SharedResources) -> Result<Applied, StorageError> {
+pub(super) fn applied_of_checkpoint(
+    directory: &Path,
+    resources: &SharedResources,
+) -> Result<Applied, StorageError> {
     match resources.rocksdb() {
-        Some(rocksdb) => RocksDbStore::applied_of_checkpoint(directory, resources.config(), rocksdb),
+        Some(rocksdb) => {
+            RocksDbStore::applied_of_checkpoint(directory, resources.config(), rocksdb)
+        }
         None => MemoryStore::applied_of_checkpoint(&**resources.disk(), directory),
     }
 }

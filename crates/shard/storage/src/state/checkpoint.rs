@@ -36,14 +36,20 @@ impl Checkpoint {
     /// # Errors
     /// `Refused`, with a description of the problem.
     pub fn open(directory: &Path, resources: &SharedResources) -> Result<Self, StorageError> {
-        let refused = |what: String| StorageError::Refused(format!("checkpoint {}: {what}", directory.display()));
+        let refused = |what: String| {
+            StorageError::Refused(format!("checkpoint {}: {what}", directory.display()))
+        };
         let files = list(&**resources.disk(), directory).map_err(&refused)?;
-        let applied =
-            backend::applied_of_checkpoint(directory, resources).map_err(|error| refused(error.to_string()))?;
+        let applied = backend::applied_of_checkpoint(directory, resources)
+            .map_err(|error| refused(error.to_string()))?;
         if applied.log_id.is_none() {
             return Err(refused("it has no applied id".to_owned()));
         }
-        Ok(Self { directory: directory.to_owned(), applied, files })
+        Ok(Self {
+            directory: directory.to_owned(),
+            applied,
+            files,
+        })
     }
 
     /// Returns the total size of all files.
@@ -56,11 +62,22 @@ fn list(disk: &dyn Disk, directory: &Path) -> Result<Vec<CheckpointFile>, String
     let mut files = Vec::new();
     for entry in disk.list(directory).map_err(|error| error.to_string())? {
         // A received checkpoint must not refer to files outside its directory.
-        let Kind::File(bytes) = entry.kind else { return Err(format!("{} is not a file", entry.name)) };
-        if Path::new(&entry.name).extension().is_some_and(|extension| extension == LOG) {
-            return Err(format!("{} is a write-ahead log, which a state does not have", entry.name));
+        let Kind::File(bytes) = entry.kind else {
+            return Err(format!("{} is not a file", entry.name));
+        };
+        if Path::new(&entry.name)
+            .extension()
+            .is_some_and(|extension| extension == LOG)
+        {
+            return Err(format!(
+                "{} is a write-ahead log, which a state does not have",
+                entry.name
+            ));
         }
-        files.push(CheckpointFile { name: entry.name, bytes });
+        files.push(CheckpointFile {
+            name: entry.name,
+            bytes,
+        });
     }
     Ok(files)
 }

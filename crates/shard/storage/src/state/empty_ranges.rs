@@ -68,15 +68,27 @@ pub(super) fn is_before(key: &[u8], end: Option<&[u8]>) -> bool {
     end.is_none_or(|end| key < end)
 }
 
-pub(super) fn bounds<'k>(start: &'k [u8], end: Option<&'k [u8]>) -> (Bound<&'k [u8]>, Bound<&'k [u8]>) {
-    (Bound::Included(start), end.map_or(Bound::Unbounded, |end| Bound::Excluded(end.max(start))))
+pub(super) fn bounds<'k>(
+    start: &'k [u8],
+    end: Option<&'k [u8]>,
+) -> (Bound<&'k [u8]>, Bound<&'k [u8]>) {
+    (
+        Bound::Included(start),
+        end.map_or(Bound::Unbounded, |end| Bound::Excluded(end.max(start))),
+    )
 }
 
 impl EmptyRanges {
     /// Returns the last range that begins at or before a key.
     fn at_or_before(&self, key: Option<&[u8]>) -> Option<(Arc<[u8]>, Range)> {
-        let up_to = (Bound::Unbounded, key.map_or(Bound::Unbounded, Bound::Included));
-        self.ranges.range::<[u8], _>(up_to).next_back().map(|(start, range)| (start.clone(), range.clone()))
+        let up_to = (
+            Bound::Unbounded,
+            key.map_or(Bound::Unbounded, Bound::Included),
+        );
+        self.ranges
+            .range::<[u8], _>(up_to)
+            .next_back()
+            .map(|(start, range)| (start.clone(), range.clone()))
     }
 
     fn add(&mut self, start: Arc<[u8]>, range: Range) {
@@ -98,14 +110,29 @@ impl EmptyRanges {
         }
         let (mut start, mut end) = (Arc::<[u8]>::from(start), end.map(Arc::<[u8]>::from));
         while let Some((other_start, other)) = self.at_or_before(end.as_deref())
-            && other.end.as_ref().is_none_or(|other_end| *other_end >= start)
+            && other
+                .end
+                .as_ref()
+                .is_none_or(|other_end| *other_end >= start)
         {
             self.remove(&other_start, &other);
             tombstones = tombstones.max(other.tombstones);
-            (start, end) = (start.min(other_start), end.zip(other.end).map(|(one, other)| one.max(other)));
+            (start, end) = (
+                start.min(other_start),
+                end.zip(other.end).map(|(one, other)| one.max(other)),
+            );
         }
         self.inserted += 1;
-        self.add(start, Range { end, noted: self.inserted, tombstones, cuts: 0, is_upper: false });
+        self.add(
+            start,
+            Range {
+                end,
+                noted: self.inserted,
+                tombstones,
+                cuts: 0,
+                is_upper: false,
+            },
+        );
         self.evict();
     }
 
@@ -114,7 +141,11 @@ impl EmptyRanges {
         if self.bytes <= BYTES_MAX {
             return;
         }
-        let mut all: Vec<_> = self.ranges.iter().map(|(start, range)| (start.clone(), range.clone())).collect();
+        let mut all: Vec<_> = self
+            .ranges
+            .iter()
+            .map(|(start, range)| (start.clone(), range.clone()))
+            .collect();
         (self.ranges, self.bytes) = Default::default();
         all.sort_by_key(|(start, range)| range.tombstones * RANGE_BYTES / range.bytes(start));
         while let Some((start, range)) = all.pop_if(|_| self.bytes < BYTES_MAX / 4) {
@@ -132,17 +163,34 @@ impl EmptyRanges {
         if self.ranges.is_empty() {
             return;
         }
-        let Some((start, range)) = self.at_or_before(Some(key)) else { return };
+        let Some((start, range)) = self.at_or_before(Some(key)) else {
+            return;
+        };
         if !is_before(key, range.end.as_deref()) {
             return;
         }
         self.remove(&start, &range);
         let (keeps_both, cuts) = (range.cuts < CUTS_MAX, range.cuts.saturating_add(1));
         if keeps_both || !range.is_upper {
-            self.add(start, Range { end: Some(key.into()), cuts, is_upper: false, ..range });
+            self.add(
+                start,
+                Range {
+                    end: Some(key.into()),
+                    cuts,
+                    is_upper: false,
+                    ..range
+                },
+            );
         }
         if keeps_both || range.is_upper {
-            self.add(successor(key).into(), Range { cuts, is_upper: true, ..range });
+            self.add(
+                successor(key).into(),
+                Range {
+                    cuts,
+                    is_upper: true,
+                    ..range
+                },
+            );
         }
         self.evict();
     }
@@ -153,12 +201,19 @@ impl EmptyRanges {
         start: &'k [u8],
         end: Option<&'k [u8]>,
     ) -> impl Iterator<Item = (&'k [u8], Option<&'k [u8]>)> {
-        let earlier = self.ranges.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(start))).next_back();
-        let mut ranges = earlier.into_iter().chain(self.ranges.range::<[u8], _>(bounds(start, end)));
+        let earlier = self
+            .ranges
+            .range::<[u8], _>((Bound::Unbounded, Bound::Excluded(start)))
+            .next_back();
+        let mut ranges = earlier
+            .into_iter()
+            .chain(self.ranges.range::<[u8], _>(bounds(start, end)));
         let mut next = Some(start);
         let parts = std::iter::from_fn(move || {
             let from = next.take()?;
-            let Some((empty_start, empty)) = ranges.next() else { return Some((from, end)) };
+            let Some((empty_start, empty)) = ranges.next() else {
+                return Some((from, end));
+            };
             next = empty.end.as_deref().map(|empty_end| empty_end.max(from));
             Some((from, Some(&empty_start[..])))
         });
@@ -210,10 +265,19 @@ mod tests {
         let mut ranges = EmptyRanges::default();
         ranges.insert(b"queue/0", Some(b"queue/9"), 8192);
         for number in 0..10_000_u32 {
-            ranges.insert(&(2 * number).to_be_bytes(), Some(&(2 * number + 1).to_be_bytes()), 32);
+            ranges.insert(
+                &(2 * number).to_be_bytes(),
+                Some(&(2 * number + 1).to_be_bytes()),
+                32,
+            );
             assert!(ranges.bytes <= BYTES_MAX);
         }
-        assert_eq!(ranges.remainder(&19_998_u32.to_be_bytes(), Some(&19_999_u32.to_be_bytes())).count(), 0);
+        assert_eq!(
+            ranges
+                .remainder(&19_998_u32.to_be_bytes(), Some(&19_999_u32.to_be_bytes()))
+                .count(),
+            0
+        );
         assert_eq!(ranges.remainder(b"queue/0", Some(b"queue/9")).count(), 0);
         ranges.insert(b"", None, 1);
         (0..1000_u32).for_each(|number| ranges.exclude(&number.reverse_bits().to_be_bytes()));

@@ -31,10 +31,17 @@ impl Garbage {
     pub(super) fn estimate(&self, buffer: &Buffer, store: &dyn Store) -> Result<(), StorageError> {
         for table in TABLES {
             for (are_deletions, most) in [(true, SAMPLED_DELETIONS), (false, SAMPLED_PUTS)] {
-                let changes = || buffer.unordered(table).filter(|(_, value)| value.is_none() == are_deletions);
+                let changes = || {
+                    buffer
+                        .unordered(table)
+                        .filter(|(_, value)| value.is_none() == are_deletions)
+                };
                 let (mut sampled, mut read, mut freed) = (0, 0, 0);
                 for (key, value) in changes().take(most) {
-                    let old = store.get(table_name(table)?, key)?.as_ref().map_or(0, Bytes::len);
+                    let old = store
+                        .get(table_name(table)?, key)?
+                        .as_ref()
+                        .map_or(0, Bytes::len);
                     (sampled, read) = (sampled + 1, read + old);
                     // A value that was replaced by one of about its size brings enough new data for RocksDB's own compactions.
                     freed += old.saturating_sub(2 * value.map_or(0, <[u8]>::len)) as u64;
@@ -54,13 +61,17 @@ impl Garbage {
     pub(super) fn collect(&self, store: &dyn Store) -> Result<bool, StorageError> {
         let mut next = self.next.lock();
         if next.is_none() {
-            let (worthwhile, mut bytes) =
-                ((store.statistics().disk_bytes / STATE_PART_MIN).max(BYTES_MIN), self.bytes.lock());
+            let (worthwhile, mut bytes) = (
+                (store.statistics().disk_bytes / STATE_PART_MIN).max(BYTES_MIN),
+                self.bytes.lock(),
+            );
             if *bytes >= worthwhile {
                 (*bytes, *next) = (0, Some((0, Vec::new())));
             }
         }
-        while let Some((position, start)) = next.take().filter(|(position, _)| *position < TABLES.len()) {
+        while let Some((position, start)) =
+            next.take().filter(|(position, _)| *position < TABLES.len())
+        {
             if let Some(rest) = store.compact(table_name(TABLES[position])?, &start)? {
                 *next = Some((position, rest));
                 return Ok(true);

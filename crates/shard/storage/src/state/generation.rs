@@ -31,7 +31,10 @@ impl Generations {
     /// Opens the directory of a state. Also returns the live generation's directory, which may not exist yet if the state is new.
     pub(super) fn open(disk: Arc<dyn Disk>, root: &Path) -> Result<(Self, PathBuf), StorageError> {
         create_directory(&*disk, root)?;
-        let generations = Self { disk, root: root.to_owned() };
+        let generations = Self {
+            disk,
+            root: root.to_owned(),
+        };
         let pointer = root.join(POINTER);
         let live = match generations.disk.read(&pointer) {
             Ok(sealed) => named_by(&pointer, &sealed)?,
@@ -44,7 +47,11 @@ impl Generations {
                         name_of(*number)
                     )));
                 }
-                replace_file(&*generations.disk, &pointer, seal_text(&name_of(1)).as_bytes())?;
+                replace_file(
+                    &*generations.disk,
+                    &pointer,
+                    seal_text(&name_of(1)).as_bytes(),
+                )?;
                 1
             }
             Err(error) => return Err(StorageError::file("read", &pointer)(error)),
@@ -58,15 +65,23 @@ impl Generations {
         for number in self.numbers()? {
             if number != live {
                 let path = self.root.join(name_of(number));
-                self.disk.remove_directory(&path).map_err(StorageError::file("remove", &path))?;
+                self.disk
+                    .remove_directory(&path)
+                    .map_err(StorageError::file("remove", &path))?;
             }
         }
         sync_directory(&*self.disk, &self.root)
     }
 
     fn numbers(&self) -> Result<Vec<u64>, StorageError> {
-        let entries = self.disk.list(&self.root).map_err(StorageError::file("list", &self.root))?;
-        let mut numbers: Vec<u64> = entries.iter().filter_map(|entry| parse(&entry.name)).collect();
+        let entries = self
+            .disk
+            .list(&self.root)
+            .map_err(StorageError::file("list", &self.root))?;
+        let mut numbers: Vec<u64> = entries
+            .iter()
+            .filter_map(|entry| parse(&entry.name))
+            .collect();
         numbers.sort_unstable();
         Ok(numbers)
     }
@@ -74,12 +89,19 @@ impl Generations {
     /// Returns the next unused generation.
     pub(super) fn next(&self) -> Result<NextGeneration, StorageError> {
         let number = self.numbers()?.last().copied().unwrap_or(0) + 1;
-        Ok(NextGeneration { number, path: self.root.join(name_of(number)) })
+        Ok(NextGeneration {
+            number,
+            path: self.root.join(name_of(number)),
+        })
     }
 
     /// Makes a generation the live one.
     pub(super) fn publish(&self, generation: &NextGeneration) -> Result<(), StorageError> {
-        replace_file(&*self.disk, &self.root.join(POINTER), seal_text(&name_of(generation.number)).as_bytes())
+        replace_file(
+            &*self.disk,
+            &self.root.join(POINTER),
+            seal_text(&name_of(generation.number)).as_bytes(),
+        )
     }
 
     /// Removes a generation that will not become the live one. If that fails, it is removed the next time the state is opened.
@@ -108,7 +130,11 @@ pub(super) struct Directory {
 
 impl Directory {
     pub(super) fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
-        Self { disk, path, remove_on_close: AtomicBool::new(false) }
+        Self {
+            disk,
+            path,
+            remove_on_close: AtomicBool::new(false),
+        }
     }
 
     pub(super) fn remove_on_close(&self) {
@@ -133,7 +159,9 @@ fn remove(disk: &dyn Disk, path: &Path) {
 /// Returns the directory of a state's live generation, and changes nothing.
 pub(super) fn live_directory(disk: &dyn Disk, root: &Path) -> Result<PathBuf, StorageError> {
     let pointer = root.join(POINTER);
-    let sealed = disk.read(&pointer).map_err(StorageError::file("read", &pointer))?;
+    let sealed = disk
+        .read(&pointer)
+        .map_err(StorageError::file("read", &pointer))?;
     Ok(root.join(name_of(named_by(&pointer, &sealed)?)))
 }
 
@@ -179,7 +207,10 @@ mod tests {
         let (_, live) = Generations::open(Arc::new(SystemDisk), root.path()).unwrap();
         fs::create_dir(&live).unwrap();
         fs::remove_file(root.path().join(POINTER)).unwrap();
-        assert!(matches!(Generations::open(Arc::new(SystemDisk), root.path()), Err(StorageError::Damaged(_))));
+        assert!(matches!(
+            Generations::open(Arc::new(SystemDisk), root.path()),
+            Err(StorageError::Damaged(_))
+        ));
         assert!(live.is_dir());
     }
 
@@ -187,6 +218,9 @@ mod tests {
     fn a_pointer_that_names_no_generation_is_damage() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join(POINTER), "state-../other").unwrap();
-        assert!(matches!(Generations::open(Arc::new(SystemDisk), root.path()), Err(StorageError::Damaged(_))));
+        assert!(matches!(
+            Generations::open(Arc::new(SystemDisk), root.path()),
+            Err(StorageError::Damaged(_))
+        ));
     }
 }

@@ -32,7 +32,10 @@ impl StateSnapshot<'_> {
     ///
     /// # Errors
     /// `Damaged`, `Failed`.
-    pub fn hash(&self, go_on: &mut dyn FnMut(u64) -> ControlFlow<()>) -> Result<Option<StateHash>, StorageError> {
+    pub fn hash(
+        &self,
+        go_on: &mut dyn FnMut(u64) -> ControlFlow<()>,
+    ) -> Result<Option<StateHash>, StorageError> {
         let mut hasher = Sha256::new();
         let (mut keys, mut bytes, mut step) = (0, 0, 0);
         for table in TABLES {
@@ -49,7 +52,11 @@ impl StateSnapshot<'_> {
                     step = bytes / STEP_BYTES;
                     broken = go_on(bytes).is_break();
                 }
-                if broken { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if broken {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
             };
             // Hashing reads each block only once, so it must not fill the cache.
             self.scan_once(table, &[], &mut add)?;
@@ -57,7 +64,12 @@ impl StateSnapshot<'_> {
                 return Ok(None);
             }
         }
-        Ok(Some(StateHash { applied: self.applied()?, hash: hasher.finalize().into(), keys, bytes }))
+        Ok(Some(StateHash {
+            applied: self.applied()?,
+            hash: hasher.finalize().into(),
+            keys,
+            bytes,
+        }))
     }
 }
 
@@ -79,11 +91,19 @@ mod tests {
             Some(value) => effect::Change::Put(value.clone().into()),
             None => effect::Change::Delete(true),
         };
-        Effect { table: (*table).into(), key: key.clone().into(), change: Some(change) }
+        Effect {
+            table: (*table).into(),
+            key: key.clone().into(),
+            change: Some(change),
+        }
     }
 
     fn put(table: Table, key: &str, value: &str) -> Change {
-        (table, key.as_bytes().to_vec(), Some(value.as_bytes().to_vec()))
+        (
+            table,
+            key.as_bytes().to_vec(),
+            Some(value.as_bytes().to_vec()),
+        )
     }
 
     struct Replica {
@@ -95,7 +115,10 @@ mod tests {
         fn new() -> Replica {
             let directory = tempfile::tempdir().unwrap();
             let resources = SharedResources::new(StorageConfig::default()).unwrap();
-            Replica { state: ShardState::open(directory.path(), &resources).unwrap(), _directory: directory }
+            Replica {
+                state: ShardState::open(directory.path(), &resources).unwrap(),
+                _directory: directory,
+            }
         }
 
         fn of(changes: &[Change]) -> Replica {
@@ -106,12 +129,22 @@ mod tests {
 
         fn apply(&self, index: u64, changes: &[Change]) {
             let effects = changes.iter().map(effect).collect();
-            self.state.apply(&ApplyBatch { effects, applied: LogId { term: 1, index }, membership: None }).unwrap();
+            self.state
+                .apply(&ApplyBatch {
+                    effects,
+                    applied: LogId { term: 1, index },
+                    membership: None,
+                })
+                .unwrap();
         }
 
         fn hash(&self) -> StateHash {
             let pinned = self.state.pin();
-            pinned.snapshot().hash(&mut |_| ControlFlow::Continue(())).unwrap().unwrap()
+            pinned
+                .snapshot()
+                .hash(&mut |_| ControlFlow::Continue(()))
+                .unwrap()
+                .unwrap()
         }
     }
 
@@ -120,7 +153,10 @@ mod tests {
         let same = [put(Table::Data, "ab", "cd"), put(Table::Sql, "page", "1")];
         let hash = Replica::of(&same).hash();
         assert_eq!(Replica::of(&same).hash(), hash);
-        assert_eq!((hash.keys, hash.bytes, hash.applied.log_id), (2, 9, Some(LogId { term: 1, index: 1 })));
+        assert_eq!(
+            (hash.keys, hash.bytes, hash.applied.log_id),
+            (2, 9, Some(LogId { term: 1, index: 1 }))
+        );
         let others = [
             vec![put(Table::Data, "ab", "cd"), put(Table::Sql, "page", "2")],
             vec![put(Table::Data, "ab", "cd"), put(Table::Sql, "pagf", "1")],

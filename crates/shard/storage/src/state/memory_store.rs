@@ -40,10 +40,18 @@ impl MemoryStore {
             false => Arc::default(),
         };
         let (newest, flushed) = (RwLock::new(tables.clone()), RwLock::new(tables));
-        Ok(MemoryStore { disk, directory: directory.to_owned(), newest, flushed })
+        Ok(MemoryStore {
+            disk,
+            directory: directory.to_owned(),
+            newest,
+            flushed,
+        })
     }
 
-    pub(super) fn applied_of_checkpoint(disk: &dyn Disk, directory: &Path) -> Result<Applied, StorageError> {
+    pub(super) fn applied_of_checkpoint(
+        disk: &dyn Disk,
+        directory: &Path,
+    ) -> Result<Applied, StorageError> {
         let tables = read(disk, directory)?;
         applied(|table, key| get(&tables, table, key))
     }
@@ -73,17 +81,25 @@ impl Store for MemoryStore {
             let contents = &mut tables[place(table_name(table)?)?];
             for (key, value) in buffer.sorted(table) {
                 match value {
-                    Some(value) => contents.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)),
+                    Some(value) => {
+                        contents.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))
+                    }
                     None => contents.remove(key),
                 };
             }
         }
         let applied = &mut tables[place(APPLIED)?];
         if let Some(log_id) = &buffer.applied {
-            applied.insert(Bytes::from_static(APPLIED_LOG_ID), log_id.encode_to_vec().into());
+            applied.insert(
+                Bytes::from_static(APPLIED_LOG_ID),
+                log_id.encode_to_vec().into(),
+            );
         }
         if let Some(membership) = &buffer.membership {
-            applied.insert(Bytes::from_static(APPLIED_MEMBERSHIP), membership.encode_to_vec().into());
+            applied.insert(
+                Bytes::from_static(APPLIED_MEMBERSHIP),
+                membership.encode_to_vec().into(),
+            );
         }
         Ok(buffer.bytes as u64)
     }
@@ -112,7 +128,11 @@ impl Store for MemoryStore {
 
     fn statistics(&self) -> StateStatistics {
         let tables = self.newest.read();
-        let bytes = tables.iter().flatten().map(|(key, value)| key.len() + value.len()).sum::<usize>() as u64;
+        let bytes = tables
+            .iter()
+            .flatten()
+            .map(|(key, value)| key.len() + value.len())
+            .sum::<usize>() as u64;
         let entries_estimate = tables.iter().map(BTreeMap::len).sum::<usize>() as u64;
         StateStatistics {
             disk_bytes: bytes,
@@ -153,7 +173,10 @@ fn write(disk: &dyn Disk, directory: &Path, tables: &Tables) -> Result<(), Stora
             change: Some(effect::Change::Put(value.clone())),
         })
     });
-    let list = Proposal { effects: effects.collect(), ..Proposal::default() };
+    let list = Proposal {
+        effects: effects.collect(),
+        ..Proposal::default()
+    };
     let bytes = list.encode_to_vec();
     let checked = [&crc32c::crc32c(&bytes).to_le_bytes(), &bytes[..]].concat();
     replace_file(disk, &directory.join(FILE_NAME), &checked)
@@ -162,13 +185,19 @@ fn write(disk: &dyn Disk, directory: &Path, tables: &Tables) -> Result<(), Stora
 fn read(disk: &dyn Disk, directory: &Path) -> Result<Tables, StorageError> {
     let path = directory.join(FILE_NAME);
     let damaged = || StorageError::Damaged(format!("{} is damaged", path.display()));
-    let bytes = Bytes::from(disk.read(&path).map_err(StorageError::file("read", &path))?);
+    let bytes = Bytes::from(
+        disk.read(&path)
+            .map_err(StorageError::file("read", &path))?,
+    );
     let crc = bytes.first_chunk::<4>().ok_or_else(damaged)?;
     if crc32c::crc32c(&bytes[4..]) != u32::from_le_bytes(*crc) {
         return Err(damaged());
     }
     let mut tables = Tables::default();
-    for effect in Proposal::decode(bytes.slice(4..)).map_err(|_| damaged())?.effects {
+    for effect in Proposal::decode(bytes.slice(4..))
+        .map_err(|_| damaged())?
+        .effects
+    {
         let contents = tables.get_mut(effect.table as usize).ok_or_else(damaged)?;
         if let Some(effect::Change::Put(value)) = effect.change {
             contents.insert(effect.key, value);

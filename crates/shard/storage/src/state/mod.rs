@@ -206,13 +206,22 @@ impl ShardState {
     pub fn apply(&self, batch: &ApplyBatch) -> Result<(), StorageError> {
         let _ordered = self.writes.lock();
         let live = self.live();
-        if let Some(applied) = live.applied.read().log_id.filter(|applied| applied.index >= batch.applied.index) {
+        if let Some(applied) = live
+            .applied
+            .read()
+            .log_id
+            .filter(|applied| applied.index >= batch.applied.index)
+        {
             return Err(StorageError::Refused(format!(
                 "apply up to index {}, but {} is applied already",
                 batch.applied.index, applied.index
             )));
         }
-        let changes = batch.effects.iter().map(change_of).collect::<Result<Vec<_>, _>>()?;
+        let changes = batch
+            .effects
+            .iter()
+            .map(change_of)
+            .collect::<Result<Vec<_>, _>>()?;
         if self.is_write_back_overdue() {
             metrics::counter!("cirrus_state_write_stalls_total").increment(1);
             live.write_back()?;
@@ -220,13 +229,14 @@ impl ShardState {
         let (mut bytes, mut deletions) = (0, 0);
         // Hold this lock while the effects become readable, so that `applied` includes every effect that somebody has read.
         let mut applied = live.applied.write();
-        live.recent.add(batch.applied, batch.membership.as_ref(), |buffer| {
-            for (table, key, value) in changes {
-                bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
-                deletions += u64::from(value.is_none());
-                buffer.set(table, key, value);
-            }
-        });
+        live.recent
+            .add(batch.applied, batch.membership.as_ref(), |buffer| {
+                for (table, key, value) in changes {
+                    bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
+                    deletions += u64::from(value.is_none());
+                    buffer.set(table, key, value);
+                }
+            });
         applied.log_id = Some(batch.applied);
         if let Some(membership) = &batch.membership {
             applied.membership = membership.clone();
@@ -287,7 +297,9 @@ impl ShardState {
     /// Returns the number of bytes applied since the last [`Self::flush`] or checkpoint.
     pub fn unflushed_bytes(&self) -> u64 {
         let live = self.live();
-        live.applied_bytes.load(Ordering::Relaxed).saturating_sub(live.flushed_bytes.load(Ordering::Relaxed))
+        live.applied_bytes
+            .load(Ordering::Relaxed)
+            .saturating_sub(live.flushed_bytes.load(Ordering::Relaxed))
     }
 
     /// Returns the number of deletions since the last [`Self::flush`]. A deletion frees its space only after a flush and a compaction.
@@ -317,11 +329,15 @@ impl ShardState {
         let live = self.live();
         let applied_bytes = live.applied_bytes.load(Ordering::Relaxed);
         if self.disk().exists(directory) {
-            return Err(StorageError::Refused(format!("checkpoint {} exists", directory.display())));
+            return Err(StorageError::Refused(format!(
+                "checkpoint {} exists",
+                directory.display()
+            )));
         }
         live.write_back()?;
         live.store.checkpoint(directory)?;
-        live.flushed_bytes.fetch_max(applied_bytes, Ordering::Relaxed);
+        live.flushed_bytes
+            .fetch_max(applied_bytes, Ordering::Relaxed);
         let checkpoint = Checkpoint::open(directory, &self.resources)?;
         metrics::histogram!("cirrus_state_checkpoint_seconds").record(started.elapsed());
         Ok(checkpoint)
@@ -337,7 +353,11 @@ impl ShardState {
     }
 
     /// Like [`Self::install`], but calls `observe` between the steps, so that a test can simulate a crash there.
-    fn install_observed(&self, checkpoint_directory: &Path, observe: &mut dyn FnMut(&str)) -> Result<(), StorageError> {
+    fn install_observed(
+        &self,
+        checkpoint_directory: &Path,
+        observe: &mut dyn FnMut(&str),
+    ) -> Result<(), StorageError> {
         Checkpoint::open(checkpoint_directory, &self.resources)?;
         sync_files_in(&**self.disk(), checkpoint_directory)?;
         observe("verified");
@@ -346,7 +366,10 @@ impl ShardState {
         let generation = self.generations.next()?;
         self.disk()
             .rename(checkpoint_directory, generation.path())
-            .map_err(StorageError::file("move into the state", checkpoint_directory))?;
+            .map_err(StorageError::file(
+                "move into the state",
+                checkpoint_directory,
+            ))?;
         sync_parent(&**self.disk(), generation.path())?;
         sync_parent(&**self.disk(), checkpoint_directory)?;
         observe("moved");
@@ -389,7 +412,8 @@ fn flush(live: &Live) -> Result<(), StorageError> {
     live.deletions.store(0, Ordering::Relaxed);
     live.write_back()?;
     live.store.flush()?;
-    live.flushed_bytes.fetch_max(applied_bytes, Ordering::Relaxed);
+    live.flushed_bytes
+        .fetch_max(applied_bytes, Ordering::Relaxed);
     metrics::histogram!("cirrus_state_flush_seconds").record(started.elapsed());
     Ok(())
 }
@@ -404,9 +428,9 @@ fn change_of(effect: &Effect) -> Result<Change<'_>, StorageError> {
     match &effect.change {
         Some(effect::Change::Put(value)) => Ok((table, &effect.key, Some(value))),
         Some(effect::Change::Delete(true)) => Ok((table, &effect.key, None)),
-        Some(effect::Change::Delete(false)) | None => {
-            Err(StorageError::Refused("an effect without a change".to_owned()))
-        }
+        Some(effect::Change::Delete(false)) | None => Err(StorageError::Refused(
+            "an effect without a change".to_owned(),
+        )),
     }
 }
 

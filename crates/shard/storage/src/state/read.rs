@@ -32,7 +32,10 @@ impl ShardState {
         let live = self.live();
         let name = table_name(table)?;
         // Look in the buffer first. Effects that leave it in the meantime are already in RocksDB.
-        match live.recent.get(table, key, |value| value.map(Bytes::copy_from_slice)) {
+        match live
+            .recent
+            .get(table, key, |value| value.map(Bytes::copy_from_slice))
+        {
             Some(value) => Ok(value),
             None => live.store.get(name, key),
         }
@@ -45,7 +48,10 @@ impl ShardState {
     pub fn get_in_memory(&self, table: Table, key: &[u8]) -> Result<InMemory, StorageError> {
         let live = self.live();
         let name = table_name(table)?;
-        match live.recent.get(table, key, |value| value.map(Bytes::copy_from_slice)) {
+        match live
+            .recent
+            .get(table, key, |value| value.map(Bytes::copy_from_slice))
+        {
             Some(value) => Ok(InMemory::Found(value)),
             None => live.store.get_in_memory(name, key),
         }
@@ -64,8 +70,16 @@ impl ShardState {
         visit: &mut Visit<'_>,
     ) -> Result<(), StorageError> {
         let live = self.live();
-        let (buffered, stored) = live.recent.freeze(|buffers| (buffers.table(table), live.store.snapshot()));
-        let scan = TableScan { table, buffered: &buffered, stored: &*stored, recent: &live.recent, fills_cache: true };
+        let (buffered, stored) = live
+            .recent
+            .freeze(|buffers| (buffers.table(table), live.store.snapshot()));
+        let scan = TableScan {
+            table,
+            buffered: &buffered,
+            stored: &*stored,
+            recent: &live.recent,
+            fills_cache: true,
+        };
         scan.run(start, end, visit)
     }
 
@@ -107,9 +121,19 @@ pub struct StateSnapshot<'pin> {
 
 impl StateSnapshot<'_> {
     fn table(&self, table: Table, fills_cache: bool) -> Result<TableScan<'_>, StorageError> {
-        let found = TABLES.iter().zip(&self.buffered).find(|(known, _)| **known == table);
-        let (_, buffered) = found.ok_or_else(|| StorageError::Refused("no table is named".to_owned()))?;
-        Ok(TableScan { table, buffered, stored: &*self.stored, recent: self.recent, fills_cache })
+        let found = TABLES
+            .iter()
+            .zip(&self.buffered)
+            .find(|(known, _)| **known == table);
+        let (_, buffered) =
+            found.ok_or_else(|| StorageError::Refused("no table is named".to_owned()))?;
+        Ok(TableScan {
+            table,
+            buffered,
+            stored: &*self.stored,
+            recent: self.recent,
+            fills_cache,
+        })
     }
 
     /// Returns the value of a key.
@@ -141,7 +165,12 @@ impl StateSnapshot<'_> {
     ///
     /// # Errors
     /// The same as for [`ShardState::scan`].
-    pub fn scan_once(&self, table: Table, start: &[u8], visit: &mut Visit<'_>) -> Result<(), StorageError> {
+    pub fn scan_once(
+        &self,
+        table: Table,
+        start: &[u8],
+        visit: &mut Visit<'_>,
+    ) -> Result<(), StorageError> {
         self.table(table, false)?.run(start, None, visit)
     }
 
@@ -150,9 +179,14 @@ impl StateSnapshot<'_> {
     /// # Errors
     /// `Damaged`, `Failed`.
     pub fn applied(&self) -> Result<Applied, StorageError> {
-        let (stored, (log_id, membership)) =
-            (store::applied(|table, key| self.stored.get(table, key))?, &self.buffered_applied);
+        let (stored, (log_id, membership)) = (
+            store::applied(|table, key| self.stored.get(table, key))?,
+            &self.buffered_applied,
+        );
         let membership = membership.as_deref().cloned().unwrap_or(stored.membership);
-        Ok(Applied { log_id: log_id.or(stored.log_id), membership })
+        Ok(Applied {
+            log_id: log_id.or(stored.log_id),
+            membership,
+        })
     }
 }

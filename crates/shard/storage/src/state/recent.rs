@@ -49,7 +49,12 @@ struct Changes {
 
 impl Changes {
     fn sorted(&self) -> &SortedChanges {
-        self.sorted.get_or_init(|| self.by_key.iter().map(|(key, change)| (key.clone(), change.clone())).collect())
+        self.sorted.get_or_init(|| {
+            self.by_key
+                .iter()
+                .map(|(key, change)| (key.clone(), change.clone()))
+                .collect()
+        })
     }
 }
 
@@ -97,7 +102,10 @@ impl Buffer {
 
     /// Returns all changes to a table, in the random order of their hashes.
     pub(super) fn unordered(&self, table: Table) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        self.changes[table as usize].by_key.iter().map(|(key, change)| (key.as_ref(), change.as_deref()))
+        self.changes[table as usize]
+            .by_key
+            .iter()
+            .map(|(key, change)| (key.as_ref(), change.as_deref()))
     }
 
     /// Returns all changes to a table, sorted by key.
@@ -120,7 +128,11 @@ pub(super) struct BufferedTable {
 impl BufferedTable {
     /// Returns a key's newest change, like [`Recent::get`].
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        self.layers.iter().flatten().find_map(|changes| changes.get(key)).map(Option::as_deref)
+        self.layers
+            .iter()
+            .flatten()
+            .find_map(|changes| changes.get(key))
+            .map(Option::as_deref)
     }
 }
 
@@ -151,7 +163,10 @@ impl Buffers {
     pub(super) fn table(&self, table: Table) -> BufferedTable {
         let sorted = |buffer: &Buffer| buffer.changes[table as usize].sorted().clone();
         BufferedTable {
-            layers: [Some(sorted(&self.filling)), self.leaving.as_deref().map(sorted)],
+            layers: [
+                Some(sorted(&self.filling)),
+                self.leaving.as_deref().map(sorted),
+            ],
             empty_ranges: self.empty_ranges[table as usize].clone(),
             epoch: self.epoch,
         }
@@ -159,8 +174,13 @@ impl Buffers {
 
     /// Returns the newest applied id and membership, as far as the buffers have them.
     pub(super) fn applied(&self) -> (Option<LogId>, Option<Arc<StoredMembership>>) {
-        let membership = self.newest_first().find_map(|buffer| buffer.membership.clone());
-        (self.newest_first().find_map(|buffer| buffer.applied), membership)
+        let membership = self
+            .newest_first()
+            .find_map(|buffer| buffer.membership.clone());
+        (
+            self.newest_first().find_map(|buffer| buffer.applied),
+            membership,
+        )
     }
 }
 
@@ -174,7 +194,12 @@ pub(super) struct Recent {
 
 impl Recent {
     /// Adds the effects of the entries up to `applied`. Readers see either all of these effects or none.
-    pub(super) fn add(&self, applied: LogId, membership: Option<&StoredMembership>, change: impl FnOnce(&mut Buffers)) {
+    pub(super) fn add(
+        &self,
+        applied: LogId,
+        membership: Option<&StoredMembership>,
+        change: impl FnOnce(&mut Buffers),
+    ) {
         let mut buffers = self.buffers.write();
         change(&mut buffers);
         buffers.filling.applied = Some(applied);
@@ -189,7 +214,14 @@ impl Recent {
     }
 
     /// Remembers a range in which a scan that began in `epoch` has found only tombstones, either in RocksDB or altogether.
-    pub(super) fn note_empty(&self, table: Table, epoch: u64, start: &[u8], end: Option<&[u8]>, tombstones: usize) {
+    pub(super) fn note_empty(
+        &self,
+        table: Table,
+        epoch: u64,
+        start: &[u8],
+        end: Option<&[u8]>,
+        tombstones: usize,
+    ) {
         let mut buffers = self.buffers.write();
         // Within an epoch, the buffers have every value that the scan has not seen.
         if buffers.epoch != epoch {
@@ -197,8 +229,12 @@ impl Recent {
         }
         let mut stored = Vec::new();
         for buffer in buffers.newest_first() {
-            let changes = buffer.changes[table as usize].sorted().range::<[u8], _>(bounds(start, end));
-            let mut values = changes.filter(|(_, change)| change.is_some()).map(|(key, _)| key.clone());
+            let changes = buffer.changes[table as usize]
+                .sorted()
+                .range::<[u8], _>(bounds(start, end));
+            let mut values = changes
+                .filter(|(_, change)| change.is_some())
+                .map(|(key, _)| key.clone());
             stored.extend(values.next().into_iter().chain(values.next_back()));
         }
         let ranges = &mut buffers.empty_ranges[table as usize];
@@ -213,21 +249,36 @@ impl Recent {
 
     /// Passes a key's newest change to `read`. Returns `None` if the buffer does not change the key; in that case, the caller must read
     /// from RocksDB.
-    pub(super) fn get<R>(&self, table: Table, key: &[u8], read: impl FnOnce(Option<&[u8]>) -> R) -> Option<R> {
+    pub(super) fn get<R>(
+        &self,
+        table: Table,
+        key: &[u8],
+        read: impl FnOnce(Option<&[u8]>) -> R,
+    ) -> Option<R> {
         let buffers = self.buffers.read();
-        let change = buffers.newest_first().find_map(|buffer| buffer.changes[table as usize].by_key.get(key))?;
+        let change = buffers
+            .newest_first()
+            .find_map(|buffer| buffer.changes[table as usize].by_key.get(key))?;
         Some(read(change.as_deref()))
     }
 
     /// Returns the number of keys that buffered effects change in a table. A key that changes again while it is being written to RocksDB
     /// counts twice.
     pub(super) fn keys(&self, table: Table) -> usize {
-        self.buffers.read().newest_first().map(|buffer| buffer.keys(table)).sum()
+        self.buffers
+            .read()
+            .newest_first()
+            .map(|buffer| buffer.keys(table))
+            .sum()
     }
 
     /// Returns the memory that the buffers take, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        self.buffers.read().newest_first().map(|buffer| buffer.bytes).sum()
+        self.buffers
+            .read()
+            .newest_first()
+            .map(|buffer| buffer.bytes)
+            .sum()
     }
 
     /// Returns the size of the buffer that is being filled, in bytes, and whether no other buffer is being written to RocksDB.
@@ -311,26 +362,39 @@ mod tests {
         recent
             .write_back(|buffer| {
                 assert_eq!(buffer.applied, Some(LogId { term: 1, index: 1 }));
-                let owned = |(key, value): (&[u8], Option<&[u8]>)| (key.to_vec(), value.map(<[u8]>::to_vec));
+                let owned = |(key, value): (&[u8], Option<&[u8]>)| {
+                    (key.to_vec(), value.map(<[u8]>::to_vec))
+                };
                 left.extend(buffer.sorted(Table::Data).into_iter().map(owned));
                 Ok(())
             })
             .unwrap();
-        let expected: [(&[u8], Option<&[u8]>); 4] =
-            [(b"a", None), (b"b", Some(b"22")), (b"c", None), (b"d", Some(b"4"))];
-        assert_eq!(left, expected.map(|(key, value)| (key.to_vec(), value.map(<[u8]>::to_vec))));
+        let expected: [(&[u8], Option<&[u8]>); 4] = [
+            (b"a", None),
+            (b"b", Some(b"22")),
+            (b"c", None),
+            (b"d", Some(b"4")),
+        ];
+        assert_eq!(
+            left,
+            expected.map(|(key, value)| (key.to_vec(), value.map(<[u8]>::to_vec)))
+        );
         assert_eq!((get(&recent, b"b"), recent.bytes()), (None, 0));
     }
 
     #[test]
     fn what_leaves_is_read_until_it_has_left_and_what_comes_meanwhile_stays() {
         let recent = Recent::default();
-        add(&recent, 1, |buffer| buffer.set(Table::Data, b"a", Some(b"old")));
+        add(&recent, 1, |buffer| {
+            buffer.set(Table::Data, b"a", Some(b"old"))
+        });
         recent
             .write_back(|buffer| {
                 assert_eq!(get(&recent, b"a"), Some(Some(b"old".to_vec())));
                 if buffer.applied.unwrap().index == 1 {
-                    add(&recent, 2, |buffer| buffer.set(Table::Data, b"a", Some(b"new")));
+                    add(&recent, 2, |buffer| {
+                        buffer.set(Table::Data, b"a", Some(b"new"))
+                    });
                     assert_eq!(get(&recent, b"a"), Some(Some(b"new".to_vec())));
                 }
                 Ok(())
@@ -342,11 +406,15 @@ mod tests {
     #[test]
     fn what_could_not_be_written_stays_and_leaves_first_the_next_time() {
         let recent = Recent::default();
-        add(&recent, 1, |buffer| buffer.set(Table::Data, b"a", Some(b"1")));
+        add(&recent, 1, |buffer| {
+            buffer.set(Table::Data, b"a", Some(b"1"))
+        });
         let failed = recent.write_back(|_| Err(StorageError::Failed("disk".to_owned())));
         assert!(matches!(failed, Err(StorageError::Failed(_))));
         assert_eq!(get(&recent, b"a"), Some(Some(b"1".to_vec())));
-        add(&recent, 2, |buffer| buffer.set(Table::Data, b"b", Some(b"2")));
+        add(&recent, 2, |buffer| {
+            buffer.set(Table::Data, b"b", Some(b"2"))
+        });
         let mut order = Vec::new();
         recent
             .write_back(|buffer| {
@@ -355,7 +423,9 @@ mod tests {
             })
             .unwrap();
         assert_eq!(order, [1, 2]);
-        recent.write_back(|_| unreachable!("nothing is left")).unwrap();
+        recent
+            .write_back(|_| unreachable!("nothing is left"))
+            .unwrap();
     }
 
     #[test]
@@ -363,9 +433,15 @@ mod tests {
         let recent = Recent::default();
         let to_read = || {
             let table = recent.freeze(|buffers| buffers.table(Table::Data));
-            table.empty_ranges.remainder(b"a", Some(b"z")).map(|(start, _)| start.to_vec()).collect::<Vec<_>>()
+            table
+                .empty_ranges
+                .remainder(b"a", Some(b"z"))
+                .map(|(start, _)| start.to_vec())
+                .collect::<Vec<_>>()
         };
-        add(&recent, 1, |buffer| buffer.set(Table::Data, b"k", Some(b"")));
+        add(&recent, 1, |buffer| {
+            buffer.set(Table::Data, b"k", Some(b""))
+        });
         recent.note_empty(Table::Data, 0, b"a", Some(b"z"), 1);
         assert_eq!(to_read(), [b"k"]);
         recent.write_back(|_| Ok(())).unwrap();

@@ -35,10 +35,22 @@ impl ShardState {
         match disk.read(&path).map(named_replica) {
             Ok(Some(found)) if found == replica_id => {}
             Ok(found) if begins || found.is_some() => begin(disk, directory, replica_id)?,
-            Ok(_) => return Err(StorageError::Damaged(format!("{}: does not name a replica", path.display()))),
+            Ok(_) => {
+                return Err(StorageError::Damaged(format!(
+                    "{}: does not name a replica",
+                    path.display()
+                )));
+            }
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                if !begins && disk.list(directory).is_ok_and(|entries| !entries.is_empty()) {
-                    return Err(StorageError::Damaged(format!("{} is missing", path.display())));
+                if !begins
+                    && disk
+                        .list(directory)
+                        .is_ok_and(|entries| !entries.is_empty())
+                {
+                    return Err(StorageError::Damaged(format!(
+                        "{} is missing",
+                        path.display()
+                    )));
                 }
                 begin(disk, directory, replica_id)?;
             }
@@ -46,7 +58,9 @@ impl ShardState {
         }
         Self::open(directory, resources).map_err(|error| match error {
             // RocksDB reports a missing file as if the disk had failed.
-            StorageError::Failed(text) if text.contains("No such file") => StorageError::Damaged(text),
+            StorageError::Failed(text) if text.contains("No such file") => {
+                StorageError::Damaged(text)
+            }
             error => error,
         })
     }
@@ -55,13 +69,31 @@ impl ShardState {
     ///
     /// # Errors
     /// `Damaged`, `Failed`.
-    pub fn inspect(directory: &Path, resources: &SharedResources) -> Result<InspectedState, StorageError> {
+    pub fn inspect(
+        directory: &Path,
+        resources: &SharedResources,
+    ) -> Result<InspectedState, StorageError> {
         let (disk, path) = (&**resources.disk(), directory.join(FILE_NAME));
-        let replica_id = named_replica(disk.read(&path).map_err(StorageError::file("read", &path))?)
-            .ok_or_else(|| StorageError::Damaged(format!("{}: does not name a replica", path.display())))?;
-        let rocksdb = resources.rocksdb().ok_or_else(|| StorageError::Refused("the disk is simulated".to_owned()))?;
-        let (applied, keys) = RocksDbStore::inspect(&live_directory(disk, directory)?, resources.config(), rocksdb)?;
-        Ok(InspectedState { replica_id, applied: applied.log_id, keys })
+        let replica_id = named_replica(
+            disk.read(&path)
+                .map_err(StorageError::file("read", &path))?,
+        )
+        .ok_or_else(|| {
+            StorageError::Damaged(format!("{}: does not name a replica", path.display()))
+        })?;
+        let rocksdb = resources
+            .rocksdb()
+            .ok_or_else(|| StorageError::Refused("the disk is simulated".to_owned()))?;
+        let (applied, keys) = RocksDbStore::inspect(
+            &live_directory(disk, directory)?,
+            resources.config(),
+            rocksdb,
+        )?;
+        Ok(InspectedState {
+            replica_id,
+            applied: applied.log_id,
+            keys,
+        })
     }
 
     /// Creates the state of another replica in `directory`: this state plus `batch`. Both share their table files as hard links. Nothing
@@ -69,7 +101,12 @@ impl ShardState {
     ///
     /// # Errors
     /// `Refused` if this state already contains `batch`; `Failed`.
-    pub fn fork(&self, directory: &Path, replica_id: u64, batch: &ApplyBatch) -> Result<Self, StorageError> {
+    pub fn fork(
+        &self,
+        directory: &Path,
+        replica_id: u64,
+        batch: &ApplyBatch,
+    ) -> Result<Self, StorageError> {
         remove_directory(&**self.disk(), directory)?;
         let (_, generation) = Generations::open(self.disk().clone(), directory)?;
         let live = self.live();
@@ -95,7 +132,11 @@ fn begin(disk: &dyn Disk, directory: &Path, replica_id: u64) -> Result<(), Stora
 }
 
 fn name(disk: &dyn Disk, directory: &Path, replica_id: u64) -> Result<(), StorageError> {
-    replace_file(disk, &directory.join(FILE_NAME), seal_text(&replica_id.to_string()).as_bytes())
+    replace_file(
+        disk,
+        &directory.join(FILE_NAME),
+        seal_text(&replica_id.to_string()).as_bytes(),
+    )
 }
 
 #[cfg(test)]
@@ -112,9 +153,16 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("shards/3");
         let resources = SharedResources::new(StorageConfig::default()).unwrap();
-        let put =
-            Effect { table: Table::Data.into(), key: "key".into(), change: Some(effect::Change::Put("value".into())) };
-        let batch = ApplyBatch { effects: vec![put], applied: LogId { term: 1, index: 1 }, membership: None };
+        let put = Effect {
+            table: Table::Data.into(),
+            key: "key".into(),
+            change: Some(effect::Change::Put("value".into())),
+        };
+        let batch = ApplyBatch {
+            effects: vec![put],
+            applied: LogId { term: 1, index: 1 },
+            membership: None,
+        };
         let state = ShardState::open_replica(&directory, 7, false, &resources).unwrap();
         state.apply(&batch).unwrap();
         state.flush().unwrap();
@@ -129,7 +177,9 @@ mod tests {
         drop(state);
 
         // A flipped bit makes 9 of 8.
-        let flipped = std::fs::read_to_string(directory.join(FILE_NAME)).unwrap().replacen('8', "9", 1);
+        let flipped = std::fs::read_to_string(directory.join(FILE_NAME))
+            .unwrap()
+            .replacen('8', "9", 1);
         std::fs::write(directory.join(FILE_NAME), flipped).unwrap();
         let opened = ShardState::open_replica(&directory, 8, false, &resources);
         assert!(matches!(opened, Err(StorageError::Damaged(_))));

@@ -8,14 +8,16 @@ use std::path::Path;
 use bytes::Bytes;
 use prost::Message as _;
 use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator, ErrorKind, FlushOptions, Options,
-    ReadOptions, ReadTier, WriteBatch, WriteOptions,
+    ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator, ErrorKind,
+    FlushOptions, Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
 };
 
 use super::empty_ranges::{TOMBSTONES_MAX, set_to_successor, successor};
 use super::recent::Buffer;
 use super::store::{InMemory, Store, StoreScan, StoreSnapshot, applied};
-use super::tables::{APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, NEWER, TABLES, table_name};
+use super::tables::{
+    APPLIED, APPLIED_LOG_ID, APPLIED_MEMBERSHIP, NAMES, NEWER, TABLES, table_name,
+};
 use super::{Applied, StateStatistics, Visit};
 use crate::durable_files::{create_directory, sync_directory, sync_parent};
 use crate::resources::RocksDbResources;
@@ -41,9 +43,16 @@ impl RocksDbStore {
         config: &StorageConfig,
         resources: &RocksDbResources,
     ) -> Result<Self, StorageError> {
-        DB::open_cf_descriptors(&options(config, resources), directory, column_families(config, resources))
-            .map(RocksDbStore)
-            .map_err(StorageError::rocksdb(format_args!("open the state in {}", directory.display())))
+        DB::open_cf_descriptors(
+            &options(config, resources),
+            directory,
+            column_families(config, resources),
+        )
+        .map(RocksDbStore)
+        .map_err(StorageError::rocksdb(format_args!(
+            "open the state in {}",
+            directory.display()
+        )))
     }
 
     /// Opens all files of a checkpoint, which checks them, and returns the checkpoint's position in the log.
@@ -63,7 +72,10 @@ impl RocksDbStore {
         resources: &RocksDbResources,
     ) -> Result<(Applied, u64), StorageError> {
         let (db, mut keys) = (Self::open_to_read(directory, config, resources)?, 0);
-        for table in NAMES.into_iter().filter(|table| *table != APPLIED && db.cf_handle(table).is_some()) {
+        for table in NAMES
+            .into_iter()
+            .filter(|table| *table != APPLIED && db.cf_handle(table).is_some())
+        {
             let mut count = |_: &[u8], _: &[u8]| {
                 keys += 1;
                 std::ops::ControlFlow::Continue(())
@@ -72,7 +84,10 @@ impl RocksDbStore {
             iterator.seek_to_first();
             visit_all(iterator, &mut count).map_err(StorageError::rocksdb("scan the state"))?;
         }
-        Ok((applied(|table, key| get(&db, table, key, &ReadOptions::default()))?, keys))
+        Ok((
+            applied(|table, key| get(&db, table, key, &ReadOptions::default()))?,
+            keys,
+        ))
     }
 
     fn open_to_read(
@@ -84,11 +99,14 @@ impl RocksDbStore {
         options.create_if_missing(false);
         options.create_missing_column_families(false);
         options.set_max_open_files(-1);
-        let present = DB::list_cf(&options, directory).map_err(StorageError::rocksdb("list its tables"))?;
+        let present =
+            DB::list_cf(&options, directory).map_err(StorageError::rocksdb("list its tables"))?;
         let families = column_families(config, resources)
             .into_iter()
             // A checkpoint from an older version does not have the newer tables. They are created when the state is opened.
-            .filter(|family| !NEWER.contains(&family.name()) || present.iter().any(|name| name == family.name()));
+            .filter(|family| {
+                !NEWER.contains(&family.name()) || present.iter().any(|name| name == family.name())
+            });
         DB::open_cf_descriptors_read_only(&options, directory, families, false)
             .map_err(StorageError::rocksdb("open it"))
     }
@@ -102,8 +120,13 @@ impl Store for RocksDbStore {
     fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::BlockCache);
-        match self.0.get_pinned_cf_opt(column_family(&self.0, table)?, key, &options) {
-            Ok(value) => Ok(InMemory::Found(value.map(|value| Bytes::copy_from_slice(&value)))),
+        match self
+            .0
+            .get_pinned_cf_opt(column_family(&self.0, table)?, key, &options)
+        {
+            Ok(value) => Ok(InMemory::Found(
+                value.map(|value| Bytes::copy_from_slice(&value)),
+            )),
             Err(error) if error.kind() == ErrorKind::Incomplete => Ok(InMemory::Unknown),
             Err(error) => Err(StorageError::rocksdb("read the state")(error)),
         }
@@ -122,29 +145,46 @@ impl Store for RocksDbStore {
         let bytes = writes.size_in_bytes() as u64;
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.0.write_opt(writes, &options).map_err(StorageError::rocksdb("write the state back"))?;
+        self.0
+            .write_opt(writes, &options)
+            .map_err(StorageError::rocksdb("write the state back"))?;
         Ok(bytes)
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        let column_families = NAMES.iter().map(|name| column_family(&self.0, name)).collect::<Result<Vec<_>, _>>()?;
+        let column_families = NAMES
+            .iter()
+            .map(|name| column_family(&self.0, name))
+            .collect::<Result<Vec<_>, _>>()?;
         let references: Vec<_> = column_families.iter().collect();
-        self.0.flush_cfs_opt(&references, &FlushOptions::default()).map_err(StorageError::rocksdb("flush the state"))
+        self.0
+            .flush_cfs_opt(&references, &FlushOptions::default())
+            .map_err(StorageError::rocksdb("flush the state"))
     }
 
     fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        let mut files = self.0.live_files().map_err(StorageError::rocksdb("list the state's files"))?;
+        let mut files = self
+            .0
+            .live_files()
+            .map_err(StorageError::rocksdb("list the state's files"))?;
         files.retain(|file| file.column_family_name == table);
         let deepest = files.iter().map(|file| file.level).max();
-        let ends = files.into_iter().filter(|file| Some(file.level) == deepest).filter_map(|file| file.end_key);
+        let ends = files
+            .into_iter()
+            .filter(|file| Some(file.level) == deepest)
+            .filter_map(|file| file.end_key);
         let end = ends.filter(|end| &end[..] >= start).min();
         // This reports no errors. After one, RocksDB logs it and refuses the next write.
-        self.0.compact_range_cf(column_family(&self.0, table)?, Some(start), end.as_ref());
+        self.0
+            .compact_range_cf(column_family(&self.0, table)?, Some(start), end.as_ref());
         Ok(end.map(|end| successor(&end)))
     }
 
     fn snapshot(&self) -> Box<dyn StoreSnapshot + '_> {
-        Box::new(Snapshot { db: &self.0, snapshot: self.0.snapshot() })
+        Box::new(Snapshot {
+            db: &self.0,
+            snapshot: self.0.snapshot(),
+        })
     }
 
     /// Flushes the state, and then links or copies its files. The flush is necessary, since the state has no write-ahead log.
@@ -161,7 +201,11 @@ impl Store for RocksDbStore {
     }
 
     fn statistics(&self) -> StateStatistics {
-        let property = |name: &str, property| self.0.property_int_value_cf(self.0.cf_handle(name)?, property).ok()?;
+        let property = |name: &str, property| {
+            self.0
+                .property_int_value_cf(self.0.cf_handle(name)?, property)
+                .ok()?
+        };
         let sum = |of| NAMES.iter().filter_map(|name| property(name, of)).sum();
         StateStatistics {
             disk_bytes: sum(rocksdb::properties::LIVE_SST_FILES_SIZE),
@@ -221,7 +265,12 @@ impl Snapshot<'_> {
     }
 }
 
-fn get(db: &DB, table: &str, key: &[u8], options: &ReadOptions) -> Result<Option<Bytes>, StorageError> {
+fn get(
+    db: &DB,
+    table: &str,
+    key: &[u8],
+    options: &ReadOptions,
+) -> Result<Option<Bytes>, StorageError> {
     // Use a pinned value, so that it is copied only once, from the block or memtable to the result.
     let value = db
         .get_pinned_cf_opt(column_family(db, table)?, key, options)
@@ -267,7 +316,10 @@ fn remove_empty_log(directory: &Path) -> Result<(), StorageError> {
     for entry in fs::read_dir(directory).map_err(StorageError::file("list", directory))? {
         let path = entry.map_err(StorageError::file("list", directory))?.path();
         if path.extension().is_some_and(|extension| extension == LOG)
-            && fs::metadata(&path).map_err(StorageError::file("inspect", &path))?.len() == 0
+            && fs::metadata(&path)
+                .map_err(StorageError::file("inspect", &path))?
+                .len()
+                == 0
         {
             fs::remove_file(&path).map_err(StorageError::file("remove", &path))?;
         }
@@ -276,7 +328,8 @@ fn remove_empty_log(directory: &Path) -> Result<(), StorageError> {
 }
 
 fn column_family<'db>(db: &'db DB, name: &str) -> Result<&'db ColumnFamily, StorageError> {
-    db.cf_handle(name).ok_or_else(|| StorageError::Damaged(format!("the state has no column family {name}")))
+    db.cf_handle(name)
+        .ok_or_else(|| StorageError::Damaged(format!("the state has no column family {name}")))
 }
 
 fn options(config: &StorageConfig, resources: &RocksDbResources) -> Options {
@@ -295,7 +348,10 @@ fn options(config: &StorageConfig, resources: &RocksDbResources) -> Options {
     options
 }
 
-fn column_families(config: &StorageConfig, resources: &RocksDbResources) -> Vec<ColumnFamilyDescriptor> {
+fn column_families(
+    config: &StorageConfig,
+    resources: &RocksDbResources,
+) -> Vec<ColumnFamilyDescriptor> {
     // The default table stays empty. Without these options, it would get a block cache of its own.
     NAMES
         .iter()

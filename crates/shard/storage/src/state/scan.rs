@@ -25,24 +25,42 @@ pub(super) struct TableScan<'s> {
 
 impl TableScan<'_> {
     /// Visits the pairs with `start <= key < end`, until `visit` returns `Break`.
-    pub(super) fn run(&self, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), StorageError> {
+    pub(super) fn run(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), StorageError> {
         let table = table_name(self.table)?;
         let note_empty = |start: &[u8], end: Option<&[u8]>, tombstones| {
-            self.recent.note_empty(self.table, self.buffered.epoch, start, end, tombstones);
+            self.recent
+                .note_empty(self.table, self.buffered.epoch, start, end, tombstones);
         };
         let (first, last) = (start, end);
         for (start, end) in self.buffered.empty_ranges.remainder(start, end) {
             // The buffers' tombstones since the last visited key, and the first key after that one.
-            let (tombstones, mut unseen, mut flow) = (Cell::new(0), start.to_vec(), ControlFlow::Continue(()));
-            let scan = StoreScan { table, start, end, fills_cache: self.fills_cache, note_empty: &note_empty };
-            self.merge(&self.buffered.layers, &scan, &tombstones, &mut |key, value| {
-                if let many @ TOMBSTONES_MAX.. = tombstones.take() {
-                    note_empty(&unseen, Some(key), many);
-                }
-                set_to_successor(&mut unseen, key);
-                flow = visit(key, value);
-                flow
-            })?;
+            let (tombstones, mut unseen, mut flow) =
+                (Cell::new(0), start.to_vec(), ControlFlow::Continue(()));
+            let scan = StoreScan {
+                table,
+                start,
+                end,
+                fills_cache: self.fills_cache,
+                note_empty: &note_empty,
+            };
+            self.merge(
+                &self.buffered.layers,
+                &scan,
+                &tombstones,
+                &mut |key, value| {
+                    if let many @ TOMBSTONES_MAX.. = tombstones.take() {
+                        note_empty(&unseen, Some(key), many);
+                    }
+                    set_to_successor(&mut unseen, key);
+                    flow = visit(key, value);
+                    flow
+                },
+            )?;
             if flow.is_break() {
                 break;
             }
@@ -62,11 +80,19 @@ impl TableScan<'_> {
         tombstones: &Cell<usize>,
         visit: Visit<'_>,
     ) -> Result<(), StorageError> {
-        let [Some(newest), older @ ..] = layers else { return self.stored.scan(scan, visit) };
-        let changes = newest.range::<[u8], _>(bounds(scan.start, scan.end)).map(|(key, change)| {
-            tombstones.set(tombstones.get() + usize::from(change.is_none()));
-            (&key[..], change.as_deref())
-        });
-        scan_merged(|visit| self.merge(older, scan, tombstones, visit), changes, visit)
+        let [Some(newest), older @ ..] = layers else {
+            return self.stored.scan(scan, visit);
+        };
+        let changes = newest
+            .range::<[u8], _>(bounds(scan.start, scan.end))
+            .map(|(key, change)| {
+                tombstones.set(tombstones.get() + usize::from(change.is_none()));
+                (&key[..], change.as_deref())
+            });
+        scan_merged(
+            |visit| self.merge(older, scan, tombstones, visit),
+            changes,
+            visit,
+        )
     }
 }

@@ -81,12 +81,24 @@ pub(super) fn applied(
     get: impl Fn(&str, &[u8]) -> Result<Option<Bytes>, StorageError>,
 ) -> Result<Applied, StorageError> {
     let log_id: Option<LogId> = decoded(APPLIED_LOG_ID, get(APPLIED, APPLIED_LOG_ID)?)?;
-    let membership: Option<StoredMembership> = decoded(APPLIED_MEMBERSHIP, get(APPLIED, APPLIED_MEMBERSHIP)?)?;
-    Ok(Applied { log_id, membership: membership.unwrap_or_default() })
+    let membership: Option<StoredMembership> =
+        decoded(APPLIED_MEMBERSHIP, get(APPLIED, APPLIED_MEMBERSHIP)?)?;
+    Ok(Applied {
+        log_id,
+        membership: membership.unwrap_or_default(),
+    })
 }
 
 /// Decodes a value of the table [`APPLIED`].
-pub(super) fn decoded<M: Message + Default>(key: &[u8], value: Option<Bytes>) -> Result<Option<M>, StorageError> {
-    let damaged = |error| StorageError::Damaged(format!("the state's {}: {error}", String::from_utf8_lossy(key)));
+pub(super) fn decoded<M: Message + Default>(
+    key: &[u8],
+    value: Option<Bytes>,
+) -> Result<Option<M>, StorageError> {
+    let damaged = |error| {
+        StorageError::Damaged(format!(
+            "the state's {}: {error}",
+            String::from_utf8_lossy(key)
+        ))
+    };
     value.map(M::decode).transpose().map_err(damaged)
 }

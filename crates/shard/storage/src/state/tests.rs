@@ -12,8 +12,18 @@ use crate::{SharedResources, StorageConfig};
 
 fn apply(state: &ShardState, index: u64, value: &'static str) {
     let change = Some(effect::Change::Put(value.into()));
-    let effects = vec![Effect { table: Table::Data.into(), key: "k".into(), change }];
-    state.apply(&ApplyBatch { effects, applied: LogId { term: 1, index }, membership: None }).unwrap();
+    let effects = vec![Effect {
+        table: Table::Data.into(),
+        key: "k".into(),
+        change,
+    }];
+    state
+        .apply(&ApplyBatch {
+            effects,
+            applied: LogId { term: 1, index },
+            membership: None,
+        })
+        .unwrap();
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -25,7 +35,12 @@ fn copy(from: &Path, to: &Path) {
             copy(&path, &target);
         } else if let Err(error) = fs::copy(&path, &target) {
             // RocksDB removes obsolete files in the background.
-            assert_eq!(error.kind(), ErrorKind::NotFound, "{}: {error}", path.display());
+            assert_eq!(
+                error.kind(),
+                ErrorKind::NotFound,
+                "{}: {error}",
+                path.display()
+            );
         }
     }
 }
@@ -36,7 +51,9 @@ fn a_crash_between_any_two_steps_of_an_install_leaves_the_old_state_or_the_new()
     let resources = SharedResources::new(StorageConfig::default()).unwrap();
     let source = ShardState::open(&directory.path().join("source"), &resources).unwrap();
     apply(&source, 50, "new");
-    let checkpoint = source.checkpoint(&directory.path().join("checkpoint")).unwrap();
+    let checkpoint = source
+        .checkpoint(&directory.path().join("checkpoint"))
+        .unwrap();
     let root = directory.path().join("target");
     let target = ShardState::open(&root, &resources).unwrap();
     apply(&target, 7, "old");
@@ -60,16 +77,33 @@ fn a_crash_between_any_two_steps_of_an_install_leaves_the_old_state_or_the_new()
             "verified" | "moved" | "opened" => (7, "old"),
             _ => (50, "new"),
         };
-        assert_eq!(state.applied().log_id, Some(LogId { term: 1, index }), "{step}");
-        assert_eq!(state.get(Table::Data, b"k").unwrap(), Some(value.into()), "{step}");
-        let generations = fs::read_dir(&crashed).unwrap().filter(|entry| entry.as_ref().unwrap().path().is_dir());
+        assert_eq!(
+            state.applied().log_id,
+            Some(LogId { term: 1, index }),
+            "{step}"
+        );
+        assert_eq!(
+            state.get(Table::Data, b"k").unwrap(),
+            Some(value.into()),
+            "{step}"
+        );
+        let generations = fs::read_dir(&crashed)
+            .unwrap()
+            .filter(|entry| entry.as_ref().unwrap().path().is_dir());
         assert_eq!(generations.count(), 1, "leftovers are removed after {step}");
         // After the crash, another checkpoint can be installed.
         apply(&source, 51 + seen.len() as u64, "newer");
         let again = source.checkpoint(&directory.path().join("again")).unwrap();
         state.install(&again.directory).unwrap();
-        assert_eq!(state.get(Table::Data, b"k").unwrap(), Some("newer".into()), "{step}");
+        assert_eq!(
+            state.get(Table::Data, b"k").unwrap(),
+            Some("newer".into()),
+            "{step}"
+        );
         seen.push(step);
     }
-    assert_eq!(seen, ["verified", "moved", "opened", "published", "removed"]);
+    assert_eq!(
+        seen,
+        ["verified", "moved", "opened", "published", "removed"]
+    );
 }

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, Entry, LogId, Table, Vote, effect, entry};
-use cirrus_storage::{ApplyBatch, Done, EncodedEntry, LogConfig, SharedResources, StorageConfig, StorageError};
+use cirrus_storage::{
+    ApplyBatch, Done, EncodedEntry, LogConfig, SharedResources, StorageConfig, StorageError,
+};
 use tempfile::TempDir;
 
 /// Maximum time to wait for a condition. Only a test that hangs takes that long.
@@ -18,7 +20,11 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 /// Creates a directory, in memory if possible: these tests open thousands of logs and states, and simulate durability themselves.
 pub(crate) fn scratch() -> TempDir {
     let memory = Path::new("/dev/shm");
-    if memory.is_dir() { tempfile::tempdir_in(memory).unwrap() } else { tempfile::tempdir().unwrap() }
+    if memory.is_dir() {
+        tempfile::tempdir_in(memory).unwrap()
+    } else {
+        tempfile::tempdir().unwrap()
+    }
 }
 
 pub(crate) fn resources() -> SharedResources {
@@ -38,7 +44,11 @@ pub(crate) fn resources() -> SharedResources {
 /// knows what each fsync covers.
 pub(crate) fn log_config() -> LogConfig {
     // Use small segments, since the tests open a log thousands of times, and each time it may fill two segments with zeros.
-    LogConfig { segment_bytes: 128 << 10, lazy_delay_max: Duration::from_secs(3600), ..LogConfig::default() }
+    LogConfig {
+        segment_bytes: 128 << 10,
+        lazy_delay_max: Duration::from_secs(3600),
+        ..LogConfig::default()
+    }
 }
 
 pub(crate) fn id(term: u64, index: u64) -> LogId {
@@ -46,50 +56,88 @@ pub(crate) fn id(term: u64, index: u64) -> LogId {
 }
 
 pub(crate) fn vote(term: u64, replica_id: u64) -> Vote {
-    Vote { term, replica_id, committed: false }
+    Vote {
+        term,
+        replica_id,
+        committed: false,
+    }
 }
 
 pub(crate) fn entry(term: u64, index: u64, payload: impl Into<Bytes>) -> Arc<EncodedEntry> {
     let payload = Some(entry::Payload::Proposal(payload.into()));
-    Arc::new(EncodedEntry::encode(&Entry { log_id: Some(id(term, index)), payload }).unwrap())
+    Arc::new(
+        EncodedEntry::encode(&Entry {
+            log_id: Some(id(term, index)),
+            payload,
+        })
+        .unwrap(),
+    )
 }
 
-pub(crate) fn entries(term: u64, indexes: std::ops::RangeInclusive<u64>, payload: &[u8]) -> Vec<Arc<EncodedEntry>> {
-    indexes.map(|index| entry(term, index, payload.to_vec())).collect()
+pub(crate) fn entries(
+    term: u64,
+    indexes: std::ops::RangeInclusive<u64>,
+    payload: &[u8],
+) -> Vec<Arc<EncodedEntry>> {
+    indexes
+        .map(|index| entry(term, index, payload.to_vec()))
+        .collect()
 }
 
 /// Returns a callback, and the channel to which it sends its result.
 pub(crate) fn done() -> (Done, Receiver<Result<(), StorageError>>) {
     let (sender, receiver) = channel();
-    (Box::new(move |outcome| sender.send(outcome).unwrap_or_default()), receiver)
+    (
+        Box::new(move |outcome| sender.send(outcome).unwrap_or_default()),
+        receiver,
+    )
 }
 
 /// Runs a call that takes a callback, and waits until the callback runs.
-pub(crate) fn wait(call: impl FnOnce(Done) -> Result<(), StorageError>) -> Result<(), StorageError> {
+pub(crate) fn wait(
+    call: impl FnOnce(Done) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
     let (done, outcome) = done();
     call(done)?;
-    outcome.recv_timeout(PATIENCE).expect("the callback is called")
+    outcome
+        .recv_timeout(PATIENCE)
+        .expect("the callback is called")
 }
 
 /// Waits until another thread has made a condition true.
 pub(crate) fn eventually(mut condition: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + PATIENCE;
     while !condition() {
-        assert!(std::time::Instant::now() < deadline, "the condition was not met in time");
+        assert!(
+            std::time::Instant::now() < deadline,
+            "the condition was not met in time"
+        );
         std::thread::sleep(Duration::from_millis(2));
     }
 }
 
 pub(crate) fn put(table: Table, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Effect {
-    Effect { table: table.into(), key: key.into(), change: Some(effect::Change::Put(value.into())) }
+    Effect {
+        table: table.into(),
+        key: key.into(),
+        change: Some(effect::Change::Put(value.into())),
+    }
 }
 
 pub(crate) fn delete(table: Table, key: impl Into<Bytes>) -> Effect {
-    Effect { table: table.into(), key: key.into(), change: Some(effect::Change::Delete(true)) }
+    Effect {
+        table: table.into(),
+        key: key.into(),
+        change: Some(effect::Change::Delete(true)),
+    }
 }
 
 pub(crate) fn batch(index: u64, effects: Vec<Effect>) -> ApplyBatch {
-    ApplyBatch { effects, applied: id(1, index), membership: None }
+    ApplyBatch {
+        effects,
+        applied: id(1, index),
+        membership: None,
+    }
 }
 
 /// All files under a directory, with their contents.
@@ -101,7 +149,9 @@ impl DiskImage {
     pub(crate) fn capture(directory: &Path) -> Self {
         let mut image = None;
         eventually(|| {
-            let Ok(now) = read_files(directory) else { return false };
+            let Ok(now) = read_files(directory) else {
+                return false;
+            };
             let rests = image.as_ref() == Some(&now);
             image = Some(now);
             rests
@@ -125,7 +175,11 @@ impl DiskImage {
     /// Returns the paths of the files that differ between the two images, or that exist in only one of them.
     pub(crate) fn changed(&self, after: &Self) -> Vec<PathBuf> {
         let paths: std::collections::BTreeSet<_> = self.0.keys().chain(after.0.keys()).collect();
-        paths.into_iter().filter(|path| self.0.get(*path) != after.0.get(*path)).cloned().collect()
+        paths
+            .into_iter()
+            .filter(|path| self.0.get(*path) != after.0.get(*path))
+            .cloned()
+            .collect()
     }
 
     pub(crate) fn with(&self, path: &Path, contents: Vec<u8>) -> Self {
@@ -144,7 +198,10 @@ fn read_files(directory: &Path) -> std::io::Result<BTreeMap<PathBuf, Vec<u8>>> {
             if path.is_dir() {
                 directories.push(path);
             } else if path.file_name().is_some_and(|name| name != "LOCK") {
-                let name = path.strip_prefix(directory).expect("it is below").to_owned();
+                let name = path
+                    .strip_prefix(directory)
+                    .expect("it is below")
+                    .to_owned();
                 files.insert(name, fs::read(&path)?);
             }
         }
@@ -165,7 +222,13 @@ pub(crate) fn torn(before: &[u8], after: &[u8], cut: usize) -> Vec<u8> {
 pub(crate) fn difference(before: &[u8], after: &[u8]) -> std::ops::Range<usize> {
     let start = before.iter().zip(after).take_while(|(a, b)| a == b).count();
     let end = if before.len() == after.len() {
-        after.len() - before.iter().rev().zip(after.iter().rev()).take_while(|(a, b)| a == b).count()
+        after.len()
+            - before
+                .iter()
+                .rev()
+                .zip(after.iter().rev())
+                .take_while(|(a, b)| a == b)
+                .count()
     } else {
         after.len()
     };

@@ -20,7 +20,10 @@ fn only_callbacks_wait_for_a_disk_that_hangs() {
         drop(waits_for.read());
         Ok(())
     });
-    let config = cirrus_storage::LogConfig { queue_bytes_max: 1_000, ..log_config() };
+    let config = cirrus_storage::LogConfig {
+        queue_bytes_max: 1_000,
+        ..log_config()
+    };
     let node = Arc::new(NodeLog::open_on(Arc::new(disk), directory.path(), config).unwrap());
     let log = node.shard(1);
     wait(|done| log.append(entries(1, 0..=9, b"x"), done)).unwrap();
@@ -33,7 +36,8 @@ fn only_callbacks_wait_for_a_disk_that_hangs() {
     let caller = std::thread::spawn(move || {
         for index in 10..30 {
             let (callback, outcome) = done();
-            log.append(vec![entry(1, index, vec![1; 500])], callback).unwrap();
+            log.append(vec![entry(1, index, vec![1; 500])], callback)
+                .unwrap();
             waiting.lock().push(outcome);
         }
         assert!(log.is_full(1), "appends should wait until there is room");
@@ -49,17 +53,27 @@ fn only_callbacks_wait_for_a_disk_that_hangs() {
     let returned = returned.recv_timeout(Duration::from_secs(30));
     assert!(node.waits_for() > Duration::ZERO);
     for outcome in outcomes.lock().iter() {
-        assert_eq!(outcome.recv_timeout(Duration::ZERO), Err(RecvTimeoutError::Timeout), "nothing is durable yet");
+        assert_eq!(
+            outcome.recv_timeout(Duration::ZERO),
+            Err(RecvTimeoutError::Timeout),
+            "nothing is durable yet"
+        );
     }
     drop(hangs);
     returned.expect("a call waited for the disk");
     caller.join().unwrap();
     for outcome in outcomes.lock().iter() {
-        outcome.recv_timeout(Duration::from_secs(30)).unwrap().unwrap();
+        outcome
+            .recv_timeout(Duration::from_secs(30))
+            .unwrap()
+            .unwrap();
     }
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
     while node.waits_for() > Duration::ZERO {
-        assert!(std::time::Instant::now() < deadline, "nothing is left to write");
+        assert!(
+            std::time::Instant::now() < deadline,
+            "nothing is left to write"
+        );
         std::thread::sleep(Duration::from_millis(1));
     }
 }

@@ -37,18 +37,36 @@ fn everything_is_there_after_a_restart() {
     let node = open(directory.path(), log_config());
     assert_eq!(node.shard_ids(), [3, 8]);
     let log = node.shard(3);
-    assert_eq!(log.state(), LogState { last_purged: Some(id(1, 4)), last: Some(id(1, 8)) });
+    assert_eq!(
+        log.state(),
+        LogState {
+            last_purged: Some(id(1, 4)),
+            last: Some(id(1, 8))
+        }
+    );
     assert_eq!(log.vote(), Some(vote(2, 1)));
     assert_eq!(log.committed(), Some(id(1, 7)));
-    assert_eq!(log.read(0..100, usize::MAX).unwrap(), entries(1, 5..=8, b"one"));
-    assert_eq!(node.shard(8).state(), LogState { last_purged: None, last: Some(id(4, 2)) });
+    assert_eq!(
+        log.read(0..100, usize::MAX).unwrap(),
+        entries(1, 5..=8, b"one")
+    );
+    assert_eq!(
+        node.shard(8).state(),
+        LogState {
+            last_purged: None,
+            last: Some(id(4, 2))
+        }
+    );
     assert_eq!(node.shard(5).state(), LogState::default());
 }
 
 #[test]
 fn lazy_operations_reach_the_disk_by_themselves_and_on_close() {
     let directory = scratch();
-    let config = LogConfig { lazy_delay_max: Duration::from_millis(5), ..log_config() };
+    let config = LogConfig {
+        lazy_delay_max: Duration::from_millis(5),
+        ..log_config()
+    };
     let node = open(directory.path(), config);
     let log = node.shard(1);
     append(&log, entries(1, 0..=5, b"x"));
@@ -79,7 +97,10 @@ fn an_entry_is_readable_when_append_returns() {
     for index in 0..200 {
         let (done, outcome) = done();
         log.append(vec![entry(1, index, "now")], done).unwrap();
-        assert_eq!(log.read(index..index + 1, 0).unwrap(), [entry(1, index, "now")]);
+        assert_eq!(
+            log.read(index..index + 1, 0).unwrap(),
+            [entry(1, index, "now")]
+        );
         assert_eq!(log.entry_id(index).unwrap(), Some(id(1, index)));
         outcomes.push(outcome);
     }
@@ -95,7 +116,9 @@ fn callbacks_come_in_the_order_of_the_calls_over_all_shards() {
     let (sender, receiver) = channel();
     for number in 0..600u64 {
         let sender = sender.clone();
-        let done = Box::new(move |outcome: Result<(), StorageError>| sender.send((number, outcome)).unwrap());
+        let done = Box::new(move |outcome: Result<(), StorageError>| {
+            sender.send((number, outcome)).unwrap()
+        });
         let log = node.shard((number % 3) as u32);
         match number % 7 {
             6 => log.save_vote(vote(number, 1), done).unwrap(),
@@ -113,7 +136,13 @@ fn callbacks_come_in_the_order_of_the_calls_over_all_shards() {
 #[test]
 fn entries_that_left_the_cache_are_read_from_disk() {
     let directory = scratch();
-    let node = open(directory.path(), LogConfig { cache_bytes: 20_000, ..log_config() });
+    let node = open(
+        directory.path(),
+        LogConfig {
+            cache_bytes: 20_000,
+            ..log_config()
+        },
+    );
     let log = node.shard(1);
     let all = entries(1, 0..=299, &[9; 900]);
     for chunk in all.chunks(10) {
@@ -136,17 +165,35 @@ fn entries_that_left_the_cache_are_read_from_disk() {
 #[test]
 fn truncated_entries_are_gone_at_once_from_cache_and_disk() {
     let directory = scratch();
-    let node = open(directory.path(), LogConfig { cache_bytes: 0, ..log_config() });
+    let node = open(
+        directory.path(),
+        LogConfig {
+            cache_bytes: 0,
+            ..log_config()
+        },
+    );
     let log = node.shard(1);
     append(&log, entries(1, 0..=9, b"old"));
     log.truncate_after(Some(id(1, 4))).unwrap();
-    assert_eq!(indexes(&log.read(0..100, usize::MAX).unwrap()), [0, 1, 2, 3, 4]);
+    assert_eq!(
+        indexes(&log.read(0..100, usize::MAX).unwrap()),
+        [0, 1, 2, 3, 4]
+    );
     assert_eq!(log.entry_id(5).unwrap(), None);
     append(&log, entries(2, 5..=6, b"new"));
-    let expected: Vec<_> = entries(1, 0..=4, b"old").into_iter().chain(entries(2, 5..=6, b"new")).collect();
+    let expected: Vec<_> = entries(1, 0..=4, b"old")
+        .into_iter()
+        .chain(entries(2, 5..=6, b"new"))
+        .collect();
     assert_eq!(log.read(0..100, usize::MAX).unwrap(), expected);
     drop((log, node));
-    assert_eq!(open(directory.path(), log_config()).shard(1).read(0..100, usize::MAX).unwrap(), expected);
+    assert_eq!(
+        open(directory.path(), log_config())
+            .shard(1)
+            .read(0..100, usize::MAX)
+            .unwrap(),
+        expected
+    );
 }
 
 #[test]
@@ -156,12 +203,21 @@ fn after_a_snapshot_the_log_continues_past_its_end() {
     let log = node.shard(1);
     append(&log, entries(1, 0..=3, b"x"));
     log.purge(id(5, 100)).unwrap();
-    assert_eq!(log.state(), LogState { last_purged: Some(id(5, 100)), last: Some(id(5, 100)) });
+    assert_eq!(
+        log.state(),
+        LogState {
+            last_purged: Some(id(5, 100)),
+            last: Some(id(5, 100))
+        }
+    );
     assert_eq!(log.entry_id(100).unwrap(), Some(id(5, 100)));
     append(&log, entries(5, 101..=102, b"y"));
     drop((log, node));
     let log = open(directory.path(), log_config()).shard(1);
-    assert_eq!(log.read(0..200, usize::MAX).unwrap(), entries(5, 101..=102, b"y"));
+    assert_eq!(
+        log.read(0..200, usize::MAX).unwrap(),
+        entries(5, 101..=102, b"y")
+    );
 }
 
 #[test]
@@ -173,11 +229,23 @@ fn what_does_not_continue_the_log_is_refused_and_changes_nothing() {
     log.purge(id(2, 1)).unwrap();
     let before = (log.state(), log.read(0..9, usize::MAX).unwrap());
     let (callback, outcome) = done();
-    assert!(matches!(log.append(entries(2, 5..=5, b"gap"), callback), Err(StorageError::Refused(_))));
-    assert!(outcome.recv_timeout(PATIENCE).is_err(), "the callback is dropped uncalled");
+    assert!(matches!(
+        log.append(entries(2, 5..=5, b"gap"), callback),
+        Err(StorageError::Refused(_))
+    ));
+    assert!(
+        outcome.recv_timeout(PATIENCE).is_err(),
+        "the callback is dropped uncalled"
+    );
     let (callback, _outcome) = done();
-    assert!(matches!(log.append(entries(1, 4..=4, b"older term"), callback), Err(StorageError::Refused(_))));
-    assert!(matches!(log.truncate_after(Some(id(2, 0))), Err(StorageError::Refused(_))));
+    assert!(matches!(
+        log.append(entries(1, 4..=4, b"older term"), callback),
+        Err(StorageError::Refused(_))
+    ));
+    assert!(matches!(
+        log.truncate_after(Some(id(2, 0))),
+        Err(StorageError::Refused(_))
+    ));
     assert_eq!((log.state(), log.read(0..9, usize::MAX).unwrap()), before);
     append(&log, entries(2, 4..=4, b"x"));
 }
@@ -190,7 +258,10 @@ fn a_closed_log_refuses_changes_and_still_reads() {
     append(&log, entries(1, 0..=1, b"x"));
     node.close();
     let (callback, _outcome) = done();
-    assert_eq!(log.append(entries(1, 2..=2, b"x"), callback), Err(StorageError::Closed));
+    assert_eq!(
+        log.append(entries(1, 2..=2, b"x"), callback),
+        Err(StorageError::Closed)
+    );
     assert_eq!(log.save_committed(None), Err(StorageError::Closed));
     assert_eq!(node.failure(), None);
     assert_eq!(log.read(0..9, usize::MAX).unwrap().len(), 2);
@@ -218,15 +289,23 @@ fn a_panicking_callback_fails_the_log_instead_of_hanging_it() {
     let directory = scratch();
     let node = open(directory.path(), log_config());
     let log = node.shard(1);
-    log.append(entries(1, 0..=0, b"x"), Box::new(|_| panic!("planted"))).unwrap();
+    log.append(entries(1, 0..=0, b"x"), Box::new(|_| panic!("planted")))
+        .unwrap();
     eventually(|| node.failure().is_some());
-    assert!(matches!(wait(|done| log.save_vote(vote(1, 1), done)), Err(StorageError::Failed(_))));
+    assert!(matches!(
+        wait(|done| log.save_vote(vote(1, 1), done)),
+        Err(StorageError::Failed(_))
+    ));
 }
 
 #[test]
 fn callers_that_wait_while_the_queue_is_full_lose_nothing() {
     let directory = scratch();
-    let config = LogConfig { queue_bytes_max: 2_000, batch_bytes_max: 1_000, ..log_config() };
+    let config = LogConfig {
+        queue_bytes_max: 2_000,
+        batch_bytes_max: 1_000,
+        ..log_config()
+    };
     let node = open(directory.path(), config);
     std::thread::scope(|scope| {
         for shard_id in 0..4 {
@@ -239,7 +318,8 @@ fn callers_that_wait_while_the_queue_is_full_lose_nothing() {
                     while log.is_full(size) {
                         std::thread::yield_now();
                     }
-                    log.append(vec![entry(1, index, vec![1; size])], callback).unwrap();
+                    log.append(vec![entry(1, index, vec![1; size])], callback)
+                        .unwrap();
                 }
                 wait(|done| log.save_vote(vote(1, 1), done)).unwrap();
             });
@@ -248,14 +328,26 @@ fn callers_that_wait_while_the_queue_is_full_lose_nothing() {
     drop(node);
     let node = open(directory.path(), log_config());
     for shard_id in 0..4 {
-        assert_eq!(node.shard(shard_id).read(0..1_000, usize::MAX).unwrap().len(), 100);
+        assert_eq!(
+            node.shard(shard_id)
+                .read(0..1_000, usize::MAX)
+                .unwrap()
+                .len(),
+            100
+        );
     }
 }
 
 #[test]
 fn readers_never_see_a_gap_while_the_log_is_appended_truncated_and_purged() {
     let directory = scratch();
-    let node = open(directory.path(), LogConfig { cache_bytes: 2_000, ..log_config() });
+    let node = open(
+        directory.path(),
+        LogConfig {
+            cache_bytes: 2_000,
+            ..log_config()
+        },
+    );
     let log = node.shard(1);
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -282,7 +374,12 @@ fn readers_never_see_a_gap_while_the_log_is_appended_truncated_and_purged() {
                 term += 1;
             }
             if round % 5 == 4 {
-                log.purge(log.entry_id(last.saturating_sub(15).max(1)).unwrap().unwrap_or(id(1, 1))).unwrap();
+                log.purge(
+                    log.entry_id(last.saturating_sub(15).max(1))
+                        .unwrap()
+                        .unwrap_or(id(1, 1)),
+                )
+                .unwrap();
             }
         }
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
@@ -292,7 +389,10 @@ fn readers_never_see_a_gap_while_the_log_is_appended_truncated_and_purged() {
 #[test]
 fn a_log_says_whose_it_is_and_a_new_replica_begins_without_the_past() {
     let directory = scratch();
-    let owner = LogOwner { incarnation: "0123456789abcdef".into(), starts: 4 };
+    let owner = LogOwner {
+        incarnation: "0123456789abcdef".into(),
+        starts: 4,
+    };
     {
         let node = open(directory.path(), log_config());
         assert_eq!(node.owner(), None);
@@ -306,12 +406,18 @@ fn a_log_says_whose_it_is_and_a_new_replica_begins_without_the_past() {
         assert_eq!((log.vote(), log.state()), (None, LogState::default()));
         append(&log, entries(6, 0..=0, b"new"));
         let again = log.begin_replica(1007, done().0);
-        assert!(matches!(again, Err(StorageError::Refused(_))), "an id is used once");
+        assert!(
+            matches!(again, Err(StorageError::Refused(_))),
+            "an id is used once"
+        );
         assert!(node.last_record() >= 6);
     }
     let node = open(directory.path(), log_config());
     assert_eq!(node.owner(), Some(owner));
     let log = node.shard(1);
     assert_eq!((log.replica_id(), log.vote()), (1007, None));
-    assert_eq!(log.read(0..100, usize::MAX).unwrap(), entries(6, 0..=0, b"new"));
+    assert_eq!(
+        log.read(0..100, usize::MAX).unwrap(),
+        entries(6, 0..=0, b"new")
+    );
 }

@@ -17,8 +17,13 @@ fn open(directory: &std::path::Path) -> Result<Arc<NodeLog>, StorageError> {
 fn damage(image: &DiskImage) -> String {
     let directory = scratch();
     image.restore(directory.path());
-    let Err(StorageError::Damaged(message)) = open(directory.path()) else { panic!("it is opened") };
-    assert!(DiskImage::capture(directory.path()) == *image, "a damaged log is left as it is");
+    let Err(StorageError::Damaged(message)) = open(directory.path()) else {
+        panic!("it is opened")
+    };
+    assert!(
+        DiskImage::capture(directory.path()) == *image,
+        "a damaged log is left as it is"
+    );
     message
 }
 
@@ -28,7 +33,11 @@ fn damage_to_acknowledged_data_is_an_error_and_not_forgotten() {
     let node = open(directory.path()).unwrap();
     wait(|done| node.shard(1).save_vote(vote(9, 1), done)).unwrap();
     for index in 0..5 {
-        wait(|done| node.shard(1).append(entries(9, index..=index, b"acknowledged"), done)).unwrap();
+        wait(|done| {
+            node.shard(1)
+                .append(entries(9, index..=index, b"acknowledged"), done)
+        })
+        .unwrap();
     }
     let image = DiskImage::capture(directory.path());
     let file = segment_file(1);
@@ -48,10 +57,17 @@ fn damage_to_acknowledged_data_is_an_error_and_not_forgotten() {
 /// Creates a log of several segments with live entries in each.
 fn several_segments() -> DiskImage {
     let directory = scratch();
-    let config = LogConfig { segment_bytes: 4 << 10, ..log_config() };
+    let config = LogConfig {
+        segment_bytes: 4 << 10,
+        ..log_config()
+    };
     let node = Arc::new(NodeLog::open(directory.path(), config).unwrap());
     for index in 0..40 {
-        wait(|done| node.shard(6).append(entries(1, index..=index, &[7; 300]), done)).unwrap();
+        wait(|done| {
+            node.shard(6)
+                .append(entries(1, index..=index, &[7; 300]), done)
+        })
+        .unwrap();
     }
     drop(node);
     DiskImage::capture(directory.path())
@@ -60,7 +76,11 @@ fn several_segments() -> DiskImage {
 #[test]
 fn a_missing_segment_is_noticed_and_an_old_ones_entries_are_named() {
     let image = several_segments();
-    let count = image.0.keys().filter(|file| file.extension().is_some_and(|kind| kind == "segment")).count() as u64;
+    let count = image
+        .0
+        .keys()
+        .filter(|file| file.extension().is_some_and(|kind| kind == "segment"))
+        .count() as u64;
     assert!(count > 5);
     for number in 1..count - 1 {
         let mut missing = image.clone();
@@ -69,7 +89,10 @@ fn a_missing_segment_is_noticed_and_an_old_ones_entries_are_named() {
         if number == 1 {
             assert!(message.contains("shard 6, index 0"), "{message}");
         } else {
-            assert!(message.contains(&format!("segment {number} is missing")), "{message}");
+            assert!(
+                message.contains(&format!("segment {number} is missing")),
+                "{message}"
+            );
         }
     }
 }
@@ -103,19 +126,30 @@ fn a_missing_or_misplaced_entry_on_disk_is_named() {
     type Damage<'test> = &'test dyn Fn(&mut LogEntries);
     let damages: [(&str, Damage<'_>); 5] = [
         ("index 4", &|appended| drop(appended.entries.remove(4))),
-        ("index 7", &|appended| appended.entries[7] = b"\xff\xffgarbage".as_slice().into()),
-        ("index 8", &|appended| appended.entries[8] = appended.entries[2].clone()),
-        ("index 5", &|appended| appended.entries[5] = entry(0, 5, "x").bytes.clone()),
+        ("index 7", &|appended| {
+            appended.entries[7] = b"\xff\xffgarbage".as_slice().into()
+        }),
+        ("index 8", &|appended| {
+            appended.entries[8] = appended.entries[2].clone()
+        }),
+        ("index 5", &|appended| {
+            appended.entries[5] = entry(0, 5, "x").bytes.clone()
+        }),
         ("index 3", &|appended| appended.first_index = 3),
     ];
     for (named, change) in damages {
         let mut damaged = good.0[&file].clone();
         rewrite(&mut damaged, &record, |record| {
-            let Some(Change::Append(appended)) = &mut record.operations[0].change else { panic!("an append") };
+            let Some(Change::Append(appended)) = &mut record.operations[0].change else {
+                panic!("an append")
+            };
             change(appended);
         });
         let message = damage(&good.with(&file, damaged));
-        assert!(message.contains("shard 6") && message.contains(named), "{message}");
+        assert!(
+            message.contains("shard 6") && message.contains(named),
+            "{message}"
+        );
     }
 }
 
@@ -125,7 +159,9 @@ fn a_segment_that_does_not_continue_the_one_before_is_damage() {
     let file = segment_file(3);
     let first = records(&image.0[&file])[0].clone();
     let mut damaged = image.0[&file].clone();
-    rewrite(&mut damaged, &first, |record| record.shards[0].first_index += 1);
+    rewrite(&mut damaged, &first, |record| {
+        record.shards[0].first_index += 1
+    });
     let message = damage(&image.with(&file, damaged));
     assert!(message.contains("shard 6"), "{message}");
 }
@@ -133,7 +169,10 @@ fn a_segment_that_does_not_continue_the_one_before_is_damage() {
 #[test]
 fn an_entry_that_is_damaged_while_the_log_is_open_is_not_handed_out() {
     let directory = scratch();
-    let config = LogConfig { cache_bytes: 0, ..log_config() };
+    let config = LogConfig {
+        cache_bytes: 0,
+        ..log_config()
+    };
     let node = Arc::new(NodeLog::open(directory.path(), config).unwrap());
     let log = node.shard(6);
     wait(|done| log.append(entries(1, 0..=9, b"stored text"), done)).unwrap();
@@ -145,24 +184,40 @@ fn an_entry_that_is_damaged_while_the_log_is_open_is_not_handed_out() {
     let path = directory.path().join(segment_file(1));
     let mut contents = std::fs::read(&path).unwrap();
     let text = b"stored text";
-    let places: Vec<usize> =
-        contents.windows(text.len()).enumerate().filter(|(_, w)| w == text).map(|(at, _)| at).collect();
+    let places: Vec<usize> = contents
+        .windows(text.len())
+        .enumerate()
+        .filter(|(_, w)| w == text)
+        .map(|(at, _)| at)
+        .collect();
     assert_eq!(places.len(), 10);
     contents[places[4]] ^= 1;
     std::fs::write(&path, contents).unwrap();
     for range in [0..10, 4..5] {
-        let Err(StorageError::Damaged(message)) = log.read(range, usize::MAX) else { panic!("it is handed out") };
+        let Err(StorageError::Damaged(message)) = log.read(range, usize::MAX) else {
+            panic!("it is handed out")
+        };
         assert!(message.contains("shard 6, index 4"), "{message}");
     }
-    assert_eq!(log.read(0..4, usize::MAX).unwrap(), entries(1, 0..=3, b"stored text"));
-    assert_eq!(log.read(5..10, usize::MAX).unwrap(), entries(1, 5..=9, b"stored text"));
+    assert_eq!(
+        log.read(0..4, usize::MAX).unwrap(),
+        entries(1, 0..=3, b"stored text")
+    );
+    assert_eq!(
+        log.read(5..10, usize::MAX).unwrap(),
+        entries(1, 5..=9, b"stored text")
+    );
 }
 
 #[test]
 fn what_is_left_of_a_torn_record_is_never_taken_for_a_later_one() {
     let directory = scratch();
     let node = open(directory.path()).unwrap();
-    wait(|done| node.shard(1).append(entries(1, 0..=0, b"acknowledged"), done)).unwrap();
+    wait(|done| {
+        node.shard(1)
+            .append(entries(1, 0..=0, b"acknowledged"), done)
+    })
+    .unwrap();
     wait(|done| node.shard(1).append(entries(1, 1..=1, b"torn"), done)).unwrap();
     drop(node);
     let image = DiskImage::capture(directory.path());
@@ -178,14 +233,19 @@ fn what_is_left_of_a_torn_record_is_never_taken_for_a_later_one() {
     assert_eq!(node.shard(1).state().last, Some(id(1, 0)));
     wait(|done| node.shard(1).append(entries(2, 1..=1, b"new"), done)).unwrap();
     drop(node);
-    assert_eq!(open(directory.path()).unwrap().shard(1).state().last, Some(id(2, 1)));
+    assert_eq!(
+        open(directory.path()).unwrap().shard(1).state().last,
+        Some(id(2, 1))
+    );
 }
 
 #[test]
 fn the_log_of_an_earlier_version_is_refused() {
     let directory = scratch();
     std::fs::write(directory.path().join("CURRENT"), "MANIFEST-000005\n").unwrap();
-    let Err(StorageError::Refused(message)) = open(directory.path()) else { panic!("it is opened") };
+    let Err(StorageError::Refused(message)) = open(directory.path()) else {
+        panic!("it is opened")
+    };
     assert!(message.contains("earlier version"), "{message}");
     assert!(segments(directory.path()).is_empty());
 }

@@ -11,7 +11,9 @@ const HEADER: usize = 32;
 
 /// Returns the numbers of a directory's segments, in order.
 pub(crate) fn segments(directory: &Path) -> Vec<u64> {
-    let files = std::fs::read_dir(directory).unwrap().map(|file| file.unwrap().path());
+    let files = std::fs::read_dir(directory)
+        .unwrap()
+        .map(|file| file.unwrap().path());
     let mut numbers: Vec<u64> = files
         .filter(|path| path.extension().is_some_and(|kind| kind == "segment"))
         .map(|path| path.file_stem().unwrap().to_str().unwrap().parse().unwrap())
@@ -45,8 +47,12 @@ pub(crate) fn rewrite(file: &mut [u8], record: &Range<usize>, change: impl FnOnc
     change(&mut decoded);
     let payload = decoded.encode_to_vec();
     let end = record.start + HEADER + payload.len();
-    assert!(end <= record.end.next_multiple_of(SECTOR), "there is room for it");
-    file[record.start + 24..record.start + 28].copy_from_slice(&(payload.len() as u32).to_le_bytes());
+    assert!(
+        end <= record.end.next_multiple_of(SECTOR),
+        "there is room for it"
+    );
+    file[record.start + 24..record.start + 28]
+        .copy_from_slice(&(payload.len() as u32).to_le_bytes());
     file[record.start + HEADER..end].copy_from_slice(&payload);
     let crc = crc32c::crc32c(&file[record.start + 8..end]);
     file[record.start + 4..record.start + 8].copy_from_slice(&crc.to_le_bytes());

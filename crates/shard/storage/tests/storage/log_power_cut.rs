@@ -20,15 +20,30 @@ use crate::log_format::*;
 #[derive(Clone, Debug, PartialEq)]
 struct Contents(BTreeMap<u32, ShardContents>);
 
-type ShardContents = (LogState, Option<Vote>, Option<LogId>, Vec<Arc<EncodedEntry>>);
+type ShardContents = (
+    LogState,
+    Option<Vote>,
+    Option<LogId>,
+    Vec<Arc<EncodedEntry>>,
+);
 
 impl Contents {
     fn of(node: &Arc<NodeLog>) -> Self {
         let shard = |shard_id| {
             let log = node.shard(shard_id);
-            (log.state(), log.vote(), log.committed(), log.read(0..u64::MAX, usize::MAX).unwrap())
+            (
+                log.state(),
+                log.vote(),
+                log.committed(),
+                log.read(0..u64::MAX, usize::MAX).unwrap(),
+            )
         };
-        Self(node.shard_ids().into_iter().map(|shard_id| (shard_id, shard(shard_id))).collect())
+        Self(
+            node.shard_ids()
+                .into_iter()
+                .map(|shard_id| (shard_id, shard(shard_id)))
+                .collect(),
+        )
     }
 
     fn recovered(directory: &Path) -> Self {
@@ -47,11 +62,18 @@ impl Recorder {
     fn new(config: LogConfig) -> Self {
         let directory = scratch();
         let node = Arc::new(NodeLog::open(directory.path(), config).unwrap());
-        Self { directory, node, history: Vec::new() }
+        Self {
+            directory,
+            node,
+            history: Vec::new(),
+        }
     }
 
     fn photograph(&mut self) {
-        self.history.push((DiskImage::capture(self.directory.path()), Contents::of(&self.node)));
+        self.history.push((
+            DiskImage::capture(self.directory.path()),
+            Contents::of(&self.node),
+        ));
     }
 
     fn append(&mut self, shard_id: u32, entries: Vec<Arc<EncodedEntry>>) {
@@ -68,13 +90,24 @@ impl Recorder {
     fn steps(&self) -> Vec<Step<'_>> {
         let pairs = self.history.windows(2);
         let steps = pairs.filter_map(|pair| {
-            let [(image, before), (image_after, after)] = pair else { return None };
+            let [(image, before), (image_after, after)] = pair else {
+                return None;
+            };
             let changed = image.changed(image_after);
-            let mut written =
-                changed.iter().filter(|file| image.0.contains_key(*file) && image_after.0.contains_key(*file));
+            let mut written = changed
+                .iter()
+                .filter(|file| image.0.contains_key(*file) && image_after.0.contains_key(*file));
             let file = written.next().filter(|_| written.next().is_none())?;
             let (old, new) = (&image.0[file], &image_after.0[file]);
-            Some(Step { image, image_after, file: file.clone(), old, new, before, after })
+            Some(Step {
+                image,
+                image_after,
+                file: file.clone(),
+                old,
+                new,
+                before,
+                after,
+            })
         });
         steps.collect()
     }
@@ -95,13 +128,20 @@ impl Step<'_> {
     fn record(&self) -> std::ops::Range<usize> {
         let changed = difference(self.old, self.new).start;
         let records = records(self.new);
-        records.into_iter().find(|record| record.contains(&changed)).expect("a record was written")
+        records
+            .into_iter()
+            .find(|record| record.contains(&changed))
+            .expect("a record was written")
     }
 
     /// Returns the contents that recovery must find if the file on disk is `file`.
     fn expected(&self, file: &[u8]) -> &Contents {
         let record = self.record();
-        if file.get(record.clone()) == Some(&self.new[record]) { self.after } else { self.before }
+        if file.get(record.clone()) == Some(&self.new[record]) {
+            self.after
+        } else {
+            self.before
+        }
     }
 
     /// Checks what the log recovers if the disk contains `file` instead of the file that was written.
@@ -165,7 +205,10 @@ impl Step<'_> {
         };
         check(&image);
         // File names sort by number, so this frees the oldest segment first. The next segment is created after that.
-        for removed in changed.iter().filter(|file| !self.image_after.0.contains_key(*file)) {
+        for removed in changed
+            .iter()
+            .filter(|file| !self.image_after.0.contains_key(*file))
+        {
             let contents = image.0.remove(removed).expect("it was there");
             check(&image);
             // Instead of being deleted, the segment may have become a spare.
@@ -176,8 +219,13 @@ impl Step<'_> {
             }
         }
         let mut image = self.image_after.clone();
-        for added in changed.iter().filter(|file| !self.image.0.contains_key(*file)) {
-            image.0.insert(PathBuf::from("prepared.tmp"), vec![0; 5_000]);
+        for added in changed
+            .iter()
+            .filter(|file| !self.image.0.contains_key(*file))
+        {
+            image
+                .0
+                .insert(PathBuf::from("prepared.tmp"), vec![0; 5_000]);
             image.0.remove(added);
             check(&image);
         }
@@ -216,14 +264,21 @@ fn a_cut_at_any_byte_leaves_what_was_acknowledged_and_no_part_of_what_was_not() 
     assert_eq!(steps.len(), 6);
     for step in steps {
         assert_eq!(step.record().start % SECTOR, 0);
-        assert_eq!(step.new.len(), step.old.len(), "the file was as large before");
+        assert_eq!(
+            step.new.len(),
+            step.old.len(),
+            "the file was as large before"
+        );
         step.cut_everywhere();
     }
 }
 
 #[test]
 fn a_cut_at_any_byte_of_a_recycled_file_does_not_bring_back_what_was_in_it() {
-    let mut recorder = Recorder::new(LogConfig { segment_bytes: 16 << 10, ..log_config() });
+    let mut recorder = Recorder::new(LogConfig {
+        segment_bytes: 16 << 10,
+        ..log_config()
+    });
     let log = recorder.node.shard(1);
     let mut index = 0;
     while segments(recorder.directory.path())[0] < 4 {
@@ -238,8 +293,16 @@ fn a_cut_at_any_byte_of_a_recycled_file_does_not_bring_back_what_was_in_it() {
         index += 1;
     }
     let steps = recorder.steps();
-    let overwritten = steps.iter().filter(|step| step.old[step.record().start..].starts_with(b"CLOG"));
-    assert_eq!(overwritten.take(3).map(|step| step.cut_everywhere()).count(), 3);
+    let overwritten = steps
+        .iter()
+        .filter(|step| step.old[step.record().start..].starts_with(b"CLOG"));
+    assert_eq!(
+        overwritten
+            .take(3)
+            .map(|step| step.cut_everywhere())
+            .count(),
+        3
+    );
 }
 
 #[test]
@@ -248,14 +311,19 @@ fn sectors_that_arrive_in_any_order_leave_what_was_acknowledged() {
     recorder.append(1, entries(1, 0..=3, b"acknowledged"));
     recorder.append(1, entries(1, 4..=24, &[b'y'; 2_000]));
     let steps = recorder.steps();
-    let [step] = &steps[..] else { panic!("one step") };
+    let [step] = &steps[..] else {
+        panic!("one step")
+    };
     assert!(step.record().len() > 40_000);
     step.lose_sectors(100);
 }
 
 #[test]
 fn sectors_of_a_batch_larger_than_a_segment_may_arrive_in_any_order() {
-    let mut recorder = Recorder::new(LogConfig { segment_bytes: 8 << 10, ..log_config() });
+    let mut recorder = Recorder::new(LogConfig {
+        segment_bytes: 8 << 10,
+        ..log_config()
+    });
     // These entries fill a quarter of a segment, so the log creates the next segment.
     recorder.append(1, entries(1, 0..=3, &[b'a'; 1_000]));
     eventually(|| segments(recorder.directory.path()).len() == 2);
@@ -263,7 +331,10 @@ fn sectors_of_a_batch_larger_than_a_segment_may_arrive_in_any_order() {
     recorder.append(1, entries(1, 4..=24, &[b'y'; 2_000]));
     recorder.append(1, entries(1, 25..=25, b"in the segment after it"));
     let steps = recorder.steps();
-    let step = steps.iter().find(|step| step.new.len() > step.old.len()).unwrap();
+    let step = steps
+        .iter()
+        .find(|step| step.new.len() > step.old.len())
+        .unwrap();
     assert_eq!(step.record().start, 0);
     step.lose_sectors(100);
     for (image, contents) in &recorder.history {
@@ -275,7 +346,11 @@ fn sectors_of_a_batch_larger_than_a_segment_may_arrive_in_any_order() {
 
 #[test]
 fn a_cut_between_any_two_writes_of_a_relocation_loses_no_entry_of_an_idle_shard() {
-    let config = LogConfig { segment_bytes: 8 << 10, cache_bytes: 0, ..log_config() };
+    let config = LogConfig {
+        segment_bytes: 8 << 10,
+        cache_bytes: 0,
+        ..log_config()
+    };
     let mut recorder = Recorder::new(config);
     let idle = entries(1, 0..=9, &[b'i'; 300]);
     recorder.vote(1, vote(3, 1));
@@ -292,7 +367,10 @@ fn a_cut_between_any_two_writes_of_a_relocation_loses_no_entry_of_an_idle_shard(
         index += 2;
         first = segments(recorder.directory.path())[0];
     }
-    assert_eq!(recorder.node.shard(1).read(0..100, usize::MAX).unwrap(), idle);
+    assert_eq!(
+        recorder.node.shard(1).read(0..100, usize::MAX).unwrap(),
+        idle
+    );
 
     let directory = scratch();
     let mut cuts = 0;
@@ -300,7 +378,11 @@ fn a_cut_between_any_two_writes_of_a_relocation_loses_no_entry_of_an_idle_shard(
     for step in recorder.steps() {
         let record = step.record();
         for cut in record.clone().step_by(SECTOR).chain([record.end]) {
-            step.check(torn(step.old, step.new, cut), directory.path(), "a sector of a record");
+            step.check(
+                torn(step.old, step.new, cut),
+                directory.path(),
+                "a sector of a record",
+            );
         }
         let files = step.cut_between_files();
         cuts += files;
@@ -317,14 +399,27 @@ fn the_last_record_is_written_again_before_it_is_trusted() {
     let open = || Arc::new(NodeLog::open(directory.path(), log_config()).unwrap());
     let node = open();
     for index in 0..3 {
-        wait(|done| node.shard(1).append(entries(1, index..=index, b"entry"), done)).unwrap();
+        wait(|done| {
+            node.shard(1)
+                .append(entries(1, index..=index, b"entry"), done)
+        })
+        .unwrap();
     }
     drop(node);
     let path = directory.path().join(segment_file(1));
     let before = std::fs::read(&path).unwrap();
-    std::fs::File::open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    std::fs::File::open(&path)
+        .unwrap()
+        .set_modified(std::time::UNIX_EPOCH)
+        .unwrap();
     let node = open();
-    assert!(path.metadata().unwrap().modified().unwrap() > std::time::UNIX_EPOCH, "nothing was written");
-    assert!(std::fs::read(&path).unwrap() == before, "the log has changed");
+    assert!(
+        path.metadata().unwrap().modified().unwrap() > std::time::UNIX_EPOCH,
+        "nothing was written"
+    );
+    assert!(
+        std::fs::read(&path).unwrap() == before,
+        "the log has changed"
+    );
     assert_eq!(node.shard(1).state().last.unwrap().index, 2);
 }

@@ -18,7 +18,13 @@ const DIRECTORY: &str = "CIRRUS_STORAGE_TEST_DIRECTORY";
 
 fn spawn(test: &str, directory: &Path) -> Child {
     Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", test, "--ignored", "--nocapture", "--test-threads=1"])
+        .args([
+            "--exact",
+            test,
+            "--ignored",
+            "--nocapture",
+            "--test-threads=1",
+        ])
         .env(DIRECTORY, directory)
         .stdout(Stdio::piped())
         .spawn()
@@ -43,7 +49,13 @@ fn child_that_appends_until_it_is_killed() {
                 loop {
                     let last = log.state().last.unwrap_or_default();
                     let term = last.term + u64::from(last.index % 16 == 15);
-                    wait(|done| log.append(entries(term, last.index + 1..=last.index + 3, &[7; 300]), done)).unwrap();
+                    wait(|done| {
+                        log.append(
+                            entries(term, last.index + 1..=last.index + 3, &[7; 300]),
+                            done,
+                        )
+                    })
+                    .unwrap();
                     println!("acknowledged {shard_id} {}", last.index + 3);
                     if last.index % 30 == 0 {
                         log.purge(last).unwrap();
@@ -58,7 +70,10 @@ fn child_that_appends_until_it_is_killed() {
 fn killing_the_process_loses_nothing_acknowledged() {
     let directory = scratch();
     for round in 1..=3 {
-        let mut child = spawn("log_process::child_that_appends_until_it_is_killed", directory.path());
+        let mut child = spawn(
+            "log_process::child_that_appends_until_it_is_killed",
+            directory.path(),
+        );
         let mut acknowledged: HashMap<u32, u64> = HashMap::new();
         let mut count = 0;
         let mut killed = false;
@@ -66,8 +81,12 @@ fn killing_the_process_loses_nothing_acknowledged() {
         for line in BufReader::new(child.stdout.take().unwrap()).lines() {
             // The test harness may print its own text on the same line.
             let line = line.unwrap();
-            let Some((_, numbers)) = line.split_once("acknowledged ") else { continue };
-            let Some((shard_id, index)) = numbers.split_once(' ') else { continue };
+            let Some((_, numbers)) = line.split_once("acknowledged ") else {
+                continue;
+            };
+            let Some((shard_id, index)) = numbers.split_once(' ') else {
+                continue;
+            };
             acknowledged.insert(shard_id.parse().unwrap(), index.parse().unwrap());
             count += 1;
             if !killed && acknowledged.len() == 3 && count > 150 * round {
@@ -81,11 +100,17 @@ fn killing_the_process_loses_nothing_acknowledged() {
         let node = Arc::new(NodeLog::open(directory.path(), log_config()).unwrap());
         for (shard_id, index) in acknowledged {
             let log = node.shard(shard_id);
-            assert!(log.state().last.unwrap().index >= index, "shard {shard_id} lost entry {index}");
+            assert!(
+                log.state().last.unwrap().index >= index,
+                "shard {shard_id} lost entry {index}"
+            );
             let first = log.state().last_purged.map_or(1, |purged| purged.index + 1);
             let read = log.read(0..u64::MAX, usize::MAX).unwrap();
             assert_eq!(read.first().map(|entry| entry.index), Some(first));
-            assert!(read.iter().all(|read| *read == entry(read.term, read.index, vec![7; 300])));
+            assert!(
+                read.iter()
+                    .all(|read| *read == entry(read.term, read.index, vec![7; 300]))
+            );
         }
     }
 }
@@ -116,16 +141,29 @@ fn child_whose_disk_fails() {
             }
         }
     }
-    let outcomes: Vec<_> = outcomes.into_iter().map(|outcome| outcome.recv_timeout(PATIENCE).unwrap()).collect();
-    let written = outcomes.iter().take_while(|outcome| outcome.is_ok()).count();
+    let outcomes: Vec<_> = outcomes
+        .into_iter()
+        .map(|outcome| outcome.recv_timeout(PATIENCE).unwrap())
+        .collect();
+    let written = outcomes
+        .iter()
+        .take_while(|outcome| outcome.is_ok())
+        .count();
     assert!(written < outcomes.len(), "no write failed");
     let error = outcomes[written].clone().unwrap_err();
     assert!(matches!(error, StorageError::Failed(_)), "{error}");
     // The log acknowledges nothing after the failure, and all callers get the same error.
-    assert!(outcomes[written..].iter().all(|outcome| *outcome == Err(error.clone())));
+    assert!(
+        outcomes[written..]
+            .iter()
+            .all(|outcome| *outcome == Err(error.clone()))
+    );
     assert!(refused.is_none_or(|refused| refused == error));
     assert_eq!(node.failure(), Some(error.clone()));
-    assert_eq!(wait(|done| node.shard(2).save_vote(vote(1, 1), done)), Err(error.clone()));
+    assert_eq!(
+        wait(|done| node.shard(2).save_vote(vote(1, 1), done)),
+        Err(error.clone())
+    );
     assert_eq!(log.save_committed(Some(id(1, 3))), Err(error.clone()));
     assert_eq!(log.truncate_after(None), Err(error.clone()));
     assert_eq!(log.purge(id(1, 3)), Err(error));
@@ -135,12 +173,23 @@ fn child_whose_disk_fails() {
 #[test]
 fn after_an_io_error_every_call_fails_and_what_was_acknowledged_is_kept() {
     let directory = scratch();
-    let status = spawn("log_process::child_whose_disk_fails", directory.path()).wait().unwrap();
+    let status = spawn("log_process::child_whose_disk_fails", directory.path())
+        .wait()
+        .unwrap();
     assert!(status.success());
-    let acknowledged: u64 = std::fs::read_to_string(directory.path().join("acknowledged")).unwrap().parse().unwrap();
+    let acknowledged: u64 = std::fs::read_to_string(directory.path().join("acknowledged"))
+        .unwrap()
+        .parse()
+        .unwrap();
     let node = Arc::new(NodeLog::open(directory.path(), log_config()).unwrap());
     let log = node.shard(1);
     assert!(log.state().last.unwrap().index >= acknowledged);
     assert!(log.state().last_purged.is_none());
-    assert_eq!(log.read(0..u64::MAX, usize::MAX).unwrap().first().map(|entry| entry.index), Some(0));
+    assert_eq!(
+        log.read(0..u64::MAX, usize::MAX)
+            .unwrap()
+            .first()
+            .map(|entry| entry.index),
+        Some(0)
+    );
 }

@@ -16,12 +16,20 @@ fn open(directory: &Path, config: &LogConfig) -> Arc<NodeLog> {
 }
 
 fn files(directory: &Path, kind: &str) -> usize {
-    let files = std::fs::read_dir(directory).unwrap().map(|file| file.unwrap().path());
-    files.filter(|path| path.extension().is_some_and(|extension| extension == kind)).count()
+    let files = std::fs::read_dir(directory)
+        .unwrap()
+        .map(|file| file.unwrap().path());
+    files
+        .filter(|path| path.extension().is_some_and(|extension| extension == kind))
+        .count()
 }
 
 fn small() -> LogConfig {
-    LogConfig { segment_bytes: 8 << 10, cache_bytes: 0, ..log_config() }
+    LogConfig {
+        segment_bytes: 8 << 10,
+        cache_bytes: 0,
+        ..log_config()
+    }
 }
 
 #[test]
@@ -37,8 +45,18 @@ fn a_log_that_is_purged_takes_a_few_files_and_no_more() {
     drop((log, node));
     // Dropping the log has ended its threads, so its files no longer change.
     assert!(segments(directory.path())[0] > 20);
-    assert!(files(directory.path(), "segment") <= 3, "{:?}", segments(directory.path()));
-    assert_eq!(open(directory.path(), &small()).shard(1).state().last_purged, Some(id(1, 399)));
+    assert!(
+        files(directory.path(), "segment") <= 3,
+        "{:?}",
+        segments(directory.path())
+    );
+    assert_eq!(
+        open(directory.path(), &small())
+            .shard(1)
+            .state()
+            .last_purged,
+        Some(id(1, 399))
+    );
 }
 
 #[test]
@@ -62,7 +80,13 @@ fn an_idle_shard_does_not_keep_the_files_of_the_others() {
     // The live data takes 10 KB. The log may take four times as much, plus a few files for work in progress.
     assert!(most <= 10, "{most} segments");
     assert!(segments(directory.path())[0] > 50);
-    assert_eq!(open(directory.path(), &small()).shard(1).read(0..30, usize::MAX).unwrap(), idle);
+    assert_eq!(
+        open(directory.path(), &small())
+            .shard(1)
+            .read(0..30, usize::MAX)
+            .unwrap(),
+        idle
+    );
 }
 
 #[test]
@@ -153,12 +177,28 @@ fn the_log_is_opened_once_at_a_time() {
 
 #[derive(Clone, Debug)]
 enum Step {
-    Append { shard_id: u32, count: u64, bytes: usize },
-    Truncate { shard_id: u32, count: u64 },
-    Purge { shard_id: u32, count: u64 },
-    PurgePastTheEnd { shard_id: u32 },
-    Vote { shard_id: u32 },
-    Committed { shard_id: u32 },
+    Append {
+        shard_id: u32,
+        count: u64,
+        bytes: usize,
+    },
+    Truncate {
+        shard_id: u32,
+        count: u64,
+    },
+    Purge {
+        shard_id: u32,
+        count: u64,
+    },
+    PurgePastTheEnd {
+        shard_id: u32,
+    },
+    Vote {
+        shard_id: u32,
+    },
+    Committed {
+        shard_id: u32,
+    },
     Reopen,
 }
 
@@ -189,7 +229,11 @@ struct Model {
 
 impl Model {
     fn last(&self) -> Option<LogId> {
-        self.entries.values().next_back().map(|entry| entry.log_id()).or(self.purged)
+        self.entries
+            .values()
+            .next_back()
+            .map(|entry| entry.log_id())
+            .or(self.purged)
     }
 }
 

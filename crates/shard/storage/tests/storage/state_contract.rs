@@ -27,9 +27,22 @@ fn keys(pairs: &Pairs) -> Vec<&[u8]> {
 }
 
 fn membership(index: u64) -> StoredMembership {
-    let nodes =
-        [(1, MemberNode { address: "a:1".to_owned(), http_address: "a:2".to_owned(), ..Default::default() })].into();
-    StoredMembership { log_id: Some(id(1, index)), membership: Some(Membership { configurations: Vec::new(), nodes }) }
+    let nodes = [(
+        1,
+        MemberNode {
+            address: "a:1".to_owned(),
+            http_address: "a:2".to_owned(),
+            ..Default::default()
+        },
+    )]
+    .into();
+    StoredMembership {
+        log_id: Some(id(1, index)),
+        membership: Some(Membership {
+            configurations: Vec::new(),
+            nodes,
+        }),
+    }
 }
 
 #[test]
@@ -46,15 +59,32 @@ fn effects_applied_id_and_membership_are_read_back() {
         put(Table::Catalog, "c", "facts"),
         put(Table::Data, "a", "3"),
     ];
-    state.apply(&ApplyBatch { effects, applied: id(1, 4), membership: Some(membership(3)) }).unwrap();
-    state.apply(&batch(6, vec![delete(Table::Data, "b"), delete(Table::Data, "never there")])).unwrap();
+    state
+        .apply(&ApplyBatch {
+            effects,
+            applied: id(1, 4),
+            membership: Some(membership(3)),
+        })
+        .unwrap();
+    state
+        .apply(&batch(
+            6,
+            vec![delete(Table::Data, "b"), delete(Table::Data, "never there")],
+        ))
+        .unwrap();
 
     assert_eq!(state.get(Table::Data, b"a").unwrap(), Some("3".into()));
     assert_eq!(state.get(Table::Data, b"b").unwrap(), None);
     assert_eq!(state.get(Table::Expiry, b"b").unwrap(), Some("".into()));
-    assert_eq!(state.get(Table::Sessions, b"s").unwrap(), Some("reply".into()));
+    assert_eq!(
+        state.get(Table::Sessions, b"s").unwrap(),
+        Some("reply".into())
+    );
     assert_eq!(state.get(Table::Meta, b"head").unwrap(), Some("h".into()));
-    assert_eq!(state.get(Table::Catalog, b"c").unwrap(), Some("facts".into()));
+    assert_eq!(
+        state.get(Table::Catalog, b"c").unwrap(),
+        Some("facts".into())
+    );
     assert_eq!(state.applied().log_id, Some(id(1, 6)));
     assert_eq!(state.applied().membership, membership(3));
     drop(state);
@@ -69,15 +99,25 @@ fn a_scan_gives_the_range_in_byte_order_until_told_to_stop() {
     let directory = scratch();
     let state = ShardState::open(directory.path(), &resources()).unwrap();
     let all: [&[u8]; 6] = [b"", b"a", b"a\0", b"ab", b"b", b"\xff\xff"];
-    let effects = all.iter().rev().map(|key| put(Table::Data, key.to_vec(), "v")).collect();
+    let effects = all
+        .iter()
+        .rev()
+        .map(|key| put(Table::Data, key.to_vec(), "v"))
+        .collect();
     state.apply(&batch(1, effects)).unwrap();
     for flushed in [false, true] {
         if flushed {
             state.flush().unwrap();
         }
         assert_eq!(keys(&scan(&state, Table::Data, b"", None)), all);
-        assert_eq!(keys(&scan(&state, Table::Data, b"a", Some(b"b"))), [&b"a"[..], b"a\0", b"ab"]);
-        assert_eq!(keys(&scan(&state, Table::Data, b"aa", Some(b"ab\0"))), [b"ab"]);
+        assert_eq!(
+            keys(&scan(&state, Table::Data, b"a", Some(b"b"))),
+            [&b"a"[..], b"a\0", b"ab"]
+        );
+        assert_eq!(
+            keys(&scan(&state, Table::Data, b"aa", Some(b"ab\0"))),
+            [b"ab"]
+        );
         assert!(scan(&state, Table::Data, b"b", Some(b"a")).is_empty());
         assert!(scan(&state, Table::Data, b"b", Some(b"b")).is_empty());
         assert!(scan(&state, Table::Expiry, b"", None).is_empty());
@@ -85,7 +125,11 @@ fn a_scan_gives_the_range_in_byte_order_until_told_to_stop() {
         state
             .scan(Table::Data, b"", None, &mut |_, _| {
                 visited += 1;
-                if visited == 2 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if visited == 2 {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
             })
             .unwrap();
         assert_eq!(visited, 2);
@@ -96,10 +140,17 @@ fn a_scan_gives_the_range_in_byte_order_until_told_to_stop() {
 fn a_snapshot_does_not_see_what_comes_later() {
     let directory = scratch();
     let state = ShardState::open(directory.path(), &resources()).unwrap();
-    state.apply(&batch(1, vec![put(Table::Data, "k", "old")])).unwrap();
+    state
+        .apply(&batch(1, vec![put(Table::Data, "k", "old")]))
+        .unwrap();
     let pinned = state.pin();
     let snapshot = pinned.snapshot();
-    state.apply(&batch(2, vec![put(Table::Data, "k", "new"), put(Table::Data, "l", "new")])).unwrap();
+    state
+        .apply(&batch(
+            2,
+            vec![put(Table::Data, "k", "new"), put(Table::Data, "l", "new")],
+        ))
+        .unwrap();
     state.flush().unwrap();
     assert_eq!(snapshot.get(Table::Data, b"k").unwrap(), Some("old".into()));
     assert_eq!(snapshot.applied().unwrap().log_id, Some(id(1, 1)));
@@ -118,12 +169,24 @@ fn a_snapshot_does_not_see_what_comes_later() {
 fn a_refused_batch_changes_nothing() {
     let directory = scratch();
     let state = ShardState::open(directory.path(), &resources()).unwrap();
-    state.apply(&batch(5, vec![put(Table::Data, "k", "v")])).unwrap();
-    let no_change = Effect { table: Table::Data.into(), key: "k".into(), change: None };
-    let unknown_table = Effect { table: 77, ..put(Table::Data, "k", "x") };
+    state
+        .apply(&batch(5, vec![put(Table::Data, "k", "v")]))
+        .unwrap();
+    let no_change = Effect {
+        table: Table::Data.into(),
+        key: "k".into(),
+        change: None,
+    };
+    let unknown_table = Effect {
+        table: 77,
+        ..put(Table::Data, "k", "x")
+    };
     for wrong in [no_change, unknown_table, put(Table::Unspecified, "k", "x")] {
         let effects = vec![put(Table::Data, "k", "changed"), wrong];
-        assert!(matches!(state.apply(&batch(6, effects)), Err(StorageError::Refused(_))));
+        assert!(matches!(
+            state.apply(&batch(6, effects)),
+            Err(StorageError::Refused(_))
+        ));
     }
     for index in [4, 5] {
         let again = batch(index, vec![put(Table::Data, "k", "changed")]);
@@ -131,20 +194,27 @@ fn a_refused_batch_changes_nothing() {
     }
     assert_eq!(state.get(Table::Data, b"k").unwrap(), Some("v".into()));
     assert_eq!(state.applied().log_id, Some(id(1, 5)));
-    assert!(matches!(state.get(Table::Unspecified, b"k"), Err(StorageError::Refused(_))));
+    assert!(matches!(
+        state.get(Table::Unspecified, b"k"),
+        Err(StorageError::Refused(_))
+    ));
 }
 
 #[test]
 fn flushed_is_what_a_flush_has_covered() {
     let directory = scratch();
     let state = ShardState::open(directory.path(), &resources()).unwrap();
-    state.apply(&batch(1, vec![put(Table::Data, "k", "v")])).unwrap();
+    state
+        .apply(&batch(1, vec![put(Table::Data, "k", "v")]))
+        .unwrap();
     assert_eq!(state.flushed().unwrap(), None);
     assert!(state.unflushed_bytes() > 0);
     state.flush().unwrap();
     assert_eq!(state.flushed().unwrap(), Some(id(1, 1)));
     assert_eq!(state.unflushed_bytes(), 0);
-    state.apply(&batch(2, vec![put(Table::Expiry, "k", "v")])).unwrap();
+    state
+        .apply(&batch(2, vec![put(Table::Expiry, "k", "v")]))
+        .unwrap();
     assert_eq!(state.flushed().unwrap(), Some(id(1, 1)));
     drop(state);
     let state = ShardState::open(directory.path(), &resources()).unwrap();
@@ -158,7 +228,16 @@ fn a_full_memtable_advances_flushed_by_itself() {
     let mut index = 0;
     eventually(|| {
         index += 1;
-        state.apply(&batch(index, vec![put(Table::Data, index.to_be_bytes().to_vec(), vec![1; 50_000])])).unwrap();
+        state
+            .apply(&batch(
+                index,
+                vec![put(
+                    Table::Data,
+                    index.to_be_bytes().to_vec(),
+                    vec![1; 50_000],
+                )],
+            ))
+            .unwrap();
         state.flushed().unwrap().is_some()
     });
     assert!(state.flushed().unwrap().unwrap().index <= index);
@@ -168,9 +247,19 @@ fn a_full_memtable_advances_flushed_by_itself() {
 fn a_checkpoint_holds_everything_applied_so_far() {
     let directory = scratch();
     let state = ShardState::open(&directory.path().join("a"), &resources()).unwrap();
-    let effects = (0..100u8).map(|key| put(Table::Data, vec![key], vec![key; 100])).collect();
-    state.apply(&ApplyBatch { effects, applied: id(3, 9), membership: Some(membership(2)) }).unwrap();
-    let checkpoint = state.checkpoint(&directory.path().join("checkpoints/9")).unwrap();
+    let effects = (0..100u8)
+        .map(|key| put(Table::Data, vec![key], vec![key; 100]))
+        .collect();
+    state
+        .apply(&ApplyBatch {
+            effects,
+            applied: id(3, 9),
+            membership: Some(membership(2)),
+        })
+        .unwrap();
+    let checkpoint = state
+        .checkpoint(&directory.path().join("checkpoints/9"))
+        .unwrap();
     assert_eq!(checkpoint.applied, state.applied());
     assert_eq!(state.flushed().unwrap(), Some(id(3, 9)));
     assert!(checkpoint.files.iter().any(|file| file.name == "CURRENT"));
@@ -178,21 +267,36 @@ fn a_checkpoint_holds_everything_applied_so_far() {
         let metadata = std::fs::metadata(checkpoint.directory.join(&file.name)).unwrap();
         assert_eq!(metadata.len(), file.bytes);
     }
-    assert_eq!(checkpoint.total_bytes(), checkpoint.files.iter().map(|file| file.bytes).sum::<u64>());
-    assert!(matches!(state.checkpoint(&checkpoint.directory), Err(StorageError::Refused(_))));
+    assert_eq!(
+        checkpoint.total_bytes(),
+        checkpoint.files.iter().map(|file| file.bytes).sum::<u64>()
+    );
+    assert!(matches!(
+        state.checkpoint(&checkpoint.directory),
+        Err(StorageError::Refused(_))
+    ));
 
     // Copy the checkpoint file by file, as a transfer does, and install the copy elsewhere.
     let received = directory.path().join("received");
     std::fs::create_dir(&received).unwrap();
     for file in &checkpoint.files {
-        std::fs::copy(checkpoint.directory.join(&file.name), received.join(&file.name)).unwrap();
+        std::fs::copy(
+            checkpoint.directory.join(&file.name),
+            received.join(&file.name),
+        )
+        .unwrap();
     }
     let other = ShardState::open(&directory.path().join("b"), &resources()).unwrap();
     other.install(&received).unwrap();
     assert_eq!(other.applied(), state.applied());
     assert_eq!(other.flushed().unwrap(), Some(id(3, 9)));
-    assert_eq!(scan(&other, Table::Data, b"", None), scan(&state, Table::Data, b"", None));
-    other.apply(&batch(10, vec![put(Table::Data, "more", "x")])).unwrap();
+    assert_eq!(
+        scan(&other, Table::Data, b"", None),
+        scan(&state, Table::Data, b"", None)
+    );
+    other
+        .apply(&batch(10, vec![put(Table::Data, "more", "x")]))
+        .unwrap();
 }
 
 #[test]
@@ -209,7 +313,10 @@ fn checkpoints_taken_while_effects_are_applied_stand_at_exactly_one_index() {
                 let effects = vec![
                     put(Table::Data, (index % 50).to_string(), value.clone()),
                     put(Table::Expiry, index.to_be_bytes().to_vec(), ""),
-                    delete(Table::Expiry, index.saturating_sub(10).to_be_bytes().to_vec()),
+                    delete(
+                        Table::Expiry,
+                        index.saturating_sub(10).to_be_bytes().to_vec(),
+                    ),
                     put(Table::Meta, "last", value),
                 ];
                 state.apply(&batch(index, effects)).unwrap();
@@ -219,22 +326,37 @@ fn checkpoints_taken_while_effects_are_applied_stand_at_exactly_one_index() {
         for number in 0..6 {
             let before = state.applied().log_id.unwrap_or_default().index;
             eventually(|| state.applied().log_id.unwrap_or_default().index > before + 100);
-            checkpoints.push(state.checkpoint(&directory.path().join(format!("checkpoint-{number}"))).unwrap());
+            checkpoints.push(
+                state
+                    .checkpoint(&directory.path().join(format!("checkpoint-{number}")))
+                    .unwrap(),
+            );
         }
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
         checkpoints
     });
     for (number, checkpoint) in checkpoints.into_iter().enumerate() {
         let index = checkpoint.applied.log_id.unwrap().index;
-        let other = ShardState::open(&directory.path().join(format!("other-{number}")), &resources()).unwrap();
+        let other = ShardState::open(
+            &directory.path().join(format!("other-{number}")),
+            &resources(),
+        )
+        .unwrap();
         other.install(&checkpoint.directory).unwrap();
-        assert_eq!(other.get(Table::Meta, b"last").unwrap(), Some(index.to_string().into()));
         assert_eq!(
-            other.get(Table::Data, (index % 50).to_string().as_bytes()).unwrap(),
+            other.get(Table::Meta, b"last").unwrap(),
+            Some(index.to_string().into())
+        );
+        assert_eq!(
+            other
+                .get(Table::Data, (index % 50).to_string().as_bytes())
+                .unwrap(),
             Some(index.to_string().into())
         );
         let expiry = scan(&other, Table::Expiry, b"", None);
-        let expected: Vec<_> = (index - 9..=index).map(|index| index.to_be_bytes()).collect();
+        let expected: Vec<_> = (index - 9..=index)
+            .map(|index| index.to_be_bytes())
+            .collect();
         assert_eq!(keys(&expiry), expected);
     }
 }
@@ -243,12 +365,18 @@ fn checkpoints_taken_while_effects_are_applied_stand_at_exactly_one_index() {
 fn an_install_replaces_everything_and_readers_keep_what_they_hold() {
     let directory = scratch();
     let source = ShardState::open(&directory.path().join("source"), &resources()).unwrap();
-    source.apply(&batch(50, vec![put(Table::Data, "new", "1")])).unwrap();
-    let checkpoint = source.checkpoint(&directory.path().join("checkpoint")).unwrap();
+    source
+        .apply(&batch(50, vec![put(Table::Data, "new", "1")]))
+        .unwrap();
+    let checkpoint = source
+        .checkpoint(&directory.path().join("checkpoint"))
+        .unwrap();
 
     let root = directory.path().join("target");
     let target = ShardState::open(&root, &resources()).unwrap();
-    target.apply(&batch(7, vec![put(Table::Data, "old", "1")])).unwrap();
+    target
+        .apply(&batch(7, vec![put(Table::Data, "old", "1")]))
+        .unwrap();
     let pinned = target.pin();
     let snapshot = pinned.snapshot();
     target.install(&checkpoint.directory).unwrap();
@@ -258,12 +386,23 @@ fn an_install_replaces_everything_and_readers_keep_what_they_hold() {
     assert_eq!(target.get(Table::Data, b"new").unwrap(), Some("1".into()));
     assert_eq!(snapshot.get(Table::Data, b"old").unwrap(), Some("1".into()));
     assert_eq!(snapshot.get(Table::Data, b"new").unwrap(), None);
-    let generations = || std::fs::read_dir(&root).unwrap().filter(|e| e.as_ref().unwrap().path().is_dir()).count();
+    let generations = || {
+        std::fs::read_dir(&root)
+            .unwrap()
+            .filter(|e| e.as_ref().unwrap().path().is_dir())
+            .count()
+    };
     assert_eq!(generations(), 2);
     drop(snapshot);
     drop(pinned);
-    assert_eq!(generations(), 1, "the replaced state goes with its last reader");
-    target.apply(&batch(51, vec![put(Table::Data, "more", "1")])).unwrap();
+    assert_eq!(
+        generations(),
+        1,
+        "the replaced state goes with its last reader"
+    );
+    target
+        .apply(&batch(51, vec![put(Table::Data, "more", "1")]))
+        .unwrap();
     drop(target);
     let target = ShardState::open(&root, &resources()).unwrap();
     assert_eq!(target.applied().log_id, Some(id(1, 51)));
@@ -273,7 +412,11 @@ fn an_install_replaces_everything_and_readers_keep_what_they_hold() {
 fn readers_during_an_install_see_the_old_state_or_the_new() {
     let directory = scratch();
     let target = ShardState::open(&directory.path().join("target"), &resources()).unwrap();
-    let effects = |value: &str| (0..20u8).map(|key| put(Table::Data, vec![key], value.to_owned())).collect();
+    let effects = |value: &str| {
+        (0..20u8)
+            .map(|key| put(Table::Data, vec![key], value.to_owned()))
+            .collect()
+    };
     target.apply(&batch(1, effects("1"))).unwrap();
     let source = ShardState::open(&directory.path().join("source"), &resources()).unwrap();
     let stop = std::sync::atomic::AtomicBool::new(false);
@@ -292,8 +435,12 @@ fn readers_during_an_install_see_the_old_state_or_the_new() {
             });
         }
         for version in 2..8 {
-            source.apply(&batch(version, effects(&version.to_string()))).unwrap();
-            let checkpoint = source.checkpoint(&directory.path().join("checkpoint")).unwrap();
+            source
+                .apply(&batch(version, effects(&version.to_string())))
+                .unwrap();
+            let checkpoint = source
+                .checkpoint(&directory.path().join("checkpoint"))
+                .unwrap();
             target.install(&checkpoint.directory).unwrap();
             assert_eq!(target.applied().log_id, Some(id(1, version)));
         }
@@ -306,28 +453,45 @@ fn a_broken_checkpoint_is_refused_and_changes_nothing() {
     let directory = scratch();
     let state = ShardState::open(&directory.path().join("state"), &resources()).unwrap();
     let empty = state.checkpoint(&directory.path().join("empty"));
-    assert!(matches!(empty, Err(StorageError::Refused(_))), "nothing is applied yet");
-    state.apply(&batch(3, vec![put(Table::Data, "k", vec![7; 2_000])])).unwrap();
+    assert!(
+        matches!(empty, Err(StorageError::Refused(_))),
+        "nothing is applied yet"
+    );
+    state
+        .apply(&batch(3, vec![put(Table::Data, "k", vec![7; 2_000])]))
+        .unwrap();
     let checkpoint = state.checkpoint(&directory.path().join("good")).unwrap();
     let good = DiskImage::capture(&checkpoint.directory);
     let broken = directory.path().join("broken");
     let refused = |what: &str| {
         let outcome = state.install(&broken);
-        assert!(matches!(outcome, Err(StorageError::Refused(_))), "{what}: {outcome:?}");
-        assert_eq!(state.get(Table::Data, b"k").unwrap(), Some(vec![7; 2_000].into()), "{what}");
+        assert!(
+            matches!(outcome, Err(StorageError::Refused(_))),
+            "{what}: {outcome:?}"
+        );
+        assert_eq!(
+            state.get(Table::Data, b"k").unwrap(),
+            Some(vec![7; 2_000].into()),
+            "{what}"
+        );
         assert_eq!(state.applied().log_id, Some(id(1, 3)));
     };
     refused("no directory");
     assert!(!broken.exists(), "checking creates nothing");
     std::fs::create_dir(&broken).unwrap();
     refused("empty directory");
-    for file in checkpoint.files.iter().filter(|file| !file.name.starts_with("OPTIONS")) {
+    for file in checkpoint
+        .files
+        .iter()
+        .filter(|file| !file.name.starts_with("OPTIONS"))
+    {
         let name = std::path::Path::new(&file.name);
         let mut missing = good.clone();
         missing.0.remove(name);
         missing.restore(&broken);
         refused(&format!("without {}", file.name));
-        good.with(name, good.0[name][..good.0[name].len() / 2].to_vec()).restore(&broken);
+        good.with(name, good.0[name][..good.0[name].len() / 2].to_vec())
+            .restore(&broken);
         refused(&format!("with half of {}", file.name));
     }
     good.restore(&broken);
@@ -336,7 +500,8 @@ fn a_broken_checkpoint_is_refused_and_changes_nothing() {
     good.restore(&broken);
     std::os::unix::fs::symlink("/etc/passwd", broken.join("link")).unwrap();
     refused("with a link");
-    good.with(std::path::Path::new("000099.log"), Vec::new()).restore(&broken);
+    good.with(std::path::Path::new("000099.log"), Vec::new())
+        .restore(&broken);
     refused("with a write-ahead log");
     good.restore(&broken);
     state.install(&broken).unwrap();
@@ -346,18 +511,33 @@ fn a_broken_checkpoint_is_refused_and_changes_nothing() {
 fn reads_in_memory_never_reach_the_disk() {
     let directory = scratch();
     let state = ShardState::open(directory.path(), &resources()).unwrap();
-    let read = |state: &ShardState, key: &str| state.get_in_memory(Table::Data, key.as_bytes()).unwrap();
-    state.apply(&batch(1, vec![put(Table::Data, "k", "v")])).unwrap();
-    assert_eq!(read(&state, "k"), InMemory::Found(Some("v".into())), "from the buffer");
+    let read =
+        |state: &ShardState, key: &str| state.get_in_memory(Table::Data, key.as_bytes()).unwrap();
+    state
+        .apply(&batch(1, vec![put(Table::Data, "k", "v")]))
+        .unwrap();
+    assert_eq!(
+        read(&state, "k"),
+        InMemory::Found(Some("v".into())),
+        "from the buffer"
+    );
     state.write_back().unwrap();
-    assert_eq!(read(&state, "k"), InMemory::Found(Some("v".into())), "from a memtable");
+    assert_eq!(
+        read(&state, "k"),
+        InMemory::Found(Some("v".into())),
+        "from a memtable"
+    );
     assert_eq!(read(&state, "other"), InMemory::Found(None));
     state.flush().unwrap();
     drop(state);
     let state = ShardState::open(directory.path(), &resources()).unwrap();
     assert_eq!(read(&state, "k"), InMemory::Unknown);
     assert_eq!(state.get(Table::Data, b"k").unwrap(), Some("v".into()));
-    assert_eq!(read(&state, "k"), InMemory::Found(Some("v".into())), "from the cache");
+    assert_eq!(
+        read(&state, "k"),
+        InMemory::Found(Some("v".into())),
+        "from the cache"
+    );
 }
 
 #[test]
@@ -385,14 +565,19 @@ fn reads_see_what_was_applied_wherever_it_is_on_its_way_to_rocksdb() {
                 put(Table::Data, key.clone(), value)
             };
             state.apply(&batch(index, vec![effect])).unwrap();
-            assert_eq!(state.get(Table::Data, &key).unwrap().as_deref(), model.get(&key).map(Vec::as_slice));
+            assert_eq!(
+                state.get(Table::Data, &key).unwrap().as_deref(),
+                model.get(&key).map(Vec::as_slice)
+            );
             if index % 97 == 0 {
                 let scanned = scan(&state, Table::Data, b"", None);
                 assert!(
                     scanned
                         .iter()
                         .map(|(key, value)| (key.as_ref(), value.as_ref()))
-                        .eq(model.iter().map(|(key, value)| (key.as_slice(), value.as_slice())))
+                        .eq(model
+                            .iter()
+                            .map(|(key, value)| (key.as_slice(), value.as_slice())))
                 );
             }
         }
@@ -409,23 +594,36 @@ fn a_buffer_that_nobody_writes_back_stays_bounded() {
     let buffer_bytes = resources().config().state_buffer_bytes as u64;
     let (mut was_due, mut largest) = (false, 0);
     for index in 1..=2_000u64 {
-        state.apply(&batch(index, vec![put(Table::Data, index.to_be_bytes().to_vec(), vec![1; 500])])).unwrap();
+        state
+            .apply(&batch(
+                index,
+                vec![put(Table::Data, index.to_be_bytes().to_vec(), vec![1; 500])],
+            ))
+            .unwrap();
         was_due |= state.is_write_back_due();
         largest = largest.max(state.buffered_bytes());
     }
     assert!(was_due, "a full buffer says so");
-    assert!((buffer_bytes..3 * buffer_bytes).contains(&largest), "{largest} of {buffer_bytes}");
+    assert!(
+        (buffer_bytes..3 * buffer_bytes).contains(&largest),
+        "{largest} of {buffer_bytes}"
+    );
     let buffered = state.buffered_bytes();
     assert_eq!(scan(&state, Table::Data, b"", None).len(), 2_000);
     drop(state.pin().snapshot());
-    assert!(buffered > 0 && state.buffered_bytes() == buffered, "scans and snapshots write nothing");
+    assert!(
+        buffered > 0 && state.buffered_bytes() == buffered,
+        "scans and snapshots write nothing"
+    );
 }
 
 #[test]
 fn statistics_grow_with_the_state() {
     let directory = scratch();
     let state = ShardState::open(directory.path(), &resources()).unwrap();
-    let effects = (0..1_000u32).map(|key| put(Table::Data, key.to_be_bytes().to_vec(), vec![1; 20])).collect();
+    let effects = (0..1_000u32)
+        .map(|key| put(Table::Data, key.to_be_bytes().to_vec(), vec![1; 20]))
+        .collect();
     state.apply(&batch(1, effects)).unwrap();
     assert_eq!(state.statistics().disk_bytes, 0);
     state.flush().unwrap();
@@ -440,9 +638,16 @@ fn without_databases(directory: &Path) {
     let mut db = rocksdb::DB::open_cf(&options, directory, families).unwrap();
     db.drop_cf("sql").unwrap();
     drop(db);
-    assert!(!rocksdb::DB::list_cf(&options, directory).unwrap().contains(&"sql".to_owned()));
+    assert!(
+        !rocksdb::DB::list_cf(&options, directory)
+            .unwrap()
+            .contains(&"sql".to_owned())
+    );
     // Opening the directory here has created an empty write-ahead log, which a state must not have.
-    for path in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
+    for path in std::fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+    {
         if path.extension().is_some_and(|extension| extension == "log") {
             std::fs::remove_file(path).unwrap();
         }
@@ -453,11 +658,15 @@ fn without_databases(directory: &Path) {
 fn a_state_of_before_there_were_databases_opens() {
     let directory = scratch();
     let live = |directory: &Path| {
-        let mut entries = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+        let mut entries = std::fs::read_dir(directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
         entries.find(|path| path.is_dir()).unwrap()
     };
     let state = ShardState::open(directory.path(), &resources()).unwrap();
-    state.apply(&batch(3, vec![put(Table::Data, "a", "1")])).unwrap();
+    state
+        .apply(&batch(3, vec![put(Table::Data, "a", "1")]))
+        .unwrap();
     let checkpoint = directory.path().join("checkpoint");
     state.flush().unwrap();
     drop(state);
@@ -465,11 +674,19 @@ fn a_state_of_before_there_were_databases_opens() {
 
     let state = ShardState::open(directory.path(), &resources()).unwrap();
     assert_eq!(state.get(Table::Data, b"a").unwrap(), Some("1".into()));
-    state.apply(&batch(4, vec![put(Table::Sql, "page", "2")])).unwrap();
+    state
+        .apply(&batch(4, vec![put(Table::Sql, "page", "2")]))
+        .unwrap();
     state.checkpoint(&checkpoint).unwrap();
     assert_eq!(state.get(Table::Sql, b"page").unwrap(), Some("2".into()));
 
     // A checkpoint from an older node can be opened, too.
     without_databases(&checkpoint);
-    assert_eq!(Checkpoint::open(&checkpoint, &resources()).unwrap().applied.log_id, Some(id(1, 4)));
+    assert_eq!(
+        Checkpoint::open(&checkpoint, &resources())
+            .unwrap()
+            .applied
+            .log_id,
+        Some(id(1, 4))
+    );
 }

@@ -17,11 +17,18 @@ fn key(number: u32) -> Vec<u8> {
 }
 
 /// Returns the first `most` pairs that a scan visits.
-fn first(most: usize, scan: impl FnOnce(&mut Visit<'_>) -> Result<(), StorageError>) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn first(
+    most: usize,
+    scan: impl FnOnce(&mut Visit<'_>) -> Result<(), StorageError>,
+) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut pairs = Vec::new();
     let scanned = scan(&mut |key, value| {
         pairs.push((key.to_vec(), value.to_vec()));
-        if pairs.len() == most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if pairs.len() == most {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     });
     scanned.unwrap();
     pairs
@@ -34,16 +41,33 @@ fn the_first_job_of_a_queue_is_found_without_stepping_over_the_earlier_ones() {
         let directory = scratch();
         let state = ShardState::open(directory.path(), &resources()).unwrap();
         let job = |number: u32| key(if rises { number } else { u32::MAX - number });
-        state.apply(&batch(1, (0..backlog).map(|number| put(Table::Data, job(number), "")).collect())).unwrap();
+        state
+            .apply(&batch(
+                1,
+                (0..backlog)
+                    .map(|number| put(Table::Data, job(number), ""))
+                    .collect(),
+            ))
+            .unwrap();
         set_perf_stats(PerfStatsLevel::EnableCount);
         let mut counts = PerfContext::default();
         counts.reset();
         let jobs = 10_000;
         for number in 0..jobs {
             let index = 2 * u64::from(number) + 2;
-            state.apply(&batch(index, vec![put(Table::Data, job(number + backlog), "")])).unwrap();
-            assert_eq!(first(1, |visit| state.scan(Table::Data, b"", None, visit))[0].0, job(number));
-            state.apply(&batch(index + 1, vec![delete(Table::Data, job(number))])).unwrap();
+            state
+                .apply(&batch(
+                    index,
+                    vec![put(Table::Data, job(number + backlog), "")],
+                ))
+                .unwrap();
+            assert_eq!(
+                first(1, |visit| state.scan(Table::Data, b"", None, visit))[0].0,
+                job(number)
+            );
+            state
+                .apply(&batch(index + 1, vec![delete(Table::Data, job(number))]))
+                .unwrap();
             if number % 20 == 0 {
                 state.write_back().unwrap();
             }
@@ -60,17 +84,43 @@ fn the_first_job_of_a_queue_is_found_without_stepping_over_the_earlier_ones() {
 fn urgent_jobs_do_not_bring_back_the_cost_of_earlier_deletions() {
     let directory = scratch();
     let state = ShardState::open(directory.path(), &resources()).unwrap();
-    state.apply(&batch(1, (1000..11_000).map(|number| delete(Table::Data, key(number))).collect())).unwrap();
+    state
+        .apply(&batch(
+            1,
+            (1000..11_000)
+                .map(|number| delete(Table::Data, key(number)))
+                .collect(),
+        ))
+        .unwrap();
     state.write_back().unwrap();
-    let scan = || assert_eq!(first(1, |visit| state.scan(Table::Data, b"", None, visit)), []);
+    let scan = || {
+        assert_eq!(
+            first(1, |visit| state.scan(Table::Data, b"", None, visit)),
+            []
+        )
+    };
     scan();
     set_perf_stats(PerfStatsLevel::EnableCount);
     let mut counts = PerfContext::default();
     counts.reset();
     for round in 0..100 {
         let (jobs, index) = ([key(20_000 + round), key(round)], 2 * u64::from(round) + 2);
-        state.apply(&batch(index, jobs.iter().map(|job| put(Table::Data, job.clone(), "")).collect())).unwrap();
-        state.apply(&batch(index + 1, jobs.iter().map(|job| delete(Table::Data, job.clone())).collect())).unwrap();
+        state
+            .apply(&batch(
+                index,
+                jobs.iter()
+                    .map(|job| put(Table::Data, job.clone(), ""))
+                    .collect(),
+            ))
+            .unwrap();
+        state
+            .apply(&batch(
+                index + 1,
+                jobs.iter()
+                    .map(|job| delete(Table::Data, job.clone()))
+                    .collect(),
+            ))
+            .unwrap();
         scan();
     }
     assert!(counts.metric(PerfMetric::InternalDeleteSkippedCount) < 10_000);
@@ -88,7 +138,8 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let range = |most: u32| (0..300_u32, 1..=most).prop_map(|(start, length)| start..start + length);
+    let range =
+        |most: u32| (0..300_u32, 1..=most).prop_map(|(start, length)| start..start + length);
     prop_oneof![
         4 => prop_oneof![range(1), range(80)].prop_map(Step::Put),
         3 => range(200).prop_map(Step::Delete),
@@ -139,14 +190,34 @@ proptest! {
 #[test]
 fn flushed_deletions_free_their_space_without_further_writes() {
     let directory = scratch();
-    let state = ShardState::open(directory.path(), &SharedResources::new(StorageConfig::default()).unwrap()).unwrap();
+    let state = ShardState::open(
+        directory.path(),
+        &SharedResources::new(StorageConfig::default()).unwrap(),
+    )
+    .unwrap();
     let value = |number: u32| {
-        (0..2000).flat_map(|word| crc32c::crc32c(&key(number << 16 | word)).to_le_bytes()).collect::<Vec<_>>()
+        (0..2000)
+            .flat_map(|word| crc32c::crc32c(&key(number << 16 | word)).to_le_bytes())
+            .collect::<Vec<_>>()
     };
-    state.apply(&batch(1, (0..100).map(|number| put(Table::Data, key(number), value(number))).collect())).unwrap();
+    state
+        .apply(&batch(
+            1,
+            (0..100)
+                .map(|number| put(Table::Data, key(number), value(number)))
+                .collect(),
+        ))
+        .unwrap();
     state.flush().unwrap();
     let before = state.statistics().disk_bytes;
-    state.apply(&batch(2, (0..100).map(|number| delete(Table::Data, key(number))).collect())).unwrap();
+    state
+        .apply(&batch(
+            2,
+            (0..100)
+                .map(|number| delete(Table::Data, key(number)))
+                .collect(),
+        ))
+        .unwrap();
     assert_eq!(state.unflushed_deletions(), 100);
     state.flush().unwrap();
     assert_eq!(state.unflushed_deletions(), 0);
@@ -159,18 +230,42 @@ fn a_few_large_values_free_their_space_among_many_small_ones() {
         let directory = scratch();
         let state = ShardState::open(directory.path(), &resources()).unwrap();
         let large = |number: u32| {
-            (0..50_000).flat_map(|word| crc32c::crc32c(&key(number << 16 | word)).to_le_bytes()).collect::<Vec<_>>()
+            (0..50_000)
+                .flat_map(|word| crc32c::crc32c(&key(number << 16 | word)).to_le_bytes())
+                .collect::<Vec<_>>()
         };
-        let value = |number| if number % 400 == 0 { large(number) } else { Vec::new() };
-        state.apply(&batch(1, (0..4000).map(|number| put(Table::Data, key(number), value(number))).collect())).unwrap();
+        let value = |number| {
+            if number % 400 == 0 {
+                large(number)
+            } else {
+                Vec::new()
+            }
+        };
+        state
+            .apply(&batch(
+                1,
+                (0..4000)
+                    .map(|number| put(Table::Data, key(number), value(number)))
+                    .collect(),
+            ))
+            .unwrap();
         state.flush().unwrap();
         let before = state.statistics().disk_bytes;
         assert!(!state.reclaim_space().unwrap(), "nothing was deleted");
-        let change =
-            |at| replacement.map_or_else(|| delete(Table::Data, key(at)), |new| put(Table::Data, key(at), new));
-        state.apply(&batch(2, (0..4000).step_by(400).map(change).collect())).unwrap();
+        let change = |at| {
+            replacement.map_or_else(
+                || delete(Table::Data, key(at)),
+                |new| put(Table::Data, key(at), new),
+            )
+        };
+        state
+            .apply(&batch(2, (0..4000).step_by(400).map(change).collect()))
+            .unwrap();
         while state.reclaim_space().unwrap() {}
-        assert!(state.statistics().disk_bytes < before / 10, "{replacement:?}");
+        assert!(
+            state.statistics().disk_bytes < before / 10,
+            "{replacement:?}"
+        );
         assert_eq!(state.get(Table::Data, &key(1)).unwrap().unwrap(), "");
     }
 }

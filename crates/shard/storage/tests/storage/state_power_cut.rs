@@ -12,7 +12,14 @@ use rand::{Rng as _, SeedableRng as _};
 
 use crate::fixture::*;
 
-const TABLES: [Table; 6] = [Table::Data, Table::Expiry, Table::Sessions, Table::Meta, Table::Catalog, Table::Sql];
+const TABLES: [Table; 6] = [
+    Table::Data,
+    Table::Expiry,
+    Table::Sessions,
+    Table::Meta,
+    Table::Catalog,
+    Table::Sql,
+];
 
 /// Expected contents of all tables after a certain entry.
 pub(crate) type Model = BTreeMap<(i32, Vec<u8>), Vec<u8>>;
@@ -28,7 +35,11 @@ pub(crate) fn effects_of(index: u64) -> Vec<Effect> {
         if random.random_bool(0.3) {
             effects.push(delete(table, key));
         } else {
-            effects.push(put(table, key, vec![index as u8; random.random_range(0..200)]));
+            effects.push(put(
+                table,
+                key,
+                vec![index as u8; random.random_range(0..200)],
+            ));
         }
     }
     effects
@@ -39,7 +50,9 @@ pub(crate) fn model_of(index: u64) -> Model {
     let mut model = Model::new();
     for effect in (1..=index).flat_map(effects_of) {
         match effect.change {
-            Some(Change::Put(value)) => model.insert((effect.table, effect.key.to_vec()), value.to_vec()),
+            Some(Change::Put(value)) => {
+                model.insert((effect.table, effect.key.to_vec()), value.to_vec())
+            }
             _ => model.remove(&(effect.table, effect.key.to_vec())),
         };
     }
@@ -60,8 +73,15 @@ pub(crate) fn contents(state: &ShardState) -> Model {
 }
 
 pub(crate) fn apply(state: &ShardState, index: u64) {
-    let membership = StoredMembership { log_id: Some(id(1, index)), membership: None };
-    let batch = ApplyBatch { effects: effects_of(index), applied: id(1, index), membership: Some(membership) };
+    let membership = StoredMembership {
+        log_id: Some(id(1, index)),
+        membership: None,
+    };
+    let batch = ApplyBatch {
+        effects: effects_of(index),
+        applied: id(1, index),
+        membership: Some(membership),
+    };
     state.apply(&batch).unwrap();
 }
 
@@ -114,26 +134,52 @@ fn a_cut_at_any_byte_of_a_flush_leaves_all_tables_at_one_index() {
     let manifest = before
         .changed(&after)
         .into_iter()
-        .find(|path| path.file_name().unwrap().to_str().unwrap().starts_with("MANIFEST"))
+        .find(|path| {
+            path.file_name()
+                .unwrap()
+                .to_str()
+                .unwrap()
+                .starts_with("MANIFEST")
+        })
         .unwrap();
     let (old, new) = (&before.0[&manifest], &after.0[&manifest]);
     let changed = difference(old, new);
     assert!(changed.len() > 100, "{changed:?}");
     // Each cut opens RocksDB. The header of a record in the manifest has 7 bytes, so the quick tier still cuts every record.
-    let step = if std::env::var_os("CIRRUS_TEST_FULL").is_some() { 1 } else { 5 };
-    let lengths = (changed.start..changed.end - 1).step_by(step).chain([changed.end - 1, changed.end]);
+    let step = if std::env::var_os("CIRRUS_TEST_FULL").is_some() {
+        1
+    } else {
+        5
+    };
+    let lengths = (changed.start..changed.end - 1)
+        .step_by(step)
+        .chain([changed.end - 1, changed.end]);
     // RocksDB writes and fsyncs the table files before the manifest names them.
     for length in lengths {
-        after.with(&manifest, torn(old, new, length)).restore(cut.path());
+        after
+            .with(&manifest, torn(old, new, length))
+            .restore(cut.path());
         let expected = if length == changed.end { 9 } else { 3 };
-        assert_eq!(recovered_index(cut.path(), &resources), expected, "cut at {length} of {changed:?}");
+        assert_eq!(
+            recovered_index(cut.path(), &resources),
+            expected,
+            "cut at {length} of {changed:?}"
+        );
     }
     // Until the manifest names a table file, the file may be incomplete.
-    let tables: Vec<_> = before.changed(&after).into_iter().filter(|path| *path != manifest).collect();
+    let tables: Vec<_> = before
+        .changed(&after)
+        .into_iter()
+        .filter(|path| *path != manifest)
+        .collect();
     assert!(tables.len() >= 6);
     for table in tables {
-        let Some(contents) = after.0.get(&table) else { continue };
-        before.with(&table, contents[..contents.len() / 2].to_vec()).restore(cut.path());
+        let Some(contents) = after.0.get(&table) else {
+            continue;
+        };
+        before
+            .with(&table, contents[..contents.len() / 2].to_vec())
+            .restore(cut.path());
         assert_eq!(recovered_index(cut.path(), &resources), 3);
     }
 }

@@ -70,7 +70,9 @@ fn run(steps: &[Step], resources: &SharedResources) -> Vec<String> {
                     Some(value) => put(*table, vec![*key], vec![*value]),
                     None => delete(*table, vec![*key]),
                 };
-                state.apply(&batch(index, changes.iter().map(effect).collect())).unwrap();
+                state
+                    .apply(&batch(index, changes.iter().map(effect).collect()))
+                    .unwrap();
             }
             Step::WriteBack => state.write_back().unwrap(),
             Step::Flush => {

@@ -97,16 +97,24 @@ impl CirrusDriver {
         let mut config = ClientConfig::new(endpoints).with_credentials(credentials)?;
         config.request_ids = false;
         config.connections_per_node = connections;
-        let client = patiently(patience, &format!("cirrus at {}", endpoints.join(",")), async || {
-            let client = Client::connect(config.clone()).await?;
-            let status = client.admin().status().await?;
-            anyhow::ensure!(status.shards.len() > 1, "the cluster has no shards yet");
-            let leaderless = status.shards.iter().filter(|shard| shard.leader_node_id == 0).count();
-            anyhow::ensure!(leaderless == 0, "{leaderless} shards have no leader yet");
-            // The client fetched its shard map when it connected, so the map may still lack some leaders.
-            client.raw().refresh().await?;
-            Ok(client)
-        })
+        let client = patiently(
+            patience,
+            &format!("cirrus at {}", endpoints.join(",")),
+            async || {
+                let client = Client::connect(config.clone()).await?;
+                let status = client.admin().status().await?;
+                anyhow::ensure!(status.shards.len() > 1, "the cluster has no shards yet");
+                let leaderless = status
+                    .shards
+                    .iter()
+                    .filter(|shard| shard.leader_node_id == 0)
+                    .count();
+                anyhow::ensure!(leaderless == 0, "{leaderless} shards have no leader yet");
+                // The client fetched its shard map when it connected, so the map may still lack some leaders.
+                client.raw().refresh().await?;
+                Ok(client)
+            },
+        )
         .await?;
         let authorized = |channel| Connection::new(channel, config.authorization.clone());
         let (mut channels, mut reaches_all) = (Vec::new(), true);
@@ -128,7 +136,14 @@ impl CirrusDriver {
                 drop(refreshed.raw().refresh().await);
             }
         });
-        Ok(CirrusDriver { client, channels, reaches_all, config, refresher, script_us: Arc::default() })
+        Ok(CirrusDriver {
+            client,
+            channels,
+            reaches_all,
+            config,
+            refresher,
+            script_us: Arc::default(),
+        })
     }
 
     /// Returns a clone of the client that all sessions share.
@@ -138,7 +153,10 @@ impl CirrusDriver {
 
     /// Opens a client that keeps up to `window` requests in flight.
     pub(crate) fn pipeline(&self, number: usize, window: usize) -> Pipeline {
-        let picked = self.channels.iter().map(|(address, all)| (address.clone(), all[number % all.len()].clone()));
+        let picked = self
+            .channels
+            .iter()
+            .map(|(address, all)| (address.clone(), all[number % all.len()].clone()));
         Pipeline::new(self.client.clone(), picked.collect(), number, window)
     }
 }
@@ -155,13 +173,18 @@ impl Driver for CirrusDriver {
     async fn prepare(&self, operation: Operation) -> anyhow::Result<()> {
         if operation.runs_scripts() {
             let upload = self.client.admin().upload_library(LIBRARY, LIBRARY_SOURCE);
-            upload.await.with_context(|| format!("uploading library {LIBRARY:?}"))?;
+            upload
+                .await
+                .with_context(|| format!("uploading library {LIBRARY:?}"))?;
         }
         Ok(())
     }
 
     async fn session(&self, _: usize) -> anyhow::Result<CirrusSession> {
-        Ok(CirrusSession { client: self.client.clone(), script_us: self.script_us.clone() })
+        Ok(CirrusSession {
+            client: self.client.clone(),
+            script_us: self.script_us.clone(),
+        })
     }
 
     /// Asks every node for its processor time. Returns `None` if any of them does not answer.
@@ -169,7 +192,11 @@ impl Driver for CirrusDriver {
         let mut all = Duration::ZERO;
         for (_, channels) in &self.channels {
             let mut node = ClusterClient::new(channels.first()?.clone());
-            let asked = tokio::time::timeout(Duration::from_secs(1), node.status(StatusRequest::default())).await;
+            let asked = tokio::time::timeout(
+                Duration::from_secs(1),
+                node.status(StatusRequest::default()),
+            )
+            .await;
             all += Duration::from_micros(asked.ok()?.ok()?.into_inner().process_cpu_us);
         }
         let scripts = Duration::from_micros(self.script_us.load(Relaxed));
@@ -186,34 +213,86 @@ pub(crate) struct CirrusSession {
 // The everyday methods of the client would copy each key and value.
 impl Session for CirrusSession {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
-        require_applied(self.client.raw().send(PutRequest { key, value, ..Default::default() }).await?.applied)
+        require_applied(
+            self.client
+                .raw()
+                .send(PutRequest {
+                    key,
+                    value,
+                    ..Default::default()
+                })
+                .await?
+                .applied,
+        )
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<usize>, OperationError> {
-        let answer = self.client.raw().send(GetRequest { key, ..Default::default() }).await?;
+        let answer = self
+            .client
+            .raw()
+            .send(GetRequest {
+                key,
+                ..Default::default()
+            })
+            .await?;
         Ok(answer.found.then_some(answer.value.len()))
     }
 
     async fn call(&mut self, key: Bytes) -> Result<(), OperationError> {
         let (procedure, args) = (PROCEDURE.to_owned(), vec![Bytes::from_static(b"1")]);
-        let answer = self.client.raw().send(CallRequest { procedure, key, args, ..Default::default() }).await?;
+        let answer = self
+            .client
+            .raw()
+            .send(CallRequest {
+                procedure,
+                key,
+                args,
+                ..Default::default()
+            })
+            .await?;
         self.script_us.fetch_add(answer.cpu_us, Relaxed);
         let sum = answer.result;
-        match std::str::from_utf8(&sum).ok().and_then(|digits| digits.parse::<i64>().ok()) {
+        match std::str::from_utf8(&sum)
+            .ok()
+            .and_then(|digits| digits.parse::<i64>().ok())
+        {
             Some(1..) => Ok(()),
-            _ => Err(OperationError::new("WRONG_RESULT", format!("a counter stands at {sum:?}"))),
+            _ => Err(OperationError::new(
+                "WRONG_RESULT",
+                format!("a counter stands at {sum:?}"),
+            )),
         }
     }
 
     async fn transfer(&mut self, key: Bytes, to: Bytes) -> Result<(), OperationError> {
-        let (procedure, args) = (TRANSFER_PROCEDURE.to_owned(), vec![Bytes::from_static(b"1")]);
-        let call = CallRequest { procedure, key, more_keys: vec![to], args, ..Default::default() };
-        self.script_us.fetch_add(self.client.raw().send(call).await?.cpu_us, Relaxed);
+        let (procedure, args) = (
+            TRANSFER_PROCEDURE.to_owned(),
+            vec![Bytes::from_static(b"1")],
+        );
+        let call = CallRequest {
+            procedure,
+            key,
+            more_keys: vec![to],
+            args,
+            ..Default::default()
+        };
+        self.script_us
+            .fetch_add(self.client.raw().send(call).await?.cpu_us, Relaxed);
         Ok(())
     }
 
     async fn scan(&mut self, start: Bytes, limit: u64) -> Result<u64, OperationError> {
-        Ok(self.client.raw().scan(ScanRequest { start, limit, ..Default::default() }).collect().await?.len() as u64)
+        Ok(self
+            .client
+            .raw()
+            .scan(ScanRequest {
+                start,
+                limit,
+                ..Default::default()
+            })
+            .collect()
+            .await?
+            .len() as u64)
     }
 
     async fn cycle(&mut self, job: Bytes) -> Result<(), OperationError> {
@@ -223,18 +302,33 @@ impl Session for CirrusSession {
             args: vec![job],
             ..Default::default()
         };
-        self.script_us.fetch_add(self.client.raw().send(call).await?.cpu_us, Relaxed);
+        self.script_us
+            .fetch_add(self.client.raw().send(call).await?.cpu_us, Relaxed);
         Ok(())
     }
 }
 
 fn require_applied(applied: bool) -> Result<(), OperationError> {
-    if applied { Ok(()) } else { Err(OperationError::new("NOT_APPLIED", "a put without a condition was not applied")) }
+    if applied {
+        Ok(())
+    } else {
+        Err(OperationError::new(
+            "NOT_APPLIED",
+            "a put without a condition was not applied",
+        ))
+    }
 }
 
 impl From<ClientError> for OperationError {
     fn from(error: ClientError) -> Self {
-        let retry_after = error.failure.as_ref().and_then(|failure| failure.retry_after);
-        OperationError { kind: error.reason_name().into(), message: error.to_string(), retry_after }
+        let retry_after = error
+            .failure
+            .as_ref()
+            .and_then(|failure| failure.retry_after);
+        OperationError {
+            kind: error.reason_name().into(),
+            message: error.to_string(),
+            retry_after,
+        }
     }
 }

@@ -32,20 +32,30 @@ pub(crate) struct EtcdDriver {
 
 impl EtcdDriver {
     /// Waits until every endpoint answers a linearizable read, which proves that the cluster has a leader.
-    pub(crate) async fn connect(endpoints: &[String], connections: usize, patience: Duration) -> anyhow::Result<Self> {
+    pub(crate) async fn connect(
+        endpoints: &[String],
+        connections: usize,
+        patience: Duration,
+    ) -> anyhow::Result<Self> {
         let mut by_endpoint = Vec::new();
         for endpoint in endpoints {
             let channels = grpc::connections(&Connector::default(), endpoint, connections)?;
             patiently(patience, &format!("etcd at {endpoint}"), async || {
-                let probe = RangeRequest { key: Bytes::from_static(b"bench/probe"), serializable: false };
+                let probe = RangeRequest {
+                    key: Bytes::from_static(b"bench/probe"),
+                    serializable: false,
+                };
                 KvClient::new(channels[0].clone()).range(probe).await?;
                 Ok(())
             })
             .await?;
             by_endpoint.push(channels);
         }
-        let channels = (0..connections).flat_map(|round| by_endpoint.iter().map(move |all| all[round].clone()));
-        Ok(EtcdDriver { channels: channels.collect() })
+        let channels = (0..connections)
+            .flat_map(|round| by_endpoint.iter().map(move |all| all[round].clone()));
+        Ok(EtcdDriver {
+            channels: channels.collect(),
+        })
     }
 }
 
@@ -59,7 +69,9 @@ impl Driver for EtcdDriver {
     async fn session(&self, client: usize) -> anyhow::Result<EtcdSession> {
         let channel = self.channels[client % self.channels.len()].clone();
         // Accept values of any size, since etcd already limits them.
-        Ok(EtcdSession { client: KvClient::new(channel).max_decoding_message_size(usize::MAX) })
+        Ok(EtcdSession {
+            client: KvClient::new(channel).max_decoding_message_size(usize::MAX),
+        })
     }
 }
 
@@ -70,18 +82,31 @@ pub(crate) struct EtcdSession {
 
 impl Session for EtcdSession {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
-        self.client.put(PutRequest { key, value }).await.map_err(|status| error_of(&status))?;
+        self.client
+            .put(PutRequest { key, value })
+            .await
+            .map_err(|status| error_of(&status))?;
         Ok(())
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<usize>, OperationError> {
-        let request = RangeRequest { key, serializable: false };
-        let answer = self.client.range(request).await.map_err(|status| error_of(&status))?;
+        let request = RangeRequest {
+            key,
+            serializable: false,
+        };
+        let answer = self
+            .client
+            .range(request)
+            .await
+            .map_err(|status| error_of(&status))?;
         Ok(answer.into_inner().kvs.first().map(|pair| pair.value.len()))
     }
 
     async fn call(&mut self, _: Bytes) -> Result<(), OperationError> {
-        Err(OperationError::new("UNSUPPORTED", "etcd does not run procedures"))
+        Err(OperationError::new(
+            "UNSUPPORTED",
+            "etcd does not run procedures",
+        ))
     }
 }
 

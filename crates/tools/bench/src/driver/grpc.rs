@@ -11,7 +11,11 @@ use tonic::transport::{Channel, Endpoint};
 use crate::recorder::OperationError;
 
 /// Returns HTTP/2 connections to one endpoint. Each is opened when it is first used, and again after it breaks.
-pub(crate) fn connections(connector: &Connector, address: &str, count: usize) -> anyhow::Result<Vec<Channel>> {
+pub(crate) fn connections(
+    connector: &Connector,
+    address: &str,
+    count: usize,
+) -> anyhow::Result<Vec<Channel>> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .with_context(|| format!("{address} is not an address"))?
         .connect_timeout(Duration::from_secs(5))

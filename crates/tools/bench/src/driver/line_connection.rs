@@ -22,7 +22,11 @@ impl LineConnection {
     pub(super) async fn open(address: &str) -> io::Result<LineConnection> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        Ok(LineConnection { stream, outgoing: Vec::new(), incoming: BytesMut::new() })
+        Ok(LineConnection {
+            stream,
+            outgoing: Vec::new(),
+            incoming: BytesMut::new(),
+        })
     }
 
     /// Sends the request, and returns the first line of the answer.
@@ -36,7 +40,10 @@ impl LineConnection {
     pub(super) async fn line(&mut self) -> Result<Bytes, OperationError> {
         let mut searched = 0;
         loop {
-            if let Some(found) = self.incoming[searched..].windows(2).position(|pair| pair == b"\r\n") {
+            if let Some(found) = self.incoming[searched..]
+                .windows(2)
+                .position(|pair| pair == b"\r\n")
+            {
                 let line = self.incoming.split_to(searched + found).freeze();
                 self.incoming.advance(2);
                 return Ok(line);
@@ -62,7 +69,10 @@ impl LineConnection {
     async fn fill(&mut self, length: usize) -> io::Result<()> {
         while self.incoming.len() < length {
             if self.stream.read_buf(&mut self.incoming).await? == 0 {
-                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection"));
+                return Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    "the server closed the connection",
+                ));
             }
         }
         Ok(())
@@ -80,7 +90,12 @@ pub(super) fn unexpected(line: &[u8]) -> OperationError {
     let shown = String::from_utf8_lossy(&line[..line.len().min(100)]).into_owned();
     let kind = match shown.strip_prefix('-').unwrap_or(&shown).split(' ').next() {
         // Errors begin with a word in capitals, which names their kind.
-        Some(word) if word.len() > 2 && word.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_') => {
+        Some(word)
+            if word.len() > 2
+                && word
+                    .bytes()
+                    .all(|byte| byte.is_ascii_uppercase() || byte == b'_') =>
+        {
             word.to_owned()
         }
         _ => "UNEXPECTED_ANSWER".to_owned(),

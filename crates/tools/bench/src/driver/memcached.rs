@@ -18,10 +18,15 @@ pub(crate) struct MemcachedDriver {
 }
 
 impl MemcachedDriver {
-    pub(crate) async fn connect(endpoints: &[String], patience: Duration) -> anyhow::Result<MemcachedDriver> {
+    pub(crate) async fn connect(
+        endpoints: &[String],
+        patience: Duration,
+    ) -> anyhow::Result<MemcachedDriver> {
         let address = endpoints[0].clone();
         patiently(patience, &format!("memcached at {address}"), async || {
-            version(&mut LineConnection::open(&address).await?).await.map_err(|error| anyhow::anyhow!(error.message))
+            version(&mut LineConnection::open(&address).await?)
+                .await
+                .map_err(|error| anyhow::anyhow!(error.message))
         })
         .await?;
         Ok(MemcachedDriver { address })
@@ -37,7 +42,10 @@ impl Driver for MemcachedDriver {
 
     async fn session(&self, _: usize) -> anyhow::Result<MemcachedSession> {
         let connection = Some(LineConnection::open(&self.address).await?);
-        Ok(MemcachedSession { address: self.address.clone(), connection })
+        Ok(MemcachedSession {
+            address: self.address.clone(),
+            connection,
+        })
     }
 }
 
@@ -74,24 +82,39 @@ impl Session for MemcachedSession {
     }
 
     async fn call(&mut self, _: Bytes) -> Result<(), OperationError> {
-        Err(OperationError::new("UNSUPPORTED", "memcached does not run procedures"))
+        Err(OperationError::new(
+            "UNSUPPORTED",
+            "memcached does not run procedures",
+        ))
     }
 }
 
 async fn version(connection: &mut LineConnection) -> Result<(), OperationError> {
     connection.outgoing.extend_from_slice(b"version\r\n");
     let line = connection.exchange().await?;
-    if line.starts_with(b"VERSION ") { Ok(()) } else { Err(unexpected(&line)) }
+    if line.starts_with(b"VERSION ") {
+        Ok(())
+    } else {
+        Err(unexpected(&line))
+    }
 }
 
-async fn set(connection: &mut LineConnection, key: &[u8], value: &[u8]) -> Result<(), OperationError> {
+async fn set(
+    connection: &mut LineConnection,
+    key: &[u8],
+    value: &[u8],
+) -> Result<(), OperationError> {
     connection.outgoing.extend_from_slice(b"set ");
     connection.outgoing.extend_from_slice(key);
     write!(connection.outgoing, " 0 0 {}\r\n", value.len())?;
     connection.outgoing.extend_from_slice(value);
     connection.outgoing.extend_from_slice(b"\r\n");
     let line = connection.exchange().await?;
-    if &line[..] == b"STORED" { Ok(()) } else { Err(unexpected(&line)) }
+    if &line[..] == b"STORED" {
+        Ok(())
+    } else {
+        Err(unexpected(&line))
+    }
 }
 
 async fn get(connection: &mut LineConnection, key: &[u8]) -> Result<Option<Bytes>, OperationError> {
@@ -105,15 +128,21 @@ async fn get(connection: &mut LineConnection, key: &[u8]) -> Result<Option<Bytes
     // VALUE <key> <flags> <bytes>
     let mut words = line.split(|&byte| byte == b' ');
     let length = match (words.next(), words.next(), words.nth(1)) {
-        (Some(b"VALUE"), Some(named), Some(length)) if named == key => {
-            std::str::from_utf8(length).ok().and_then(|digits| digits.parse::<usize>().ok())
-        }
+        (Some(b"VALUE"), Some(named), Some(length)) if named == key => std::str::from_utf8(length)
+            .ok()
+            .and_then(|digits| digits.parse::<usize>().ok()),
         _ => None,
     };
-    let Some(length) = length else { return Err(unexpected(&line)) };
+    let Some(length) = length else {
+        return Err(unexpected(&line));
+    };
     let value = connection.data(length).await?;
     let end = connection.line().await?;
-    if &end[..] == b"END" { Ok(Some(value)) } else { Err(unexpected(&end)) }
+    if &end[..] == b"END" {
+        Ok(Some(value))
+    } else {
+        Err(unexpected(&end))
+    }
 }
 
 #[cfg(test)]

@@ -30,16 +30,24 @@ pub(crate) struct RedisDriver {
 }
 
 impl RedisDriver {
-    pub(crate) async fn connect(endpoints: &[String], patience: Duration) -> anyhow::Result<RedisDriver> {
+    pub(crate) async fn connect(
+        endpoints: &[String],
+        patience: Duration,
+    ) -> anyhow::Result<RedisDriver> {
         let address = endpoints[0].clone();
-        patiently(patience, &format!("redis at {address}"), async || {
-            match query(&mut LineConnection::open(&address).await?, &[b"PING"]).await {
+        patiently(
+            patience,
+            &format!("redis at {address}"),
+            async || match query(&mut LineConnection::open(&address).await?, &[b"PING"]).await {
                 Ok(_) => Ok(()),
                 Err(error) => Err(anyhow::anyhow!(error.message)),
-            }
-        })
+            },
+        )
         .await?;
-        Ok(RedisDriver { address, script_sha1: parking_lot::Mutex::default() })
+        Ok(RedisDriver {
+            address,
+            script_sha1: parking_lot::Mutex::default(),
+        })
     }
 }
 
@@ -49,7 +57,11 @@ impl Driver for RedisDriver {
     async fn prepare(&self, operation: Operation) -> anyhow::Result<()> {
         if operation == Operation::Call {
             let mut connection = LineConnection::open(&self.address).await?;
-            let loaded = query(&mut connection, &[b"SCRIPT", b"LOAD", INCREMENT_SCRIPT.as_bytes()]).await;
+            let loaded = query(
+                &mut connection,
+                &[b"SCRIPT", b"LOAD", INCREMENT_SCRIPT.as_bytes()],
+            )
+            .await;
             match loaded.map_err(|error| anyhow::anyhow!(error.message))? {
                 Reply::Value(Some(sha1)) => *self.script_sha1.lock() = sha1,
                 other => anyhow::bail!("SCRIPT LOAD answered {other:?}"),
@@ -60,7 +72,11 @@ impl Driver for RedisDriver {
 
     async fn session(&self, _: usize) -> anyhow::Result<RedisSession> {
         let connection = Some(LineConnection::open(&self.address).await?);
-        Ok(RedisSession { address: self.address.clone(), connection, script_sha1: self.script_sha1.lock().clone() })
+        Ok(RedisSession {
+            address: self.address.clone(),
+            connection,
+            script_sha1: self.script_sha1.lock().clone(),
+        })
     }
 }
 
@@ -130,10 +146,16 @@ async fn query(connection: &mut LineConnection, words: &[&[u8]]) -> Result<Reply
         connection.outgoing.extend_from_slice(b"\r\n");
     }
     let line = connection.exchange().await?;
-    let number = || std::str::from_utf8(&line[1..]).ok().and_then(|digits| digits.parse::<i64>().ok());
+    let number = || {
+        std::str::from_utf8(&line[1..])
+            .ok()
+            .and_then(|digits| digits.parse::<i64>().ok())
+    };
     match line.first() {
         Some(b'+') => Ok(Reply::Status(line.slice(1..))),
-        Some(b':') => number().map(Reply::Integer).ok_or_else(|| unexpected(&line)),
+        Some(b':') => number()
+            .map(Reply::Integer)
+            .ok_or_else(|| unexpected(&line)),
         Some(b'$') => match number().map(usize::try_from) {
             Some(Ok(length)) => Ok(Reply::Value(Some(connection.data(length).await?))),
             Some(Err(_)) => Ok(Reply::Value(None)),
@@ -174,16 +196,29 @@ mod tests {
     #[tokio::test]
     async fn requests_and_replies_are_resp() {
         let address = server(&[
-            ("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4\r\n\r\n\r\n\r\n", "+OK\r\n"),
+            (
+                "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4\r\n\r\n\r\n\r\n",
+                "+OK\r\n",
+            ),
             ("*2\r\n$3\r\nGET\r\n$1\r\nk\r\n", "$4\r\n\r\n\r\n\r\n"),
             ("*2\r\n$3\r\nGET\r\n$1\r\nx\r\n", "$-1\r\n"),
-            ("*5\r\n$7\r\nEVALSHA\r\n$2\r\nab\r\n$1\r\n1\r\n$1\r\nk\r\n$1\r\n1\r\n", ":7\r\n"),
+            (
+                "*5\r\n$7\r\nEVALSHA\r\n$2\r\nab\r\n$1\r\n1\r\n$1\r\nk\r\n$1\r\n1\r\n",
+                ":7\r\n",
+            ),
             ("*2\r\n$3\r\nGET\r\n$1\r\nk\r\n", "-LOADING the dataset\r\n"),
         ])
         .await;
-        let mut session = RedisSession { address, connection: None, script_sha1: Bytes::from_static(b"ab") };
+        let mut session = RedisSession {
+            address,
+            connection: None,
+            script_sha1: Bytes::from_static(b"ab"),
+        };
         let key = Bytes::from_static(b"k");
-        session.put(key.clone(), Bytes::from_static(b"\r\n\r\n")).await.unwrap();
+        session
+            .put(key.clone(), Bytes::from_static(b"\r\n\r\n"))
+            .await
+            .unwrap();
         assert_eq!(session.get(key.clone()).await.unwrap(), Some(4));
         assert_eq!(session.get(Bytes::from_static(b"x")).await.unwrap(), None);
         session.call(key.clone()).await.unwrap();

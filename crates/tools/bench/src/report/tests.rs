@@ -29,7 +29,10 @@ fn report() -> Report {
         },
         errors: BTreeMap::from([(
             "UNAVAILABLE".to_owned(),
-            ErrorTally { count: 1234, example: "connection refused".to_owned() },
+            ErrorTally {
+                count: 1234,
+                example: "connection refused".to_owned(),
+            },
         )]),
         generator_processors: Some(0.31),
         server_cpu_us: Some(80.0),
@@ -40,14 +43,25 @@ fn report() -> Report {
 #[test]
 fn people_see_throughput_quantiles_and_every_kind_of_error() {
     let text = report().to_string();
-    for shown in ["etcd", "put", "64", "8,100", "1,234", "7.30 ms", "9.10 ms", "14.0 ms", "31.0 ms", "50.4 ms"] {
+    for shown in [
+        "etcd", "put", "64", "8,100", "1,234", "7.30 ms", "9.10 ms", "14.0 ms", "31.0 ms",
+        "50.4 ms",
+    ] {
         assert!(text.contains(shown), "{shown} is missing in\n{text}");
     }
-    assert!(text.contains("1,234 × UNAVAILABLE: connection refused"), "{text}");
-    assert!(text.contains("64,800 operations in 8 s · values of 256 bytes · 10,000 keys"), "{text}");
+    assert!(
+        text.contains("1,234 × UNAVAILABLE: connection refused"),
+        "{text}"
+    );
+    assert!(
+        text.contains("64,800 operations in 8 s · values of 256 bytes · 10,000 keys"),
+        "{text}"
+    );
     assert!(text.contains("used 0.31 processors"), "{text}");
     assert!(
-        text.contains("used 80.0 us of processor time for an operation, of which Lua took 8.0 us (10 %)"),
+        text.contains(
+            "used 80.0 us of processor time for an operation, of which Lua took 8.0 us (10 %)"
+        ),
         "{text}"
     );
 }
@@ -62,21 +76,48 @@ fn programs_read_back_what_was_printed() {
 #[test]
 fn a_run_without_one_success_fails_and_says_what_happened() {
     assert!(report().require_success().is_ok());
-    let nothing = Report { operations: 0, ..report() };
+    let nothing = Report {
+        operations: 0,
+        ..report()
+    };
     let message = nothing.require_success().unwrap_err().to_string();
     assert_eq!(message, "not one put succeeded: 1234 UNAVAILABLE");
-    let silent = Report { operations: 0, errors: BTreeMap::new(), ..report() };
-    assert!(silent.require_success().unwrap_err().to_string().contains("no answer came in time"));
-    assert!(nothing.to_string().contains('–'), "a latency of nothing is not shown as 0");
+    let silent = Report {
+        operations: 0,
+        errors: BTreeMap::new(),
+        ..report()
+    };
+    assert!(
+        silent
+            .require_success()
+            .unwrap_err()
+            .to_string()
+            .contains("no answer came in time")
+    );
+    assert!(
+        nothing.to_string().contains('–'),
+        "a latency of nothing is not shown as 0"
+    );
 }
 
 #[test]
 fn transfers_are_compared_with_calls_whose_errors_are_shown_too() {
-    let calls = Report { throughput_per_second: 20_250.0, ..report() };
+    let calls = Report {
+        throughput_per_second: 20_250.0,
+        ..report()
+    };
     let text = report().compared_with(calls).unwrap().to_string();
     assert!(
-        text.contains("0.40 times the 20,250 calls a second") && text.contains("UNAVAILABLE among these calls"),
+        text.contains("0.40 times the 20,250 calls a second")
+            && text.contains("UNAVAILABLE among these calls"),
         "{text}"
     );
-    assert!(report().compared_with(Report { operations: 0, ..report() }).is_err());
+    assert!(
+        report()
+            .compared_with(Report {
+                operations: 0,
+                ..report()
+            })
+            .is_err()
+    );
 }

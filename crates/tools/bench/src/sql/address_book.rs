@@ -16,7 +16,8 @@ pub(crate) const INSERT: &str = "INSERT INTO contacts (name, email, phone) VALUE
 pub(crate) const UPDATE: &str = "UPDATE contacts SET phone = ?2 WHERE id = ?1";
 pub(crate) const SELECT: &str = "SELECT name, email, phone FROM contacts WHERE id = ?1";
 /// Inserts one of a database's initial rows. The row has a fixed id, so if the request is sent again, it changes nothing.
-pub(crate) const FILL: &str = "INSERT OR IGNORE INTO contacts (id, name, email, phone) VALUES (?1, ?2, ?3, ?4)";
+pub(crate) const FILL: &str =
+    "INSERT OR IGNORE INTO contacts (id, name, email, phone) VALUES (?1, ?2, ?3, ?4)";
 
 const FIRST: [&str; 24] = [
     "Ada",
@@ -70,8 +71,14 @@ const LAST: [&str; 24] = [
     "Maathai",
     "Matsumoto",
 ];
-const DOMAIN: [&str; 6] =
-    ["example.org", "example.com", "mail.example.net", "post.example", "uni.example", "lab.example.org"];
+const DOMAIN: [&str; 6] = [
+    "example.org",
+    "example.com",
+    "mail.example.net",
+    "post.example",
+    "uni.example",
+    "lab.example.org",
+];
 
 /// One row of the address book.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,14 +95,21 @@ impl Contact {
         let number: u16 = random.random_range(0..10_000);
         Contact {
             name: format!("{first} {last}"),
-            email: format!("{}.{}{number}@{domain}", first.to_lowercase(), last.to_lowercase()),
+            email: format!(
+                "{}.{}{number}@{domain}",
+                first.to_lowercase(),
+                last.to_lowercase()
+            ),
             phone: phone(random),
         }
     }
 }
 
 fn phone(random: &mut StdRng) -> String {
-    let (area, number): (u32, u32) = (random.random_range(100..1000), random.random_range(0..10_000_000));
+    let (area, number): (u32, u32) = (
+        random.random_range(100..1000),
+        random.random_range(0..10_000_000),
+    );
     format!("+44 {area} {number:07}")
 }
 
@@ -133,7 +147,11 @@ pub(crate) struct Writes {
 
 impl Writes {
     pub(crate) fn new(active: u32, rows: u32, client: usize) -> Writes {
-        Writes { active, rows, random: StdRng::seed_from_u64(client as u64 + 1) }
+        Writes {
+            active,
+            rows,
+            random: StdRng::seed_from_u64(client as u64 + 1),
+        }
     }
 
     /// Returns the next write, and the database that it goes to.
@@ -142,7 +160,10 @@ impl Writes {
         let write = if self.random.random() {
             Write::Insert(Contact::random(&mut self.random))
         } else {
-            Write::Update { id: self.random.random_range(1..=self.rows), phone: phone(&mut self.random) }
+            Write::Update {
+                id: self.random.random_range(1..=self.rows),
+                phone: phone(&mut self.random),
+            }
         };
         (database, write)
     }
@@ -158,15 +179,19 @@ mod tests {
         assert_ne!(contacts(7, 10), contacts(8, 10));
         let rows = contacts(7, 10);
         assert!(
-            rows.iter().all(|row| row.email.contains('@') && row.phone.len() == "+44 207 9460123".len()),
+            rows.iter()
+                .all(|row| row.email.contains('@') && row.phone.len() == "+44 207 9460123".len()),
             "{rows:?}"
         );
     }
 
     #[test]
     fn writes_are_inserts_and_updates_by_halves_within_the_active_databases() {
-        let (mut first, mut again, mut neighbour) =
-            (Writes::new(10, 5, 1), Writes::new(10, 5, 1), Writes::new(10, 5, 2));
+        let (mut first, mut again, mut neighbour) = (
+            Writes::new(10, 5, 1),
+            Writes::new(10, 5, 1),
+            Writes::new(10, 5, 2),
+        );
         let (mut inserts, mut same, mut used) = (0, 0, [false; 10]);
         for _ in 0..1000 {
             let (database, write) = first.next();

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use cirrus_client::Client;
 use cirrus_proto::v1::{
-    ReadConsistency, SqlCell, SqlDatabase, SqlExecuteRequest, SqlPutSchemaRequest, SqlQueryRequest, SqlStatement,
-    sql_cell,
+    ReadConsistency, SqlCell, SqlDatabase, SqlExecuteRequest, SqlPutSchemaRequest, SqlQueryRequest,
+    SqlStatement, sql_cell,
 };
 use tokio::task::JoinHandle;
 
@@ -29,9 +29,21 @@ impl CirrusDatabases {
     /// Stores the databases' schema. The first request to a database creates it with this schema.
     pub(crate) async fn new(driver: CirrusDriver, rows: u32) -> anyhow::Result<Self> {
         let client = driver.client();
-        let schema = SqlPutSchemaRequest { dbname: DBNAME.to_owned(), ddl: DDL.to_owned(), ..Default::default() };
-        client.admin().put_schema(schema).await.with_context(|| format!("declaring the schema of {DBNAME:?}"))?;
-        Ok(CirrusDatabases { driver: Arc::new(driver), client, rows })
+        let schema = SqlPutSchemaRequest {
+            dbname: DBNAME.to_owned(),
+            ddl: DDL.to_owned(),
+            ..Default::default()
+        };
+        client
+            .admin()
+            .put_schema(schema)
+            .await
+            .with_context(|| format!("declaring the schema of {DBNAME:?}"))?;
+        Ok(CirrusDatabases {
+            driver: Arc::new(driver),
+            client,
+            rows,
+        })
     }
 
     pub(crate) fn client(&self) -> &Client {
@@ -39,13 +51,25 @@ impl CirrusDatabases {
     }
 
     /// Runs statements, and returns the number of rows that they changed.
-    async fn execute(&self, database: u32, statements: Vec<SqlStatement>) -> Result<u64, OperationError> {
+    async fn execute(
+        &self,
+        database: u32,
+        statements: Vec<SqlStatement>,
+    ) -> Result<u64, OperationError> {
         let answer = self
             .client
             .raw()
-            .send(SqlExecuteRequest { database: Some(named(database)), statements, request_id: None })
+            .send(SqlExecuteRequest {
+                database: Some(named(database)),
+                statements,
+                request_id: None,
+            })
             .await?;
-        Ok(answer.results.iter().map(|result| result.affected_rows).sum())
+        Ok(answer
+            .results
+            .iter()
+            .map(|result| result.affected_rows)
+            .sum())
     }
 }
 
@@ -56,7 +80,15 @@ impl Databases for CirrusDatabases {
 
     async fn fill(&self, database: u32) -> Result<bool, OperationError> {
         let row = |(id, contact): (i64, super::address_book::Contact)| {
-            statement(FILL, [integer(id), text(contact.name), text(contact.email), text(contact.phone)])
+            statement(
+                FILL,
+                [
+                    integer(id),
+                    text(contact.name),
+                    text(contact.email),
+                    text(contact.phone),
+                ],
+            )
         };
         let statements = (1..).zip(contacts(database, self.rows)).map(row).collect();
         Ok(self.execute(database, statements).await? > 0)
@@ -71,18 +103,27 @@ impl Databases for CirrusDatabases {
         let answer = self.client.raw().send(request).await?;
         match answer.results.first().map_or(0, |result| result.rows.len()) {
             1 => Ok(()),
-            rows => Err(OperationError::new("WRONG_RESULT", format!("{rows} rows with id {id}, not 1"))),
+            rows => Err(OperationError::new(
+                "WRONG_RESULT",
+                format!("{rows} rows with id {id}, not 1"),
+            )),
         }
     }
 
     async fn write(&self, database: u32, write: Write) -> Result<(), OperationError> {
         let statement = match write {
-            Write::Insert(contact) => statement(INSERT, [contact.name, contact.email, contact.phone].map(text)),
+            Write::Insert(contact) => statement(
+                INSERT,
+                [contact.name, contact.email, contact.phone].map(text),
+            ),
             Write::Update { id, phone } => statement(UPDATE, [integer(id.into()), text(phone)]),
         };
         match self.execute(database, vec![statement]).await? {
             1 => Ok(()),
-            rows => Err(OperationError::new("WRONG_RESULT", format!("a write changed {rows} rows, not 1"))),
+            rows => Err(OperationError::new(
+                "WRONG_RESULT",
+                format!("a write changed {rows} rows, not 1"),
+            )),
         }
     }
 
@@ -92,17 +133,29 @@ impl Databases for CirrusDatabases {
 }
 
 fn named(database: u32) -> SqlDatabase {
-    SqlDatabase { dbfile: 0, user: user(database).into(), dbname: DBNAME.to_owned() }
+    SqlDatabase {
+        dbfile: 0,
+        user: user(database).into(),
+        dbname: DBNAME.to_owned(),
+    }
 }
 
 fn statement<const N: usize>(sql: &str, parameters: [SqlCell; N]) -> SqlStatement {
-    SqlStatement { sql: sql.to_owned(), parameters: parameters.into(), named_parameters: Vec::new() }
+    SqlStatement {
+        sql: sql.to_owned(),
+        parameters: parameters.into(),
+        named_parameters: Vec::new(),
+    }
 }
 
 fn text(text: String) -> SqlCell {
-    SqlCell { kind: Some(sql_cell::Kind::Text(text)) }
+    SqlCell {
+        kind: Some(sql_cell::Kind::Text(text)),
+    }
 }
 
 fn integer(integer: i64) -> SqlCell {
-    SqlCell { kind: Some(sql_cell::Kind::Int64(integer)) }
+    SqlCell {
+        kind: Some(sql_cell::Kind::Int64(integer)),
+    }
 }

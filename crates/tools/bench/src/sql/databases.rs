@@ -28,10 +28,18 @@ pub(crate) trait Databases: Clone + Send + Sync + 'static {
     fn fill(&self, database: u32) -> impl Future<Output = Result<bool, OperationError>> + Send;
 
     /// Reads one row, and checks that it exists.
-    fn read(&self, database: u32, id: u32) -> impl Future<Output = Result<(), OperationError>> + Send;
+    fn read(
+        &self,
+        database: u32,
+        id: u32,
+    ) -> impl Future<Output = Result<(), OperationError>> + Send;
 
     /// Changes one row, durably.
-    fn write(&self, database: u32, write: Write) -> impl Future<Output = Result<(), OperationError>> + Send;
+    fn write(
+        &self,
+        database: u32,
+        write: Write,
+    ) -> impl Future<Output = Result<(), OperationError>> + Send;
 
     /// Returns the processor time that the servers have used so far, or `None` if there are no servers.
     fn processor_time(&self) -> impl Future<Output = Option<ServerTime>> + Send {
@@ -57,7 +65,11 @@ pub(crate) async fn fill<D: Databases>(
     count: u32,
     clients: usize,
 ) -> anyhow::Result<Filled> {
-    let (next, created, done) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)), Arc::new(AtomicU64::new(0)));
+    let (next, created, done) = (
+        Arc::new(AtomicU32::new(0)),
+        Arc::new(AtomicU32::new(0)),
+        Arc::new(AtomicU64::new(0)),
+    );
     let failure = Arc::new(Mutex::new(None));
     let began = Instant::now();
     let workers: Vec<_> = (0..clients)
@@ -75,7 +87,10 @@ pub(crate) async fn fill<D: Databases>(
                         match own.fill(database).await {
                             Err(error) if attempt < FILL_ATTEMPTS => {
                                 attempt += 1;
-                                tokio::time::sleep(pause_after(&error).max(Duration::from_millis(50))).await;
+                                tokio::time::sleep(
+                                    pause_after(&error).max(Duration::from_millis(50)),
+                                )
+                                .await;
                             }
                             outcome => break outcome,
                         }
@@ -115,7 +130,10 @@ pub(crate) async fn fill<D: Databases>(
     if let Some(error) = failure.lock().take() {
         anyhow::bail!("{title}: {}: {}", error.kind, error.message);
     }
-    Ok(Filled { took: began.elapsed(), created: created.load(Relaxed) })
+    Ok(Filled {
+        took: began.elapsed(),
+        created: created.load(Relaxed),
+    })
 }
 
 /// Number of databases that are read repeatedly to measure reads of open databases.
@@ -170,7 +188,9 @@ async fn read<D: Databases>(
                 return;
             }
             let outcome = own.read(database, 1 + database % rows).await;
-            noted.lock().note(&window, began, Instant::now(), outcome.as_ref().copied());
+            noted
+                .lock()
+                .note(&window, began, Instant::now(), outcome.as_ref().copied());
             if let Err(error) = outcome {
                 tokio::time::sleep(pause_after(&error)).await;
             }
@@ -212,9 +232,15 @@ pub(crate) struct WritePlan {
 }
 
 /// Runs clients that each change one row at a time, repeatedly.
-pub(crate) async fn write<D: Databases>(databases: &D, title: &str, plan: WritePlan) -> anyhow::Result<Written> {
+pub(crate) async fn write<D: Databases>(
+    databases: &D,
+    title: &str,
+    plan: WritePlan,
+) -> anyhow::Result<Written> {
     let window = Window::after(plan.warmup, plan.length);
-    let notes: Vec<_> = (0..plan.clients).map(|_| Arc::new(Mutex::new(Recorder::new()))).collect();
+    let notes: Vec<_> = (0..plan.clients)
+        .map(|_| Arc::new(Mutex::new(Recorder::new())))
+        .collect();
     let clients = notes.iter().enumerate().map(|(number, notes)| {
         let (own, notes) = (databases.clone(), notes.clone());
         databases.spawn(async move {
@@ -224,7 +250,9 @@ pub(crate) async fn write<D: Databases>(databases: &D, title: &str, plan: WriteP
                 let (database, write) = writes.next();
                 let outcome = own.write(database, write).await;
                 let ended = Instant::now();
-                notes.lock().note(&window, began, ended, outcome.as_ref().copied());
+                notes
+                    .lock()
+                    .note(&window, began, ended, outcome.as_ref().copied());
                 if let Err(error) = outcome {
                     tokio::time::sleep(pause_after(&error)).await;
                 }
@@ -234,12 +262,20 @@ pub(crate) async fn write<D: Databases>(databases: &D, title: &str, plan: WriteP
     });
     let clients = clients.collect();
     let progress = progress_line();
-    watch(&progress, &format!("{title} · warming up"), &notes, window.start).await;
+    watch(
+        &progress,
+        &format!("{title} · warming up"),
+        &notes,
+        window.start,
+    )
+    .await;
     let (own_before, servers_before) = (processor::time_used(), databases.processor_time().await);
     watch(&progress, title, &notes, window.end).await;
     let processor_time = own_before.and_then(|before| processor::time_used()?.checked_sub(before));
     let servers_after = databases.processor_time().await;
-    let server_time = servers_after.zip(servers_before).and_then(|(after, before)| after.since(before));
+    let server_time = servers_after
+        .zip(servers_before)
+        .and_then(|(after, before)| after.since(before));
     let unanswered = finish(clients).await?;
     progress.finish_and_clear();
     let mut merged = Recorder::new();
@@ -247,7 +283,15 @@ pub(crate) async fn write<D: Databases>(databases: &D, title: &str, plan: WriteP
         merged.merge(&own.lock());
     }
     for _ in 0..unanswered {
-        merged.note_error(&OperationError::new("NO_ANSWER", "a client got no answer in time"));
+        merged.note_error(&OperationError::new(
+            "NO_ANSWER",
+            "a client got no answer in time",
+        ));
     }
-    Ok(Written { notes: merged, length: plan.length, processor_time, server_time })
+    Ok(Written {
+        notes: merged,
+        length: plan.length,
+        processor_time,
+        server_time,
+    })
 }

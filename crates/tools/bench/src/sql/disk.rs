@@ -26,8 +26,11 @@ pub(crate) struct ClusterDisk {
 pub(crate) async fn of_cluster(client: &Client) -> anyhow::Result<ClusterDisk> {
     let mut disk = ClusterDisk::default();
     for address in client.raw().addresses() {
-        let status =
-            client.admin().status_of(&address).await.with_context(|| format!("asking {address} for its status"))?;
+        let status = client
+            .admin()
+            .status_of(&address)
+            .await
+            .with_context(|| format!("asking {address} for its status"))?;
         for shard in &status.shards {
             disk.state_bytes += shard.state_disk_bytes;
             disk.memory_bytes += shard.state_memory_bytes;
@@ -48,7 +51,11 @@ pub(crate) async fn settled(client: &Client, bound: Duration) -> anyhow::Result<
     while same < SETTLED_LOOKS && Instant::now() < deadline {
         tokio::time::sleep(SETTLE_INTERVAL).await;
         let disk = of_cluster(client).await?;
-        same = if disk.state_bytes == last.state_bytes { same + 1 } else { 0 };
+        same = if disk.state_bytes == last.state_bytes {
+            same + 1
+        } else {
+            0
+        };
         last = disk;
     }
     Ok(last)
@@ -56,9 +63,17 @@ pub(crate) async fn settled(client: &Client, bound: Duration) -> anyhow::Result<
 
 /// Returns the average size of a database's pages before compression, in bytes. Uses at most the first thousand databases.
 pub(crate) async fn stored_bytes_each(client: &Client) -> anyhow::Result<f64> {
-    let request = SqlListRequest { dbname: Some(DBNAME.to_owned()), page_size: 1000, ..Default::default() };
+    let request = SqlListRequest {
+        dbname: Some(DBNAME.to_owned()),
+        page_size: 1000,
+        ..Default::default()
+    };
     let page = client.admin().list_databases(request).await?;
-    let bytes: u64 = page.databases.iter().map(|database| database.stored_bytes).sum();
+    let bytes: u64 = page
+        .databases
+        .iter()
+        .map(|database| database.stored_bytes)
+        .sum();
     Ok(bytes as f64 / page.databases.len().max(1) as f64)
 }
 
@@ -68,19 +83,27 @@ pub(crate) fn of_nodes(directory: &Path) -> anyhow::Result<(u64, u64)> {
     let within = |folder: &'static str| move |path: &Path| path.iter().any(|name| name == folder);
     let log = of_directory(directory, &within("log"))?;
     let state = of_directory(directory, &within("shards"))?;
-    let both = of_directory(directory, &|path| within("shards")(path) || within("snapshots")(path))?;
+    let both = of_directory(directory, &|path| {
+        within("shards")(path) || within("snapshots")(path)
+    })?;
     Ok((log, both.saturating_sub(state)))
 }
 
 /// Returns the disk usage of a directory's files, in bytes. Each file counts once, however many links it has.
-pub(crate) fn of_directory(directory: &Path, counts: &dyn Fn(&Path) -> bool) -> anyhow::Result<u64> {
+pub(crate) fn of_directory(
+    directory: &Path,
+    counts: &dyn Fn(&Path) -> bool,
+) -> anyhow::Result<u64> {
     let (mut bytes, mut seen, mut waiting) = (0, HashSet::new(), vec![directory.to_owned()]);
     while let Some(directory) = waiting.pop() {
-        let entries = fs::read_dir(&directory).with_context(|| format!("reading {}", directory.display()))?;
+        let entries =
+            fs::read_dir(&directory).with_context(|| format!("reading {}", directory.display()))?;
         for entry in entries {
             let path = entry?.path();
             // RocksDB may have deleted the file in the meantime.
-            let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
+            let Ok(metadata) = fs::symlink_metadata(&path) else {
+                continue;
+            };
             if metadata.is_dir() {
                 waiting.push(path);
             } else if counts(&path) && seen.insert(metadata.ino()) {
@@ -106,7 +129,10 @@ mod tests {
         fs::hard_link(root.path().join("a"), folder.join("b")).unwrap();
         fs::write(folder.join("c"), [1; 100]).unwrap();
         assert_eq!(of_directory(root.path(), &|_| true).unwrap(), 8192 + 4096);
-        assert_eq!(of_directory(root.path(), &|path| path.ends_with("c")).unwrap(), 4096);
+        assert_eq!(
+            of_directory(root.path(), &|path| path.ends_with("c")).unwrap(),
+            4096
+        );
         assert!(of_directory(&root.path().join("missing"), &|_| true).is_err());
     }
 }

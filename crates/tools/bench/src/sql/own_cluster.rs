@@ -32,7 +32,9 @@ impl OwnCluster {
     }
 
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        (1..=NODES).map(|node| format!("127.0.0.1:{}", self.base_port + node)).collect()
+        (1..=NODES)
+            .map(|node| format!("127.0.0.1:{}", self.base_port + node))
+            .collect()
     }
 
     /// Shuts the nodes down cleanly, which writes all of their state to disk, and starts them again with nothing in memory.
@@ -49,7 +51,8 @@ impl OwnCluster {
             kill(Pid::from_raw(id), Signal::SIGTERM).context("stopping the cluster")?;
         }
         let ended = tokio::time::timeout(STOP_BOUND, self.process.wait()).await;
-        let status = ended.with_context(|| format!("the cluster did not end within {STOP_BOUND:?}"))??;
+        let status =
+            ended.with_context(|| format!("the cluster did not end within {STOP_BOUND:?}"))??;
         anyhow::ensure!(status.success(), "the cluster ended with {status}");
         Ok(())
     }
@@ -59,7 +62,15 @@ impl OwnCluster {
 async fn launch(directory: &Path, base_port: u16) -> anyhow::Result<OwnCluster> {
     let program = std::env::current_exe().context("finding this program")?;
     let mut process = Command::new(program)
-        .args(["dev", "--unlisted", "--nodes", &NODES.to_string(), "--base-port", &base_port.to_string(), "--data-dir"])
+        .args([
+            "dev",
+            "--unlisted",
+            "--nodes",
+            &NODES.to_string(),
+            "--base-port",
+            &base_port.to_string(),
+            "--data-dir",
+        ])
         .arg(directory)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -67,12 +78,20 @@ async fn launch(directory: &Path, base_port: u16) -> anyhow::Result<OwnCluster> 
         .kill_on_drop(true)
         .spawn()
         .context("starting cirrus dev")?;
-    let output = process.stdout.take().context("cirrus dev has no standard output")?;
+    let output = process
+        .stdout
+        .take()
+        .context("cirrus dev has no standard output")?;
     let mut says = BufReader::new(output).lines();
     // `cirrus dev` prints its nodes' addresses once they are ready, and exits if they fail to start.
     let first = says.next_line().await.context("waiting for cirrus dev")?;
     anyhow::ensure!(first.is_some(), "the cluster did not become ready");
-    Ok(OwnCluster { directory: directory.to_owned(), base_port, process, _says: says })
+    Ok(OwnCluster {
+        directory: directory.to_owned(),
+        base_port,
+        process,
+        _says: says,
+    })
 }
 
 /// Finds a base port for which all ports that `cirrus dev` will use are free.

@@ -84,7 +84,8 @@ impl PlainFiles {
         let possible = files_max().saturating_sub(OTHER_FILES) / journal.files();
         for directory in 0..DIRECTORIES.min(count) {
             let directory = root.join(directory.to_string());
-            fs::create_dir_all(&directory).with_context(|| format!("creating {}", directory.display()))?;
+            fs::create_dir_all(&directory)
+                .with_context(|| format!("creating {}", directory.display()))?;
         }
         Ok(PlainFiles(Arc::new(Files {
             root: root.to_owned(),
@@ -104,8 +105,14 @@ impl PlainFiles {
 
 /// Raises this process's limit on file descriptors as far as the system allows, and returns it.
 fn files_max() -> usize {
-    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return 1024 };
-    let files = if setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok() { hard } else { soft };
+    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
+        return 1024;
+    };
+    let files = if setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok() {
+        hard
+    } else {
+        soft
+    };
     usize::try_from(files).unwrap_or(usize::MAX)
 }
 
@@ -116,7 +123,9 @@ pub(crate) fn sync() {
 
 impl Files {
     fn path(&self, database: u32) -> PathBuf {
-        self.root.join((database % DIRECTORIES).to_string()).join(format!("{}.sqlite", user(database)))
+        self.root
+            .join((database % DIRECTORIES).to_string())
+            .join(format!("{}.sqlite", user(database)))
     }
 
     fn open_file(&self, database: u32, create: OpenFlags) -> rusqlite::Result<Connection> {
@@ -127,10 +136,13 @@ impl Files {
     /// Creates a database, or switches an existing one to another journal mode. The changes are not durable until [`sync`] is called.
     fn fill(&self, database: u32) -> rusqlite::Result<bool> {
         let mut connection = self.open_file(database, OpenFlags::SQLITE_OPEN_CREATE)?;
-        connection
-            .execute_batch(&format!("PRAGMA synchronous = OFF; PRAGMA journal_mode = {};", self.journal.name()))?;
+        connection.execute_batch(&format!(
+            "PRAGMA synchronous = OFF; PRAGMA journal_mode = {};",
+            self.journal.name()
+        ))?;
         let transaction = connection.transaction()?;
-        let objects: u32 = transaction.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0))?;
+        let objects: u32 =
+            transaction.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0))?;
         if objects > 0 {
             return Ok(false);
         }
@@ -138,14 +150,19 @@ impl Files {
         {
             let mut insert = transaction.prepare(FILL)?;
             for (id, contact) in (1..).zip(contacts(database, self.rows)) {
-                let _: usize = insert.execute(params![id, contact.name, contact.email, contact.phone])?;
+                let _: usize =
+                    insert.execute(params![id, contact.name, contact.email, contact.phone])?;
             }
         }
         transaction.commit()?;
         Ok(true)
     }
 
-    fn with<R>(&self, database: u32, work: impl FnOnce(&Connection) -> rusqlite::Result<R>) -> rusqlite::Result<R> {
+    fn with<R>(
+        &self,
+        database: u32,
+        work: impl FnOnce(&Connection) -> rusqlite::Result<R>,
+    ) -> rusqlite::Result<R> {
         let mut place = self.places[database as usize].lock();
         if let Some(connection) = &*place {
             return work(connection);
@@ -167,7 +184,9 @@ impl Files {
         open.push_back(opened);
         let mut closed = Vec::new();
         for _ in self.connections_max..open.len() {
-            let Some(longest) = open.pop_front() else { break };
+            let Some(longest) = open.pop_front() else {
+                break;
+            };
             match self.places[longest as usize].try_lock() {
                 Some(mut place) => closed.extend(place.take()),
                 // The database is in use, so keep it open. A later call tries again.
@@ -203,21 +222,30 @@ impl Databases for PlainFiles {
 
     async fn write(&self, database: u32, write: Write) -> Result<(), OperationError> {
         let write = |connection: &Connection| match &write {
-            Write::Insert(contact) => {
-                connection.prepare_cached(INSERT)?.execute([&contact.name, &contact.email, &contact.phone])
-            }
-            Write::Update { id, phone } => connection.prepare_cached(UPDATE)?.execute(params![id, phone]),
+            Write::Insert(contact) => connection.prepare_cached(INSERT)?.execute([
+                &contact.name,
+                &contact.email,
+                &contact.phone,
+            ]),
+            Write::Update { id, phone } => connection
+                .prepare_cached(UPDATE)?
+                .execute(params![id, phone]),
         };
         match self.0.with(database, write)? {
             1 => Ok(()),
-            rows => Err(OperationError::new("WRONG_RESULT", format!("a write changed {rows} rows, not 1"))),
+            rows => Err(OperationError::new(
+                "WRONG_RESULT",
+                format!("a write changed {rows} rows, not 1"),
+            )),
         }
     }
 }
 
 impl From<rusqlite::Error> for OperationError {
     fn from(error: rusqlite::Error) -> Self {
-        let kind = error.sqlite_error_code().map_or_else(|| "SQLITE".to_owned(), |code| format!("SQLITE_{code:?}"));
+        let kind = error
+            .sqlite_error_code()
+            .map_or_else(|| "SQLITE".to_owned(), |code| format!("SQLITE_{code:?}"));
         OperationError::new(kind, error)
     }
 }
@@ -235,15 +263,42 @@ mod tests {
         for database in 0..20 {
             assert!(files.fill(database).await.unwrap() && !files.fill(database).await.unwrap());
         }
-        assert_eq!(fs::metadata(files.0.path(7)).unwrap().len(), 3 * 4096, "schema, table, index");
+        assert_eq!(
+            fs::metadata(files.0.path(7)).unwrap().len(),
+            3 * 4096,
+            "schema, table, index"
+        );
         for database in 0..20 {
             files.read(database, 10).await.unwrap();
-            files.write(database, Write::Update { id: 1, phone: "1".to_owned() }).await.unwrap();
+            files
+                .write(
+                    database,
+                    Write::Update {
+                        id: 1,
+                        phone: "1".to_owned(),
+                    },
+                )
+                .await
+                .unwrap();
         }
-        let open = files.0.places.iter().filter(|place| place.lock().is_some()).count();
+        let open = files
+            .0
+            .places
+            .iter()
+            .filter(|place| place.lock().is_some())
+            .count();
         assert_eq!((open, files.0.open.lock().len()), (3, 3));
-        assert_eq!(files.read(0, 11).await.unwrap_err().kind, "SQLITE", "there is no such row");
-        let level: i64 = files.0.with(0, |open| open.query_row("PRAGMA synchronous", [], |row| row.get(0))).unwrap();
+        assert_eq!(
+            files.read(0, 11).await.unwrap_err().kind,
+            "SQLITE",
+            "there is no such row"
+        );
+        let level: i64 = files
+            .0
+            .with(0, |open| {
+                open.query_row("PRAGMA synchronous", [], |row| row.get(0))
+            })
+            .unwrap();
         assert_eq!(level, 2, "FULL");
     }
 
@@ -254,7 +309,12 @@ mod tests {
         files.fill(0).await.unwrap();
         let files = PlainFiles::new(root.path(), 1, 10, 0, Journal::Wal).unwrap();
         assert!(!files.fill(0).await.unwrap());
-        let mode: String = files.0.with(0, |open| open.query_row("PRAGMA journal_mode", [], |row| row.get(0))).unwrap();
+        let mode: String = files
+            .0
+            .with(0, |open| {
+                open.query_row("PRAGMA journal_mode", [], |row| row.get(0))
+            })
+            .unwrap();
         assert_eq!(mode, "wal");
         files.read(0, 10).await.unwrap();
         assert!(files.0.places[0].lock().is_none(), "nothing is kept open");

@@ -113,7 +113,11 @@ pub struct Writing {
 impl Reads {
     pub(crate) fn new(notes: &Recorder) -> Reads {
         let operations = notes.latencies().len();
-        Reads { operations, latency_us: latencies(notes.latencies()), errors: notes.errors() }
+        Reads {
+            operations,
+            latency_us: latencies(notes.latencies()),
+            errors: notes.errors(),
+        }
     }
 }
 
@@ -128,8 +132,13 @@ impl Writing {
             throughput_per_second: operations as f64 / seconds,
             latency_us: latencies(written.notes.latencies()),
             errors: written.notes.errors(),
-            generator_processors: written.processor_time.map(|used| used.as_secs_f64() / seconds),
-            server_cpu_us: written.server_time.filter(|_| operations > 0).map(|used| each(used.all)),
+            generator_processors: written
+                .processor_time
+                .map(|used| used.as_secs_f64() / seconds),
+            server_cpu_us: written
+                .server_time
+                .filter(|_| operations > 0)
+                .map(|used| each(used.all)),
         }
     }
 }
@@ -152,8 +161,13 @@ impl SystemReport {
     }
 
     fn errors(&self) -> impl Iterator<Item = (&String, &ErrorTally)> {
-        let reads = [&self.read_cold, &self.read_open].into_iter().flatten().map(|reads| &reads.errors);
-        reads.chain(self.writes.iter().map(|writing| &writing.errors)).flatten()
+        let reads = [&self.read_cold, &self.read_open]
+            .into_iter()
+            .flatten()
+            .map(|reads| &reads.errors);
+        reads
+            .chain(self.writes.iter().map(|writing| &writing.errors))
+            .flatten()
     }
 }
 
@@ -162,12 +176,22 @@ impl SqlReport {
     pub(crate) fn require_success(&self) -> anyhow::Result<()> {
         for system in &self.systems {
             let reads = [("cold", &system.read_cold), ("open", &system.read_open)];
-            for (kind, reads) in reads.iter().filter_map(|(kind, reads)| Some((kind, reads.as_ref()?))) {
-                anyhow::ensure!(reads.operations > 0, "{}: not one {kind} read succeeded", system.system);
+            for (kind, reads) in reads
+                .iter()
+                .filter_map(|(kind, reads)| Some((kind, reads.as_ref()?)))
+            {
+                anyhow::ensure!(
+                    reads.operations > 0,
+                    "{}: not one {kind} read succeeded",
+                    system.system
+                );
             }
             for writing in &system.writes {
                 let (name, active) = (&system.system, writing.active);
-                anyhow::ensure!(writing.operations > 0, "{name}: not one write in {active} databases succeeded");
+                anyhow::ensure!(
+                    writing.operations > 0,
+                    "{name}: not one write in {active} databases succeeded"
+                );
             }
         }
         Ok(())
@@ -176,11 +200,17 @@ impl SqlReport {
     /// Returns the table's rows.
     fn lines(&self) -> Vec<Line> {
         let mut lines = vec![
-            Line::new("databases filled/s", thousands, |system| system.filled_per_second),
-            Line::new("bytes on disk, idle", thousands, |system| Some(system.idle?.disk_bytes)),
+            Line::new("databases filled/s", thousands, |system| {
+                system.filled_per_second
+            }),
+            Line::new("bytes on disk, idle", thousands, |system| {
+                Some(system.idle?.disk_bytes)
+            }),
         ];
-        let reads: [(&str, FindReads); 2] =
-            [("first read", |system| system.read_cold.as_ref()), ("read, open", |system| system.read_open.as_ref())];
+        let reads: [(&str, FindReads); 2] = [
+            ("first read", |system| system.read_cold.as_ref()),
+            ("read, open", |system| system.read_open.as_ref()),
+        ];
         let quantiles: [(&str, Quantile); 4] = [
             ("p50", |latencies| latencies.p50),
             ("p99", |latencies| latencies.p99),
@@ -190,24 +220,29 @@ impl SqlReport {
         for (title, found) in reads {
             for (name, quantile) in quantiles.into_iter().filter(|(name, _)| *name != "p99.9") {
                 let number = move |system: &SystemReport| {
-                    found(system).filter(|reads| reads.operations > 0).map(|reads| quantile(&reads.latency_us))
+                    found(system)
+                        .filter(|reads| reads.operations > 0)
+                        .map(|reads| quantile(&reads.latency_us))
                 };
                 lines.push(Line::new(format!("{title}, {name}"), latency, number));
             }
         }
-        let active: Vec<u32> = self
-            .systems
-            .first()
-            .map_or(Vec::new(), |system| system.writes.iter().map(|writing| writing.active).collect());
+        let active: Vec<u32> = self.systems.first().map_or(Vec::new(), |system| {
+            system.writes.iter().map(|writing| writing.active).collect()
+        });
         for (index, active) in active.into_iter().enumerate() {
             let title = format!("{} active: ", thousands(active.into()));
             let written = move |system: &SystemReport| system.writes.get(index).cloned();
-            lines.push(Line::new(format!("{title}writes/s"), thousands, move |system| {
-                Some(written(system)?.throughput_per_second)
-            }));
+            lines.push(Line::new(
+                format!("{title}writes/s"),
+                thousands,
+                move |system| Some(written(system)?.throughput_per_second),
+            ));
             for (name, quantile) in quantiles.into_iter().filter(|(name, _)| *name != "max") {
                 let number = move |system: &SystemReport| {
-                    written(system).filter(|writing| writing.operations > 0).map(|done| quantile(&done.latency_us))
+                    written(system)
+                        .filter(|writing| writing.operations > 0)
+                        .map(|done| quantile(&done.latency_us))
                 };
                 lines.push(Line::new(format!("{title}{name}"), latency, number));
             }
@@ -232,23 +267,37 @@ impl Line {
         show: fn(f64) -> String,
         number: impl Fn(&SystemReport) -> Option<f64> + 'static,
     ) -> Line {
-        Line { title: title.into(), show, number: Box::new(number) }
+        Line {
+            title: title.into(),
+            show,
+            number: Box::new(number),
+        }
     }
 }
 
 impl fmt::Display for SqlReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let peers = self.systems.iter().skip(1);
-        let ratios: Vec<String> = peers.map(|system| format!("cirrus to {}", system.system)).collect();
+        let ratios: Vec<String> = peers
+            .map(|system| format!("cirrus to {}", system.system))
+            .collect();
         let mut header = vec![""];
         header.extend(self.systems.iter().map(|system| system.system.as_str()));
         header.extend(ratios.iter().map(String::as_str));
         let mut table = table(&header, 1);
         for line in self.lines() {
-            let numbers: Vec<Option<f64>> = self.systems.iter().map(|system| (line.number)(system)).collect();
+            let numbers: Vec<Option<f64>> = self
+                .systems
+                .iter()
+                .map(|system| (line.number)(system))
+                .collect();
             let dash = || "–".to_owned();
             let mut row = vec![line.title.clone()];
-            row.extend(numbers.iter().map(|number| number.map_or_else(dash, line.show)));
+            row.extend(
+                numbers
+                    .iter()
+                    .map(|number| number.map_or_else(dash, line.show)),
+            );
             let own = numbers.first().copied().flatten();
             row.extend(numbers.iter().skip(1).map(|peer| match (own, peer) {
                 (Some(own), Some(peer)) if *peer > 0.0 => ratio(own / peer),
@@ -262,11 +311,19 @@ impl fmt::Display for SqlReport {
             "{} databases of {} contacts · {}, one reads · {} s each · {}, {}{}",
             thousands(self.databases.into()),
             self.rows,
-            if self.clients == 1 { "1 client writes".to_owned() } else { format!("{} clients write", self.clients) },
+            if self.clients == 1 {
+                "1 client writes".to_owned()
+            } else {
+                format!("{} clients write", self.clients)
+            },
             self.seconds,
             counted(self.nodes, "node"),
             counted(self.shards, "data shard"),
-            if self.restarted { ", started again after the fill" } else { "" },
+            if self.restarted {
+                ", started again after the fill"
+            } else {
+                ""
+            },
         )?;
         for system in &self.systems {
             self.details(f, system)?;
@@ -279,33 +336,58 @@ impl SqlReport {
     fn details(&self, f: &mut fmt::Formatter<'_>, system: &SystemReport) -> fmt::Result {
         let name = &system.system;
         if let Some(idle) = system.idle {
-            write!(f, "{name}: an idle database takes {} bytes on each disk", thousands(idle.disk_bytes))?;
+            write!(
+                f,
+                "{name}: an idle database takes {} bytes on each disk",
+                thousands(idle.disk_bytes)
+            )?;
             if let Some(bytes) = idle.uncompressed_bytes {
                 write!(f, ", its pages {} before compression", thousands(bytes))?;
             }
             if idle.unflushed_memory_bytes >= 1.0 {
-                write!(f, "; {} more are in memory and not flushed yet", thousands(idle.unflushed_memory_bytes))?;
+                write!(
+                    f,
+                    "; {} more are in memory and not flushed yet",
+                    thousands(idle.unflushed_memory_bytes)
+                )?;
             }
             if let (Some(log), Some(snapshots)) = (idle.log_bytes, idle.snapshot_bytes) {
                 let (log, snapshots) = (log as f64 / 1e6, snapshots as f64 / 1e6);
-                write!(f, "; beside it, a node's log takes {log:.0} MB, its snapshots {snapshots:.0} MB")?;
+                write!(
+                    f,
+                    "; beside it, a node's log takes {log:.0} MB, its snapshots {snapshots:.0} MB"
+                )?;
             }
             writeln!(f)?;
         }
         if let Some(connections) = system.connections_max {
-            writeln!(f, "{name}: synchronous=FULL, up to {} connections stay open", thousands(connections as f64))?;
+            writeln!(
+                f,
+                "{name}: synchronous=FULL, up to {} connections stay open",
+                thousands(connections as f64)
+            )?;
         }
         for writing in &system.writes {
-            let Some(processors) = writing.generator_processors else { continue };
+            let Some(processors) = writing.generator_processors else {
+                continue;
+            };
             let active = thousands(writing.active.into());
-            write!(f, "{name}, {active} active: this process used {processors:.2} processors")?;
+            write!(
+                f,
+                "{name}, {active} active: this process used {processors:.2} processors"
+            )?;
             if let Some(server) = writing.server_cpu_us {
                 write!(f, ", the nodes {server:.1} us for a write")?;
             }
             writeln!(f)?;
         }
         for (kind, tally) in system.errors() {
-            writeln!(f, "{name}: {} × {kind}: {}", thousands(tally.count as f64), tally.example)?;
+            writeln!(
+                f,
+                "{name}: {} × {kind}: {}",
+                thousands(tally.count as f64),
+                tally.example
+            )?;
         }
         Ok(())
     }

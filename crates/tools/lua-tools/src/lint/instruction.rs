@@ -72,7 +72,11 @@ impl Instruction {
         // `count` is the number of values plus one, or 0 if their number is only known at run time.
         let several = |first: u8, count: u8| {
             let first = u16::from(first);
-            first..if count == 0 { ALL } else { first + u16::from(count) - 1 }
+            first..if count == 0 {
+                ALL
+            } else {
+                first + u16::from(count) - 1
+            }
         };
         let three = |first: u8| u16::from(first)..u16::from(first) + 3;
         let other = Instruction {
@@ -88,27 +92,72 @@ impl Instruction {
         };
         Ok(match operation {
             // LOADNIL, LOADN, LOADK
-            2 | 4 | 5 => Instruction { writes: one(a), ..other },
+            2 | 4 | 5 => Instruction {
+                writes: one(a),
+                ..other
+            },
             // LOADB
-            3 => Instruction { writes: one(a), jump: Some(i32::from(c)), ..other },
+            3 => Instruction {
+                writes: one(a),
+                jump: Some(i32::from(c)),
+                ..other
+            },
             // MOVE
-            6 => Instruction { kind: Kind::Move, reads: [one(b), NONE, NONE], writes: one(a), ..other },
+            6 => Instruction {
+                kind: Kind::Move,
+                reads: [one(b), NONE, NONE],
+                writes: one(a),
+                ..other
+            },
             // GETGLOBAL
-            7 => Instruction { kind: Kind::GetGlobal, index: second, length: 2, writes: one(a), ..other },
+            7 => Instruction {
+                kind: Kind::GetGlobal,
+                index: second,
+                length: 2,
+                writes: one(a),
+                ..other
+            },
             // SETGLOBAL
-            8 => Instruction { kind: Kind::SetGlobal, index: second, length: 2, reads: [one(a), NONE, NONE], ..other },
+            8 => Instruction {
+                kind: Kind::SetGlobal,
+                index: second,
+                length: 2,
+                reads: [one(a), NONE, NONE],
+                ..other
+            },
             // GETUPVAL
-            9 => Instruction { kind: Kind::GetUpvalue, writes: one(a), ..other },
+            9 => Instruction {
+                kind: Kind::GetUpvalue,
+                writes: one(a),
+                ..other
+            },
             // SETUPVAL
-            10 => Instruction { reads: [one(a), NONE, NONE], ..other },
+            10 => Instruction {
+                reads: [one(a), NONE, NONE],
+                ..other
+            },
             // CLOSEUPVALS, PREPVARARGS
             11 | 65 => other,
             // GETIMPORT
-            12 => Instruction { kind: Kind::GetImport, index: second, length: 2, writes: one(a), ..other },
+            12 => Instruction {
+                kind: Kind::GetImport,
+                index: second,
+                length: 2,
+                writes: one(a),
+                ..other
+            },
             // GETTABLE
-            13 => Instruction { kind: Kind::Index, reads: [one(b), one(c), NONE], writes: one(a), ..other },
+            13 => Instruction {
+                kind: Kind::Index,
+                reads: [one(b), one(c), NONE],
+                writes: one(a),
+                ..other
+            },
             // SETTABLE
-            14 => Instruction { reads: [one(a), one(b), one(c)], ..other },
+            14 => Instruction {
+                reads: [one(a), one(b), one(c)],
+                ..other
+            },
             // GETTABLEKS
             15 => Instruction {
                 kind: Kind::GetField,
@@ -119,15 +168,31 @@ impl Instruction {
                 ..other
             },
             // SETTABLEKS
-            16 => {
-                Instruction { kind: Kind::SetField, index: second, length: 2, reads: [one(a), one(b), NONE], ..other }
-            }
+            16 => Instruction {
+                kind: Kind::SetField,
+                index: second,
+                length: 2,
+                reads: [one(a), one(b), NONE],
+                ..other
+            },
             // GETTABLEN
-            17 => Instruction { reads: [one(b), NONE, NONE], writes: one(a), ..other },
+            17 => Instruction {
+                reads: [one(b), NONE, NONE],
+                writes: one(a),
+                ..other
+            },
             // SETTABLEN
-            18 => Instruction { reads: [one(a), one(b), NONE], ..other },
+            18 => Instruction {
+                reads: [one(a), one(b), NONE],
+                ..other
+            },
             // NEWCLOSURE
-            19 => Instruction { kind: Kind::NewClosure, index: word >> 16, writes: one(a), ..other },
+            19 => Instruction {
+                kind: Kind::NewClosure,
+                index: word >> 16,
+                writes: one(a),
+                ..other
+            },
             // NAMECALL
             20 => Instruction {
                 kind: Kind::Method,
@@ -140,34 +205,82 @@ impl Instruction {
             // CALL. It may overwrite the function's register and all above it.
             21 => Instruction {
                 kind: Kind::Call,
-                reads: [u16::from(a)..if b == 0 { ALL } else { u16::from(a) + u16::from(b) }, NONE, NONE],
+                reads: [
+                    u16::from(a)..if b == 0 {
+                        ALL
+                    } else {
+                        u16::from(a) + u16::from(b)
+                    },
+                    NONE,
+                    NONE,
+                ],
                 writes: u16::from(a)..ALL,
                 ..other
             },
             // RETURN
-            22 => Instruction { reads: [several(a, b), NONE, NONE], ..other },
+            22 => Instruction {
+                reads: [several(a, b), NONE, NONE],
+                ..other
+            },
             // JUMP, JUMPBACK
-            23 | 24 => Instruction { jump: Some(distance), ..other },
+            23 | 24 => Instruction {
+                jump: Some(distance),
+                ..other
+            },
             // JUMPIF, JUMPIFNOT
-            25 | 26 => Instruction { jump: Some(distance), reads: [one(a), NONE, NONE], ..other },
+            25 | 26 => Instruction {
+                jump: Some(distance),
+                reads: [one(a), NONE, NONE],
+                ..other
+            },
             // JUMPIFEQ, JUMPIFLE, JUMPIFLT and their opposites
-            27..=32 => {
-                Instruction { jump: Some(distance), length: 2, reads: [one(a), one(second as u8), NONE], ..other }
-            }
+            27..=32 => Instruction {
+                jump: Some(distance),
+                length: 2,
+                reads: [one(a), one(second as u8), NONE],
+                ..other
+            },
             // ADD, SUB, MUL, DIV, MOD, POW, AND, OR, IDIV
-            33..=38 | 45 | 46 | 81 => Instruction { reads: [one(b), one(c), NONE], writes: one(a), ..other },
+            33..=38 | 45 | 46 | 81 => Instruction {
+                reads: [one(b), one(c), NONE],
+                writes: one(a),
+                ..other
+            },
             // The same with a constant; also NOT, MINUS, LENGTH
-            39..=44 | 47 | 48 | 50..=52 | 82 => Instruction { reads: [one(b), NONE, NONE], writes: one(a), ..other },
+            39..=44 | 47 | 48 | 50..=52 | 82 => Instruction {
+                reads: [one(b), NONE, NONE],
+                writes: one(a),
+                ..other
+            },
             // SUBRK, DIVRK
-            71 | 72 => Instruction { reads: [one(c), NONE, NONE], writes: one(a), ..other },
+            71 | 72 => Instruction {
+                reads: [one(c), NONE, NONE],
+                writes: one(a),
+                ..other
+            },
             // CONCAT
-            49 => Instruction { reads: [u16::from(b)..u16::from(c) + 1, NONE, NONE], writes: one(a), ..other },
+            49 => Instruction {
+                reads: [u16::from(b)..u16::from(c) + 1, NONE, NONE],
+                writes: one(a),
+                ..other
+            },
             // NEWTABLE
-            53 => Instruction { length: 2, writes: one(a), ..other },
+            53 => Instruction {
+                length: 2,
+                writes: one(a),
+                ..other
+            },
             // DUPTABLE
-            54 => Instruction { writes: one(a), ..other },
+            54 => Instruction {
+                writes: one(a),
+                ..other
+            },
             // SETLIST
-            55 => Instruction { length: 2, reads: [one(a), several(b, c), NONE], ..other },
+            55 => Instruction {
+                length: 2,
+                reads: [one(a), several(b, c), NONE],
+                ..other
+            },
             // FORNPREP, FORGPREP, FORGPREP_INEXT, FORGPREP_NEXT
             56 | 59 | 61 | 76 => Instruction {
                 kind: Kind::ForPrepare,
@@ -177,7 +290,12 @@ impl Instruction {
                 ..other
             },
             // FORNLOOP
-            57 => Instruction { jump: Some(distance), reads: [three(a), NONE, NONE], writes: three(a), ..other },
+            57 => Instruction {
+                jump: Some(distance),
+                reads: [three(a), NONE, NONE],
+                writes: three(a),
+                ..other
+            },
             // FORGLOOP
             58 => Instruction {
                 jump: Some(distance),
@@ -191,30 +309,57 @@ impl Instruction {
             // FASTCALL2, FASTCALL2K, FASTCALL3
             60 | 74 | 75 => Instruction { length: 2, ..other },
             // DUPCLOSURE
-            64 => Instruction { kind: Kind::SharedClosure, index: word >> 16, writes: one(a), ..other },
+            64 => Instruction {
+                kind: Kind::SharedClosure,
+                index: word >> 16,
+                writes: one(a),
+                ..other
+            },
             // GETVARARGS
-            63 => Instruction { writes: several(a, b), ..other },
+            63 => Instruction {
+                writes: several(a, b),
+                ..other
+            },
             // LOADKX
-            66 => Instruction { length: 2, writes: one(a), ..other },
+            66 => Instruction {
+                length: 2,
+                writes: one(a),
+                ..other
+            },
             // JUMPX
-            67 => Instruction { jump: Some((word as i32) >> 8), ..other },
+            67 => Instruction {
+                jump: Some((word as i32) >> 8),
+                ..other
+            },
             // CAPTURE
             70 => match a {
-                CAPTURE_VALUE | CAPTURE_REFERENCE => {
-                    Instruction { kind: Kind::Capture, reads: [one(b), NONE, NONE], ..other }
-                }
-                CAPTURE_UPVALUE => Instruction { kind: Kind::Capture, ..other },
+                CAPTURE_VALUE | CAPTURE_REFERENCE => Instruction {
+                    kind: Kind::Capture,
+                    reads: [one(b), NONE, NONE],
+                    ..other
+                },
+                CAPTURE_UPVALUE => Instruction {
+                    kind: Kind::Capture,
+                    ..other
+                },
                 _ => return Err(Unreadable),
             },
             // JUMPXEQKNIL, JUMPXEQKB, JUMPXEQKN, JUMPXEQKS
-            77..=80 => Instruction { jump: Some(distance), length: 2, reads: [one(a), NONE, NONE], ..other },
+            77..=80 => Instruction {
+                jump: Some(distance),
+                length: 2,
+                reads: [one(a), NONE, NONE],
+                ..other
+            },
             _ => return Err(Unreadable),
         })
     }
 
     /// Returns the target if the instruction may jump forwards.
     pub(super) fn forward_target(&self, place: usize) -> Option<usize> {
-        let distance = usize::try_from(self.jump?).ok().filter(|&distance| distance > 0)?;
+        let distance = usize::try_from(self.jump?)
+            .ok()
+            .filter(|&distance| distance > 0)?;
         Some(place + 1 + distance)
     }
 }

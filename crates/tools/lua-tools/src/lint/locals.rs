@@ -32,7 +32,11 @@ pub(super) fn uses(function: &Function<'_>) -> Result<(Vec<LocalUse>, Vec<Join>)
     let mut place = 0;
     while place < function.code.len() {
         let instruction = Instruction::read(&function.code, place)?;
-        while let Some(local) = function.locals.get(next).filter(|local| local.start <= place) {
+        while let Some(local) = function
+            .locals
+            .get(next)
+            .filter(|local| local.start <= place)
+        {
             present[usize::from(local.register)] = Some(next);
             uses[next].implicit = follows_loop || local.register < function.parameters;
             next += 1;
@@ -52,10 +56,14 @@ pub(super) fn uses(function: &Function<'_>) -> Result<(Vec<LocalUse>, Vec<Join>)
                 uses[local].written = true;
             }
         }
-        joins.extend(instruction.forward_target(place).map(|target| Join { target, source: place }));
+        joins.extend(instruction.forward_target(place).map(|target| Join {
+            target,
+            source: place,
+        }));
         // If the body of a numeric loop assigns the loop's variable, Luau first copies the internal counter to it, so the variable's scope
         // only begins after this copy.
-        follows_loop = instruction.kind == Kind::ForPrepare || (follows_loop && instruction.kind == Kind::Move);
+        follows_loop = instruction.kind == Kind::ForPrepare
+            || (follows_loop && instruction.kind == Kind::Move);
         place += instruction.length;
     }
     for local in uses.iter_mut().skip(next) {

@@ -66,28 +66,57 @@ fn lint_in(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> Ve
 fn warnings(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> Vec<Warning> {
     // The message begins with the library's name, which is empty here, and the line.
     if let Err(failure) = compile("", source) {
-        let line = failure.metadata.get("line").and_then(|line| line.parse().ok()).unwrap_or(1);
-        let message =
-            failure.message.trim_start_matches(|char: char| char == ':' || char.is_ascii_digit()).trim_start();
-        return vec![Warning { line, column: None, code: "syntax-error", message: message.to_owned() }];
+        let line = failure
+            .metadata
+            .get("line")
+            .and_then(|line| line.parse().ok())
+            .unwrap_or(1);
+        let message = failure
+            .message
+            .trim_start_matches(|char: char| char == ':' || char.is_ascii_digit())
+            .trim_start();
+        return vec![Warning {
+            line,
+            column: None,
+            code: "syntax-error",
+            message: message.to_owned(),
+        }];
     }
     // Without optimisation, the code keeps the source's order and all local variables. Comments such as `--!optimize 2` could change that,
     // but Luau obeys them only before the first statement, which is now this empty block.
-    let compiler = Compiler::new().set_optimization_level(0).set_debug_level(2).set_type_info_level(0);
+    let compiler = Compiler::new()
+        .set_optimization_level(0)
+        .set_debug_level(2)
+        .set_type_info_level(0);
     let compiled = compiler.compile([b"do end ", source].concat());
-    let Ok(bytecode) = compiled else { return vec![not_linted("it uses up Luau's registers without optimisation")] };
+    let Ok(bytecode) = compiled else {
+        return vec![not_linted(
+            "it uses up Luau's registers without optimisation",
+        )];
+    };
     let sandbox = match sandbox() {
         Ok(sandbox) => sandbox,
         Err(error) => return vec![not_linted(&error.to_string())],
     };
-    match Chunk::read(&bytecode).and_then(|chunk| Ok(wording::words(scan::scan(&chunk, sandbox)?, source, sandbox))) {
+    match Chunk::read(&bytecode).and_then(|chunk| {
+        Ok(wording::words(
+            scan::scan(&chunk, sandbox)?,
+            source,
+            sandbox,
+        ))
+    }) {
         Ok(warnings) => warnings,
         Err(Unreadable) => vec![not_linted("this version of Luau is not known to lint")],
     }
 }
 
 fn not_linted(why: &str) -> Warning {
-    Warning { line: 1, column: None, code: "not-linted", message: format!("not linted: {why}") }
+    Warning {
+        line: 1,
+        column: None,
+        code: "not-linted",
+        message: format!("not linted: {why}"),
+    }
 }
 
 #[cfg(test)]

@@ -40,7 +40,9 @@ impl Sandbox {
                 sandbox.globals.insert(name.into(), Global::Other);
             }
             let expectations = testing::EXPECTATIONS.into_iter().map(Vec::from).collect();
-            sandbox.globals.insert("expect".into(), Global::Table(expectations));
+            sandbox
+                .globals
+                .insert("expect".into(), Global::Table(expectations));
             Ok(sandbox)
         })
     }
@@ -73,9 +75,12 @@ impl Sandbox {
         for name in ["_G", "require"] {
             globals.insert(name.into(), Global::Other);
         }
-        let arguments =
-            signatures(&EXTENSION).map(|(table, name, arguments)| (joined(table.unwrap_or(""), name), arguments));
-        Ok(Sandbox { globals, arguments: arguments.collect() })
+        let arguments = signatures(&EXTENSION)
+            .map(|(table, name, arguments)| (joined(table.unwrap_or(""), name), arguments));
+        Ok(Sandbox {
+            globals,
+            arguments: arguments.collect(),
+        })
     }
 
     pub(super) fn global(&self, name: &[u8]) -> Option<&Global> {
@@ -118,11 +123,18 @@ pub(super) fn full_name(path: Path<'_>) -> String {
 }
 
 fn joined(table: &str, name: &str) -> String {
-    if table.is_empty() { name.to_owned() } else { format!("{table}.{name}") }
+    if table.is_empty() {
+        name.to_owned()
+    } else {
+        format!("{table}.{name}")
+    }
 }
 
 fn fields(table: &Table) -> mlua::Result<HashSet<Vec<u8>>> {
-    table.pairs::<mlua::LuaString, Value>().map(|pair| Ok(pair?.0.as_bytes().to_vec())).collect()
+    table
+        .pairs::<mlua::LuaString, Value>()
+        .map(|pair| Ok(pair?.0.as_bytes().to_vec()))
+        .collect()
 }
 
 /// Selects names in a table.

@@ -8,7 +8,9 @@
 
 use std::collections::HashSet;
 
-use super::instruction::{ALL, CAPTURE_REFERENCE, CAPTURE_UPVALUE, CAPTURE_VALUE, Instruction, Kind};
+use super::instruction::{
+    ALL, CAPTURE_REFERENCE, CAPTURE_UPVALUE, CAPTURE_VALUE, Instruction, Kind,
+};
 use super::locals::{self, LocalUse};
 use super::sandbox::{Global, Sandbox};
 use cirrus_lua::bytecode::{Chunk, Function, Local, Unreadable};
@@ -56,8 +58,16 @@ impl Path<'_> {
 const ENVIRONMENT: &[u8] = b"_G";
 
 /// Returns all findings, in no particular order.
-pub(super) fn scan<'a>(chunk: &Chunk<'a>, sandbox: &Sandbox) -> Result<Vec<Finding<'a>>, Unreadable> {
-    let mut scan = Scan { sandbox, assigned: HashSet::new(), environment_escapes: false, found: Vec::new() };
+pub(super) fn scan<'a>(
+    chunk: &Chunk<'a>,
+    sandbox: &Sandbox,
+) -> Result<Vec<Finding<'a>>, Unreadable> {
+    let mut scan = Scan {
+        sandbox,
+        assigned: HashSet::new(),
+        environment_escapes: false,
+        found: Vec::new(),
+    };
     let mut captured: Vec<Vec<Option<Path<'a>>>> = Vec::new();
     captured.resize_with(chunk.functions.len(), Vec::new);
     // A function comes after those that it contains. Scan in reverse order, so that a function's captured names are known before its scan.
@@ -92,7 +102,10 @@ impl<'a> Scan<'a, '_> {
         let unused = function.locals.iter().zip(&uses).filter(is_unused);
         for (local, _) in unused {
             let line = function.line(local.start.saturating_sub(1));
-            self.found.push(Finding { line, what: What::UnusedLocal { name: local.name } });
+            self.found.push(Finding {
+                line,
+                what: What::UnusedLocal { name: local.name },
+            });
         }
 
         let mut registers = Registers::new(function, &uses);
@@ -106,7 +119,14 @@ impl<'a> Scan<'a, '_> {
             }
             registers.enter(place);
             let instruction = Instruction::read(&function.code, place)?;
-            let Instruction { kind, a, b, c, index, .. } = instruction;
+            let Instruction {
+                kind,
+                a,
+                b,
+                c,
+                index,
+                ..
+            } = instruction;
             let line = function.line(place);
             let name = || function.text(index);
             let mut value = None;
@@ -124,7 +144,9 @@ impl<'a> Scan<'a, '_> {
                 Kind::SetGlobal => drop(self.assigned.insert(name()?)),
                 Kind::GetUpvalue => value = upvalues.get(usize::from(b)).copied().flatten(),
                 Kind::GetField => value = self.field(registers.get(b), name()?, line),
-                Kind::SetField if registers.is_environment(b) => drop(self.assigned.insert(name()?)),
+                Kind::SetField if registers.is_environment(b) => {
+                    drop(self.assigned.insert(name()?))
+                }
                 Kind::Method => self.method(registers.get(b), name()?, line),
                 Kind::Call => self.call(registers.get(a), b, c, line),
                 Kind::NewClosure | Kind::SharedClosure => {
@@ -156,27 +178,56 @@ impl<'a> Scan<'a, '_> {
 
     fn global(&mut self, name: &'a [u8], line: u32) -> Path<'a> {
         if self.sandbox.global(name).is_none() {
-            self.found.push(Finding { line, what: What::UnknownGlobal { name } });
+            self.found.push(Finding {
+                line,
+                what: What::UnknownGlobal { name },
+            });
         }
-        Path { global: name, field: None }
+        Path {
+            global: name,
+            field: None,
+        }
     }
 
     /// Reads a field of the value that `base` names. Returns the name of the result.
     fn field(&mut self, base: Option<Path<'a>>, name: &'a [u8], line: u32) -> Option<Path<'a>> {
-        let Path { global: table, field: None } = base? else { return None };
+        let Path {
+            global: table,
+            field: None,
+        } = base?
+        else {
+            return None;
+        };
         if table == ENVIRONMENT {
-            return Some(Path { global: name, field: None });
+            return Some(Path {
+                global: name,
+                field: None,
+            });
         }
-        let Some(Global::Table(fields)) = self.sandbox.global(table) else { return None };
+        let Some(Global::Table(fields)) = self.sandbox.global(table) else {
+            return None;
+        };
         if !fields.contains(name) {
-            self.found.push(Finding { line, what: What::UnknownField { table, name } });
+            self.found.push(Finding {
+                line,
+                what: What::UnknownField { table, name },
+            });
             return None;
         }
-        Some(Path { global: table, field: Some(name) })
+        Some(Path {
+            global: table,
+            field: Some(name),
+        })
     }
 
     fn method(&mut self, base: Option<Path<'a>>, name: &'a [u8], line: u32) {
-        let Some(Path { global: table, field: None }) = base else { return };
+        let Some(Path {
+            global: table,
+            field: None,
+        }) = base
+        else {
+            return;
+        };
         if let Some(Global::Table(fields)) = self.sandbox.global(table) {
             let what = match fields.contains(name) {
                 true => What::MethodCall { table, name },
@@ -190,24 +241,43 @@ impl<'a> Scan<'a, '_> {
     fn call(&mut self, function: Option<Path<'a>>, arguments: u8, results: u8, line: u32) {
         let Some(path) = function else { return };
         if let Some(count) = usize::from(arguments).checked_sub(1)
-            && self.sandbox.arguments(path).is_some_and(|expected| !expected.contains(&count))
+            && self
+                .sandbox
+                .arguments(path)
+                .is_some_and(|expected| !expected.contains(&count))
         {
-            self.found.push(Finding { line, what: What::ArgumentCount { path, count } });
+            self.found.push(Finding {
+                line,
+                what: What::ArgumentCount { path, count },
+            });
         }
         if results == 1 && self.sandbox.is_for_its_result(path) {
-            self.found.push(Finding { line, what: What::UnusedResult { path } });
+            self.found.push(Finding {
+                line,
+                what: What::UnusedResult { path },
+            });
         }
     }
 
     /// Returns the findings, except those about names that the source itself defines.
     fn result(self) -> Vec<Finding<'a>> {
-        let Scan { assigned, environment_escapes, mut found, .. } = self;
+        let Scan {
+            assigned,
+            environment_escapes,
+            mut found,
+            ..
+        } = self;
         found.retain(|finding| match finding.what {
             What::UnknownGlobal { name } => !environment_escapes && !assigned.contains(name),
             What::UnknownField { table: global, .. }
             | What::MethodCall { table: global, .. }
-            | What::UnusedResult { path: Path { global, .. } }
-            | What::ArgumentCount { path: Path { global, .. }, .. } => !assigned.contains(global),
+            | What::UnusedResult {
+                path: Path { global, .. },
+            }
+            | What::ArgumentCount {
+                path: Path { global, .. },
+                ..
+            } => !assigned.contains(global),
             What::UnusedLocal { .. } => true,
         });
         found
@@ -247,7 +317,12 @@ impl<'f, 'a> Registers<'f, 'a> {
     /// Moves to the instruction at `place`.
     fn enter(&mut self, place: usize) {
         self.place = place;
-        while let Some(local) = self.function.locals.get(self.next_local).filter(|local| local.start <= place) {
+        while let Some(local) = self
+            .function
+            .locals
+            .get(self.next_local)
+            .filter(|local| local.start <= place)
+        {
             self.locals[usize::from(local.register)] = Some(self.next_local);
             self.next_local += 1;
         }
@@ -255,8 +330,9 @@ impl<'f, 'a> Registers<'f, 'a> {
 
     fn get(&self, register: u8) -> Option<Path<'a>> {
         let (path, _) = self.known[usize::from(register)]?;
-        let changes = self.locals[usize::from(register)]
-            .is_some_and(|local| self.uses[local].written && self.place < self.function.locals[local].end);
+        let changes = self.locals[usize::from(register)].is_some_and(|local| {
+            self.uses[local].written && self.place < self.function.locals[local].end
+        });
         if changes { None } else { Some(path) }
     }
 
@@ -271,9 +347,14 @@ impl<'f, 'a> Registers<'f, 'a> {
         }
         let is_read = |register: u16| match instruction.kind {
             Kind::Move | Kind::GetField | Kind::Index => false,
-            Kind::Capture => instruction.a == CAPTURE_REFERENCE && register == u16::from(instruction.b),
+            Kind::Capture => {
+                instruction.a == CAPTURE_REFERENCE && register == u16::from(instruction.b)
+            }
             Kind::SetField => register == u16::from(instruction.a),
-            _ => instruction.reads.iter().any(|read| read.contains(&register)),
+            _ => instruction
+                .reads
+                .iter()
+                .any(|read| read.contains(&register)),
         };
         let known = (0..).zip(&self.known[..self.unknown_from]);
         known
@@ -282,7 +363,10 @@ impl<'f, 'a> Registers<'f, 'a> {
     }
 
     fn write(&mut self, instruction: &Instruction, value: Option<Path<'a>>, place: usize) {
-        let (start, end) = (usize::from(instruction.writes.start), usize::from(instruction.writes.end));
+        let (start, end) = (
+            usize::from(instruction.writes.start),
+            usize::from(instruction.writes.end),
+        );
         if start < self.unknown_from {
             self.known[start..end.min(self.unknown_from).max(start)].fill(None);
         }

@@ -18,18 +18,36 @@ fn warned(source: &str) -> Vec<String> {
         None => line.to_string(),
     };
     let warnings = lint(source.as_bytes()).into_iter();
-    warnings.map(|found| format!("{} {} {}", place(found.line, found.column), found.code, found.message)).collect()
+    warnings
+        .map(|found| {
+            format!(
+                "{} {} {}",
+                place(found.line, found.column),
+                found.code,
+                found.message
+            )
+        })
+        .collect()
 }
 
 fn codes(source: &str) -> Vec<&'static str> {
-    lint(source.as_bytes()).into_iter().map(|warning| warning.code).collect()
+    lint(source.as_bytes())
+        .into_iter()
+        .map(|warning| warning.code)
+        .collect()
 }
 
 #[test]
 fn each_kind_of_mistake_is_found_where_it_is() {
     for (source, expected) in [
-        ("return (", "1 syntax-error Expected identifier when parsing expression, got <eof>"),
-        ("local a = 1\nlocal a = b c", "2 syntax-error Incomplete statement: expected assignment or a function call"),
+        (
+            "return (",
+            "1 syntax-error Expected identifier when parsing expression, got <eof>",
+        ),
+        (
+            "local a = 1\nlocal a = b c",
+            "2 syntax-error Incomplete statement: expected assignment or a function call",
+        ),
         (
             "function f(k)\n  return kvv.get(k)\nend",
             "2:10 unknown-global there is no global variable kvv; did you mean kv?",
@@ -38,46 +56,102 @@ fn each_kind_of_mistake_is_found_where_it_is() {
             "function f() return tonumbr('1') end",
             "1:21 unknown-global there is no global variable tonumbr; did you mean tonumber?",
         ),
-        ("function f() return undefined_thing end", "1:21 unknown-global there is no global variable undefined_thing"),
-        ("function f(k)\n\n\treturn kv.gett(k) end", "3:12 unknown-field kv has no gett; did you mean get?"),
-        ("function f(k) return string.uper(k) end", "1:29 unknown-field string has no uper; did you mean upper?"),
+        (
+            "function f() return undefined_thing end",
+            "1:21 unknown-global there is no global variable undefined_thing",
+        ),
+        (
+            "function f(k)\n\n\treturn kv.gett(k) end",
+            "3:12 unknown-field kv has no gett; did you mean get?",
+        ),
+        (
+            "function f(k) return string.uper(k) end",
+            "1:29 unknown-field string has no uper; did you mean upper?",
+        ),
         (
             "function f(k) kv.put(k, 1, {}) kv:delete(k) end",
             "1:35 method-call kv:delete(…) passes kv as the first argument; write kv.delete(…)",
         ),
-        ("function f(k) return kv:nothing(k) end", "1:25 unknown-field kv has no nothing"),
-        ("function f(k) return kv.get() end", "1:22 argument-count kv.get takes 1 argument, not 0"),
-        ("function f(k) return kv.get(k, 1) end", "1:22 argument-count kv.get takes 1 argument, not 2"),
-        ("function f(k) kv.put(k) end", "1:15 argument-count kv.put takes 2 to 3 arguments, not 1"),
-        ("function f(k) _misc() end", "1:15 argument-count _misc takes at least 1 argument, not 0"),
-        ("function f(k) _foreach(k, k) end", "1:15 argument-count _foreach takes 1 argument, not 2"),
-        ("function f(k) return crypto.sha256() end", "1:22 argument-count crypto.sha256 takes 1 argument, not 0"),
-        ("function f(k) kv.get(k) end", "1:15 unused-result the result of kv.get is not used"),
-        ("function f(k) kv.cas(k, 1, 2) end", "1:15 unused-result the result of kv.cas is not used"),
-        ("function f(k) json.encode(k) end", "1:15 unused-result the result of json.encode is not used"),
-        ("function f(k) string.upper(k) end", "1:15 unused-result the result of string.upper is not used"),
-        ("function f(k) math.floor(k) end", "1:15 unused-result the result of math.floor is not used"),
-        ("function f(k) tonumber(k) end", "1:15 unused-result the result of tonumber is not used"),
-        ("function f(k) _vsiz(k) end", "1:15 unused-result the result of _vsiz is not used"),
+        (
+            "function f(k) return kv:nothing(k) end",
+            "1:25 unknown-field kv has no nothing",
+        ),
+        (
+            "function f(k) return kv.get() end",
+            "1:22 argument-count kv.get takes 1 argument, not 0",
+        ),
+        (
+            "function f(k) return kv.get(k, 1) end",
+            "1:22 argument-count kv.get takes 1 argument, not 2",
+        ),
+        (
+            "function f(k) kv.put(k) end",
+            "1:15 argument-count kv.put takes 2 to 3 arguments, not 1",
+        ),
+        (
+            "function f(k) _misc() end",
+            "1:15 argument-count _misc takes at least 1 argument, not 0",
+        ),
+        (
+            "function f(k) _foreach(k, k) end",
+            "1:15 argument-count _foreach takes 1 argument, not 2",
+        ),
+        (
+            "function f(k) return crypto.sha256() end",
+            "1:22 argument-count crypto.sha256 takes 1 argument, not 0",
+        ),
+        (
+            "function f(k) kv.get(k) end",
+            "1:15 unused-result the result of kv.get is not used",
+        ),
+        (
+            "function f(k) kv.cas(k, 1, 2) end",
+            "1:15 unused-result the result of kv.cas is not used",
+        ),
+        (
+            "function f(k) json.encode(k) end",
+            "1:15 unused-result the result of json.encode is not used",
+        ),
+        (
+            "function f(k) string.upper(k) end",
+            "1:15 unused-result the result of string.upper is not used",
+        ),
+        (
+            "function f(k) math.floor(k) end",
+            "1:15 unused-result the result of math.floor is not used",
+        ),
+        (
+            "function f(k) tonumber(k) end",
+            "1:15 unused-result the result of tonumber is not used",
+        ),
+        (
+            "function f(k) _vsiz(k) end",
+            "1:15 unused-result the result of _vsiz is not used",
+        ),
         (
             "function f()\n  local used, spare = 1, 2\n  return used\nend",
-            "2:15 unused-local local spare is never read; where that is meant, let its name begin with _",
+            "2:15 unused-local local spare is never read; where that is meant, let its name begin \
+             with _",
         ),
         (
             "local function helper()\n  return 1\nend\nfunction f() return 2 end",
-            "1:16 unused-local local helper is never read; where that is meant, let its name begin with _",
+            "1:16 unused-local local helper is never read; where that is meant, let its name \
+             begin with _",
         ),
         (
             "function f()\n  local options = {\n    a = 1,\n  }\n  return 2\nend",
-            "2:9 unused-local local options is never read; where that is meant, let its name begin with _",
+            "2:9 unused-local local options is never read; where that is meant, let its name \
+             begin with _",
         ),
         (
             "local function recurse(n)\n  return recurse(n)\nend\nfunction f() return 2 end",
-            "1:16 unused-local local recurse is never read; where that is meant, let its name begin with _",
+            "1:16 unused-local local recurse is never read; where that is meant, let its name \
+             begin with _",
         ),
         (
             "function f()\n  local set\n  set = 1\nend",
-            "2:9 unused-local local set is never read; where that is meant, let its name begin with _",
+            "2:9 unused-local local set is never read; where that is meant, let its name begin \
+             with _",
         ),
     ] {
         assert_eq!(warned(source), [expected], "{source}");
@@ -91,7 +165,10 @@ fn a_column_is_given_where_there_is_no_doubt() {
         warned("function f(k) kv.get(k) return kv.get(k) end"),
         ["1 unused-result the result of kv.get is not used"]
     );
-    assert_eq!(warned("function f() return 'ää', wrng end"), ["1:27 unknown-global there is no global variable wrng"]);
+    assert_eq!(
+        warned("function f() return 'ää', wrng end"),
+        ["1:27 unknown-global there is no global variable wrng"]
+    );
 }
 
 #[test]
@@ -115,8 +192,10 @@ fn what_is_no_mistake_is_not_reported() {
         // The result is used, or the function has an effect.
         "function f(k) return kv.get(k) == nil and not kv.ttl(k) end",
         "function f(k) if kv.version(k) then return 1 end return {kv.get(k)} end",
-        "function f(k) kv.put(k, 1) kv.delete(k) kv.incr(k) kv.append(k, 1) log('x') log.info('x') end",
-        "function f(k) local _ = kv.get(k) pcall(kv.get, k) string.gsub(k, '.', print) table.insert({}, k) end",
+        "function f(k) kv.put(k, 1) kv.delete(k) kv.incr(k) kv.append(k, 1) log('x') \
+         log.info('x') end",
+        "function f(k) local _ = kv.get(k) pcall(kv.get, k) string.gsub(k, '.', print) \
+         table.insert({}, k) end",
         "function f(k) local value = kv.get(k) value:upper() return (value or tostring)(k) end",
         // Which function is called depends on what runs before.
         "function f(k, x) local get = x and kv.get or kv.put get(k) end",
@@ -126,13 +205,15 @@ fn what_is_no_mistake_is_not_reported() {
         "function f(k, x) local get if x then get = kv.get else get = x end get(k, 1) end",
         "function f(k, x) local get = kv.get while x do get(k, 1) get = x end end",
         // These local variables are read, or need not be.
-        "function f(unused) for i = 1, 3 do print('x') end for a, b in pairs({}) do print('x') end end",
+        "function f(unused) for i = 1, 3 do print('x') end for a, b in pairs({}) do print('x') \
+         end end",
         "function f(k) for i = 1, 3 do i = i + 1 print(i) end end",
         "local a = 1 function f() return function() return function() return a end end end",
         "local a = 1 function f() a = a + 1 end",
         "function f(t) local k, v = 'a', 1 t[k] = v local n = 1 t[n], t.x = n, n n += 1 end",
         "function f(...) local a, b = ... return a .. b end",
-        "function f(t) local a, b = 1, 2 if a < b then return t end local c = t repeat local d = c until d end",
+        "function f(t) local a, b = 1, 2 if a < b then return t end local c = t repeat local d = \
+         c until d end",
         "function f(t) local a = t for i = a, a do print(i) end for _ in a do print('x') end end",
         "function f(t) local a, b, c = 1, 2, 3 return {a, b, c, x = a, [b] = c} end",
         "function f(s) local a = 'x' return `{a}{s}`, #s, -s, not s, s % 2, s // 2, s ^ 2 end",
@@ -140,7 +221,9 @@ fn what_is_no_mistake_is_not_reported() {
         "local text = require('text') function f() return text.anything(1, 2) end",
         include_str!("../../../../../docs/examples/counters.lua"),
         // These comments must not change how the source is compiled for lint.
-        "--!optimize 2\n--!native\nlocal function one() return 1 end function f(k) return one() end",
+        "--!optimize 2\n\
+         --!native\n\
+         local function one() return 1 end function f(k) return one() end",
     ] {
         assert_eq!(warned(source), [] as [&str; 0], "{source}");
     }
@@ -152,19 +235,25 @@ fn other_names_for_our_functions_are_followed() {
     for source in [
         "local get = kv.get function f(k) return get() end",
         "local kv = kv function f(k) return kv.get() end",
-        "local store = kv local get = store.get function f() return function() return get() end end",
+        "local store = kv local get = store.get function f() return function() return get() end \
+         end",
         "function f(k) local get = kv.get return get() end",
         "function f(k) return _G.kv.get() end",
         "function f(k) return (kv.get)() end",
     ] {
         assert_eq!(codes(source), ["argument-count"], "{source}");
     }
-    assert_eq!(codes("--!optimize 2\nlocal get = kv.get function f(k) return get() end"), ["argument-count"]);
+    assert_eq!(
+        codes("--!optimize 2\nlocal get = kv.get function f(k) return get() end"),
+        ["argument-count"]
+    );
 }
 
 #[test]
 fn many_warnings_are_bounded() {
-    let source: String = (0..1000).map(|number| format!("print(unknown_{number})\n")).collect();
+    let source: String = (0..1000)
+        .map(|number| format!("print(unknown_{number})\n"))
+        .collect();
     let warnings = lint(source.as_bytes());
     assert_eq!(warnings.len(), WARNINGS_MAX + 1);
     let last = warnings.last().unwrap();
@@ -216,8 +305,16 @@ fn no_syntax_of_luau_is_unknown() {
     "##;
     compile("lib", source.as_bytes()).unwrap();
     let found = warned(source);
-    assert!(!found.iter().any(|warning| warning.contains("not-linted")), "{found:?}");
-    assert!(!found.iter().any(|warning| warning.contains("unknown-global")), "{found:?}");
+    assert!(
+        !found.iter().any(|warning| warning.contains("not-linted")),
+        "{found:?}"
+    );
+    assert!(
+        !found
+            .iter()
+            .any(|warning| warning.contains("unknown-global")),
+        "{found:?}"
+    );
 }
 
 /// For every function of the API and of Luau's library, lint knows whether it has an effect or is only useful for its result.
@@ -302,12 +399,16 @@ fn every_function_is_known_to_have_an_effect_or_not() {
         "xpcall",
     ];
     /// Names that are not functions.
-    const VALUES: &[&str] = &["_G", "_VERSION", "_pid", "_sid", "_thid", "_thnum", "_version"];
+    const VALUES: &[&str] = &[
+        "_G", "_VERSION", "_pid", "_sid", "_thid", "_thnum", "_version",
+    ];
     let sandbox = Sandbox::get().unwrap();
     let mut names = Vec::new();
     for global in sandbox.names(None) {
         match sandbox.global(global) {
-            Some(Global::Table(fields)) => names.extend(fields.iter().map(|field| (global, Some(field.as_slice())))),
+            Some(Global::Table(fields)) => {
+                names.extend(fields.iter().map(|field| (global, Some(field.as_slice()))))
+            }
             _ => names.push((global, None)),
         }
     }
@@ -332,11 +433,25 @@ fn scripted_functions_check_the_numbers_that_lint_knows() {
         for count in [arguments.start() - 1, arguments.end() + 1] {
             let given = vec!["print"; count].join(", ");
             let source =
-                format!("local ok, why = pcall({name}, {given}) return {{ [why] = print }}").replace(", )", ")");
-            let main = machine.load("lib", &compile("lib", source.as_bytes()).unwrap()).unwrap();
-            let Ok(defined) = machine.define("lib", &main, None) else { panic!("{source}") };
-            let why = defined.exports.pairs::<String, mlua::Value>().next().unwrap().unwrap().0;
-            assert!(why.starts_with(&format!("{name}: expected")), "{source}: {why}");
+                format!("local ok, why = pcall({name}, {given}) return {{ [why] = print }}")
+                    .replace(", )", ")");
+            let main = machine
+                .load("lib", &compile("lib", source.as_bytes()).unwrap())
+                .unwrap();
+            let Ok(defined) = machine.define("lib", &main, None) else {
+                panic!("{source}")
+            };
+            let why = defined
+                .exports
+                .pairs::<String, mlua::Value>()
+                .next()
+                .unwrap()
+                .unwrap()
+                .0;
+            assert!(
+                why.starts_with(&format!("{name}: expected")),
+                "{source}: {why}"
+            );
         }
     }
 }
@@ -353,7 +468,11 @@ fn largest_accepted(make: &dyn Fn(usize) -> String, bytes_max: usize) -> String 
     // Large sources compile slowly, and most of them are limited only by their size. So the largest that fits is tried first.
     let larger: Vec<usize> = (least + 1..2 * least).collect();
     let fitting = &larger[..larger.partition_point(fits)];
-    let more = if fitting.last().is_some_and(accepted) { fitting.len() } else { fitting.partition_point(accepted) };
+    let more = if fitting.last().is_some_and(accepted) {
+        fitting.len()
+    } else {
+        fitting.partition_point(accepted)
+    };
     make(least + more)
 }
 
@@ -361,7 +480,13 @@ fn largest_accepted(make: &dyn Fn(usize) -> String, bytes_max: usize) -> String 
 #[test]
 fn hostile_sources_are_linted_like_others() {
     let nested = |open: &'static str, middle: &'static str, close: &'static str| {
-        move |count: usize| format!("return {}{middle}{}", open.repeat(count), close.repeat(count))
+        move |count: usize| {
+            format!(
+                "return {}{middle}{}",
+                open.repeat(count),
+                close.repeat(count)
+            )
+        }
     };
     let blocks = |open: &'static str, close: &'static str| {
         move |count: usize| format!("{}{}", open.repeat(count), close.repeat(count))
@@ -373,23 +498,38 @@ fn hostile_sources_are_linted_like_others() {
     let shapes: Vec<(&str, Shape)> = vec![
         ("parentheses", Box::new(nested("(", "1", ")"))),
         ("tables", Box::new(nested("{", "", "}"))),
-        ("functions", Box::new(nested("function() return ", "1", " end"))),
+        (
+            "functions",
+            Box::new(nested("function() return ", "1", " end")),
+        ),
         ("arguments", Box::new(nested("f(", "1", ")"))),
         ("indices", Box::new(nested("a[", "1", "]"))),
         ("interpolation", Box::new(nested("`{", "1", "}`"))),
         ("conditions", Box::new(nested("if ", "1", " then 1 else 1"))),
         ("choices", Box::new(nested("if a then 1 else ", "1", ""))),
         ("not", Box::new(nested("not ", "a", ""))),
-        ("types", Box::new(|count| format!("type a = {}b{}", "{".repeat(count), "}".repeat(count)))),
-        ("optional types", Box::new(|count| format!("type a = b{}", "?".repeat(count)))),
+        (
+            "types",
+            Box::new(|count| format!("type a = {}b{}", "{".repeat(count), "}".repeat(count))),
+        ),
+        (
+            "optional types",
+            Box::new(|count| format!("type a = b{}", "?".repeat(count))),
+        ),
         ("do", Box::new(blocks("do ", " end"))),
         ("if", Box::new(blocks("if a then ", " end"))),
         ("else", Box::new(blocks("if a then else ", " end"))),
         ("while", Box::new(blocks("while a do ", " end"))),
         ("repeat", Box::new(blocks("repeat ", " until a"))),
         ("for", Box::new(blocks("for i = 1, 2 do ", " end"))),
-        ("local functions", Box::new(blocks("local function f() ", " end"))),
-        ("elseif", Box::new(chain("if a then ", "elseif a then ", "end"))),
+        (
+            "local functions",
+            Box::new(blocks("local function f() ", " end")),
+        ),
+        (
+            "elseif",
+            Box::new(chain("if a then ", "elseif a then ", "end")),
+        ),
         ("concatenation", Box::new(chain("return a", " .. a", ""))),
         ("sums", Box::new(chain("return a", " + a", ""))),
         ("powers", Box::new(chain("return a", " ^ a", ""))),
@@ -400,36 +540,64 @@ fn hostile_sources_are_linted_like_others() {
         ("methods", Box::new(chain("return a", ":a()", ""))),
         ("assignments", Box::new(chain("", "a=a ", ""))),
         ("statements", Box::new(chain("", "kv.get(k)\n", ""))),
-        ("local variables", Box::new(chain("", "do local a=1 end ", ""))),
-        ("many functions", Box::new(chain("", "function f()end ", ""))),
-        ("many jumps", Box::new(chain("local k = kv ", "if a then k.get() end ", ""))),
+        (
+            "local variables",
+            Box::new(chain("", "do local a=1 end ", "")),
+        ),
+        (
+            "many functions",
+            Box::new(chain("", "function f()end ", "")),
+        ),
+        (
+            "many jumps",
+            Box::new(chain("local k = kv ", "if a then k.get() end ", "")),
+        ),
         (
             "many known",
             Box::new(|count| {
-                let locals: String = (0..190).map(|number| format!("local k{number} = kv.get ")).collect();
+                let locals: String = (0..190)
+                    .map(|number| format!("local k{number} = kv.get "))
+                    .collect();
                 format!("{locals}{}", "a=a and a ".repeat(count))
             }),
         ),
         (
             "many captures",
             Box::new(|count| {
-                let locals: String = (0..150).map(|number| format!("local k{number} = kv.get ")).collect();
+                let locals: String = (0..150)
+                    .map(|number| format!("local k{number} = kv.get "))
+                    .collect();
                 let used: String = (0..150).map(|number| format!("k{number}()")).collect();
-                format!("{locals}{}", format!("function f() {used} end ").repeat(count))
+                format!(
+                    "{locals}{}",
+                    format!("function f() {used} end ").repeat(count)
+                )
             }),
         ),
         ("a table's values", Box::new(chain("return {", "1,", "}"))),
         ("strings", Box::new(chain("return '", "x", "'"))),
         ("comments", Box::new(chain("", "--\n", ""))),
         ("lines", Box::new(chain("", "\n", "x()"))),
-        ("names", Box::new(|count| (0..count).map(|number| format!("x{number}=y{number} ")).collect())),
+        (
+            "names",
+            Box::new(|count| {
+                (0..count)
+                    .map(|number| format!("x{number}=y{number} "))
+                    .collect()
+            }),
+        ),
     ];
     for (name, make) in shapes {
         let source = largest_accepted(&*make, Limits::DEFAULT.library_bytes);
         let warnings = lint(source.as_bytes());
-        let not_linted: Vec<_> = warnings.iter().filter(|warning| warning.code == "not-linted").collect();
+        let not_linted: Vec<_> = warnings
+            .iter()
+            .filter(|warning| warning.code == "not-linted")
+            .collect();
         // Without optimisation, constants take up registers, so Luau may run out of them.
-        let excused = not_linted.iter().all(|warning| warning.message.contains("registers"));
+        let excused = not_linted
+            .iter()
+            .all(|warning| warning.message.contains("registers"));
         assert!(excused, "{name}: {not_linted:?}");
         assert!(warnings.len() <= WARNINGS_MAX + 1, "{name}");
     }

@@ -56,7 +56,10 @@ pub(super) fn quoted(bytes: &[u8]) -> String {
                 letter => text.push(letter),
             }
         }
-        chunk.invalid().iter().for_each(|&byte| escape(&mut text, byte));
+        chunk
+            .invalid()
+            .iter()
+            .for_each(|&byte| escape(&mut text, byte));
     }
     text.push('"');
     if shown.len() < bytes.len() {
@@ -111,10 +114,14 @@ fn described_table(table: &Table, depth: usize) -> mlua::Result<String> {
 
 /// Returns the key as text, if it can be written without brackets.
 fn name(key: &Value) -> Option<String> {
-    let Value::String(name) = key else { return None };
+    let Value::String(name) = key else {
+        return None;
+    };
     let name = name.to_str().ok()?;
     let starts = name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_');
-    let goes_on = name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
+    let goes_on = name
+        .chars()
+        .all(|letter| letter.is_ascii_alphanumeric() || letter == '_');
     (starts && goes_on).then(|| name.to_owned())
 }
 
@@ -148,8 +155,12 @@ pub(super) fn difference(a: &Value, b: &Value) -> mlua::Result<Option<String>> {
 
 fn differ(a: &Value, b: &Value, depth: usize) -> mlua::Result<Option<String>> {
     let equal = match (a, b) {
-        (Value::Table(a), Value::Table(b)) if a.to_pointer() != b.to_pointer() => return tables_differ(a, b, depth),
-        (Value::Integer(a), Value::Number(b)) | (Value::Number(b), Value::Integer(a)) => *a as f64 == *b,
+        (Value::Table(a), Value::Table(b)) if a.to_pointer() != b.to_pointer() => {
+            return tables_differ(a, b, depth);
+        }
+        (Value::Integer(a), Value::Number(b)) | (Value::Number(b), Value::Integer(a)) => {
+            *a as f64 == *b
+        }
         (Value::Number(a), Value::Number(b)) => a == b || (a.is_nan() && b.is_nan()),
         _ => a == b,
     };
@@ -158,12 +169,16 @@ fn differ(a: &Value, b: &Value, depth: usize) -> mlua::Result<Option<String>> {
 
 fn tables_differ(a: &Table, b: &Table, depth: usize) -> mlua::Result<Option<String>> {
     if depth == COMPARED_DEPTH_MAX {
-        let problem = format!("tables nested deeper than {COMPARED_DEPTH_MAX} levels are not compared");
+        let problem =
+            format!("tables nested deeper than {COMPARED_DEPTH_MAX} levels are not compared");
         return Err(mlua::Error::runtime(problem));
     }
     let mut differing: Option<(Value, String)> = None;
     let mut note = |key: Value, path: String| {
-        if differing.as_ref().is_none_or(|(first, _)| by_kind_and_value(&key, first) == Ordering::Less) {
+        if differing
+            .as_ref()
+            .is_none_or(|(first, _)| by_kind_and_value(&key, first) == Ordering::Less)
+        {
             differing = Some((key, path));
         }
     };
@@ -223,7 +238,9 @@ mod tests {
         let lua = Lua::new();
         let eval = |source: &str| describe(&lua.load(source).eval().unwrap()).unwrap();
         assert!(eval("('x'):rep(5000)").ends_with("x\"… (5000 bytes)"));
-        assert!(eval("local t = {} for i = 1, 300 do t[i] = i end return t").contains("… (200 more)"));
+        assert!(
+            eval("local t = {} for i = 1, 300 do t[i] = i end return t").contains("… (200 more)")
+        );
         assert!(eval("local t = {} t.t = t return t").contains("{…}"));
         let lines = eval("{name = ('x'):rep(60), inner = {('y'):rep(60), ('z'):rep(60)}}");
         let expected = format!(
@@ -247,14 +264,29 @@ mod tests {
             ("{1, 2}", "{1, 2}", None),
             ("{1, 2}", "{1, 2, 3}", Some("[3]")),
             ("{1, 2, 3}", "{1, 2}", Some("[3]")),
-            ("{items = {{price = 1}, {price = 2}}}", "{items = {{price = 1}, {price = 3}}}", Some(".items[2].price")),
-            ("{z = 1, ['a b'] = 1}", "{z = 2, ['a b'] = 2}", Some("[\"a b\"]")),
+            (
+                "{items = {{price = 1}, {price = 2}}}",
+                "{items = {{price = 1}, {price = 3}}}",
+                Some(".items[2].price"),
+            ),
+            (
+                "{z = 1, ['a b'] = 1}",
+                "{z = 2, ['a b'] = 2}",
+                Some("[\"a b\"]"),
+            ),
             ("setmetatable({}, {})", "{}", None),
         ] {
             let (a, b): (Value, Value) = lua.load(format!("return {a}, {b}")).eval().unwrap();
-            assert_eq!(difference(&a, &b).unwrap().as_deref(), expected, "{a:?} {b:?}");
+            assert_eq!(
+                difference(&a, &b).unwrap().as_deref(),
+                expected,
+                "{a:?} {b:?}"
+            );
         }
-        let (a, b): (Value, Value) = lua.load("local a, b = {}, {} a.a = a b.a = b return a, b").eval().unwrap();
+        let (a, b): (Value, Value) = lua
+            .load("local a, b = {}, {} a.a = a b.a = b return a, b")
+            .eval()
+            .unwrap();
         assert!(difference(&a, &b).is_err(), "endless tables are refused");
     }
 }

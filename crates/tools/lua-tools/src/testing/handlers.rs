@@ -19,9 +19,15 @@ impl fmt::Debug for LinkedHandlers<'_> {
 
 impl Handlers for LinkedHandlers<'_> {
     fn check(&self, trigger: Trigger, procedure: &str, _key: &[u8]) -> Result<(), Failure> {
-        let ProcedureName { library, function, .. } = ProcedureName::parse(procedure)?;
+        let ProcedureName {
+            library, function, ..
+        } = ProcedureName::parse(procedure)?;
         let inspected = &self.0.find(library, None)?.inspected;
-        if !inspected.functions.iter().any(|exported| exported == function) {
+        if !inspected
+            .functions
+            .iter()
+            .any(|exported| exported == function)
+        {
             return Err(Failure::new(
                 Reason::FunctionNotFound,
                 format!("library {library} exports no function {function:?}"),
@@ -29,7 +35,10 @@ impl Handlers for LinkedHandlers<'_> {
         }
         check_trigger(
             procedure,
-            inspected.declarations.iter().find(|declaration| declaration.name == function),
+            inspected
+                .declarations
+                .iter()
+                .find(|declaration| declaration.name == function),
             trigger,
         )
     }

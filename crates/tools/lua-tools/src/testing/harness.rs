@@ -86,18 +86,34 @@ impl<'a> Harness<'a> {
 
     /// Runs the test with this name.
     pub(super) fn run(&self, name: &str) -> Result<(), Box<TestFailure>> {
-        self.in_file(|tests, note| match tests.iter().find(|test| test.name == name) {
-            Some(test) => self.attempt(&test.function, note).map(drop),
-            None => {
-                let message = format!("{name} is not there when the file runs again");
-                Err(Box::new(TestFailure { message, ..TestFailure::default() }))
-            }
-        })
+        self.in_file(
+            |tests, note| match tests.iter().find(|test| test.name == name) {
+                Some(test) => self.attempt(&test.function, note).map(drop),
+                None => {
+                    let message = format!("{name} is not there when the file runs again");
+                    Err(Box::new(TestFailure {
+                        message,
+                        ..TestFailure::default()
+                    }))
+                }
+            },
+        )
     }
 
-    pub(super) fn report(self, name: &str, took: Duration, failure: Option<Box<TestFailure>>) -> TestReport {
+    pub(super) fn report(
+        self,
+        name: &str,
+        took: Duration,
+        failure: Option<Box<TestFailure>>,
+    ) -> TestReport {
         let (output, last_call) = (self.shards.into_inner().output, self.last_call.into_inner());
-        TestReport { name: name.to_owned(), took, failure, output, last_call }
+        TestReport {
+            name: name.to_owned(),
+            took,
+            failure,
+            output,
+            last_call,
+        }
     }
 
     /// Runs the file, and passes its tests to `work`, together with the function that records errors.
@@ -115,12 +131,30 @@ impl<'a> Harness<'a> {
         let ran = self.machine.begin(&limits, None).and_then(|()| {
             lua.scope(|scope| {
                 let native = lua.create_table()?;
-                native.raw_set("call", scope.create_function(|lua, given| self.call(lua, given, true))?)?;
-                native.raw_set("call_text", scope.create_function(|lua, given| self.call(lua, given, false))?)?;
-                native.raw_set("require", scope.create_function(|lua, given| self.require(lua, given))?)?;
-                native.raw_set("advance", scope.create_function(|lua, given| self.advance(lua, given))?)?;
-                native.raw_set("line", scope.create_function(|lua, ()| Ok(self.line(&stack(lua))))?)?;
-                native.raw_set("describe", lua.create_function(|_, value: Value| describe(&value))?)?;
+                native.raw_set(
+                    "call",
+                    scope.create_function(|lua, given| self.call(lua, given, true))?,
+                )?;
+                native.raw_set(
+                    "call_text",
+                    scope.create_function(|lua, given| self.call(lua, given, false))?,
+                )?;
+                native.raw_set(
+                    "require",
+                    scope.create_function(|lua, given| self.require(lua, given))?,
+                )?;
+                native.raw_set(
+                    "advance",
+                    scope.create_function(|lua, given| self.advance(lua, given))?,
+                )?;
+                native.raw_set(
+                    "line",
+                    scope.create_function(|lua, ()| Ok(self.line(&stack(lua))))?,
+                )?;
+                native.raw_set(
+                    "describe",
+                    lua.create_function(|_, value: Value| describe(&value))?,
+                )?;
                 native.raw_set("difference", lua.create_function(difference_for_lua)?)?;
                 let given = (&self.environment, &self.failure, &self.expectation, native);
                 run_prelude::<()>(lua, include_str!("expect.luau"), given)?;
@@ -130,19 +164,27 @@ impl<'a> Harness<'a> {
                 })?;
                 self.machine.open_gate(enter)?;
                 let note = scope.create_function(|lua, problem: Value| {
-                    *self.noted.borrow_mut() = Some(Noted { problem, stack: stack(lua) });
+                    *self.noted.borrow_mut() = Some(Noted {
+                        problem,
+                        stack: stack(lua),
+                    });
                     Ok(())
                 })?;
                 let main = self.machine.load(self.file.name, self.bytecode)?;
                 main.set_environment(self.environment.clone())?;
-                outcome = Some(self.attempt(&main, &note).and_then(|returned| work(&self.tests(&returned)?, &note)));
+                outcome = Some(
+                    self.attempt(&main, &note)
+                        .and_then(|returned| work(&self.tests(&returned)?, &note)),
+                );
                 self.machine.close_gate()
             })
         });
         match (ran, outcome) {
             (Ok(()), Some(outcome)) => outcome,
             (Err(error), _) => Err(TestFailure::internal(&error)),
-            (Ok(()), None) => Err(TestFailure::internal(&mlua::Error::runtime("the file was not run"))),
+            (Ok(()), None) => Err(TestFailure::internal(&mlua::Error::runtime(
+                "the file was not run",
+            ))),
         }
     }
 
@@ -153,13 +195,24 @@ impl<'a> Harness<'a> {
         let ended = xpcall.and_then(|xpcall| xpcall.call::<(bool, Value)>((function, note)));
         let noted = self.noted.take();
         if self.machine.budget().is_exhausted() {
-            let message = format!("it used more than {} ms of CPU time and was killed", self.settings.test_cpu_ms);
+            let message = format!(
+                "it used more than {} ms of CPU time and was killed",
+                self.settings.test_cpu_ms
+            );
             let stack = noted.map(|noted| noted.stack).unwrap_or_default();
-            return Err(Box::new(self.placed(TestFailure { message, ..TestFailure::default() }, stack)));
+            return Err(Box::new(self.placed(
+                TestFailure {
+                    message,
+                    ..TestFailure::default()
+                },
+                stack,
+            )));
         }
         match (ended, noted) {
             (Ok((true, returned)), _) => Ok(returned),
-            (Ok((false, _)), Some(noted)) => Err(Box::new(self.placed(self.meaning_of(noted.problem), noted.stack))),
+            (Ok((false, _)), Some(noted)) => Err(Box::new(
+                self.placed(self.meaning_of(noted.problem), noted.stack),
+            )),
             (Ok((false, problem)), None) => Err(Box::new(self.meaning_of(problem))),
             (Err(error), noted) => {
                 let stack = noted.map(|noted| noted.stack).unwrap_or_default();
@@ -171,28 +224,43 @@ impl<'a> Harness<'a> {
     /// Converts an error to a failure, whose message does not include the position in the file.
     fn meaning_of(&self, problem: Value) -> TestFailure {
         let field = |table: &Table, name: &str| {
-            table.raw_get::<Option<LuaString>>(name).ok().flatten().map(|text| text.to_string_lossy())
+            table
+                .raw_get::<Option<LuaString>>(name)
+                .ok()
+                .flatten()
+                .map(|text| text.to_string_lossy())
         };
         match &problem {
-            Value::Table(table) if table.metatable().as_ref() == Some(&self.expectation) => TestFailure {
-                message: field(table, "message").unwrap_or_default(),
-                expected: field(table, "expected"),
-                actual: field(table, "actual"),
-                // Use the line at which the expectation failed, since the error may have been raised again elsewhere.
-                line: table.raw_get("line").ok(),
-                ..TestFailure::default()
-            },
+            Value::Table(table) if table.metatable().as_ref() == Some(&self.expectation) => {
+                TestFailure {
+                    message: field(table, "message").unwrap_or_default(),
+                    expected: field(table, "expected"),
+                    actual: field(table, "actual"),
+                    // Use the line at which the expectation failed, since the error may have been raised again elsewhere.
+                    line: table.raw_get("line").ok(),
+                    ..TestFailure::default()
+                }
+            }
             Value::Table(table) if table.metatable().as_ref() == Some(&self.failure) => {
-                let parts = ["reason", "procedure_reason", "message"].into_iter().filter_map(|name| field(table, name));
+                let parts = ["reason", "procedure_reason", "message"]
+                    .into_iter()
+                    .filter_map(|name| field(table, name));
                 let message = parts.collect::<Vec<_>>().join(": ");
-                TestFailure { message, reason: field(table, "reason"), ..TestFailure::default() }
+                TestFailure {
+                    message,
+                    reason: field(table, "reason"),
+                    ..TestFailure::default()
+                }
             }
             Value::String(text) => self.raised(&mlua::Error::RuntimeError(text.to_string_lossy())),
             Value::Error(error) => self.raised(error),
             other => {
                 let described = describe(other).unwrap_or_else(|error| error.to_string());
                 let message = format!("the error {described} was raised");
-                TestFailure { message, ..TestFailure::default() }
+                TestFailure {
+                    message,
+                    ..TestFailure::default()
+                }
             }
         }
     }
@@ -200,29 +268,50 @@ impl<'a> Harness<'a> {
     fn raised(&self, error: &mlua::Error) -> TestFailure {
         match classify(error, self.file.name) {
             LuaErrorKind::OutOfMemory => {
-                let message = format!("it used more than {} bytes of memory", self.settings.test_memory_bytes);
-                TestFailure { message, ..TestFailure::default() }
+                let message = format!(
+                    "it used more than {} bytes of memory",
+                    self.settings.test_memory_bytes
+                );
+                TestFailure {
+                    message,
+                    ..TestFailure::default()
+                }
             }
             LuaErrorKind::Raised { message, line } => {
-                let place = line.map(|line| format!("{}:{line}: ", self.file.name)).unwrap_or_default();
+                let place = line
+                    .map(|line| format!("{}:{line}: ", self.file.name))
+                    .unwrap_or_default();
                 let message = message.strip_prefix(&place).unwrap_or(&message).to_owned();
-                TestFailure { message, line, ..TestFailure::default() }
+                TestFailure {
+                    message,
+                    line,
+                    ..TestFailure::default()
+                }
             }
         }
     }
 
     /// Adds the position to a failure.
     fn placed(&self, failure: TestFailure, stack: Vec<Frame>) -> TestFailure {
-        TestFailure { line: failure.line.or_else(|| self.line(&stack)), stack, ..failure }
+        TestFailure {
+            line: failure.line.or_else(|| self.line(&stack)),
+            stack,
+            ..failure
+        }
     }
 
     /// Returns the line of the innermost stack frame that is in the test file.
     fn line(&self, stack: &[Frame]) -> Option<u32> {
-        stack.iter().find(|frame| frame.source == self.file.name).map(|frame| frame.line)
+        stack
+            .iter()
+            .find(|frame| frame.source == self.file.name)
+            .map(|frame| frame.line)
     }
 
     fn shards(&self) -> mlua::Result<std::cell::RefMut<'_, Shards<'a>>> {
-        self.shards.try_borrow_mut().map_err(|_| mlua::Error::runtime("an operation ran within another"))
+        self.shards
+            .try_borrow_mut()
+            .map_err(|_| mlua::Error::runtime("an operation ran within another"))
     }
 
     /// Returns the file's tests: those in the table that it returned, and the global ones.
@@ -232,8 +321,13 @@ impl<'a> Harness<'a> {
             Value::Table(table) => Some(table),
             other => {
                 let kind = type_name(other);
-                let message = format!("it returns a {kind}; a test file returns a table of functions, or nothing");
-                return Err(Box::new(TestFailure { message, ..TestFailure::default() }));
+                let message = format!(
+                    "it returns a {kind}; a test file returns a table of functions, or nothing"
+                );
+                return Err(Box::new(TestFailure {
+                    message,
+                    ..TestFailure::default()
+                }));
             }
         };
         let mut tests = BTreeMap::new();
@@ -247,7 +341,14 @@ impl<'a> Harness<'a> {
                 let name = name.to_string_lossy();
                 if name.starts_with("test") {
                     let line = function.info().line_defined.unwrap_or(usize::MAX);
-                    tests.insert(name.clone(), Test { name, line, function });
+                    tests.insert(
+                        name.clone(),
+                        Test {
+                            name,
+                            line,
+                            function,
+                        },
+                    );
                 }
             }
         }
@@ -269,16 +370,25 @@ fn stack(lua: &Lua) -> Vec<Frame> {
     let mut frames = Vec::new();
     for level in 0..LEVELS_MAX {
         let frame = lua.inspect_stack(level, |debug| {
-            let (source, line) = (debug.source().short_src.map(|source| source.into_owned()), debug.current_line());
+            let (source, line) = (
+                debug.source().short_src.map(|source| source.into_owned()),
+                debug.current_line(),
+            );
             let function = debug.names().name.map(|name| name.into_owned());
             (source, line, function)
         });
-        let Some((source, line, function)) = frame else { break };
+        let Some((source, line, function)) = frame else {
+            break;
+        };
         if let (Some(source), Some(line)) = (source, line)
             && source != PRELUDE
             && source != "[C]"
         {
-            frames.push(Frame { source, line: line as u32, function });
+            frames.push(Frame {
+                source,
+                line: line as u32,
+                function,
+            });
         }
         if frames.len() == FRAMES_MAX {
             break;

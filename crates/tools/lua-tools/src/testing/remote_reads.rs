@@ -25,9 +25,18 @@ pub(super) struct RemoteReads<'v> {
 impl<'v> RemoteReads<'v> {
     /// Creates the view for a call with this first key.
     pub(super) fn new(state: &'v dyn View, key: &[u8], settings: &TestSettings) -> Self {
-        let home = SlotRange::at_founding(shard_of_key(key, settings.shard_count), settings.shard_count);
+        let home = SlotRange::at_founding(
+            shard_of_key(key, settings.shard_count),
+            settings.shard_count,
+        );
         let limit_bytes = settings.limits.transaction_read_bytes;
-        RemoteReads { state, home, limit_bytes, seen: RefCell::default(), bytes: Cell::new(0) }
+        RemoteReads {
+            state,
+            home,
+            limit_bytes,
+            seen: RefCell::default(),
+            bytes: Cell::new(0),
+        }
     }
 
     /// Fails with TRANSACTION_TOO_LARGE if the call has read too much.
@@ -37,16 +46,19 @@ impl<'v> RemoteReads<'v> {
             return Ok(());
         }
         let text = format!(
-            "the request reads {actual} bytes from other shards, above the limit of {limit}; nothing was changed"
+            "the request reads {actual} bytes from other shards, above the limit of {limit}; \
+             nothing was changed"
         );
-        let failure = Failure::new(Reason::TransactionTooLarge, text).with("field", "limits.transaction_read_bytes");
+        let failure = Failure::new(Reason::TransactionTooLarge, text)
+            .with("field", "limits.transaction_read_bytes");
         Err(failure.with("actual", actual).with("limit", limit))
     }
 
     fn note(&self, table: Table, key: &[u8], value: &[u8]) {
         let is_remote = match table {
             Table::Data => !self.home.has_key(key),
-            _ => tables::owner_of(table, key, true).is_some_and(|user| !self.home.covers(SlotRange::of_user(&user))),
+            _ => tables::owner_of(table, key, true)
+                .is_some_and(|user| !self.home.covers(SlotRange::of_user(&user))),
         };
         if is_remote && self.seen.borrow_mut().insert((table, key.to_vec())) {
             self.bytes.set(self.bytes.get() + key.len() + value.len());
@@ -56,10 +68,19 @@ impl<'v> RemoteReads<'v> {
 
 impl View for RemoteReads<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
-        Ok(self.state.get(table, key)?.inspect(|value| self.note(table, key, value)))
+        Ok(self
+            .state
+            .get(table, key)?
+            .inspect(|value| self.note(table, key, value)))
     }
 
-    fn scan(&self, table: Table, start: &[u8], end: Option<&[u8]>, visit: Visit<'_>) -> Result<(), ViewError> {
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        visit: Visit<'_>,
+    ) -> Result<(), ViewError> {
         self.state.scan(table, start, end, &mut |key, value| {
             self.note(table, key, value);
             visit(key, value)

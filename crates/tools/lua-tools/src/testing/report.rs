@@ -78,14 +78,30 @@ pub struct TestWrite {
 impl TestFailure {
     /// Creates the failure of a file that cannot be compiled.
     pub(super) fn of_file(file: &str, failure: &Failure) -> Box<Self> {
-        let line: Option<u32> = failure.metadata.get("line").and_then(|line| line.parse().ok());
-        let place = line.map(|line| format!("{file}:{line}: ")).unwrap_or_default();
-        let message = failure.message.strip_prefix(&place).unwrap_or(&failure.message).to_owned();
-        Box::new(TestFailure { message, line, ..TestFailure::default() })
+        let line: Option<u32> = failure
+            .metadata
+            .get("line")
+            .and_then(|line| line.parse().ok());
+        let place = line
+            .map(|line| format!("{file}:{line}: "))
+            .unwrap_or_default();
+        let message = failure
+            .message
+            .strip_prefix(&place)
+            .unwrap_or(&failure.message)
+            .to_owned();
+        Box::new(TestFailure {
+            message,
+            line,
+            ..TestFailure::default()
+        })
     }
 
     /// Creates the failure for an internal error, which is not the test's fault.
     pub(super) fn internal(error: &mlua::Error) -> Box<Self> {
-        Box::new(TestFailure { message: error.to_string(), ..TestFailure::default() })
+        Box::new(TestFailure {
+            message: error.to_string(),
+            ..TestFailure::default()
+        })
     }
 }

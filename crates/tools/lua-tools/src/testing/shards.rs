@@ -8,7 +8,8 @@ use cirrus_kv::{MemoryView, Moment, ShardHead, Transaction};
 use cirrus_lua::extension::{Access, CpuBudget, ExtensionState, check_budget};
 use cirrus_lua::sandbox::{CallLog, Platform, Sql, VirtualMachine};
 use cirrus_lua::{
-    AnyKey, Arguments, CallResult, Invocation, Runtime, SqlDatabases, Step, Trace, check_trigger, fit_arguments,
+    AnyKey, Arguments, CallResult, Invocation, Runtime, SqlDatabases, Step, Trace, check_trigger,
+    fit_arguments,
 };
 use cirrus_lua_tyrant::EXTENSION;
 use cirrus_proto::internal::v1::Command;
@@ -55,9 +56,15 @@ pub(super) struct CallReport {
 }
 
 impl<'a> Shards<'a> {
-    pub(super) fn new(linker: &'a Linker<'a>, settings: &'a TestSettings, platform: Platform) -> Self {
+    pub(super) fn new(
+        linker: &'a Linker<'a>,
+        settings: &'a TestSettings,
+        platform: Platform,
+    ) -> Self {
         let mut head = ShardHead::default();
-        head.advance_to(Moment { now_ms: CLOCK_BEGINS_MS });
+        head.advance_to(Moment {
+            now_ms: CLOCK_BEGINS_MS,
+        });
         Shards {
             linker,
             settings,
@@ -77,12 +84,16 @@ impl<'a> Shards<'a> {
         while (1..=until_ms).contains(&self.head.next_timer_ms) {
             self.set_clock(self.head.next_timer_ms);
             let due = self.commit(|transaction| {
-                DueScan::begin(transaction.head())
-                    .map_or(Ok(Vec::new()), |mut scan| scan.next(transaction, usize::MAX, &Default::default()))
+                DueScan::begin(transaction.head()).map_or(Ok(Vec::new()), |mut scan| {
+                    scan.next(transaction, usize::MAX, &Default::default())
+                })
             })?;
             for (id, _) in due {
                 if check_budget(budget).is_err() {
-                    return Err(Failure::new(Reason::CallTimeout, "timers and messages keep falling due"));
+                    return Err(Failure::new(
+                        Reason::CallTimeout,
+                        "timers and messages keep falling due",
+                    ));
                 }
                 self.run_timer(&id)?;
             }
@@ -97,7 +108,10 @@ impl<'a> Shards<'a> {
         self.platform.set_now_ms(self.head.clock_ms);
     }
 
-    fn commit<T>(&mut self, work: impl FnOnce(&mut Transaction<'_>) -> Result<T, Failure>) -> Result<T, Failure> {
+    fn commit<T>(
+        &mut self,
+        work: impl FnOnce(&mut Transaction<'_>) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         let mut transaction = Transaction::new(&self.state, self.head, &self.settings.limits);
         let outcome = work(&mut transaction)?;
         let (effects, head) = transaction.finish();
@@ -108,8 +122,12 @@ impl<'a> Shards<'a> {
 
     /// Makes one attempt. As in a cluster, a handler that fails is tried again later.
     fn run_timer(&mut self, id: &TimerId) -> Result<(), Failure> {
-        let Some(timer) = self.commit(|transaction| Timer::due(transaction, id))? else { return Ok(()) };
-        let Err(failure) = self.call_for(&timer.call()?, Some(&timer)).outcome else { return Ok(()) };
+        let Some(timer) = self.commit(|transaction| Timer::due(transaction, id))? else {
+            return Ok(());
+        };
+        let Err(failure) = self.call_for(&timer.call()?, Some(&timer)).outcome else {
+            return Ok(());
+        };
         if self.output.len() < OUTPUT_LINES_MAX {
             self.output.push(format!(
                 "{}: attempt {} failed: {failure}",
@@ -117,7 +135,8 @@ impl<'a> Shards<'a> {
                 timer.stored.attempts + 1
             ));
         }
-        self.commit(|transaction| Ok(timer.fail(transaction, failure))).map(drop)
+        self.commit(|transaction| Ok(timer.fail(transaction, failure)))
+            .map(drop)
     }
 
     /// Runs an API function that a test uses directly, instead of in a call. It can access all shards. Like [`Access::enter`], but the
@@ -134,12 +153,24 @@ impl<'a> Shards<'a> {
         let everywhere = |_: &[u8]| Ok(());
         let state = &mut *self.own;
         let log = CallLog::new((file, 0), "test", None, false);
-        let mut access =
-            Access::new(&mut transaction, &everywhere, machine.budget(), log, Some(&trace), &EXTENSION, state);
+        let mut access = Access::new(
+            &mut transaction,
+            &everywhere,
+            machine.budget(),
+            log,
+            Some(&trace),
+            &EXTENSION,
+            state,
+        );
         access.platform = self.platform.clone();
         access.environment = Some(environment.clone());
         if let Some(databases) = self.databases.as_deref_mut() {
-            access.sql = Some(Sql { databases, context: machine.context(), key: None, others_wait: false });
+            access.sql = Some(Sql {
+                databases,
+                context: machine.context(),
+                key: None,
+                others_wait: false,
+            });
         }
         let answer = access.enter(lua, arguments);
         if matches!(&answer, Ok((Value::Nil, ..))) {
@@ -161,7 +192,10 @@ impl<'a> Shards<'a> {
 
     /// Runs a client's call, or that of a timer or a message.
     fn call_for(&mut self, request: &CallRequest, timer: Option<&Timer>) -> CallReport {
-        let shard_id = shard_of_key(timer.map_or(&request.key, |timer| &timer.id.user), self.settings.shard_count);
+        let shard_id = shard_of_key(
+            timer.map_or(&request.key, |timer| &timer.id.user),
+            self.settings.shard_count,
+        );
         let (platform, limits) = (&self.platform, self.settings.limits);
         let runtime = self
             .runtimes
@@ -171,20 +205,36 @@ impl<'a> Shards<'a> {
         // Begin the trace only now: a server also creates the virtual machine before a call arrives, so this does not count towards the
         // call's time.
         let trace = Trace::begin();
-        let outcome =
-            ready.and_then(|(linked, function)| self.run((request, timer), &linked, function, shard_id, &trace));
+        let outcome = ready.and_then(|(linked, function)| {
+            self.run((request, timer), &linked, function, shard_id, &trace)
+        });
         let steps = trace.into_steps();
         self.keep_lines(&format!("{}: ", request.procedure), &steps);
         match outcome {
-            Ok((result, writes)) => CallReport { outcome: Ok(result), steps, writes },
-            Err(failure) => CallReport { outcome: Err(failure), steps, writes: Vec::new() },
+            Ok((result, writes)) => CallReport {
+                outcome: Ok(result),
+                steps,
+                writes,
+            },
+            Err(failure) => CallReport {
+                outcome: Err(failure),
+                steps,
+                writes: Vec::new(),
+            },
         }
     }
 
     /// Returns the library and the function that the call runs.
     fn chosen<'r>(&self, request: &'r CallRequest) -> Result<(Rc<Linked>, &'r str), Failure> {
-        cirrus_kv::validate(&Command::own(Kind::Call(request.clone())), &self.settings.limits)?;
-        let ProcedureName { library, version, function } = ProcedureName::parse(&request.procedure)?;
+        cirrus_kv::validate(
+            &Command::own(Kind::Call(request.clone())),
+            &self.settings.limits,
+        )?;
+        let ProcedureName {
+            library,
+            version,
+            function,
+        } = ProcedureName::parse(&request.procedure)?;
         // Libraries are files, so an invalid name must not be used as a path.
         if !is_name(library) {
             return Err(ProcedureName::malformed(&request.procedure));
@@ -204,10 +254,20 @@ impl<'a> Shards<'a> {
         let mut transaction = Transaction::new(&view, self.head, &self.settings.limits);
         let before = transaction.savepoint();
         let Some(runtime) = self.runtimes.get_mut(&shard_id) else {
-            return Err(Failure::internal(format!("shard {shard_id} has no runtime")));
+            return Err(Failure::internal(format!(
+                "shard {shard_id} has no runtime"
+            )));
         };
-        let declaration = linked.inspected.declarations.iter().find(|declaration| declaration.name == function);
-        check_trigger(&request.procedure, declaration, timer.map_or(Trigger::Unspecified, Timer::trigger))?;
+        let declaration = linked
+            .inspected
+            .declarations
+            .iter()
+            .find(|declaration| declaration.name == function);
+        check_trigger(
+            &request.procedure,
+            declaration,
+            timer.map_or(Trigger::Unspecified, Timer::trigger),
+        )?;
         let (mut request, handlers) = (request.clone(), LinkedHandlers(self.linker));
         if let Some(timer) = timer {
             fit_arguments(&mut request, declaration);
@@ -230,14 +290,20 @@ impl<'a> Shards<'a> {
             dry_run: false,
             patience: None,
         };
-        let databases = self.databases.as_mut().map(|databases| &mut **databases as &mut dyn SqlDatabases);
+        let databases = self
+            .databases
+            .as_mut()
+            .map(|databases| &mut **databases as &mut dyn SqlDatabases);
         let outcome = runtime.call(invocation, &mut transaction, &AnyKey, databases);
         let outcome = view.check().and(outcome)?;
-        let writes = transaction.values_written_after(before)?.into_iter().map(|(key, value)| TestWrite {
-            key,
-            expires_at_ms: value.as_ref().map_or(0, |value| value.expires_at_ms),
-            value: value.map(|value| value.value),
-        });
+        let writes = transaction
+            .values_written_after(before)?
+            .into_iter()
+            .map(|(key, value)| TestWrite {
+                key,
+                expires_at_ms: value.as_ref().map_or(0, |value| value.expires_at_ms),
+                value: value.map(|value| value.value),
+            });
         let writes = writes.collect();
         let (effects, head) = transaction.finish();
         self.state.apply(&effects);
@@ -247,8 +313,10 @@ impl<'a> Shards<'a> {
 
     /// Adds to `output` the lines that were logged in these steps.
     fn keep_lines(&mut self, who: &str, steps: &[Step]) {
-        let is_log =
-            |step: &&Step| matches!(&*step.operation, "print" | "log" | "_log") || step.operation.starts_with("log.");
+        let is_log = |step: &&Step| {
+            matches!(&*step.operation, "print" | "log" | "_log")
+                || step.operation.starts_with("log.")
+        };
         for step in steps.iter().filter(is_log) {
             match self.output.len() {
                 ..OUTPUT_LINES_MAX => self.output.push(format!("{who}{}", step.text)),

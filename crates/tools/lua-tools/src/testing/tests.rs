@@ -40,17 +40,34 @@ function both(one, two) return {one, two} end
 function lend(item) kv.put(item, 'lent', {ttl_ms = 1000}) return 'lent' end
 ";
 
-fn run_with(settings: &TestSettings, source: &str, wanted: &str) -> Result<Vec<TestReport>, Box<TestFailure>> {
-    let library = |name: &str, source: &'static str| (name.to_owned(), Bytes::from_static(source.as_bytes()));
+fn run_with(
+    settings: &TestSettings,
+    source: &str,
+    wanted: &str,
+) -> Result<Vec<TestReport>, Box<TestFailure>> {
+    let library =
+        |name: &str, source: &'static str| (name.to_owned(), Bytes::from_static(source.as_bytes()));
     let sources = BTreeMap::from([
         library("stock", STOCK),
-        library("titles", "local stock = require('stock') function upper(text) return string.upper(text) end"),
+        library(
+            "titles",
+            "local stock = require('stock') function upper(text) return string.upper(text) end",
+        ),
         library("broken", "function f(\n"),
     ]);
     let linker = Linker::new(&sources, &Limits::DEFAULT);
     let mut reports = Vec::new();
-    let file = TestFile { name: "stock_test.lua", source: source.as_bytes() };
-    let count = run_tests(file, &linker, settings, &|name| name.contains(wanted), &mut |report| reports.push(report))?;
+    let file = TestFile {
+        name: "stock_test.lua",
+        source: source.as_bytes(),
+    };
+    let count = run_tests(
+        file,
+        &linker,
+        settings,
+        &|name| name.contains(wanted),
+        &mut |report| reports.push(report),
+    )?;
     assert_eq!(count, reports.len());
     Ok(reports)
 }
@@ -71,7 +88,10 @@ fn passes(body: &str) -> TestReport {
 fn fails(body: &str) -> (TestFailure, TestReport) {
     let mut reports = run(&format!("function test_it()\n{body}\nend"));
     let report = reports.remove(0);
-    let failure = report.failure.clone().unwrap_or_else(|| panic!("{body} passes"));
+    let failure = report
+        .failure
+        .clone()
+        .unwrap_or_else(|| panic!("{body} passes"));
     (*failure, report)
 }
 
@@ -148,14 +168,29 @@ fn a_call_sees_all_shards_within_the_limit_of_a_transaction() {
         expect.equal(_iternext(), 'key1')
         expect.equal(_iternext(), 'key10')",
     );
-    let limits = Limits { transaction_read_bytes: 1000, ..Limits::DEFAULT };
+    let limits = Limits {
+        transaction_read_bytes: 1000,
+        ..Limits::DEFAULT
+    };
     let source = "function test_it()
         kv.put('elsewhere', string.rep('x', 2000))
         expect.equal(call('stock.count', '{elsewhere}'), 1)
         expect.match(expect.error('TRANSACTION_TOO_LARGE', call, 'stock.across', 'shoes').message, 'limit of 1000')
         expect.error('TRANSACTION_TOO_LARGE', call, 'stock.count', 'shoes')
     end";
-    assert_eq!(run_with(&TestSettings { limits, ..TestSettings::default() }, source, "").unwrap()[0].failure, None);
+    assert_eq!(
+        run_with(
+            &TestSettings {
+                limits,
+                ..TestSettings::default()
+            },
+            source,
+            ""
+        )
+        .unwrap()[0]
+            .failure,
+        None
+    );
 }
 
 #[test]
@@ -198,42 +233,86 @@ fn each_test_begins_anew_and_repeats() {
         return tests";
     let reports = run(source);
     let names: Vec<_> = reports.iter().map(|report| report.name.as_str()).collect();
-    assert_eq!(names, ["test_b", "test_a", "test_stash", "test_stash_again"], "in the order of the source");
+    assert_eq!(
+        names,
+        ["test_b", "test_a", "test_stash", "test_stash_again"],
+        "in the order of the source"
+    );
     for report in &reports {
         assert_eq!(report.failure, None, "{}", report.name);
     }
     let some = run_with(&TestSettings::default(), source, "stash").unwrap();
     assert_eq!(some.len(), 2);
 
-    let random = "function test_one() print(math.random(1000000), uuid(), call('stock.dice', 'k')) end
+    let random =
+        "function test_one() print(math.random(1000000), uuid(), call('stock.dice', 'k')) end
         function test_two() print(math.random(1000000), uuid(), call('stock.dice', 'k')) end";
     let output = |seed: u64, wanted: &str| {
-        let settings = TestSettings { seed, ..TestSettings::default() };
-        run_with(&settings, random, wanted).unwrap().pop().unwrap().output
+        let settings = TestSettings {
+            seed,
+            ..TestSettings::default()
+        };
+        run_with(&settings, random, wanted)
+            .unwrap()
+            .pop()
+            .unwrap()
+            .output
     };
-    assert_eq!(output(7, "test_"), output(7, "test_two"), "alone as among others");
+    assert_eq!(
+        output(7, "test_"),
+        output(7, "test_two"),
+        "alone as among others"
+    );
     assert_eq!(output(7, ""), output(7, ""));
     assert_ne!(output(7, ""), output(8, ""));
 }
 
 #[test]
 fn a_failure_says_what_where_and_why() {
-    let (failure, report) = fails("kv.put('shoes', 3)\nexpect.equal(call('stock.reserve', 'shoes', 2), 2, 'left')");
-    assert_eq!((failure.message.as_str(), failure.line), ("left: not equal", Some(3)));
-    assert_eq!((failure.expected.as_deref(), failure.actual.as_deref()), (Some("2"), Some("1")));
+    let (failure, report) =
+        fails("kv.put('shoes', 3)\nexpect.equal(call('stock.reserve', 'shoes', 2), 2, 'left')");
+    assert_eq!(
+        (failure.message.as_str(), failure.line),
+        ("left: not equal", Some(3))
+    );
+    assert_eq!(
+        (failure.expected.as_deref(), failure.actual.as_deref()),
+        (Some("2"), Some("1"))
+    );
     let call = report.last_call.unwrap();
-    assert_eq!((call.procedure.as_str(), call.outcome), ("stock.reserve", Ok("1".to_owned())));
+    assert_eq!(
+        (call.procedure.as_str(), call.outcome),
+        ("stock.reserve", Ok("1".to_owned()))
+    );
     assert_eq!(call.arguments, ["\"shoes\"", "2"]);
-    let operations: Vec<_> = call.steps.iter().map(|step| step.operation.as_str()).collect();
+    let operations: Vec<_> = call
+        .steps
+        .iter()
+        .map(|step| step.operation.as_str())
+        .collect();
     assert_eq!(operations, ["kv.get", "kv.put", "log.info"]);
-    assert_eq!((&*call.writes[0].key, call.writes[0].value.as_deref()), (&b"shoes"[..], Some(&b"1"[..])));
+    assert_eq!(
+        (&*call.writes[0].key, call.writes[0].value.as_deref()),
+        (&b"shoes"[..], Some(&b"1"[..]))
+    );
     assert_eq!(report.output, ["stock.reserve: left 1"]);
 
-    let (failure, report) = fails("print('before')\nlocal function deep()\ncall('stock.fails', 'k')\nend\ndeep()");
+    let (failure, report) =
+        fails("print('before')\nlocal function deep()\ncall('stock.fails', 'k')\nend\ndeep()");
     assert_eq!(failure.reason.as_deref(), Some("PROCEDURE_FAILED"));
-    assert!(failure.message.starts_with("PROCEDURE_FAILED: stock:12: attempt to index nil"), "{}", failure.message);
+    assert!(
+        failure
+            .message
+            .starts_with("PROCEDURE_FAILED: stock:12: attempt to index nil"),
+        "{}",
+        failure.message
+    );
     assert_eq!(failure.line, Some(4));
-    let lines: Vec<_> = failure.stack.iter().map(|frame| (frame.line, frame.function.as_deref())).collect();
+    let lines: Vec<_> = failure
+        .stack
+        .iter()
+        .map(|frame| (frame.line, frame.function.as_deref()))
+        .collect();
     assert_eq!(lines, [(4, Some("deep")), (6, Some("test_it"))]);
     assert_eq!(report.last_call.unwrap().steps.len(), 1);
     assert_eq!(report.output, ["before"]);
@@ -246,17 +325,50 @@ fn a_failure_says_what_where_and_why() {
         ("local t = nil; t.x = 1", "attempt to index nil with 'x'", 2),
         ("kv.get('')", "KEY_EMPTY: key is empty", 2),
         ("kv.put('k')", "put: expected 2 to 3 arguments, got 1", 2),
-        ("call('stock.f')", "call: the key must be a string, a number or a table of them, got nothing", 2),
-        ("call('stock.f', {})", "call: the key must be a string, a number or a table of them, got nothing", 2),
-        ("call('stock.f', true)", "call: a key must be a string or a number, got boolean", 2),
-        ("call(1)", "call: the procedure must be a string, got number", 2),
-        ("call('stock.f', 'k', 1, {print})", "call: argument 2 has no form: $[1]: a function cannot be converted", 2),
-        ("call_text('stock.f', 'k', 1, {})", "call_text: argument 2 must be a string or a number, got table", 2),
-        ("advance('soon')", "advance takes milliseconds, a whole number from 0, got string", 2),
-        ("require('nowhere')", "LIBRARY_NOT_FOUND: there is no library nowhere", 2),
+        (
+            "call('stock.f')",
+            "call: the key must be a string, a number or a table of them, got nothing",
+            2,
+        ),
+        (
+            "call('stock.f', {})",
+            "call: the key must be a string, a number or a table of them, got nothing",
+            2,
+        ),
+        (
+            "call('stock.f', true)",
+            "call: a key must be a string or a number, got boolean",
+            2,
+        ),
+        (
+            "call(1)",
+            "call: the procedure must be a string, got number",
+            2,
+        ),
+        (
+            "call('stock.f', 'k', 1, {print})",
+            "call: argument 2 has no form: $[1]: a function cannot be converted",
+            2,
+        ),
+        (
+            "call_text('stock.f', 'k', 1, {})",
+            "call_text: argument 2 must be a string or a number, got table",
+            2,
+        ),
+        (
+            "advance('soon')",
+            "advance takes milliseconds, a whole number from 0, got string",
+            2,
+        ),
+        (
+            "require('nowhere')",
+            "LIBRARY_NOT_FOUND: there is no library nowhere",
+            2,
+        ),
         (
             "expect.equal(1)",
-            "expect.equal takes the actual value, the expected one, and perhaps a message; got 1 arguments",
+            "expect.equal takes the actual value, the expected one, and perhaps a message; got 1 \
+             arguments",
             2,
         ),
         (
@@ -264,20 +376,49 @@ fn a_failure_says_what_where_and_why() {
             "expect.error takes a reason, or nil for any, and a function, perhaps with arguments",
             2,
         ),
-        ("expect.equal({a = {1}}, {a = {2}})", "not equal at .a[1]", 2),
-        ("expect.error('SOLD_OUT', function() end)", "no error was raised", 2),
-        ("expect.error('SOLD_OUT', error, 'other')", "another error was raised", 2),
-        ("expect.error(nil, function()\nexpect.equal(1, 2) end)", "not equal", 3),
+        (
+            "expect.equal({a = {1}}, {a = {2}})",
+            "not equal at .a[1]",
+            2,
+        ),
+        (
+            "expect.error('SOLD_OUT', function() end)",
+            "no error was raised",
+            2,
+        ),
+        (
+            "expect.error('SOLD_OUT', error, 'other')",
+            "another error was raised",
+            2,
+        ),
+        (
+            "expect.error(nil, function()\nexpect.equal(1, 2) end)",
+            "not equal",
+            3,
+        ),
         ("expect.match('abc', '^b')", "no match", 2),
-        ("coroutine.wrap(function() error('within') end)()", "within", 2),
-        ("local function f() return f() + 1 end f()", "stack overflow", 2),
+        (
+            "coroutine.wrap(function() error('within') end)()",
+            "within",
+            2,
+        ),
+        (
+            "local function f() return f() + 1 end f()",
+            "stack overflow",
+            2,
+        ),
     ] {
         let (failure, _) = fails(body);
         assert!(failure.message.contains(message), "{body}: {failure:?}");
         assert_eq!(failure.line, Some(line), "{body}: {failure:?}");
     }
-    passes("expect.error('KEY_EMPTY', kv.get, '') expect.error('KEY_EMPTY', function() kv.get('') end)");
-    passes("expect.error(nil, function() error('any') end) expect.error('so', error, 'so: and so')");
+    passes(
+        "expect.error('KEY_EMPTY', kv.get, '') expect.error('KEY_EMPTY', function() kv.get('') \
+         end)",
+    );
+    passes(
+        "expect.error(nil, function() error('any') end) expect.error('so', error, 'so: and so')",
+    );
 }
 
 #[test]
@@ -290,14 +431,28 @@ fn lint_and_editors_know_what_tests_find() {
         expect.equals(1, 1)
         exspect.equal(1, 1)
     end";
-    let found = |warnings: Vec<Warning>| warnings.into_iter().map(|warning| warning.message).collect::<Vec<_>>();
+    let found = |warnings: Vec<Warning>| {
+        warnings
+            .into_iter()
+            .map(|warning| warning.message)
+            .collect::<Vec<_>>()
+    };
     assert_eq!(
         found(lint_test(source.as_bytes())),
-        ["expect has no equals; did you mean equal?", "there is no global variable exspect; did you mean expect?"]
+        [
+            "expect has no equals; did you mean equal?",
+            "there is no global variable exspect; did you mean expect?"
+        ]
     );
-    assert!(found(lint(source.as_bytes())).len() > 4, "libraries do not find it");
+    assert!(
+        found(lint(source.as_bytes())).len() > 4,
+        "libraries do not find it"
+    );
     for name in ["call", "call_text", "advance"] {
-        assert!(TYPES.contains(&format!("\ndeclare function {name}(")), "{name}");
+        assert!(
+            TYPES.contains(&format!("\ndeclare function {name}(")),
+            "{name}"
+        );
         passes(&format!("assert(type({name}) == 'function')"));
     }
     passes(
@@ -328,7 +483,11 @@ fn a_test_finds_libraries_itself() {
 
 #[test]
 fn a_test_ends() {
-    let settings = TestSettings { test_cpu_ms: 1000, test_memory_bytes: 8 << 20, ..TestSettings::default() };
+    let settings = TestSettings {
+        test_cpu_ms: 1000,
+        test_memory_bytes: 8 << 20,
+        ..TestSettings::default()
+    };
     let source = "function test_loop()
             while true do pcall(function() while true do end end) end
         end
@@ -336,9 +495,26 @@ fn a_test_ends() {
         function test_print() for i = 1, 5000 do print(i) end end
         function test_fine() expect.equal(1, 1) end";
     let reports = run_with(&settings, source, "").unwrap();
-    let failure = |index: usize| reports[index].failure.clone().map(|failure| (failure.message, failure.line));
-    assert_eq!(failure(0), Some(("it used more than 1000 ms of CPU time and was killed".to_owned(), Some(2))));
-    assert_eq!(failure(1), Some(("it used more than 8388608 bytes of memory".to_owned(), Some(4))));
+    let failure = |index: usize| {
+        reports[index]
+            .failure
+            .clone()
+            .map(|failure| (failure.message, failure.line))
+    };
+    assert_eq!(
+        failure(0),
+        Some((
+            "it used more than 1000 ms of CPU time and was killed".to_owned(),
+            Some(2)
+        ))
+    );
+    assert_eq!(
+        failure(1),
+        Some((
+            "it used more than 8388608 bytes of memory".to_owned(),
+            Some(4)
+        ))
+    );
     assert!(reports[2].output.len() <= 1001);
     assert_eq!(failure(3), None);
 }
@@ -348,10 +524,21 @@ fn a_file_that_cannot_run_says_why() {
     for (source, message, line) in [
         ("function test_it(\n", "Expected identifier", Some(2)),
         ("\nerror('at the top')", "at the top", Some(2)),
-        ("return 5", "it returns a number; a test file returns a table of functions, or nothing", None),
-        ("while true do end", "it used more than 100 ms of CPU time and was killed", Some(1)),
+        (
+            "return 5",
+            "it returns a number; a test file returns a table of functions, or nothing",
+            None,
+        ),
+        (
+            "while true do end",
+            "it used more than 100 ms of CPU time and was killed",
+            Some(1),
+        ),
     ] {
-        let settings = TestSettings { test_cpu_ms: 100, ..TestSettings::default() };
+        let settings = TestSettings {
+            test_cpu_ms: 100,
+            ..TestSettings::default()
+        };
         let failure = run_with(&settings, source, "").unwrap_err();
         assert!(failure.message.contains(message), "{failure:?}");
         assert_eq!(failure.line, line, "{failure:?}");

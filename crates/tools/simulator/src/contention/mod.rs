@@ -66,8 +66,15 @@ pub(crate) struct Contention {
 
 /// Connects a client whose requests do not time out, since they would lose their places.
 pub(crate) async fn connect_patiently(config: ClientConfig) -> Result<Client> {
-    let config = ClientConfig { timeout: PATIENT_TIMEOUT, attempt_timeout: PATIENT_TIMEOUT, ..config };
-    eventually("a client connects", async || Ok(Client::connect(config.clone()).await?)).await
+    let config = ClientConfig {
+        timeout: PATIENT_TIMEOUT,
+        attempt_timeout: PATIENT_TIMEOUT,
+        ..config
+    };
+    eventually("a client connects", async || {
+        Ok(Client::connect(config.clone()).await?)
+    })
+    .await
 }
 
 impl Contention {
@@ -80,14 +87,21 @@ impl Contention {
         let layout = eventually("the shards are known", draw).await?;
         for target in layout.all() {
             eventually("a database for contention exists", async || {
-                target.database(&client).execute("CREATE TABLE IF NOT EXISTS log (id, run)", ()).await?;
+                target
+                    .database(&client)
+                    .execute("CREATE TABLE IF NOT EXISTS log (id, run)", ())
+                    .await?;
                 // `read_then_write` looks for this key.
                 client.put(&target.user, "present").await?;
                 Ok(())
             })
             .await?;
         }
-        Ok(Contention { client, layout, writes: RefCell::default() })
+        Ok(Contention {
+            client,
+            layout,
+            writes: RefCell::default(),
+        })
     }
 
     /// See [`Layout::draw_writers`].
@@ -130,7 +144,9 @@ impl Contention {
         if self.error_of(id).is_none() {
             let database = writer.targets[0].database(&self.client);
             eventually_with_backoff(&format!("{} has taken effect", writer.kind), async || {
-                let rows = database.query("SELECT 1 FROM log WHERE id = ?", [id as i64]).await?;
+                let rows = database
+                    .query("SELECT 1 FROM log WHERE id = ?", [id as i64])
+                    .await?;
                 ensure!(!rows.is_empty(), "write {id} has no row");
                 Ok(())
             })
@@ -148,7 +164,10 @@ impl Contention {
 
     fn register(&self, writer: &Writer) -> WriteId {
         let id = self.next_id();
-        self.writes.borrow_mut().push(Write { writer: writer.clone(), answer: None });
+        self.writes.borrow_mut().push(Write {
+            writer: writer.clone(),
+            answer: None,
+        });
         id
     }
 
@@ -159,7 +178,14 @@ impl Contention {
     async fn send(&self, id: WriteId, writer: &Writer) -> Result<(), ClientError> {
         let database = writer.targets[0].database(&self.client);
         let call = async |procedure: &str| {
-            self.client.call(procedure, &writer.caller, (id as i64, writer.targets_argument())).await.map(drop)
+            self.client
+                .call(
+                    procedure,
+                    &writer.caller,
+                    (id as i64, writer.targets_argument()),
+                )
+                .await
+                .map(drop)
         };
         match writer.method {
             Method::Transaction => {
@@ -178,8 +204,15 @@ impl Contention {
     }
 
     async fn set_timers(&self, ids: Range<WriteId>, writer: &Writer) -> Result<(), ClientError> {
-        let arguments = (ids.start as i64, ids.end as i64 - 1, writer.targets_argument());
-        self.client.call("contention.arm", &writer.caller, arguments).await.map(drop)
+        let arguments = (
+            ids.start as i64,
+            ids.end as i64 - 1,
+            writer.targets_argument(),
+        );
+        self.client
+            .call("contention.arm", &writer.caller, arguments)
+            .await
+            .map(drop)
     }
 
     async fn create_schedule(&self, id: WriteId, writer: &Writer) -> Result<(), ClientError> {
@@ -192,11 +225,21 @@ impl Contention {
             missed_ticks: MissedTicks::CatchUp.into(),
             ..Default::default()
         };
-        self.client.admin().schedule_procedure(request).await.map(drop)
+        self.client
+            .admin()
+            .schedule_procedure(request)
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn delete_schedule(&self, id: WriteId) -> Result<()> {
-        let delete = async || Ok(self.client.admin().delete_schedule(self.schedule_name(id)).await?);
+        let delete = async || {
+            Ok(self
+                .client
+                .admin()
+                .delete_schedule(self.schedule_name(id))
+                .await?)
+        };
         eventually("a schedule is deleted", delete).await.map(drop)
     }
 
@@ -210,7 +253,14 @@ impl Contention {
         let query = "SELECT id, run FROM log WHERE id >= ? ORDER BY rowid";
         let read = async || Ok(database.query(query, [first_id as i64]).await?);
         let rows = eventually("a database is read", read).await?;
-        rows.iter().map(|row| Ok(Row { id: row.get::<u64>("id")? as WriteId, run: row.get("run")? })).collect()
+        rows.iter()
+            .map(|row| {
+                Ok(Row {
+                    id: row.get::<u64>("id")? as WriteId,
+                    run: row.get("run")?,
+                })
+            })
+            .collect()
     }
 
     /// Waits until each acknowledged write has taken effect once. No write may be there twice, in part, or although it was refused.
@@ -219,13 +269,20 @@ impl Contention {
             let mut runs: BTreeMap<WriteId, RunsByTarget> = BTreeMap::new();
             for target in self.layout.all() {
                 for row in self.rows(target, 0).await? {
-                    runs.entry(row.id).or_default().entry(target.clone()).or_default().push(row.run);
+                    runs.entry(row.id)
+                        .or_default()
+                        .entry(target.clone())
+                        .or_default()
+                        .push(row.run);
                 }
             }
 
             for (id, write) in self.writes.borrow().iter().enumerate() {
                 let found = runs.remove(&id).unwrap_or_default();
-                ensure!(write.explains(&found), "write {id} has the runs {found:?}: {write:?}");
+                ensure!(
+                    write.explains(&found),
+                    "write {id} has the runs {found:?}: {write:?}"
+                );
             }
             Ok(())
         })
@@ -244,7 +301,11 @@ impl Write {
         };
 
         let was_refused = matches!(&self.answer, Some(Err(error)) if !error.outcome_unknown);
-        let is_whole = self.writer.targets.iter().all(|target| found.get(target) == Some(runs));
+        let is_whole = self
+            .writer
+            .targets
+            .iter()
+            .all(|target| found.get(target) == Some(runs));
         let has_each_run_once = runs.iter().copied().eq(1..=runs.len() as u64);
         !was_refused && is_whole && has_each_run_once
     }

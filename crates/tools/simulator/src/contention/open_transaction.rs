@@ -36,19 +36,33 @@ pub(crate) async fn run(contention: &Contention) -> Result<Vec<String>> {
 
     let transaction = held.database(&contention.client).begin().await?;
     let until = Instant::now() + OPEN_TIME;
-    let ((), (), violations) =
-        tokio::try_join!(hold(transaction, until), pile_up(contention), probe_neighbour(contention, until))?;
+    let ((), (), violations) = tokio::try_join!(
+        hold(transaction, until),
+        pile_up(contention),
+        probe_neighbour(contention, until)
+    )?;
 
-    try_join_all(schedule_ids.into_iter().map(|id| contention.delete_schedule(id))).await?;
+    try_join_all(
+        schedule_ids
+            .into_iter()
+            .map(|id| contention.delete_schedule(id)),
+    )
+    .await?;
     Ok(violations)
 }
 
 async fn hold(mut transaction: Transaction, until: Instant) -> Result<()> {
     while Instant::now() < until {
-        transaction.query("SELECT 1", ()).await.context("the open transaction could not go on")?;
+        transaction
+            .query("SELECT 1", ())
+            .await
+            .context("the open transaction could not go on")?;
         sleep(KEEP_ALIVE_INTERVAL).await;
     }
-    transaction.commit().await.context("the open transaction could not commit")
+    transaction
+        .commit()
+        .await
+        .context("the open transaction could not commit")
 }
 
 /// Makes timers and requests wait for the open transaction. The cluster may refuse requests that exceed the user's share.
@@ -61,13 +75,17 @@ async fn pile_up(contention: &Contention) -> Result<()> {
             contention.register(&timer);
         }
         let ids = first_id..contention.next_id();
-        contention.set_timers(ids.clone(), &timer).await.context("timers were not set")?;
+        contention
+            .set_timers(ids.clone(), &timer)
+            .await
+            .context("timers were not set")?;
         for write in &mut contention.writes.borrow_mut()[ids] {
             write.answer = Some(Ok(()));
         }
     }
 
-    let writers = [Method::Execute, Method::Call, Method::Transaction].map(|method| Writer::of_one(method, held));
+    let writers = [Method::Execute, Method::Call, Method::Transaction]
+        .map(|method| Writer::of_one(method, held));
     let requests = (0..REQUESTS_PER_METHOD).flat_map(|_| &writers);
     join_all(requests.map(|writer| contention.write(writer))).await;
     Ok(())
@@ -75,12 +93,26 @@ async fn pile_up(contention: &Contention) -> Result<()> {
 
 async fn probe_neighbour(contention: &Contention, until: Instant) -> Result<Vec<String>> {
     let neighbour = &contention.layout.neighbour;
-    let puts = probe("a put", until, async || Ok(contention.client.put(&neighbour.user, "present").await.map(drop)?));
-    let writes = [Method::Transaction, Method::Call, Method::Timer, Method::Schedule].map(async |method| {
+    let puts = probe("a put", until, async || {
+        Ok(contention
+            .client
+            .put(&neighbour.user, "present")
+            .await
+            .map(drop)?)
+    });
+    let writes = [
+        Method::Transaction,
+        Method::Call,
+        Method::Timer,
+        Method::Schedule,
+    ]
+    .map(async |method| {
         let writer = Writer::of_one(method, neighbour);
         probe(writer.kind, until, async || {
             let id = contention.write_and_wait(&writer).await?;
-            contention.error_of(id).map_or(Ok(()), |error| Err(error.into()))
+            contention
+                .error_of(id)
+                .map_or(Ok(()), |error| Err(error.into()))
         })
         .await
     });
@@ -90,16 +122,24 @@ async fn probe_neighbour(contention: &Contention, until: Instant) -> Result<Vec<
 }
 
 /// Repeats some work. Returns a violation if it ever took too long.
-async fn probe(kind: &str, until: Instant, work: impl AsyncFn() -> Result<()>) -> Result<Option<String>> {
+async fn probe(
+    kind: &str,
+    until: Instant,
+    work: impl AsyncFn() -> Result<()>,
+) -> Result<Option<String>> {
     let mut longest = Duration::ZERO;
     while Instant::now() < until {
         let began = Instant::now();
-        work().await.with_context(|| format!("{kind} failed beside another user's open transaction"))?;
+        work()
+            .await
+            .with_context(|| format!("{kind} failed beside another user's open transaction"))?;
         longest = longest.max(began.elapsed());
         sleep(PROBE_PAUSE).await;
     }
 
-    let line = format!("{kind} took {longest:?} beside another user's open transaction (limit {DELAY_MAX:?})");
+    let line = format!(
+        "{kind} took {longest:?} beside another user's open transaction (limit {DELAY_MAX:?})"
+    );
     tracing::info!("{line}");
     Ok((longest > DELAY_MAX).then_some(line))
 }

@@ -24,7 +24,11 @@ const HEAD_START_MS: std::ops::Range<u64> = 150..350;
 
 /// Returns a writer of each kind, in groups that arrive together. In larger groups, timers would wait beyond their deadlines.
 pub(crate) fn draw_groups(contention: &Contention) -> Vec<Vec<Writer>> {
-    contention.draw_writers().chunks(rand::random_range(2..=3)).map(<[Writer]>::to_vec).collect()
+    contention
+        .draw_writers()
+        .chunks(rand::random_range(2..=3))
+        .map(<[Writer]>::to_vec)
+        .collect()
 }
 
 /// Lets the writers arrive at busy databases. Returns a line for each kind that has starved or failed, including the transactions.
@@ -36,14 +40,17 @@ pub(crate) async fn run_round(contention: &Contention, writers: &[Writer]) -> Re
     let deadline = Instant::now() + ROUND_TIME_MAX;
     let waiting = Cell::new(writers.len());
 
-    let busy =
-        contention.keep_busy(|| waiting.get() > 0 && contention.next_id() < last_id && Instant::now() < deadline);
+    let busy = contention.keep_busy(|| {
+        waiting.get() > 0 && contention.next_id() < last_id && Instant::now() < deadline
+    });
     let arrivals = writers.iter().map(async |writer| {
         sleep(Duration::from_millis(rand::random_range(HEAD_START_MS))).await;
         contention.write_and_wait(writer).await?;
         waiting.set(waiting.get() - 1);
         let is_late = Instant::now() >= deadline;
-        anyhow::Ok(is_late.then(|| format!("{} still waited after {ROUND_TIME_MAX:?}", writer.kind)))
+        anyhow::Ok(
+            is_late.then(|| format!("{} still waited after {ROUND_TIME_MAX:?}", writer.kind)),
+        )
     });
     let ((), late) = tokio::join!(busy, try_join_all(arrivals));
 
@@ -65,7 +72,10 @@ struct Overtakes {
 }
 
 /// Returns the worst case of each kind of writer, in any one database.
-async fn most_overtakes(contention: &Contention, first_id: WriteId) -> Result<BTreeMap<&'static str, Overtakes>> {
+async fn most_overtakes(
+    contention: &Contention,
+    first_id: WriteId,
+) -> Result<BTreeMap<&'static str, Overtakes>> {
     let mut most = BTreeMap::new();
     for target in contention.layout.busy() {
         let rows = contention.rows(target, first_id).await?;
@@ -79,8 +89,13 @@ async fn most_overtakes(contention: &Contention, first_id: WriteId) -> Result<BT
                 Method::Transaction | Method::Execute => DIRECT_OVERTAKES_MAX,
                 _ => PROCEDURE_OVERTAKES_MAX,
             };
-            let count = committed_transactions.iter().filter(|id| **id > row.id).count();
-            let worst = most.entry(writer.kind).or_insert(Overtakes { count, limit });
+            let count = committed_transactions
+                .iter()
+                .filter(|id| **id > row.id)
+                .count();
+            let worst = most
+                .entry(writer.kind)
+                .or_insert(Overtakes { count, limit });
             worst.count = worst.count.max(count);
 
             if writer.method == Method::Transaction {
@@ -99,5 +114,8 @@ fn failures(writes: &[Write]) -> Vec<String> {
             first_errors.entry(write.writer.kind).or_insert(error);
         }
     }
-    first_errors.into_iter().map(|(kind, error)| format!("{kind} failed with {error}")).collect()
+    first_errors
+        .into_iter()
+        .map(|(kind, error)| format!("{kind} failed with {error}"))
+        .collect()
 }

@@ -60,7 +60,12 @@ impl Writer {
             Method::Message => "a message",
             Method::Schedule => "a tick",
         };
-        Writer { kind, method, caller: target.user.clone(), targets: vec![target.clone()] }
+        Writer {
+            kind,
+            method,
+            caller: target.user.clone(),
+            targets: vec![target.clone()],
+        }
     }
 
     /// Returns the targets as the library takes them.
@@ -91,22 +96,48 @@ impl Layout {
         shard_ids.shuffle(&mut rand::rng());
 
         let user = |name: &str, shard_index: usize| {
-            let shard_id = shard_ids.iter().cycle().nth(shard_index).context("there is no data shard")?;
-            keys_of_shard(status, *shard_id, &format!("{prefix}-{name}"), 1).pop().context("a shard has no keys")
+            let shard_id = shard_ids
+                .iter()
+                .cycle()
+                .nth(shard_index)
+                .context("there is no data shard")?;
+            keys_of_shard(status, *shard_id, &format!("{prefix}-{name}"), 1)
+                .pop()
+                .context("a shard has no keys")
         };
         Ok(Layout {
-            own: Target { user: user("ada", 0)?, dbname: "first" },
-            sibling: Target { user: user("ada", 0)?, dbname: "second" },
-            neighbour: Target { user: user("bob", 0)?, dbname: "first" },
-            in_second_shard: Target { user: user("cyd", 1)?, dbname: "first" },
-            in_third_shard: Target { user: user("dee", 2)?, dbname: "first" },
+            own: Target {
+                user: user("ada", 0)?,
+                dbname: "first",
+            },
+            sibling: Target {
+                user: user("ada", 0)?,
+                dbname: "second",
+            },
+            neighbour: Target {
+                user: user("bob", 0)?,
+                dbname: "first",
+            },
+            in_second_shard: Target {
+                user: user("cyd", 1)?,
+                dbname: "first",
+            },
+            in_third_shard: Target {
+                user: user("dee", 2)?,
+                dbname: "first",
+            },
             outsider: user("eve", 1)?,
         })
     }
 
     /// Returns the databases on which transactions run back to back.
     pub(super) fn busy(&self) -> [&Target; 4] {
-        [&self.own, &self.sibling, &self.in_second_shard, &self.in_third_shard]
+        [
+            &self.own,
+            &self.sibling,
+            &self.in_second_shard,
+            &self.in_third_shard,
+        ]
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Target> {
@@ -118,10 +149,19 @@ impl Layout {
         let writer = |kind, method, caller: &str, targets: &[&Target]| {
             let mut targets: Vec<Target> = targets.iter().copied().cloned().collect();
             targets.shuffle(&mut rand::rng());
-            Writer { kind, method, caller: caller.to_owned(), targets }
+            Writer {
+                kind,
+                method,
+                caller: caller.to_owned(),
+                targets,
+            }
         };
         let owner = &self.own.user;
-        let remote = if rand::random() { &self.outsider } else { &self.in_second_shard.user };
+        let remote = if rand::random() {
+            &self.outsider
+        } else {
+            &self.in_second_shard.user
+        };
         let one = [&self.own];
         let both = [&self.own, &self.sibling];
         let two_shards = [&self.own, &self.in_second_shard];
@@ -135,11 +175,36 @@ impl Layout {
             writer("a call with two databases", Method::Call, owner, &both),
             writer("a timer with two databases", Method::Timer, owner, &both),
             writer("a tick with two databases", Method::Schedule, owner, &both),
-            writer("a call with a key and then a database of another shard", Method::CallAfterRead, remote, &one),
-            writer("a call with a key and then two databases of another shard", Method::CallAfterRead, remote, &both),
-            writer("a call with databases in two shards", Method::Call, remote, &two_shards),
-            writer("a call with databases in three shards", Method::Call, owner, &three_shards),
-            writer("a message from another shard", Method::Message, remote, &one),
+            writer(
+                "a call with a key and then a database of another shard",
+                Method::CallAfterRead,
+                remote,
+                &one,
+            ),
+            writer(
+                "a call with a key and then two databases of another shard",
+                Method::CallAfterRead,
+                remote,
+                &both,
+            ),
+            writer(
+                "a call with databases in two shards",
+                Method::Call,
+                remote,
+                &two_shards,
+            ),
+            writer(
+                "a call with databases in three shards",
+                Method::Call,
+                owner,
+                &three_shards,
+            ),
+            writer(
+                "a message from another shard",
+                Method::Message,
+                remote,
+                &one,
+            ),
         ];
         writers.shuffle(&mut rand::rng());
         writers

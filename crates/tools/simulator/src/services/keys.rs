@@ -27,18 +27,26 @@ impl KeyVault {
         let mut keys = self.keys.lock();
         match *arguments {
             ["create"] => {
-                let (id, key) = (hex(&rand::random::<[u8; 8]>()), hex(&rand::random::<[u8; 32]>()));
+                let (id, key) = (
+                    hex(&rand::random::<[u8; 8]>()),
+                    hex(&rand::random::<[u8; 32]>()),
+                );
                 keys.insert(id.clone(), key.clone());
                 Ok(format!("{id} {key}"))
             }
-            ["get", id] => keys.get(id).cloned().ok_or_else(|| Failure::internal(format!("there is no key {id}"))),
+            ["get", id] => keys
+                .get(id)
+                .cloned()
+                .ok_or_else(|| Failure::internal(format!("there is no key {id}"))),
             ["destroy", id] => {
                 if keys.remove(id).is_some() {
                     tracing::info!(id, "the key service destroys a key");
                 }
                 Ok(String::new())
             }
-            _ => Err(Failure::internal(format!("the key service does not know {arguments:?}"))),
+            _ => Err(Failure::internal(format!(
+                "the key service does not know {arguments:?}"
+            ))),
         }
     }
 }

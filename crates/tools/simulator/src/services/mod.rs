@@ -34,7 +34,11 @@ pub(crate) enum Outage {
 }
 
 impl ServiceFault {
-    pub(crate) const NAMES: [&str; 3] = ["failing archive", "archive that goes back in time", "failing key service"];
+    pub(crate) const NAMES: [&str; 3] = [
+        "failing archive",
+        "archive that goes back in time",
+        "failing key service",
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -56,7 +60,9 @@ impl Services {
     /// Returns whether the fault changes anything.
     pub(crate) fn inflict(&self, fault: ServiceFault, lasts: Duration) -> bool {
         match fault {
-            ServiceFault::Store(outage) => self.bucket.health.set(Some((outage, time::now() + lasts))),
+            ServiceFault::Store(outage) => {
+                self.bucket.health.set(Some((outage, time::now() + lasts)))
+            }
             ServiceFault::StoreGoesBack => return self.bucket.go_back(),
             ServiceFault::Keys(outage) => self.keys.health.set(Some((outage, time::now() + lasts))),
         }
@@ -76,13 +82,28 @@ pub(crate) fn plan(seed: u64, settings: &Settings, from: Duration, to: Duration)
     let goes_back = dice.once_in(4);
     while at < to {
         at += Duration::from_millis(dice.within(1_000..=20_000));
-        let outage = dice.one_of(&[Outage::Refuses, Outage::Refuses, Outage::Flaky, Outage::Hangs]);
-        let store =
-            if goes_back && dice.once_in(3) { ServiceFault::StoreGoesBack } else { ServiceFault::Store(outage) };
-        let (fault, is_used) =
-            if dice.once_in(2) { (store, settings.archives) } else { (ServiceFault::Keys(outage), settings.encrypts) };
+        let outage = dice.one_of(&[
+            Outage::Refuses,
+            Outage::Refuses,
+            Outage::Flaky,
+            Outage::Hangs,
+        ]);
+        let store = if goes_back && dice.once_in(3) {
+            ServiceFault::StoreGoesBack
+        } else {
+            ServiceFault::Store(outage)
+        };
+        let (fault, is_used) = if dice.once_in(2) {
+            (store, settings.archives)
+        } else {
+            (ServiceFault::Keys(outage), settings.encrypts)
+        };
         let lasts = Duration::from_millis(dice.within(100..=20_000));
-        faults.extend((is_used && at < to).then_some(Fault { at, kind: FaultKind::Service(fault), lasts }));
+        faults.extend((is_used && at < to).then_some(Fault {
+            at,
+            kind: FaultKind::Service(fault),
+            lasts,
+        }));
     }
     faults
 }
@@ -97,7 +118,10 @@ impl Health {
     }
 
     fn outage(&self) -> Option<Outage> {
-        self.0.lock().filter(|(_, until)| time::now() < *until).map(|(outage, _)| outage)
+        self.0
+            .lock()
+            .filter(|(_, until)| time::now() < *until)
+            .map(|(outage, _)| outage)
     }
 
     /// Runs a request as the service does now. Returns `None` if its sender sees it fail.

@@ -11,8 +11,9 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
-    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
-    ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
+    CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta,
+    ObjectStore, ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutPayload, PutResult,
+    Result,
 };
 use parking_lot::Mutex;
 
@@ -46,7 +47,9 @@ impl Bucket {
 
     /// Returns whether there is an earlier state.
     pub(super) fn go_back(&self) -> bool {
-        let Some(earlier) = self.earlier.lock().take() else { return false };
+        let Some(earlier) = self.earlier.lock().take() else {
+            return false;
+        };
         *self.files.lock() = Arc::new(earlier);
         self.has_gone_back.store(true, Ordering::Relaxed);
         true
@@ -57,12 +60,18 @@ impl Bucket {
     }
 
     async fn serve<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        self.health.serve(request).await.unwrap_or_else(|| Err(failed("it fails on purpose")))
+        self.health
+            .serve(request)
+            .await
+            .unwrap_or_else(|| Err(failed("it fails on purpose")))
     }
 }
 
 fn failed(problem: &str) -> Error {
-    Error::Generic { store: "simulated", source: problem.into() }
+    Error::Generic {
+        store: "simulated",
+        source: problem.into(),
+    }
 }
 
 #[derive(Debug)]
@@ -76,7 +85,12 @@ impl fmt::Display for Access {
 
 #[async_trait]
 impl ObjectStore for Access {
-    async fn put_opts(&self, location: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+    async fn put_opts(
+        &self,
+        location: &Path,
+        payload: PutPayload,
+        options: PutOptions,
+    ) -> Result<PutResult> {
         let write = async {
             let written = self.0.files().put_opts(location, payload, options).await;
             if rand::random_ratio(1, KEEP_EVERY) {
@@ -88,25 +102,43 @@ impl ObjectStore for Access {
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        self.0.serve(async { self.0.files().get_opts(location, options).await }).await
+        self.0
+            .serve(async { self.0.files().get_opts(location, options).await })
+            .await
     }
 
-    fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+    fn delete_stream(
+        &self,
+        locations: BoxStream<'static, Result<Path>>,
+    ) -> BoxStream<'static, Result<Path>> {
         let bucket = self.0.clone();
         let delete = move |location: Path| {
             let bucket = bucket.clone();
-            async move { bucket.serve(async { bucket.files().delete(&location).await }).await.map(|()| location) }
+            async move {
+                bucket
+                    .serve(async { bucket.files().delete(&location).await })
+                    .await
+                    .map(|()| location)
+            }
         };
         locations.and_then(delete).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
         let (bucket, prefix) = (self.0.clone(), prefix.cloned());
-        let listing = async move { bucket.serve(async { Ok(bucket.files().list(prefix.as_ref())) }).await };
+        let listing = async move {
+            bucket
+                .serve(async { Ok(bucket.files().list(prefix.as_ref())) })
+                .await
+        };
         stream::once(listing).try_flatten().boxed()
     }
 
-    async fn put_multipart_opts(&self, _: &Path, _: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
+    async fn put_multipart_opts(
+        &self,
+        _: &Path,
+        _: PutMultipartOptions,
+    ) -> Result<Box<dyn MultipartUpload>> {
         Err(failed("the archive needs no uploads in parts"))
     }
 

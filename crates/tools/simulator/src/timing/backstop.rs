@@ -57,8 +57,15 @@ pub(super) fn run(cluster: &mut Cluster) -> Result<()> {
     lift_latest(cluster, &client)?;
 
     let bystander = Bystander::start(cluster)?;
-    for carrier in [Carrier::Call, Carrier::Timer, Carrier::Schedule, Carrier::Script, Carrier::Query] {
-        check_one_restart(cluster, &client, carrier).with_context(|| format!("with poison in a {carrier:?}"))?;
+    for carrier in [
+        Carrier::Call,
+        Carrier::Timer,
+        Carrier::Schedule,
+        Carrier::Script,
+        Carrier::Query,
+    ] {
+        check_one_restart(cluster, &client, carrier)
+            .with_context(|| format!("with poison in a {carrier:?}"))?;
     }
     check_nodes_take_turns(cluster, &client)?;
     bystander.stop(cluster)?;
@@ -79,12 +86,18 @@ fn check_absent_node_learns(cluster: &mut Cluster, client: &Client) -> Result<()
     let absent = rand::random_range(1..=NODES.len());
     cluster.kill(absent, false);
     send(cluster, client, Carrier::Call)?;
-    cluster
-        .within(RECOVERS_WITHIN, "the poisoned node has stopped", |cluster| cluster.counter(RESTARTS_COUNTER) > 0)?;
+    cluster.within(
+        RECOVERS_WITHIN,
+        "the poisoned node has stopped",
+        |cluster| cluster.counter(RESTARTS_COUNTER) > 0,
+    )?;
 
     cluster.switch_on(&[absent])?;
     let incidents = settle(cluster)?;
-    ensure!(incidents.active().count() == 1, "one call has caused {incidents:?}");
+    ensure!(
+        incidents.active().count() == 1,
+        "one call has caused {incidents:?}"
+    );
     Ok(())
 }
 
@@ -93,13 +106,18 @@ fn check_one_restart(cluster: &mut Cluster, client: &Client, carrier: Carrier) -
     for _ in 0..REPETITIONS {
         send(cluster, client, carrier)?;
     }
-    cluster.within(RECOVERS_WITHIN, "a node has stopped", |cluster| cluster.counter(RESTARTS_COUNTER) > before)?;
+    cluster.within(RECOVERS_WITHIN, "a node has stopped", |cluster| {
+        cluster.counter(RESTARTS_COUNTER) > before
+    })?;
     settle(cluster)?;
 
     send(cluster, client, carrier)?;
     let incidents = settle(cluster)?;
     let restarts = cluster.counter(RESTARTS_COUNTER) - before;
-    ensure!(restarts == 1, "there were {restarts} restarts instead of one: {incidents:?}");
+    ensure!(
+        restarts == 1,
+        "there were {restarts} restarts instead of one: {incidents:?}"
+    );
     Ok(())
 }
 
@@ -109,7 +127,10 @@ fn check_nodes_take_turns(cluster: &mut Cluster, client: &Client) -> Result<()> 
         lift_latest(cluster, client)?;
         let before = cluster.counter(RESTARTS_COUNTER);
 
-        let nodes = NODES.into_iter().map(|id| cluster.client(id, RECOVERS_WITHIN)).collect::<Result<_>>()?;
+        let nodes = NODES
+            .into_iter()
+            .map(|id| cluster.client(id, RECOVERS_WITHIN))
+            .collect::<Result<_>>()?;
         cluster.block_on(send_volley(nodes))??;
         settle(cluster)?;
 
@@ -128,35 +149,59 @@ fn check_survives_power_cut(cluster: &mut Cluster, client: &Client) -> Result<()
     cluster.switch_on(&NODES)?;
     settle(cluster)?;
 
-    for carrier in [Carrier::Query, Carrier::Timer, Carrier::Call, Carrier::Script] {
+    for carrier in [
+        Carrier::Query,
+        Carrier::Timer,
+        Carrier::Call,
+        Carrier::Script,
+    ] {
         send(cluster, client, carrier)?;
     }
     let after = settle(cluster)?;
-    ensure!(after == before, "a power cut has turned {before:?} into {after:?}");
+    ensure!(
+        after == before,
+        "a power cut has turned {before:?} into {after:?}"
+    );
     Ok(())
 }
 
 fn lift_latest(cluster: &mut Cluster, client: &Client) -> Result<()> {
     let incidents = settle(cluster)?;
-    let id = incidents.all().last().context("there is no incident")?.id.clone();
+    let id = incidents
+        .all()
+        .last()
+        .context("there is no incident")?
+        .id
+        .clone();
 
     let client = client.clone();
     cluster.block_on(async move { client.admin().lift_quarantine(id).await })??;
     let incidents = settle(cluster)?;
-    ensure!(incidents.all().last().is_some_and(|latest| latest.is_lifted), "the latest is not lifted: {incidents:?}");
+    ensure!(
+        incidents
+            .all()
+            .last()
+            .is_some_and(|latest| latest.is_lifted),
+        "the latest is not lifted: {incidents:?}"
+    );
     Ok(())
 }
 
 /// Waits until all restarts are over, and returns the incidents. Each must have caused exactly one restart.
 fn settle(cluster: &mut Cluster) -> Result<Incidents> {
     let is_well = |host: &NodeHost| host.not_ready().is_none() && !host.is_tainted();
-    cluster.within(RECOVERS_WITHIN, "all nodes are well, and agree on the incidents", |cluster| {
-        cluster.hosts().all(is_well) && agreed_incidents(cluster.hosts()).is_some()
-    })?;
+    cluster.within(
+        RECOVERS_WITHIN,
+        "all nodes are well, and agree on the incidents",
+        |cluster| cluster.hosts().all(is_well) && agreed_incidents(cluster.hosts()).is_some(),
+    )?;
 
     let incidents = agreed_incidents(cluster.hosts()).context("the nodes have just agreed")?;
     let restarts = cluster.counter(RESTARTS_COUNTER);
-    ensure!(restarts == incidents.all().len() as u64, "there were {restarts} restarts for {incidents:?}");
+    ensure!(
+        restarts == incidents.all().len() as u64,
+        "there were {restarts} restarts for {incidents:?}"
+    );
     Ok(incidents)
 }
 
@@ -178,17 +223,25 @@ fn send(cluster: &mut Cluster, client: &Client, carrier: Carrier) -> Result<()> 
 
 fn check_quarantined(answer: Result<(), ClientError>) -> Result<()> {
     let error = answer.err().context("poison has run without supervision")?;
-    ensure!(error.reason() == Some(Reason::Quarantined), "poison was answered with {error}");
+    ensure!(
+        error.reason() == Some(Reason::Quarantined),
+        "poison was answered with {error}"
+    );
     Ok(())
 }
 
 /// Tries other nodes, too, since this client does not avoid one that restarts.
 async fn send_script(connector: &Connector) -> Result<()> {
     eventually("a script is refused", async || {
-        let stream = connector.connect(&address(rand::random_range(1..=NODES.len()))).await?;
+        let stream = connector
+            .connect(&address(rand::random_range(1..=NODES.len())))
+            .await?;
         let mut client = RedisClient::new(Box::new(stream));
         let reply = show(&client.call(&format!("EVAL \"{SCRIPT}\" 1 {USER}")).await?);
-        ensure!(reply.contains("is quarantined"), "it was answered with {reply}");
+        ensure!(
+            reply.contains("is quarantined"),
+            "it was answered with {reply}"
+        );
         Ok(())
     })
     .await
@@ -219,8 +272,16 @@ async fn send_stale_query(mut node: NodeClient) -> Result<()> {
         statements: vec![statement(QUERY, [])],
         consistency: ReadConsistency::Stale.into(),
     };
-    let refusal = node.sql.query(request).await.err().context("poison has run without supervision")?;
-    ensure!(reason(&refusal) == Some(Reason::Quarantined), "a stale query was answered with {refusal:?}");
+    let refusal = node
+        .sql
+        .query(request)
+        .await
+        .err()
+        .context("poison has run without supervision")?;
+    ensure!(
+        reason(&refusal) == Some(Reason::Quarantined),
+        "a stale query was answered with {refusal:?}"
+    );
     Ok(())
 }
 
@@ -235,7 +296,12 @@ impl Bystander {
         let client = connect(cluster)?;
         let goes_on = Rc::new(Cell::new(true));
         let work = Bystander::work(client, goes_on.clone());
-        cluster.block_on(async move { Bystander { goes_on, task: spawn_local(work) } })
+        cluster.block_on(async move {
+            Bystander {
+                goes_on,
+                task: spawn_local(work),
+            }
+        })
     }
 
     async fn work(client: Client, goes_on: Rc<Cell<bool>>) -> Result<()> {
@@ -244,7 +310,9 @@ impl Bystander {
             client.put(&user, "value").await?;
 
             let notes = client.database(&user, "notes");
-            notes.execute("CREATE TABLE IF NOT EXISTS notes (id)", ()).await?;
+            notes
+                .execute("CREATE TABLE IF NOT EXISTS notes (id)", ())
+                .await?;
             notes.query("SELECT count(*) FROM notes", ()).await?;
             sleep(BYSTANDER_PAUSE).await;
         }
@@ -253,6 +321,8 @@ impl Bystander {
 
     fn stop(self, cluster: &mut Cluster) -> Result<()> {
         self.goes_on.set(false);
-        cluster.block_on(self.task)??.context("a bystander's request has failed")
+        cluster
+            .block_on(self.task)??
+            .context("a bystander's request has failed")
     }
 }

@@ -46,12 +46,17 @@ impl Cluster {
         let mut cluster = Cluster {
             network: Network::steady(Dice::new(seed, "network")),
             observer: observer.clone(),
-            nodes: (1..=node_count).map(|id| NodeHost::new(id, seed, settings.clone())).collect(),
+            nodes: (1..=node_count)
+                .map(|id| NodeHost::new(id, seed, settings.clone()))
+                .collect(),
             paused: BTreeSet::new(),
             restart: None,
             clients: Process::start()?,
         };
-        cluster.nodes.iter().for_each(|host| host.disk.make_steady());
+        cluster
+            .nodes
+            .iter()
+            .for_each(|host| host.disk.make_steady());
         cluster.start_again(&Vec::from_iter(cluster.ids()))?;
         Ok(cluster)
     }
@@ -70,22 +75,33 @@ impl Cluster {
 
     /// Starts nodes that are off.
     pub(super) fn switch_on(&mut self, ids: &[usize]) -> Result<()> {
-        ids.iter().try_for_each(|id| Ok(self.nodes[id - 1].start(&self.network)?))
+        ids.iter()
+            .try_for_each(|id| Ok(self.nodes[id - 1].start(&self.network)?))
     }
 
     /// Starts nodes that are off. Waits until all nodes are ready, and each data shard is led by another one.
     pub(super) fn start_again(&mut self, ids: &[usize]) -> Result<()> {
         self.switch_on(ids)?;
         let has_settled = |cluster: &Cluster| {
-            let leaders: BTreeSet<usize> = (1..=3).filter_map(|shard_id| cluster.leader_of(shard_id).ok()).collect();
+            let leaders: BTreeSet<usize> = (1..=3)
+                .filter_map(|shard_id| cluster.leader_of(shard_id).ok())
+                .collect();
             leaders.len() == 3 && cluster.ids().all(|id| cluster.not_ready(id).is_none())
         };
-        self.within(PATIENCE, "all nodes are ready, and each leads a shard", has_settled)
+        self.within(
+            PATIENCE,
+            "all nodes are ready, and each leads a shard",
+            has_settled,
+        )
     }
 
     /// Returns a node, if it runs.
     pub(super) fn node(&self, id: usize) -> Option<Arc<ClusterNode>> {
-        if let Started::Runs(node) = self.nodes[id - 1].started() { Some(node) } else { None }
+        if let Started::Runs(node) = self.nodes[id - 1].started() {
+            Some(node)
+        } else {
+            None
+        }
     }
 
     /// Returns why a node is not ready, or `None` if it is.
@@ -94,13 +110,18 @@ impl Cluster {
     }
 
     pub(super) fn leads(&self, id: usize, shard_id: u32) -> bool {
-        self.node(id).and_then(|node| node.replication().shard(shard_id)).is_some_and(|shard| shard.leads())
+        self.node(id)
+            .and_then(|node| node.replication().shard(shard_id))
+            .is_some_and(|shard| shard.leads())
     }
 
     /// Returns the highest term of each shard.
     pub(super) fn terms(&self) -> BTreeMap<u32, u64> {
         let mut terms = BTreeMap::new();
-        for (shard_id, shard) in self.ids().filter_map(|id| self.node(id)).flat_map(|node| node.replication().shards())
+        for (shard_id, shard) in self
+            .ids()
+            .filter_map(|id| self.node(id))
+            .flat_map(|node| node.replication().shards())
         {
             let term = terms.entry(shard_id).or_default();
             *term = shard.term().max(*term);
@@ -140,27 +161,39 @@ impl Cluster {
     pub(super) fn isolate(&mut self, id: usize) {
         self.observer.line(&format!("node {id} is cut off"));
         let others = NODES.into_iter().filter(|other| *other != id);
-        self.network.cut(others.flat_map(|other| [(id, other), (other, id)]).collect());
+        self.network.cut(
+            others
+                .flat_map(|other| [(id, other), (other, id)])
+                .collect(),
+        );
     }
 
     /// Asks nodes to stop, all at the same time. Fails unless they all have within `bound`.
     pub(super) fn stop(&mut self, ids: &[usize], bound: Duration) -> Result<()> {
         ids.iter().for_each(|id| self.nodes[id - 1].terminate());
-        let are_off = |cluster: &Cluster| ids.iter().all(|id| cluster.nodes[id - 1].process.is_none());
+        let are_off =
+            |cluster: &Cluster| ids.iter().all(|id| cluster.nodes[id - 1].process.is_none());
         self.within(bound, &format!("nodes {ids:?} have stopped"), are_off)
     }
 
     /// Runs a future on the clients' host, and lets time pass until it is done.
-    pub(super) fn block_on<T: 'static>(&mut self, future: impl Future<Output = T> + 'static) -> Result<T> {
+    pub(super) fn block_on<T: 'static>(
+        &mut self,
+        future: impl Future<Output = T> + 'static,
+    ) -> Result<T> {
         let (sender, mut receiver) = oneshot::channel();
-        self.clients.spawn(async move { drop(sender.send(future.await)) });
+        self.clients
+            .spawn(async move { drop(sender.send(future.await)) });
         let deadline = time::now() + PATIENCE;
         loop {
             self.step()?;
             if let Ok(output) = receiver.try_recv() {
                 return Ok(output);
             }
-            ensure!(time::now() < deadline, "a client is not done after {PATIENCE:?}");
+            ensure!(
+                time::now() < deadline,
+                "a client is not done after {PATIENCE:?}"
+            );
         }
     }
 
@@ -186,8 +219,12 @@ impl Cluster {
 
     /// Writes to the trace how long something took. Fails if that is longer than `bound`.
     pub(super) fn check(&self, what: &str, took: Duration, bound: Duration) -> Result<()> {
-        self.observer.line(&format!("{took:?} of at most {bound:?} until {what}"));
-        ensure!(took <= bound, "it took {took:?} until {what}, and may take {bound:?}");
+        self.observer
+            .line(&format!("{took:?} of at most {bound:?} until {what}"));
+        ensure!(
+            took <= bound,
+            "it took {took:?} until {what}, and may take {bound:?}"
+        );
         Ok(())
     }
 
@@ -196,12 +233,17 @@ impl Cluster {
             bail!("nodes {} and {id} restart at the same time", other.id);
         }
         self.kill(id, false);
-        self.restart = Some(Restart { id, starts_at: time::now() + RESTART_TIME });
+        self.restart = Some(Restart {
+            id,
+            starts_at: time::now() + RESTART_TIME,
+        });
         Ok(())
     }
 
     fn continue_restart(&mut self) -> Result<()> {
-        let Some(Restart { id, starts_at }) = self.restart else { return Ok(()) };
+        let Some(Restart { id, starts_at }) = self.restart else {
+            return Ok(());
+        };
         if self.not_ready(id).is_none() {
             self.restart = None;
         } else if self.nodes[id - 1].process.is_none() && time::now() >= starts_at {
@@ -212,7 +254,11 @@ impl Cluster {
 
     fn step(&mut self) -> Result<()> {
         let now = time::now() + STEP;
-        for host in self.nodes.iter().filter(|host| !self.paused.contains(&host.id)) {
+        for host in self
+            .nodes
+            .iter()
+            .filter(|host| !self.paused.contains(&host.id))
+        {
             host.run(now, false, &self.observer);
         }
         self.clients.run(now, false);

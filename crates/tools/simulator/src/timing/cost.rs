@@ -38,16 +38,30 @@ pub(crate) fn run(request: Request, seed: u64, observer: &Observer) -> Outcome {
         }
         counted_load(cluster, &client, &keys, request)
     });
-    Outcome { violation: ended.err().map(|violation| format!("{violation:#}")), ..Outcome::default() }
+    Outcome {
+        violation: ended.err().map(|violation| format!("{violation:#}")),
+        ..Outcome::default()
+    }
 }
 
 /// `scripts/ci/cost` counts only inside the function with this name.
 #[inline(never)]
-fn counted_load(cluster: &mut Cluster, client: &NodeClient, keys: &[String], request: Request) -> Result<()> {
+fn counted_load(
+    cluster: &mut Cluster,
+    client: &NodeClient,
+    keys: &[String],
+    request: Request,
+) -> Result<()> {
     std::hint::black_box(load(cluster, client, keys, request, REQUESTS_EACH))
 }
 
-fn load(cluster: &mut Cluster, client: &NodeClient, keys: &[String], request: Request, count: usize) -> Result<()> {
+fn load(
+    cluster: &mut Cluster,
+    client: &NodeClient,
+    keys: &[String],
+    request: Request,
+    count: usize,
+) -> Result<()> {
     let repeat = |key: &String| {
         let (mut client, key) = (client.clone(), key.clone());
         async move {
@@ -57,9 +71,12 @@ fn load(cluster: &mut Cluster, client: &NodeClient, keys: &[String], request: Re
                     Request::Get => _ = client.value(&key).await?,
                     Request::Call => _ = client.call("cost.add", &key, &[]).await?,
                     Request::Insert => {
-                        let statements = ["CREATE TABLE IF NOT EXISTS t (x)", "INSERT INTO t VALUES (7)"]
-                            .map(|sql| statement(sql, []))
-                            .into();
+                        let statements = [
+                            "CREATE TABLE IF NOT EXISTS t (x)",
+                            "INSERT INTO t VALUES (7)",
+                        ]
+                        .map(|sql| statement(sql, []))
+                        .into();
                         client
                             .sql
                             .execute(SqlExecuteRequest {
@@ -74,5 +91,9 @@ fn load(cluster: &mut Cluster, client: &NodeClient, keys: &[String], request: Re
             anyhow::Ok(())
         }
     };
-    cluster.block_on(futures::future::try_join_all(keys.iter().map(repeat).collect::<Vec<_>>()))?.map(drop)
+    cluster
+        .block_on(futures::future::try_join_all(
+            keys.iter().map(repeat).collect::<Vec<_>>(),
+        ))?
+        .map(drop)
 }

@@ -82,13 +82,21 @@ pub(crate) enum Scenario {
 
 /// Runs a scenario to its end.
 pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome {
-    let node_count = if matches!(scenario, Scenario::BrokenLinks) { 5 } else { NODES.len() };
+    let node_count = if matches!(scenario, Scenario::BrokenLinks) {
+        5
+    } else {
+        NODES.len()
+    };
     let ended = Cluster::start(seed, node_count, observer).and_then(|cluster| {
         // The process ends after this run, so the nodes need not be dropped.
         let cluster = Box::leak(Box::new(cluster));
         match scenario {
-            Scenario::Kill => fail_over(cluster, ENDED_OUTAGE_MAX, |cluster, leader| cluster.kill(leader, false)),
-            Scenario::PowerCut => fail_over(cluster, SILENT_OUTAGE_MAX, |cluster, leader| cluster.kill(leader, true)),
+            Scenario::Kill => fail_over(cluster, ENDED_OUTAGE_MAX, |cluster, leader| {
+                cluster.kill(leader, false)
+            }),
+            Scenario::PowerCut => fail_over(cluster, SILENT_OUTAGE_MAX, |cluster, leader| {
+                cluster.kill(leader, true)
+            }),
             Scenario::Pause => fail_over(cluster, SILENT_OUTAGE_MAX, Cluster::pause),
             Scenario::Partition => partition(cluster),
             Scenario::RollingRestart => rolling_restart(cluster),
@@ -106,7 +114,10 @@ pub(crate) fn run(scenario: Scenario, seed: u64, observer: &Observer) -> Outcome
             Scenario::Backstop => backstop::run(cluster),
         }
     });
-    Outcome { violation: ended.err().map(|violation| format!("{violation:#}")), ..Outcome::default() }
+    Outcome {
+        violation: ended.err().map(|violation| format!("{violation:#}")),
+        ..Outcome::default()
+    }
 }
 
 fn others(id: usize) -> Vec<usize> {
@@ -123,8 +134,16 @@ fn keys(cluster: &mut Cluster, name: &str, count: usize) -> Result<Vec<String>> 
 /// Starts clients that read and write through these nodes, without retries, and lets them work for a second.
 fn load(cluster: &mut Cluster, ids: &[usize]) -> Result<Running> {
     let keys = keys(cluster, &format!("key{}", time::now().as_millis()), 16)?;
-    let nodes = ids.iter().map(|id| cluster.client(*id, Duration::from_secs(30))).collect::<Result<_>>()?;
-    let workload = Workload { clients: 8, keys, mix: Mix::GET_PUT, pause: Duration::from_millis(20) };
+    let nodes = ids
+        .iter()
+        .map(|id| cluster.client(*id, Duration::from_secs(30)))
+        .collect::<Result<_>>()?;
+    let workload = Workload {
+        clients: 8,
+        keys,
+        mix: Mix::GET_PUT,
+        pause: Duration::from_millis(20),
+    };
     let running = cluster.block_on(async move { workload.start(Access::Nodes(nodes)) })?;
     cluster.run_for(Duration::from_secs(1))?;
     Ok(running)
@@ -135,24 +154,46 @@ fn check_outage(cluster: &mut Cluster, running: Running, bound: Duration) -> Res
     cluster.run_for(bound + Duration::from_secs(1))?;
     let (ended, history) = cluster.block_on(async move {
         let ended = running.recorder().elapsed();
-        running.stop().await.map(|recorder| (ended, recorder.history()))
+        running
+            .stop()
+            .await
+            .map(|recorder| (ended, recorder.history()))
     })??;
-    let writes = history.values().flatten().filter(|event| event.is_acknowledged_write());
+    let writes = history
+        .values()
+        .flatten()
+        .filter(|event| event.is_acknowledged_write());
     let mut moments: Vec<Duration> = writes.map(|event| event.ended).chain([ended]).collect();
     moments.sort_unstable();
     let pauses = moments.windows(2).map(|pair| (pair[1] - pair[0], pair[0]));
     let (outage, from) = pauses.max().context("no write was acknowledged")?;
-    cluster.check("writes resume", outage, bound).with_context(|| {
-        let during = history.values().flatten().filter(|event| event.ended > from && event.at < from + outage);
-        let during: Vec<String> =
-            during.map(|event| format!("{event}, until {} ms", event.ended.as_millis())).collect();
-        format!("these requests ran during the pause, counted from the clients' start:\n{}\n", during.join("\n"))
-    })?;
-    ensure!(matches!(check(&history), Verdict::Linearizable), "the history is not linearizable");
+    cluster
+        .check("writes resume", outage, bound)
+        .with_context(|| {
+            let during = history
+                .values()
+                .flatten()
+                .filter(|event| event.ended > from && event.at < from + outage);
+            let during: Vec<String> = during
+                .map(|event| format!("{event}, until {} ms", event.ended.as_millis()))
+                .collect();
+            format!(
+                "these requests ran during the pause, counted from the clients' start:\n{}\n",
+                during.join("\n")
+            )
+        })?;
+    ensure!(
+        matches!(check(&history), Verdict::Linearizable),
+        "the history is not linearizable"
+    );
     Ok(())
 }
 
-fn fail_over(cluster: &mut Cluster, bound: Duration, fault: impl FnOnce(&mut Cluster, usize)) -> Result<()> {
+fn fail_over(
+    cluster: &mut Cluster,
+    bound: Duration,
+    fault: impl FnOnce(&mut Cluster, usize),
+) -> Result<()> {
     let leader = cluster.leader_of(SHARD)?;
     let running = load(cluster, &others(leader))?;
     fault(cluster, leader);
@@ -170,10 +211,20 @@ fn check_refuses_in_time(cluster: &mut Cluster, id: usize) -> Result<()> {
     let deadline = Duration::from_secs(3);
     let (client, began) = (cluster.client(id, deadline)?, time::now());
     let (put, get) = cluster.block_on(async move {
-        tokio::join!(client.put("key", "never"), client.get("key", ReadConsistency::Linearizable))
+        tokio::join!(
+            client.put("key", "never"),
+            client.get("key", ReadConsistency::Linearizable)
+        )
     })?;
-    ensure!(put.is_err() && get.is_err(), "a minority answered: {put:?}, {get:?}");
-    cluster.check("a minority refuses", time::now() - began, deadline + REFUSAL_DELAY_MAX)
+    ensure!(
+        put.is_err() && get.is_err(),
+        "a minority answered: {put:?}, {get:?}"
+    );
+    cluster.check(
+        "a minority refuses",
+        time::now() - began,
+        deadline + REFUSAL_DELAY_MAX,
+    )
 }
 
 fn rolling_restart(cluster: &mut Cluster) -> Result<()> {
@@ -183,7 +234,10 @@ fn rolling_restart(cluster: &mut Cluster) -> Result<()> {
         cluster.stop(&[id], STOPS_WITHIN)?;
         check_outage(cluster, running, HANDOVER_OUTAGE_MAX)?;
         let has_handed_over = cluster.counter("cirrus_early_elections_total") == early_elections;
-        ensure!(has_handed_over, "node {id} still led a shard when its process ended");
+        ensure!(
+            has_handed_over,
+            "node {id} still led a shard when its process ended"
+        );
         cluster.start_again(&[id])?;
     }
     // Clients of the stopping node itself must not delay it either.
@@ -199,7 +253,9 @@ fn stop_all(cluster: &mut Cluster) -> Result<()> {
 fn stop_last(cluster: &mut Cluster) -> Result<()> {
     let last = cluster.leader_of(SHARD)?;
     let _running = load(cluster, &[last])?;
-    others(last).into_iter().for_each(|id| cluster.kill(id, false));
+    others(last)
+        .into_iter()
+        .for_each(|id| cluster.kill(id, false));
     cluster.run_for(Duration::from_millis(200))?;
     cluster.stop(&[last], STOPS_WITHIN)
 }
@@ -207,25 +263,44 @@ fn stop_last(cluster: &mut Cluster) -> Result<()> {
 fn minority(cluster: &mut Cluster) -> Result<()> {
     // Each node leads one shard, so the survivor led one and followed in the others.
     for survivor in [1, 2] {
-        others(survivor).into_iter().for_each(|id| cluster.kill(id, false));
+        others(survivor)
+            .into_iter()
+            .for_each(|id| cluster.kill(id, false));
         let killed = time::now();
         check_refuses_in_time(cluster, survivor)?;
-        let has_noticed =
-            |cluster: &Cluster| cluster.not_ready(survivor).is_some_and(|why| why.starts_with("no shard has a leader"));
+        let has_noticed = |cluster: &Cluster| {
+            cluster
+                .not_ready(survivor)
+                .is_some_and(|why| why.starts_with("no shard has a leader"))
+        };
         cluster.within(PATIENCE, "the survivor has no leaders", has_noticed)?;
-        cluster.check("the survivor says that it is alone", time::now() - killed, REPORTS_WITHIN)?;
+        cluster.check(
+            "the survivor says that it is alone",
+            time::now() - killed,
+            REPORTS_WITHIN,
+        )?;
 
         // From now on, requests fail long before their deadline, because the node does not wait for dead nodes.
-        let (client, began) = (cluster.client(survivor, Duration::from_secs(60))?, time::now());
+        let (client, began) = (
+            cluster.client(survivor, Duration::from_secs(60))?,
+            time::now(),
+        );
         cluster.block_on(async move {
             for key in 0..12 {
-                let refused =
-                    client.put(&format!("key-{key}"), "value").await.err().context("a minority took a write")?;
+                let refused = client
+                    .put(&format!("key-{key}"), "value")
+                    .await
+                    .err()
+                    .context("a minority took a write")?;
                 ensure!(reason(&refused) == Some(Reason::NoLeader), "{refused:?}");
             }
             Ok(())
         })??;
-        cluster.check("twelve writes are refused", time::now() - began, Duration::from_secs(2))?;
+        cluster.check(
+            "twelve writes are refused",
+            time::now() - began,
+            Duration::from_secs(2),
+        )?;
         cluster.start_again(&others(survivor))?;
     }
     Ok(())
@@ -233,8 +308,14 @@ fn minority(cluster: &mut Cluster) -> Result<()> {
 
 fn idle(cluster: &mut Cluster) -> Result<()> {
     let all_sleep = |cluster: &Cluster| {
-        let sleeps =
-            |id| cluster.node(id).is_some_and(|node| node.replication().shards().values().all(|it| it.is_asleep()));
+        let sleeps = |id| {
+            cluster.node(id).is_some_and(|node| {
+                node.replication()
+                    .shards()
+                    .values()
+                    .all(|it| it.is_asleep())
+            })
+        };
         NODES.into_iter().all(sleeps)
     };
     cluster.within(Duration::from_secs(10), "all replicas sleep", all_sleep)?;
@@ -244,7 +325,11 @@ fn idle(cluster: &mut Cluster) -> Result<()> {
     cluster.run_for(Duration::from_secs(60))?;
     let since = cluster.counter("cirrus_vote_requests_total") - vote_requests;
     ensure!(since == 0, "idle replicas asked for {since} votes");
-    cluster.within(Duration::from_secs(5), "all replicas still sleep", all_sleep)?;
+    cluster.within(
+        Duration::from_secs(5),
+        "all replicas still sleep",
+        all_sleep,
+    )?;
 
     // The followers of a sleeping leader notice its silence as soon as those of one that is awake.
     let (leader, key) = (cluster.leader_of(SHARD)?, keys(cluster, "key", 1)?.concat());
@@ -252,5 +337,9 @@ fn idle(cluster: &mut Cluster) -> Result<()> {
     cluster.pause(leader);
     let began = time::now();
     cluster.block_on(async move { while client.put(&key, "value").await.is_err() {} })?;
-    cluster.check("a sleeping shard has replaced its silent leader", time::now() - began, SILENT_OUTAGE_MAX)
+    cluster.check(
+        "a sleeping shard has replaced its silent leader",
+        time::now() - began,
+        SILENT_OUTAGE_MAX,
+    )
 }

@@ -21,21 +21,31 @@ const SERVES_WITHIN: Duration = Duration::from_secs(7);
 const STEADY_FOR: Duration = Duration::from_secs(12);
 
 fn check_serve(cluster: &mut Cluster, ids: &[usize], bound: Duration) -> Result<()> {
-    let checking = check_all_serve(cluster.network().connector(CLIENTS), None, ids.to_vec(), bound);
+    let checking = check_all_serve(
+        cluster.network().connector(CLIENTS),
+        None,
+        ids.to_vec(),
+        bound,
+    );
     cluster.block_on(checking)?
 }
 
 fn status_at(cluster: &mut Cluster, id: usize) -> Result<StatusResponse> {
     let mut client = cluster.client(id, PATIENCE)?.cluster;
     let request: StatusRequest = StatusScope::Cluster.into();
-    Ok(cluster.block_on(async move { client.status(request).await })??.into_inner())
+    Ok(cluster
+        .block_on(async move { client.status(request).await })??
+        .into_inner())
 }
 
 /// Checks that a node's status names the problem, and gives no advice that would do harm.
 fn check_warns(cluster: &mut Cluster, id: usize, expected: &str) -> Result<()> {
     let warnings = status_at(cluster, id)?.warnings.join("\n");
     let misleads = warnings.contains("cirrus recover") || warnings.contains("start it");
-    ensure!(warnings.contains(expected) && !misleads, "node {id} should warn of {expected:?}, and says: {warnings}");
+    ensure!(
+        warnings.contains(expected) && !misleads,
+        "node {id} should warn of {expected:?}, and says: {warnings}"
+    );
     Ok(())
 }
 
@@ -50,7 +60,11 @@ fn check_steady(cluster: &mut Cluster, ids: &[usize]) -> Result<()> {
         cluster.run_for(Duration::from_secs(1))?;
         ensure!(are_ready(cluster), "a connected node is no longer ready");
     }
-    ensure!(cluster.terms() == before, "the terms went from {before:?} to {:?}", cluster.terms());
+    ensure!(
+        cluster.terms() == before,
+        "the terms went from {before:?} to {:?}",
+        cluster.terms()
+    );
     Ok(())
 }
 
@@ -78,7 +92,11 @@ pub(super) fn stale_names(cluster: &mut Cluster) -> Result<()> {
     check_serve(cluster, &NODES, SERVES_WITHIN)?;
     cluster.start_again(&[])?;
     let status = status_at(cluster, 1)?;
-    ensure!(status.nodes.iter().all(|node| node.details.is_some()), "a node does not answer: {:?}", status.warnings);
+    ensure!(
+        status.nodes.iter().all(|node| node.details.is_some()),
+        "a node does not answer: {:?}",
+        status.warnings
+    );
     Ok(())
 }
 
@@ -86,11 +104,19 @@ pub(super) fn stale_names(cluster: &mut Cluster) -> Result<()> {
 pub(super) fn unreachable_leader(cluster: &mut Cluster) -> Result<()> {
     cluster.run_for(Duration::from_secs(5))?;
     let leader = cluster.leader_of(0)?;
-    let led: Vec<u32> = (0..=3).filter(|shard_id| cluster.leader_of(*shard_id).is_ok_and(|id| id == leader)).collect();
+    let led: Vec<u32> = (0..=3)
+        .filter(|shard_id| cluster.leader_of(*shard_id).is_ok_and(|id| id == leader))
+        .collect();
     ensure!(led.len() > 1, "node {leader} leads no data shard");
-    cluster.network().block(Breakage::Incoming(leader).blocked(NODES.len()), false);
+    cluster
+        .network()
+        .block(Breakage::Incoming(leader).blocked(NODES.len()), false);
     cluster.within(HANDS_OVER_WITHIN, "the others lead its shards", |cluster| {
-        led.iter().all(|shard_id| others(leader).iter().any(|id| cluster.leads(*id, *shard_id)))
+        led.iter().all(|shard_id| {
+            others(leader)
+                .iter()
+                .any(|id| cluster.leads(*id, *shard_id))
+        })
     })?;
     check_serve(cluster, &NODES, SERVES_WITHIN)?;
     check_steady(cluster, &others(leader))?;
@@ -104,26 +130,55 @@ pub(super) fn unreachable_leader(cluster: &mut Cluster) -> Result<()> {
 pub(super) fn no_way_out(cluster: &mut Cluster) -> Result<()> {
     let mute = cluster.leader_of(SHARD)?;
     let is_elsewhere = |shard_id: &u32| !cluster.leads(mute, *shard_id);
-    let untouched: Vec<(u32, u64)> =
-        cluster.terms().into_iter().filter(|(shard_id, _)| is_elsewhere(shard_id)).collect();
-    cluster.network().block(Breakage::Outgoing(mute).blocked(NODES.len()), false);
+    let untouched: Vec<(u32, u64)> = cluster
+        .terms()
+        .into_iter()
+        .filter(|(shard_id, _)| is_elsewhere(shard_id))
+        .collect();
+    cluster
+        .network()
+        .block(Breakage::Outgoing(mute).blocked(NODES.len()), false);
     check_serve(cluster, &others(mute), SERVES_WITHIN)?;
-    let says_so = |cluster: &Cluster| cluster.not_ready(mute).is_some_and(|why| why.starts_with("cannot connect to"));
+    let says_so = |cluster: &Cluster| {
+        cluster
+            .not_ready(mute)
+            .is_some_and(|why| why.starts_with("cannot connect to"))
+    };
     cluster.within(SERVES_WITHIN, "it says why it is not ready", says_so)?;
     // Its answers come by their deadline, too.
-    let refused = check_serve(cluster, &[mute], Duration::from_secs(1)).err().map(|error| error.to_string());
-    ensure!(refused.as_ref().is_some_and(|why| why.contains("did not succeed")), "{refused:?}");
+    let refused = check_serve(cluster, &[mute], Duration::from_secs(1))
+        .err()
+        .map(|error| error.to_string());
+    ensure!(
+        refused
+            .as_ref()
+            .is_some_and(|why| why.contains("did not succeed")),
+        "{refused:?}"
+    );
     check_steady(cluster, &others(mute))?;
-    ensure!(says_so(cluster), "node {mute} says {:?}", cluster.not_ready(mute));
+    ensure!(
+        says_so(cluster),
+        "node {mute} says {:?}",
+        cluster.not_ready(mute)
+    );
     let terms = cluster.terms();
-    ensure!(untouched.iter().all(|(id, term)| terms[id] == *term), "the terms went from {untouched:?} to {terms:?}");
-    check_warns(cluster, others(mute)[0], &format!("node {mute} cannot connect to"))?;
+    ensure!(
+        untouched.iter().all(|(id, term)| terms[id] == *term),
+        "the terms went from {untouched:?} to {terms:?}"
+    );
+    check_warns(
+        cluster,
+        others(mute)[0],
+        &format!("node {mute} cannot connect to"),
+    )?;
     check_returns(cluster)
 }
 
 /// Nodes 1 and 2 do not reach each other.
 pub(super) fn broken_link(cluster: &mut Cluster) -> Result<()> {
-    cluster.network().block(Breakage::BothWays(1, 2).blocked(NODES.len()), false);
+    cluster
+        .network()
+        .block(Breakage::BothWays(1, 2).blocked(NODES.len()), false);
     check_serve(cluster, &NODES, SERVES_WITHIN)?;
     check_steady(cluster, &NODES)?;
     for id in NODES {
@@ -134,10 +189,16 @@ pub(super) fn broken_link(cluster: &mut Cluster) -> Result<()> {
     for _ in 0..2 {
         cluster.network().block(BTreeSet::new(), false);
         cluster.run_for(Duration::from_secs(4))?;
-        cluster.network().block(Breakage::BothWays(1, 2).blocked(NODES.len()), false);
+        cluster
+            .network()
+            .block(Breakage::BothWays(1, 2).blocked(NODES.len()), false);
         cluster.run_for(Duration::from_secs(5))?;
     }
-    ensure!(cluster.terms() == before, "the terms went from {before:?} to {:?}", cluster.terms());
+    ensure!(
+        cluster.terms() == before,
+        "the terms went from {before:?} to {:?}",
+        cluster.terms()
+    );
     check_returns(cluster)
 }
 
@@ -146,14 +207,21 @@ pub(super) fn broken_links(cluster: &mut Cluster) -> Result<()> {
     let ids = [1, 2, 3, 4, 5];
     // The new cluster first spreads its replicas.
     cluster.run_for(Duration::from_secs(10))?;
-    let pairs = [(1, 2), (3, 4), (5, 1)].map(|(one, other)| Breakage::BothWays(one, other).blocked(ids.len()));
-    cluster.network().block(pairs.into_iter().flatten().collect(), false);
+    let pairs = [(1, 2), (3, 4), (5, 1)]
+        .map(|(one, other)| Breakage::BothWays(one, other).blocked(ids.len()));
+    cluster
+        .network()
+        .block(pairs.into_iter().flatten().collect(), false);
     check_serve(cluster, &ids, SERVES_WITHIN)?;
     // One replica of the catalog cannot hear its leader, whichever that is. Its node forwards requests all the same.
     check_steady(cluster, &[])?;
     check_serve(cluster, &ids, Duration::from_secs(1))?;
     let status = status_at(cluster, 1)?;
-    ensure!(status.nodes.iter().all(|node| node.details.is_some()), "a node does not answer: {:?}", status.warnings);
+    ensure!(
+        status.nodes.iter().all(|node| node.details.is_some()),
+        "a node does not answer: {:?}",
+        status.warnings
+    );
     check_warns(cluster, 1, "the link between nodes 3 and 4 is broken")
 }
 
@@ -176,7 +244,9 @@ pub(super) fn distance(cluster: &mut Cluster) -> Result<()> {
             anyhow::Ok(times)
         };
         let mut times = cluster
-            .block_on(async move { futures::future::try_join_all(keys.iter().map(|key| write(key))).await })??
+            .block_on(async move {
+                futures::future::try_join_all(keys.iter().map(|key| write(key))).await
+            })??
             .concat();
         times.sort_unstable();
         anyhow::Ok(times[times.len() / 2])

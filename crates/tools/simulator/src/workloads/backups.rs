@@ -40,13 +40,25 @@ impl Listed {
         let stores = site.services.bucket.snapshot();
         let archive = stores.open(URL).await?;
         let (manifests, _) = archive.manifests().await?;
-        Ok(Listed { restorable: archive.restorable(&manifests).await?, stores, manifests })
+        Ok(Listed {
+            restorable: archive.restorable(&manifests).await?,
+            stores,
+            manifests,
+        })
     }
 
     /// Whether a moment can be restored, or has been pruned.
     fn covers(&self, at_ms: u64) -> bool {
-        let is_pruned = self.manifests.first().is_some_and(|oldest| oldest.number > 1 && at_ms < oldest.at_ms);
-        is_pruned || self.restorable.spans.iter().any(|span| (span.from_ms..=span.until_ms).contains(&at_ms))
+        let is_pruned = self
+            .manifests
+            .first()
+            .is_some_and(|oldest| oldest.number > 1 && at_ms < oldest.at_ms);
+        is_pruned
+            || self
+                .restorable
+                .spans
+                .iter()
+                .any(|span| (span.from_ms..=span.until_ms).contains(&at_ms))
     }
 }
 
@@ -62,22 +74,45 @@ pub(super) struct Backups {
 impl Backups {
     /// Runs until the faults have ended. Any request may fail until then.
     pub(super) async fn run(client: Client, site: Site) -> Result<Backups> {
-        let mut backups = Backups { client: client.clone(), site: site.clone(), claims_ms: Vec::new(), midway: None };
+        let mut backups = Backups {
+            client: client.clone(),
+            site: site.clone(),
+            claims_ms: Vec::new(),
+            midway: None,
+        };
         let interval_ms = rand::random_range(500..=4000);
-        let keep = rand::random_ratio(1, 3).then_some(Retention { rule: Some(Rule::Backups(2)) });
-        let schedule = BackupSchedule { every_ms: rand::random_range(0..=1) * 25_000, keep };
+        let keep = rand::random_ratio(1, 3).then_some(Retention {
+            rule: Some(Rule::Backups(2)),
+        });
+        let schedule = BackupSchedule {
+            every_ms: rand::random_range(0..=1) * 25_000,
+            keep,
+        };
         let (mut has_begun, mut listings) = (false, 0);
-        while site.goes_on(if site.settings.is_bank_only { 1000 } else { 4000 }).await {
+        while site
+            .goes_on(if site.settings.is_bank_only {
+                1000
+            } else {
+                4000
+            })
+            .await
+        {
             if !has_begun {
-                has_begun = set(&client, "archive_interval_ms", interval_ms).await.is_ok()
+                has_begun = set(&client, "archive_interval_ms", interval_ms)
+                    .await
+                    .is_ok()
                     && create(&client).await.is_ok()
                     && client.admin().schedule_backups(schedule).await.is_ok();
             } else if rand::random_ratio(1, 12) {
                 drop(create(&client).await);
             }
-            let Ok(status) = client.admin().backup_status().await else { continue };
+            let Ok(status) = client.admin().backup_status().await else {
+                continue;
+            };
             let claims = status.targets.iter().map(|target| target.archived_until_ms);
-            backups.claims_ms.extend(claims.filter(|until_ms| *until_ms > 0));
+            backups
+                .claims_ms
+                .extend(claims.filter(|until_ms| *until_ms > 0));
             let listed = backups.list().await?;
             listings += u32::from(!listed.restorable.spans.is_empty());
             if !listed.restorable.spans.is_empty() && rand::random_ratio(1, listings) {
@@ -90,32 +125,58 @@ impl Backups {
     async fn list(&mut self) -> Result<Listed> {
         let listed = Listed::now(&self.site).await?;
         // What the store has lost was true when the cluster said it.
-        self.claims_ms.retain(|at_ms| !listed.covers(*at_ms) && !self.site.services.bucket.has_gone_back());
+        self.claims_ms
+            .retain(|at_ms| !listed.covers(*at_ms) && !self.site.services.bucket.has_gone_back());
         Ok(listed)
     }
 
-    pub(super) async fn check(mut self, ledger: &Ledger, bank: &ClosedBank, copy: Option<&KeyRingCopy>) -> Result<()> {
+    pub(super) async fn check(
+        mut self,
+        ledger: &Ledger,
+        bank: &ClosedBank,
+        copy: Option<&KeyRingCopy>,
+    ) -> Result<()> {
         let (healed_ms, client) = (true_ms() + self.skew_ms(), self.client.clone());
-        within(PATIENCE, "there is an archive", async || match client.admin().backup_status().await?.targets[..] {
-            [] => create(&client).await,
-            _ => Ok(()),
+        within(PATIENCE, "there is an archive", async || {
+            match client.admin().backup_status().await?.targets[..] {
+                [] => create(&client).await,
+                _ => Ok(()),
+            }
         })
         .await?;
         // Nobody asks for a backup now, so after a gap or a loss, the cluster must make one by itself.
         let last = within(2 * PATIENCE, "the present can be restored", async || {
             let status = client.admin().backup_status().await?;
-            ensure!(status.targets.iter().all(|target| target.archived_until_ms > healed_ms), "{status:?}");
+            ensure!(
+                status
+                    .targets
+                    .iter()
+                    .all(|target| target.archived_until_ms > healed_ms),
+                "{status:?}"
+            );
             let listed = self.list().await?;
-            let Restorable { spans, interruption, .. } = &listed.restorable;
-            let is_current = interruption.is_none() && spans.last().is_some_and(|span| span.until_ms > healed_ms);
+            let Restorable {
+                spans,
+                interruption,
+                ..
+            } = &listed.restorable;
+            let is_current = interruption.is_none()
+                && spans.last().is_some_and(|span| span.until_ms > healed_ms);
             ensure!(is_current, "{:?}", listed.restorable);
             Ok(listed)
         })
         .await?;
         let spans = &last.restorable.spans;
-        ensure!(self.claims_ms.is_empty(), "the status has named {:?}, but the archive has {spans:?}", self.claims_ms);
+        ensure!(
+            self.claims_ms.is_empty(),
+            "the status has named {:?}, but the archive has {spans:?}",
+            self.claims_ms
+        );
         let damage = &last.restorable.damage;
-        ensure!(damage.is_empty() || self.site.services.bucket.has_gone_back(), "the archive is damaged: {damage:?}");
+        ensure!(
+            damage.is_empty() || self.site.services.bucket.has_gone_back(),
+            "the archive is damaged: {damage:?}"
+        );
 
         let request = |backup_number, at_ms: Option<u64>| RestoreRequest {
             pause_timers: false,
@@ -123,27 +184,60 @@ impl Backups {
             backup_number,
             until: at_ms.map(Until::AtMs),
         };
-        let offered: Vec<&Manifest> = last.manifests.iter().filter(|backup| last.covers(backup.at_ms)).collect();
-        let backup = offered.choose(&mut rand::rng()).context("no backup is offered")?;
-        let Span { from_ms, until_ms } = *spans.choose(&mut rand::rng()).context("no moment is offered")?;
-        let at_ms = if rand::random() { until_ms } else { rand::random_range(from_ms..=until_ms) };
-        let mut restores =
-            vec![(&last, request(backup.number, None), backup.at_ms), (&last, request(0, Some(at_ms)), at_ms)];
+        let offered: Vec<&Manifest> = last
+            .manifests
+            .iter()
+            .filter(|backup| last.covers(backup.at_ms))
+            .collect();
+        let backup = offered
+            .choose(&mut rand::rng())
+            .context("no backup is offered")?;
+        let Span { from_ms, until_ms } = *spans
+            .choose(&mut rand::rng())
+            .context("no moment is offered")?;
+        let at_ms = if rand::random() {
+            until_ms
+        } else {
+            rand::random_range(from_ms..=until_ms)
+        };
+        let mut restores = vec![
+            (&last, request(backup.number, None), backup.at_ms),
+            (&last, request(0, Some(at_ms)), at_ms),
+        ];
         if let Some(midway) = &self.midway {
             // If `verify` passes, everything must be restorable. Otherwise, the last moment that is offered must be.
             let verified = midway.stores.open(URL).await?.verify(|_, _| {}).await?;
             let passes = verified.damage.is_empty() && verified.interruption.is_none();
-            let until_ms = midway.restorable.spans.last().context("no moment was offered")?.until_ms;
+            let until_ms = midway
+                .restorable
+                .spans
+                .last()
+                .context("no moment was offered")?
+                .until_ms;
             restores.push((midway, request(0, (!passes).then_some(until_ms)), until_ms));
         }
         for (listed, request, at_ms) in restores {
             let what = format!("{request:?}, offered as {at_ms} in {:?}", listed.restorable);
             let is_everything = request.backup_number == 0 && request.until.is_none();
-            let latest_ms = if is_everything { u64::MAX } else { at_ms + self.skew_ms() };
-            let spare = self.restore(listed, request, copy).await.with_context(|| what.clone())?;
-            bank.check(&spare.client, at_ms - self.skew_ms()..=latest_ms).await.with_context(|| what.clone())?;
-            ledger.check(&spare.client, at_ms - self.skew_ms()..=latest_ms).await.context(what)?;
-            super::post::check(&spare.client).await.context("in a restored cluster")?;
+            let latest_ms = if is_everything {
+                u64::MAX
+            } else {
+                at_ms + self.skew_ms()
+            };
+            let spare = self
+                .restore(listed, request, copy)
+                .await
+                .with_context(|| what.clone())?;
+            bank.check(&spare.client, at_ms - self.skew_ms()..=latest_ms)
+                .await
+                .with_context(|| what.clone())?;
+            ledger
+                .check(&spare.client, at_ms - self.skew_ms()..=latest_ms)
+                .await
+                .context(what)?;
+            super::post::check(&spare.client)
+                .await
+                .context("in a restored cluster")?;
             metrics::counter!("operator_restores").increment(1);
         }
         Ok(())
@@ -153,11 +247,18 @@ impl Backups {
         SKEW_MS[usize::from(self.site.progress.had_wrong_clock.load(Ordering::Relaxed))]
     }
 
-    async fn restore(&self, listed: &Listed, request: RestoreRequest, copy: Option<&KeyRingCopy>) -> Result<Spare> {
+    async fn restore(
+        &self,
+        listed: &Listed,
+        request: RestoreRequest,
+        copy: Option<&KeyRingCopy>,
+    ) -> Result<Spare> {
         let mut failures = Vec::new();
         while failures.len() < ATTEMPTS {
             let spare = Spare::start(&self.site, listed.stores.clone(), copy).await?;
-            let Err(error) = spare.client.admin().restore(request.clone(), |_| {}).await else { return Ok(spare) };
+            let Err(error) = spare.client.admin().restore(request.clone(), |_| {}).await else {
+                return Ok(spare);
+            };
             let is_final = error.failure.as_ref().is_some_and(|failure| {
                 matches!(failure.advice(), Advice::FixRequest | Advice::Report)
                     || failure.reason == Reason::HistoryPurged
@@ -170,6 +271,10 @@ impl Backups {
 }
 
 async fn create(client: &Client) -> Result<()> {
-    let request = CreateBackupRequest { url: URL.to_owned(), full: rand::random_ratio(1, 4), once: false };
+    let request = CreateBackupRequest {
+        url: URL.to_owned(),
+        full: rand::random_ratio(1, 4),
+        once: false,
+    };
     Ok(client.admin().create_backup(request).await.map(drop)?)
 }

@@ -25,15 +25,30 @@ pub(super) struct ClosedBank {
 /// Opens the accounts. The task ends after the faults.
 pub(super) async fn start(client: &Client, site: &Site) -> Result<JoinHandle<Result<ClosedBank>>> {
     let is_alone = site.settings.is_bank_only;
-    let (clients, pause_ms_max) = if is_alone { (rand::random_range(3..=6), 150) } else { (3, 1200) };
+    let (clients, pause_ms_max) = if is_alone {
+        (rand::random_range(3..=6), 150)
+    } else {
+        (3, 1200)
+    };
     let accounts = [3, 6, 12][rand::random_range(0..3)];
-    let mut bank = Bank { accounts, clients, pause_max: Duration::from_millis(pause_ms_max) }.start(client).await?;
-    let (opened_ms, progress) = (true_ms() - bank.recorder().elapsed().as_millis() as u64, site.progress.clone());
+    let mut bank = Bank {
+        accounts,
+        clients,
+        pause_max: Duration::from_millis(pause_ms_max),
+    }
+    .start(client)
+    .await?;
+    let (opened_ms, progress) = (
+        true_ms() - bank.recorder().elapsed().as_millis() as u64,
+        site.progress.clone(),
+    );
     Ok(spawn_local(async move {
         while !progress.is_healed.load(Ordering::Relaxed) {
             tokio::time::sleep(LOOK_INTERVAL).await;
             if is_alone {
-                progress.operations.store(bank.recorder().counts().answers, Ordering::Relaxed);
+                progress
+                    .operations
+                    .store(bank.recorder().counts().answers, Ordering::Relaxed);
             }
         }
         bank.stop().await?;
@@ -51,8 +66,18 @@ impl ClosedBank {
     }
 
     /// Checks that a cluster has the accounts of a moment between two Unix times.
-    pub(super) async fn check(&self, client: &Client, moment_ms: RangeInclusive<u64>) -> Result<()> {
-        let since_opening = |at_ms: &u64| Duration::from_millis(at_ms.saturating_sub(self.opened_ms));
-        self.bank.check_moment(client, since_opening(moment_ms.start())..=since_opening(moment_ms.end())).await
+    pub(super) async fn check(
+        &self,
+        client: &Client,
+        moment_ms: RangeInclusive<u64>,
+    ) -> Result<()> {
+        let since_opening =
+            |at_ms: &u64| Duration::from_millis(at_ms.saturating_sub(self.opened_ms));
+        self.bank
+            .check_moment(
+                client,
+                since_opening(moment_ms.start())..=since_opening(moment_ms.end()),
+            )
+            .await
     }
 }

@@ -30,10 +30,19 @@ pub(super) struct Contenders {
 }
 
 impl Contenders {
-    pub(super) async fn start(client: &Client, config: &ClientConfig, site: &Site) -> Result<Contenders> {
+    pub(super) async fn start(
+        client: &Client,
+        config: &ClientConfig,
+        site: &Site,
+    ) -> Result<Contenders> {
         let contention = Contention::prepare(client.clone(), "faulty").await?;
-        let schedule = contention.draw_writers().into_iter().find(|writer| writer.method == Method::Schedule);
-        let schedule_id = contention.write(&schedule.context("no writer is a schedule")?).await;
+        let schedule = contention
+            .draw_writers()
+            .into_iter()
+            .find(|writer| writer.method == Method::Schedule);
+        let schedule_id = contention
+            .write(&schedule.context("no writer is a schedule")?)
+            .await;
 
         let site = site.clone();
         let task = spawn_local(async move {
@@ -43,7 +52,10 @@ impl Contenders {
             contention.delete_schedule(schedule_id).await?;
             Ok(contention)
         });
-        Ok(Contenders { task, config: config.clone() })
+        Ok(Contenders {
+            task,
+            config: config.clone(),
+        })
     }
 
     /// Checks the writes, and then runs the calm phase. All other workloads must have ended.
@@ -67,7 +79,10 @@ async fn burst(contention: &Contention) {
         sleep(rand::random_range(Duration::ZERO..BURST_TIME)).await;
         contention.write(writer).await;
     });
-    tokio::join!(contention.keep_busy(|| Instant::now() < until), join_all(arrivals));
+    tokio::join!(
+        contention.keep_busy(|| Instant::now() < until),
+        join_all(arrivals)
+    );
 }
 
 /// Ends the random stalls of threads, disks and messages, and waits for those that have begun.
@@ -78,7 +93,12 @@ async fn calm_down(site: &Site) {
         machine.disk.make_steady();
     }
 
-    let disks_work_at = site.machines.iter().map(|machine| machine.disk.hangs_until()).max().unwrap_or_default();
+    let disks_work_at = site
+        .machines
+        .iter()
+        .map(|machine| machine.disk.hangs_until())
+        .max()
+        .unwrap_or_default();
     sleep(disks_work_at.saturating_sub(time::now()) + time::STALL_MAX + SETTLE_TIME).await;
 }
 
@@ -99,7 +119,11 @@ async fn check_turns(client: Client) -> Result<()> {
     }
 
     contention.check_exactly_once().await?;
-    ensure!(violations.is_empty(), "not everybody got a turn: {}", violations.join("; "));
+    ensure!(
+        violations.is_empty(),
+        "not everybody got a turn: {}",
+        violations.join("; ")
+    );
     Ok(())
 }
 
@@ -107,8 +131,14 @@ async fn check_turns(client: Client) -> Result<()> {
 async fn terms(client: &Client) -> Result<BTreeMap<u32, u64>> {
     eventually("all shards have leaders", async || {
         let shards = client.admin().status().await?.shards;
-        ensure!(shards.iter().all(|shard| shard.leader_node_id != 0), "{shards:?}");
-        Ok(shards.iter().map(|shard| (shard.shard_id, shard.term)).collect())
+        ensure!(
+            shards.iter().all(|shard| shard.leader_node_id != 0),
+            "{shards:?}"
+        );
+        Ok(shards
+            .iter()
+            .map(|shard| (shard.shard_id, shard.term))
+            .collect())
     })
     .await
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;
 use cirrus_proto::v1::{
-    EraseUsersRequest, GetSecurityStatusRequest, RecoverRequest, SplitShardsRequest, SqlExecuteRequest,
-    SqlPutSchemaRequest,
+    EraseUsersRequest, GetSecurityStatusRequest, RecoverRequest, SplitShardsRequest,
+    SqlExecuteRequest, SqlPutSchemaRequest,
 };
 use cirrus_tests::placement::check_split;
 use cirrus_tests::sql::{database, statement};
@@ -40,11 +40,19 @@ pub(super) async fn run(client: &Client, ledger: &Ledger, site: &Site) -> Result
     let switch = async |node_ids: &[u64], is_on: bool| {
         for id in node_ids.iter().map(|id| *id as usize) {
             let mut in_service = site.progress.in_service.lock();
-            _ = if is_on { in_service.insert(id) } else { in_service.remove(&id) };
+            _ = if is_on {
+                in_service.insert(id)
+            } else {
+                in_service.remove(&id)
+            };
         }
         sleep(SETTLE).await;
     };
-    let stall_catalogs = || survivors.iter().for_each(|id| site.machines[*id as usize - 1].stall_catalog());
+    let stall_catalogs = || {
+        survivors
+            .iter()
+            .for_each(|id| site.machines[*id as usize - 1].stall_catalog())
+    };
     // These changes may fail, since the survivors cannot take part in them.
     let mut has_split = false;
     match rand::random_range(0..5) {
@@ -71,24 +79,39 @@ pub(super) async fn run(client: &Client, ledger: &Ledger, site: &Site) -> Result
     lost_node_ids.sort_unstable();
     let recovering = client.with_timeout(Duration::from_secs(60));
     let plan = within(PATIENCE, "the survivors answer", async || {
-        let plan = recovering.admin().recover_cluster(RecoverRequest::default()).await?;
+        let plan = recovering
+            .admin()
+            .recover_cluster(RecoverRequest::default())
+            .await?;
         ensure!(plan.lost_node_ids == lost_node_ids, "{plan:?}");
         Ok(plan)
     })
     .await?;
     let recover = async || {
-        let request = RecoverRequest { lost_node_ids: lost_node_ids.clone(), accept_data_loss: true };
+        let request = RecoverRequest {
+            lost_node_ids: lost_node_ids.clone(),
+            accept_data_loss: true,
+        };
         Ok(recovering.admin().recover_cluster(request).await?)
     };
     if plan.shards.iter().any(|shard| shard.node_id == 0) {
-        ensure!(survivors.len() > 1 || has_split, "a survivor had all shards, but {plan:?}");
-        ensure!(recover().await.is_err(), "a recovery succeeds without a shard: {plan:?}");
+        ensure!(
+            survivors.len() > 1 || has_split,
+            "a survivor had all shards, but {plan:?}"
+        );
+        ensure!(
+            recover().await.is_err(),
+            "a recovery succeeds without a shard: {plan:?}"
+        );
         return Ok(());
     }
     within(PATIENCE, "the cluster is recovered", recover).await?;
     metrics::counter!("operator_recoveries").increment(1);
-    metrics::counter!("operator_recoveries_of_old_catalogs").increment(plan.catalog_is_behind.into());
-    check_serves(client, ledger, site).await.context("after a recovery")
+    metrics::counter!("operator_recoveries_of_old_catalogs")
+        .increment(plan.catalog_is_behind.into());
+    check_serves(client, ledger, site)
+        .await
+        .context("after a recovery")
 }
 
 async fn change_catalog(client: &Client, site: &Site) -> Result<()> {
@@ -97,21 +120,39 @@ async fn change_catalog(client: &Client, site: &Site) -> Result<()> {
         client
             .with_timeout(ERASURE_BOUND)
             .admin()
-            .erase_users(EraseUsersRequest { users: vec!["returns".into()] })
+            .erase_users(EraseUsersRequest {
+                users: vec!["returns".into()],
+            })
             .await?;
         client.put(ERASED_KEY, "after").await?;
     }
     use_schema(client, "lost").await?;
     for number in 0..UPLOADS {
-        client.admin().upload_library("late".to_owned(), format!("function number() return {number} end")).await?;
+        client
+            .admin()
+            .upload_library(
+                "late".to_owned(),
+                format!("function number() return {number} end"),
+            )
+            .await?;
     }
     Ok(())
 }
 
 /// Stores a schema with one table, and writes to that.
 async fn use_schema(client: &Client, table: &str) -> Result<()> {
-    let (dbname, ddl) = ("late".to_owned(), format!("CREATE TABLE {table} (number INTEGER)"));
-    client.admin().put_schema(SqlPutSchemaRequest { dbname, ddl, ..Default::default() }).await?;
+    let (dbname, ddl) = (
+        "late".to_owned(),
+        format!("CREATE TABLE {table} (number INTEGER)"),
+    );
+    client
+        .admin()
+        .put_schema(SqlPutSchemaRequest {
+            dbname,
+            ddl,
+            ..Default::default()
+        })
+        .await?;
     let insert = statement(&format!("INSERT INTO {table} VALUES (1)"), []);
     Ok(client
         .raw()
@@ -127,25 +168,57 @@ async fn use_schema(client: &Client, table: &str) -> Result<()> {
 async fn split(client: &Client) -> Result<()> {
     client.raw().refresh().await?;
     let shard_count = client.raw().shard_count() + 1;
-    client.admin().split_shards(SplitShardsRequest { shard_count, ..Default::default() }).await?;
-    within(3 * SETTLE, "the split is complete", async || check_split(client, shard_count).await.map(drop)).await
+    client
+        .admin()
+        .split_shards(SplitShardsRequest {
+            shard_count,
+            ..Default::default()
+        })
+        .await?;
+    within(3 * SETTLE, "the split is complete", async || {
+        check_split(client, shard_count).await.map(drop)
+    })
+    .await
 }
 
 async fn check_serves(client: &Client, ledger: &Ledger, site: &Site) -> Result<()> {
     check_writes(client).await?;
     ledger.check_present(client).await?;
     for number in 0..8 {
-        let call = async || Ok(client.call(COUNTER_PROCEDURE, format!("recovered-{number}"), ["1"]).await?);
+        let call = async || {
+            Ok(client
+                .call(COUNTER_PROCEDURE, format!("recovered-{number}"), ["1"])
+                .await?)
+        };
         within(PATIENCE, "a procedure runs", call).await?;
     }
-    within(PATIENCE, "a new schema reaches a database", async || use_schema(client, "new").await).await?;
+    within(PATIENCE, "a new schema reaches a database", async || {
+        use_schema(client, "new").await
+    })
+    .await?;
     if site.settings.encrypts {
-        within(PATIENCE, "an erased user's key is read", async || Ok(client.get(ERASED_KEY).await?)).await?;
-        within(PATIENCE, "the survivors have the same key ring", async || {
-            let status = client.admin().get_security_status(GetSecurityStatusRequest {}).await?;
-            ensure!(status.nodes.iter().all(|node| node.key_ring_version == status.key_ring_version), "{status:?}");
-            Ok(())
+        within(PATIENCE, "an erased user's key is read", async || {
+            Ok(client.get(ERASED_KEY).await?)
         })
+        .await?;
+        within(
+            PATIENCE,
+            "the survivors have the same key ring",
+            async || {
+                let status = client
+                    .admin()
+                    .get_security_status(GetSecurityStatusRequest {})
+                    .await?;
+                ensure!(
+                    status
+                        .nodes
+                        .iter()
+                        .all(|node| node.key_ring_version == status.key_ring_version),
+                    "{status:?}"
+                );
+                Ok(())
+            },
+        )
         .await?;
     }
     Ok(())

@@ -28,11 +28,17 @@ pub(super) struct KeyRingCopy {
 /// Returns a current copy, after the faults have ended. It is the earliest one that no erasure or rotation has made outdated.
 pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<KeyRingCopy> {
     let (mut copy, mut changes) = (None::<KeyRingCopy>, 0);
-    let (pause_ms_max, changes_one_in) = if site.settings.is_bank_only { (1000, 3) } else { (4000, 10) };
+    let (pause_ms_max, changes_one_in) = if site.settings.is_bank_only {
+        (1000, 3)
+    } else {
+        (4000, 10)
+    };
     while site.goes_on(pause_ms_max).await {
         match &copy {
             // The reason can only be told once all nodes answer. Until then, nothing else may give one.
-            Some(copy) if !site.services.keys.has(&copy.cluster_key_id) => while site.goes_on(1000).await {},
+            Some(copy) if !site.services.keys.has(&copy.cluster_key_id) => {
+                while site.goes_on(1000).await {}
+            }
             Some(_) if changes < CHANGES_MAX && rand::random_ratio(1, changes_one_in) => {
                 (copy, changes) = (None, changes + 1);
                 change_keys(&client.with_timeout(ERASURE_BOUND), &ledger).await;
@@ -42,9 +48,18 @@ pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<Ke
         }
     }
     let version = within(PATIENCE, "all nodes have the same key ring", async || {
-        let status = client.admin().get_security_status(GetSecurityStatusRequest {}).await?;
-        let is_current = status.nodes.iter().all(|node| node.key_ring_version == status.key_ring_version);
-        ensure!(is_current && status.nodes.iter().all(|node| node.problem.is_empty()), "{status:?}");
+        let status = client
+            .admin()
+            .get_security_status(GetSecurityStatusRequest {})
+            .await?;
+        let is_current = status
+            .nodes
+            .iter()
+            .all(|node| node.key_ring_version == status.key_ring_version);
+        ensure!(
+            is_current && status.nodes.iter().all(|node| node.problem.is_empty()),
+            "{status:?}"
+        );
         Ok(status.key_ring_version)
     })
     .await?;
@@ -52,33 +67,70 @@ pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<Ke
     match copy.filter(|copy| copy.version == version) {
         Some(copy) => {
             let id = &copy.cluster_key_id;
-            ensure!(site.services.keys.has(id), "cluster key {id} was destroyed without an erasure or a rotation");
+            ensure!(
+                site.services.keys.has(id),
+                "cluster key {id} was destroyed without an erasure or a rotation"
+            );
             Ok(copy)
         }
-        None => within(PATIENCE, "the key ring is copied", async || take_copy(&client, &site).await).await,
+        None => {
+            within(PATIENCE, "the key ring is copied", async || {
+                take_copy(&client, &site).await
+            })
+            .await
+        }
     }
 }
 
 /// Any request may fail during a fault, and still take effect.
 async fn change_keys(client: &Client, ledger: &Ledger) {
     if rand::random_ratio(1, 3) {
-        return drop(client.admin().rotate_cluster_keys(RotateClusterKeysRequest {}).await);
+        return drop(
+            client
+                .admin()
+                .rotate_cluster_keys(RotateClusterKeysRequest {})
+                .await,
+        );
     }
     let user = ledger.begin_erasure();
-    if client.admin().erase_users(EraseUsersRequest { users: vec![name_of(user).into()] }).await.is_ok() {
+    if client
+        .admin()
+        .erase_users(EraseUsersRequest {
+            users: vec![name_of(user).into()],
+        })
+        .await
+        .is_ok()
+    {
         ledger.acknowledge_erasure(user);
     }
 }
 
 /// Copies the file of a node that `cirrus key status` shows as current.
 async fn take_copy(client: &Client, site: &Site) -> Result<KeyRingCopy> {
-    let status = client.admin().get_security_status(GetSecurityStatusRequest {}).await?;
+    let status = client
+        .admin()
+        .get_security_status(GetSecurityStatusRequest {})
+        .await?;
     let version = status.key_ring_version;
-    let current = status.nodes.into_iter().filter(|node| node.key_ring_version == version && version > 0);
-    let node = current.choose(&mut rand::rng()).context("no node is current")?;
-    let file = site.machines[node.node_id as usize - 1].disk.peek(Path::new(KEY_RING))?;
+    let current = status
+        .nodes
+        .into_iter()
+        .filter(|node| node.key_ring_version == version && version > 0);
+    let node = current
+        .choose(&mut rand::rng())
+        .context("no node is current")?;
+    let file = site.machines[node.node_id as usize - 1]
+        .disk
+        .peek(Path::new(KEY_RING))?;
     // The operator would notice a flipped bit, or a node that has lost its disk since it answered.
     let contents: cirrus_proto::internal::v1::KeyRingFile = cirrus_storage::unseal(&file)?;
-    ensure!(contents.cluster_key_id == node.cluster_key_id, "the file has changed");
-    Ok(KeyRingCopy { file, cluster_key_id: node.cluster_key_id, version })
+    ensure!(
+        contents.cluster_key_id == node.cluster_key_id,
+        "the file has changed"
+    );
+    Ok(KeyRingCopy {
+        file,
+        cluster_key_id: node.cluster_key_id,
+        version,
+    })
 }

@@ -10,7 +10,8 @@ use cirrus_client::Client;
 use cirrus_proto::Reason;
 use cirrus_proto::v1::write_operation::Operation;
 use cirrus_proto::v1::{
-    BatchRequest, PutRequest, ScanRequest, SqlExecuteRequest, SqlQueryRequest, WriteOperation, sql_cell,
+    BatchRequest, PutRequest, ScanRequest, SqlExecuteRequest, SqlQueryRequest, WriteOperation,
+    sql_cell,
 };
 use cirrus_tests::sql::{database, integer, statement};
 use cirrus_tests::wait::within;
@@ -33,11 +34,15 @@ pub(super) struct Times {
 
 impl Times {
     fn now() -> Times {
-        Times { sent_ms: true_ms(), acknowledged_ms: None }
+        Times {
+            sent_ms: true_ms(),
+            acknowledged_ms: None,
+        }
     }
 
     fn precedes(self, at_ms: u64) -> bool {
-        self.acknowledged_ms.is_some_and(|acknowledged_ms| acknowledged_ms < at_ms)
+        self.acknowledged_ms
+            .is_some_and(|acknowledged_ms| acknowledged_ms < at_ms)
     }
 }
 
@@ -63,7 +68,10 @@ impl Ledger {
 
     fn any_user(&self) -> usize {
         let users = self.0.borrow();
-        (0..USERS).filter(|user| users[*user].erasure.is_none()).choose(&mut rand::rng()).unwrap_or_default()
+        (0..USERS)
+            .filter(|user| users[*user].erasure.is_none())
+            .choose(&mut rand::rng())
+            .unwrap_or_default()
     }
 
     /// Chooses a user to erase.
@@ -74,7 +82,10 @@ impl Ledger {
     }
 
     pub(super) fn acknowledge_erasure(&self, user: usize) {
-        self.0.borrow_mut()[user].erasure.iter_mut().for_each(|erasure| erasure.acknowledged_ms = Some(true_ms()));
+        self.0.borrow_mut()[user]
+            .erasure
+            .iter_mut()
+            .for_each(|erasure| erasure.acknowledged_ms = Some(true_ms()));
         metrics::counter!("operator_erasures").increment(1);
     }
 
@@ -87,7 +98,10 @@ impl Ledger {
             // Any request may fail during a fault.
             if client
                 .raw()
-                .send(BatchRequest { operations: operations(&name_of(user), number), request_id: None })
+                .send(BatchRequest {
+                    operations: operations(&name_of(user), number),
+                    request_id: None,
+                })
                 .await
                 .is_ok()
             {
@@ -103,21 +117,36 @@ impl Ledger {
     }
 
     /// Checks that a cluster has the state of a moment between two times. Erasures hold for all moments.
-    pub(super) async fn check(&self, client: &Client, moment_ms: RangeInclusive<u64>) -> Result<()> {
+    pub(super) async fn check(
+        &self,
+        client: &Client,
+        moment_ms: RangeInclusive<u64>,
+    ) -> Result<()> {
         let users = self.0.borrow().clone();
         for (user, User { writes, erasure }) in users.into_iter().enumerate() {
             let name = name_of(user);
-            let (keys, rows) = within(PATIENCE, "a user's data is read", async || read(client, &name).await).await?;
+            let (keys, rows) = within(PATIENCE, "a user's data is read", async || {
+                read(client, &name).await
+            })
+            .await?;
             for (number, write) in writes.iter().enumerate() {
                 let (has_key, has_row) = (keys.contains(&number), rows.contains(&number));
                 let what = || format!("write {number} of {name} ({write:?})");
-                ensure!(write.sent_ms <= *moment_ms.end() || !(has_key || has_row), "{} is there too early", what());
+                ensure!(
+                    write.sent_ms <= *moment_ms.end() || !(has_key || has_row),
+                    "{} is there too early",
+                    what()
+                );
                 match erasure {
-                    Some(erasure) if erasure.acknowledged_ms.is_some() && write.precedes(erasure.sent_ms) => {
+                    Some(erasure)
+                        if erasure.acknowledged_ms.is_some() && write.precedes(erasure.sent_ms) =>
+                    {
                         ensure!(!(has_key || has_row), "{} has outlived its erasure", what());
                     }
                     Some(_) => {}
-                    None if write.precedes(*moment_ms.start()) => ensure!(has_key && has_row, "{} is missing", what()),
+                    None if write.precedes(*moment_ms.start()) => {
+                        ensure!(has_key && has_row, "{} is missing", what())
+                    }
                     // A write whose sender has given up long ago does not arrive between two reads.
                     None => ensure!(has_key == has_row, "only half of {} is there", what()),
                 }
@@ -128,34 +157,75 @@ impl Ledger {
 }
 
 fn operations(user: &str, number: usize) -> Vec<WriteOperation> {
-    let put = PutRequest { key: format!("{{{user}}}{number}").into(), value: "value".into(), ..Default::default() };
+    let put = PutRequest {
+        key: format!("{{{user}}}{number}").into(),
+        value: "value".into(),
+        ..Default::default()
+    };
     let statements = vec![
-        statement("CREATE TABLE IF NOT EXISTS entries (number INTEGER PRIMARY KEY)", []),
+        statement(
+            "CREATE TABLE IF NOT EXISTS entries (number INTEGER PRIMARY KEY)",
+            [],
+        ),
         statement("INSERT INTO entries VALUES (?)", [integer(number as i64)]),
     ];
-    let insert = SqlExecuteRequest { database: Some(database(user, DBNAME)), statements, request_id: None };
+    let insert = SqlExecuteRequest {
+        database: Some(database(user, DBNAME)),
+        statements,
+        request_id: None,
+    };
     // With another user's key first, the write often passes through another shard's commit record, which an erasure must reach, too.
-    let clerk = PutRequest { key: format!("clerk-{}", rand::random::<u8>()).into(), ..Default::default() };
+    let clerk = PutRequest {
+        key: format!("clerk-{}", rand::random::<u8>()).into(),
+        ..Default::default()
+    };
     let first = rand::random::<bool>().then_some(Operation::Put(clerk));
-    let operations = first.into_iter().chain([Operation::Put(put), Operation::Sql(insert)]);
-    operations.map(|operation| WriteOperation { operation: Some(operation) }).collect()
+    let operations = first
+        .into_iter()
+        .chain([Operation::Put(put), Operation::Sql(insert)]);
+    operations
+        .map(|operation| WriteOperation {
+            operation: Some(operation),
+        })
+        .collect()
 }
 
 /// Returns the numbers in a user's keys, and in the user's rows.
 async fn read(client: &Client, user: &str) -> Result<(BTreeSet<usize>, BTreeSet<usize>)> {
     let prefix = format!("{{{user}}}");
-    let pairs =
-        client.raw().scan(ScanRequest { prefix: prefix.clone().into(), ..Default::default() }).collect().await?;
-    let keys = pairs.iter().filter_map(|pair| std::str::from_utf8(&pair.key[prefix.len()..]).ok()?.parse().ok());
+    let pairs = client
+        .raw()
+        .scan(ScanRequest {
+            prefix: prefix.clone().into(),
+            ..Default::default()
+        })
+        .collect()
+        .await?;
+    let keys = pairs.iter().filter_map(|pair| {
+        std::str::from_utf8(&pair.key[prefix.len()..])
+            .ok()?
+            .parse()
+            .ok()
+    });
     let statements = vec![statement("SELECT number FROM entries", [])];
-    let query = SqlQueryRequest { database: Some(database(user, DBNAME)), statements, ..Default::default() };
+    let query = SqlQueryRequest {
+        database: Some(database(user, DBNAME)),
+        statements,
+        ..Default::default()
+    };
     let results = match client.raw().send(query).await {
-        Err(error) if error.reason() == Some(Reason::DatabaseNotFound) || error.message.contains("no such table") => {
+        Err(error)
+            if error.reason() == Some(Reason::DatabaseNotFound)
+                || error.message.contains("no such table") =>
+        {
             Vec::new()
         }
         other => other?.results,
     };
-    let cells = results.iter().flat_map(|result| &result.rows).flat_map(|row| &row.cells);
+    let cells = results
+        .iter()
+        .flat_map(|result| &result.rows)
+        .flat_map(|row| &row.cells);
     let rows = cells.filter_map(|cell| match cell.kind {
         Some(sql_cell::Kind::Int64(number)) => Some(number as usize),
         _ => None,

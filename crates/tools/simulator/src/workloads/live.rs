@@ -33,7 +33,9 @@ fn of_rows(rows: Vec<Row>) -> Result<i64> {
 }
 
 fn of_call(result: LuaValue) -> Result<i64> {
-    let numbers: Option<Vec<i64>> = result.as_list().and_then(|list| list.iter().map(LuaValue::as_i64).collect());
+    let numbers: Option<Vec<i64>> = result
+        .as_list()
+        .and_then(|list| list.iter().map(LuaValue::as_i64).collect());
     match numbers.as_deref() {
         Some([one, other]) if one == other => Ok(*one),
         _ => bail!("a live query has half a transaction: {result:?}"),
@@ -41,11 +43,17 @@ fn of_call(result: LuaValue) -> Result<i64> {
 }
 
 /// Prepares the data. The returned future ends after the faults.
-pub(super) async fn start(client: &Client, site: &Site) -> Result<impl Future<Output = Result<()>> + use<>> {
+pub(super) async fn start(
+    client: &Client,
+    site: &Site,
+) -> Result<impl Future<Output = Result<()>> + use<>> {
     within(PATIENCE, "the live queries' data exists", async || {
         client.admin().upload_library("live", LIBRARY).await?;
         for user in USERS {
-            client.database(user, "live").execute("CREATE TABLE IF NOT EXISTS counter AS SELECT 0 AS n", ()).await?;
+            client
+                .database(user, "live")
+                .execute("CREATE TABLE IF NOT EXISTS counter AS SELECT 0 AS n", ())
+                .await?;
         }
         Ok(())
     })
@@ -55,25 +63,40 @@ pub(super) async fn start(client: &Client, site: &Site) -> Result<impl Future<Ou
 
 async fn run(client: Client, site: Site) -> Result<()> {
     let seen = USERS.map(|_| [Cell::new(-1), Cell::new(-1)]);
-    let reading = seen.iter().enumerate().map(async |(number, [by_sql, by_call])| {
-        let (one, other, database) = pair(&client, number);
-        let call = || client.live_call_with("live.both", one, (), CallOptions::new().also_key(other));
-        tokio::try_join!(read(|| database.live(QUERY, ()), of_rows, by_sql), read(call, of_call, by_call))
-    });
+    let reading = seen
+        .iter()
+        .enumerate()
+        .map(async |(number, [by_sql, by_call])| {
+            let (one, other, database) = pair(&client, number);
+            let call =
+                || client.live_call_with("live.both", one, (), CallOptions::new().also_key(other));
+            tokio::try_join!(
+                read(|| database.live(QUERY, ()), of_rows, by_sql),
+                read(call, of_call, by_call)
+            )
+        });
     let writing = async {
         while site.goes_on(800).await {
             let (one, _, database) = pair(&client, rand::random_range(0..USERS.len()));
             let update = Statement::new("UPDATE counter SET n = n + 1", ());
             // Any request may fail during a fault.
-            let _ = client.batch(Batch::new().increment(one, 1).sql(&database, update)).await;
+            let _ = client
+                .batch(Batch::new().increment(one, 1).sql(&database, update))
+                .await;
         }
         for (number, seen) in seen.iter().enumerate() {
-            within(PATIENCE, "the live queries have the result of a fresh one", async || {
-                let (fresh, last) =
-                    (of_rows(pair(&client, number).2.query(QUERY, ()).await?)?, seen.each_ref().map(Cell::get));
-                ensure!(last == [fresh; 2], "it is {fresh}, and they have {last:?}");
-                Ok(())
-            })
+            within(
+                PATIENCE,
+                "the live queries have the result of a fresh one",
+                async || {
+                    let (fresh, last) = (
+                        of_rows(pair(&client, number).2.query(QUERY, ()).await?)?,
+                        seen.each_ref().map(Cell::get),
+                    );
+                    ensure!(last == [fresh; 2], "it is {fresh}, and they have {last:?}");
+                    Ok(())
+                },
+            )
             .await?;
         }
         Ok(())
@@ -86,13 +109,20 @@ async fn run(client: Client, site: Site) -> Result<()> {
 }
 
 /// Returns only if a promise is broken. Subscribes anew now and then, and must not go back in time even then.
-async fn read<T>(subscribe: impl Fn() -> Live<T>, number_of: fn(T) -> Result<i64>, seen: &Cell<i64>) -> Result<()> {
+async fn read<T>(
+    subscribe: impl Fn() -> Live<T>,
+    number_of: fn(T) -> Result<i64>,
+    seen: &Cell<i64>,
+) -> Result<()> {
     let mut live = subscribe();
     loop {
         match live.next().await {
             Ok(result) => {
                 let (number, before) = (number_of(result)?, seen.get());
-                ensure!(number >= before, "a live query has gone back from {before} to {number}");
+                ensure!(
+                    number >= before,
+                    "a live query has gone back from {before} to {number}"
+                );
                 seen.set(number);
                 metrics::counter!("live_results").increment(1);
                 if rand::random_ratio(1, 8) {
@@ -101,8 +131,14 @@ async fn read<T>(subscribe: impl Fn() -> Live<T>, number_of: fn(T) -> Result<i64
             }
             Err(error) => {
                 // A node that has lost its disk knows neither the library nor the token at first.
-                let is_new = matches!(error.reason(), Some(Reason::LibraryNotFound | Reason::Unauthenticated));
-                let is_wrong = error.failure.as_ref().is_some_and(|failure| failure.advice() == Advice::FixRequest);
+                let is_new = matches!(
+                    error.reason(),
+                    Some(Reason::LibraryNotFound | Reason::Unauthenticated)
+                );
+                let is_wrong = error
+                    .failure
+                    .as_ref()
+                    .is_some_and(|failure| failure.advice() == Advice::FixRequest);
                 ensure!(is_new || !is_wrong, "a live query has failed: {error}");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 if live.has_ended() {

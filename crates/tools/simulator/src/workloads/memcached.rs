@@ -22,7 +22,10 @@ pub(super) async fn run(connector: Connector, site: Site) -> Result<()> {
         );
         (last, unknown) = (count, unknown - (count - last - 1));
     }
-    let count = within(PATIENCE, "memcached's port answers", async || add(&connector, &site, 0).await).await?;
+    let count = within(PATIENCE, "memcached's port answers", async || {
+        add(&connector, &site, 0).await
+    })
+    .await?;
     ensure!(
         (last..=last + unknown).contains(&count),
         "memcached ends with {count} after {last}, with {unknown} unknown"
@@ -31,15 +34,32 @@ pub(super) async fn run(connector: Connector, site: Site) -> Result<()> {
 }
 
 async fn add(connector: &Connector, site: &Site, delta: u64) -> Result<u64> {
-    let secret = site.progress.token.lock().as_ref().map(|token| format!("_token {token}"));
-    let login = secret.map(|secret| format!("set login 0 0 {}\r\n{secret}\r\n", secret.len())).unwrap_or_default();
+    let secret = site
+        .progress
+        .token
+        .lock()
+        .as_ref()
+        .map(|token| format!("_token {token}"));
+    let login = secret
+        .map(|secret| format!("set login 0 0 {}\r\n{secret}\r\n", secret.len()))
+        .unwrap_or_default();
     let mut replies = String::new();
     let exchange = async {
-        let mut stream = connector.connect(&address(rand::random_range(1..=site.machines.len()))).await?;
-        stream.write_all(format!("{login}ma memcached-counter N0 J{delta} D{delta} v\r\nquit\r\n").as_bytes()).await?;
+        let mut stream = connector
+            .connect(&address(rand::random_range(1..=site.machines.len())))
+            .await?;
+        stream
+            .write_all(
+                format!("{login}ma memcached-counter N0 J{delta} D{delta} v\r\nquit\r\n")
+                    .as_bytes(),
+            )
+            .await?;
         stream.read_to_string(&mut replies).await
     };
     tokio::time::timeout(std::time::Duration::from_secs(15), exchange).await??;
-    ensure!(replies.contains("VA ") && replies.ends_with('\n'), "{replies:?}");
+    ensure!(
+        replies.contains("VA ") && replies.ends_with('\n'),
+        "{replies:?}"
+    );
     Ok(replies.lines().last().unwrap_or_default().parse()?)
 }

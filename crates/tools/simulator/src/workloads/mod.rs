@@ -85,24 +85,40 @@ pub(crate) struct Workloads {
 
 impl Workloads {
     /// Prepares the cluster, and starts the tasks. All clients that were made from `config` may get a token.
-    pub(crate) async fn start(client: &Client, config: &ClientConfig, site: &Site) -> Result<Workloads> {
+    pub(crate) async fn start(
+        client: &Client,
+        config: &ClientConfig,
+        site: &Site,
+    ) -> Result<Workloads> {
         let (ledger, mut others) = (Ledger::new(), Vec::new());
         if site.settings.has_roles {
             let token = roles::enforce(client).await?;
             *site.progress.token.lock() = Some(token);
-            others.push(spawn_local(roles::run(client.clone(), config.clone(), site.clone())));
+            others.push(spawn_local(roles::run(
+                client.clone(),
+                config.clone(),
+                site.clone(),
+            )));
         }
         let bank = bank::start(client, site).await?;
         // Beside the bank alone, the ledger only provides users to erase.
         if !site.settings.is_bank_only || site.settings.encrypts {
-            others.extend((0..2).map(|_| spawn_local(ledger.clone().run(client.clone(), site.clone()))));
+            others.extend(
+                (0..2).map(|_| spawn_local(ledger.clone().run(client.clone(), site.clone()))),
+            );
         }
         if !site.settings.is_bank_only {
             others.push(spawn_local(watchers::run(client.clone(), site.clone())));
             others.push(spawn_local(live::start(client, site).await?));
             others.push(spawn_local(connections::start(client, site).await?));
-            others.push(spawn_local(memcached::run(config.connector.clone(), site.clone())));
-            others.push(spawn_local(redis::run(config.connector.clone(), site.clone())));
+            others.push(spawn_local(memcached::run(
+                config.connector.clone(),
+                site.clone(),
+            )));
+            others.push(spawn_local(redis::run(
+                config.connector.clone(),
+                site.clone(),
+            )));
             others.push(post::start(client, site).await?);
         }
         let mut contenders = None;
@@ -112,9 +128,14 @@ impl Workloads {
         if site.settings.has_poison {
             others.push(poison::start(client, site).await?);
         }
-        let key_ring =
-            site.settings.encrypts.then(|| spawn_local(key_ring::run(client.clone(), ledger.clone(), site.clone())));
-        let backups = site.settings.archives.then(|| spawn_local(Backups::run(client.clone(), site.clone())));
+        let key_ring = site
+            .settings
+            .encrypts
+            .then(|| spawn_local(key_ring::run(client.clone(), ledger.clone(), site.clone())));
+        let backups = site
+            .settings
+            .archives
+            .then(|| spawn_local(Backups::run(client.clone(), site.clone())));
         Ok(Workloads {
             client: client.clone(),
             site: site.clone(),
@@ -129,7 +150,16 @@ impl Workloads {
 
     /// Checks all promises, after the faults have ended. This comes last, since it may destroy nodes.
     pub(crate) async fn check(self) -> Result<()> {
-        let Workloads { client, site, ledger, bank, others, key_ring, backups, contenders } = self;
+        let Workloads {
+            client,
+            site,
+            ledger,
+            bank,
+            others,
+            key_ring,
+            backups,
+            contenders,
+        } = self;
         let mut bank = bank.await??;
         bank.check_present().await?;
         for task in others {

@@ -35,18 +35,28 @@ pub(crate) async fn prepare(client: &Client) -> Result<()> {
     cirrus_quarantine::simulate_faults(is_poison);
     eventually("the poison is prepared", async || {
         client.admin().upload_library("poison", LIBRARY).await?;
-        client.database(USER, DBNAME).execute("CREATE TABLE IF NOT EXISTS doses (id)", ()).await?;
+        client
+            .database(USER, DBNAME)
+            .execute("CREATE TABLE IF NOT EXISTS doses (id)", ())
+            .await?;
         Ok(())
     })
     .await
 }
 
 pub(crate) async fn call(client: &Client) -> Result<(), ClientError> {
-    client.call("poison.crash_in_call", USER, ()).await.map(drop)
+    client
+        .call("poison.crash_in_call", USER, ())
+        .await
+        .map(drop)
 }
 
 pub(crate) async fn query(client: &Client) -> Result<(), ClientError> {
-    client.database(USER, DBNAME).query(QUERY, ()).await.map(drop)
+    client
+        .database(USER, DBNAME)
+        .query(QUERY, ())
+        .await
+        .map(drop)
 }
 
 pub(super) async fn start(client: &Client, site: &Site) -> Result<JoinHandle<Result<()>>> {
@@ -58,7 +68,8 @@ pub(super) async fn start(client: &Client, site: &Site) -> Result<JoinHandle<Res
 async fn run(client: Client, site: Site) -> Result<()> {
     let progress = &site.progress;
     for _ in 0..rand::random_range(1..=2) {
-        if !site.goes_on(PAUSE_MAX_MS).await || progress.is_poison_forbidden.load(Ordering::Relaxed) {
+        if !site.goes_on(PAUSE_MAX_MS).await || progress.is_poison_forbidden.load(Ordering::Relaxed)
+        {
             break;
         }
 

@@ -15,7 +15,12 @@ const USERS: usize = 5;
 
 /// Uploads the library. The task ends after the faults, once everything has run.
 pub(super) async fn start(client: &Client, site: &Site) -> Result<JoinHandle<Result<()>>> {
-    let upload = async || Ok(client.admin().upload_library(post::LIBRARY_NAME, post::LIBRARY).await?);
+    let upload = async || {
+        Ok(client
+            .admin()
+            .upload_library(post::LIBRARY_NAME, post::LIBRARY)
+            .await?)
+    };
     within(PATIENCE, "a library is uploaded", upload).await?;
     Ok(spawn_local(run(client.clone(), site.clone())))
 }
@@ -26,9 +31,23 @@ async fn run(client: Client, site: Site) -> Result<()> {
         // Any request may fail during a fault. The library's own counts say which have taken effect.
         let _ = match rand::random() {
             true => {
-                post::arm(&client, &user, (1, rand::random_range(1..5)), true_ms() + rand::random_range(0..4000)).await
+                post::arm(
+                    &client,
+                    &user,
+                    (1, rand::random_range(1..5)),
+                    true_ms() + rand::random_range(0..4000),
+                )
+                .await
             }
-            false => post::mail(&client, (&user, &other), rand::random_range(1..4), rand::random_range(0..2)).await,
+            false => {
+                post::mail(
+                    &client,
+                    (&user, &other),
+                    rand::random_range(1..4),
+                    rand::random_range(0..2),
+                )
+                .await
+            }
         };
     }
     let (timers, messages) = check(&client).await?;
@@ -39,5 +58,10 @@ async fn run(client: Client, site: Site) -> Result<()> {
 
 /// Waits until a cluster, which may be a restored one, has run everything once.
 pub(super) async fn check(client: &Client) -> Result<(u64, u64)> {
-    within(2 * PATIENCE, "each timer and each message has taken effect once", async || post::check(client).await).await
+    within(
+        2 * PATIENCE,
+        "each timer and each message has taken effect once",
+        async || post::check(client).await,
+    )
+    .await
 }

@@ -15,8 +15,11 @@ use crate::progress::PATIENCE;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 
 async fn connect(connector: &Connector, site: &Site) -> Result<RedisClient> {
-    let mut client =
-        RedisClient::new(Box::new(connector.connect(&address(rand::random_range(1..=site.machines.len()))).await?));
+    let mut client = RedisClient::new(Box::new(
+        connector
+            .connect(&address(rand::random_range(1..=site.machines.len())))
+            .await?,
+    ));
     let token = site.progress.token.lock().clone();
     if let Some(token) = token {
         client.expect(&format!("AUTH {token}"), "OK").await?;
@@ -30,26 +33,36 @@ pub(super) async fn run(connector: Connector, site: Site) -> Result<()> {
         while site.goes_on(800).await {
             // The history has noted that the outcome is unknown.
             let _ = timeout(ATTEMPT_TIMEOUT, async {
-                appends.run_one(&mut connect(&connector, &site).await?, rand::random()).await
+                appends
+                    .run_one(&mut connect(&connector, &site).await?, rand::random())
+                    .await
             })
             .await;
         }
     };
     tokio::join!(append(), append(), wake_worker(&connector, &site)).2?;
     let read = async || {
-        timeout(ATTEMPT_TIMEOUT, async { Appends::read_lists(&mut connect(&connector, &site).await?).await }).await?
+        timeout(ATTEMPT_TIMEOUT, async {
+            Appends::read_lists(&mut connect(&connector, &site).await?).await
+        })
+        .await?
     };
     appends.check(&within(PATIENCE, "Redis's port answers", read).await?)
 }
 
 /// A worker that has been blocked through the faults must get the next job, unless its connection has ended.
 async fn wake_worker(connector: &Connector, site: &Site) -> Result<()> {
-    let Ok(Ok(mut worker)) = timeout(ATTEMPT_TIMEOUT, connect(connector, site)).await else { return Ok(()) };
+    let Ok(Ok(mut worker)) = timeout(ATTEMPT_TIMEOUT, connect(connector, site)).await else {
+        return Ok(());
+    };
     let is_blocked = worker.send("BLPOP jobs 0").await.is_ok();
     while site.goes_on(500).await {}
     let push = async || {
         Ok(show(
-            &timeout(ATTEMPT_TIMEOUT, async { connect(connector, site).await?.call("RPUSH jobs one").await }).await??,
+            &timeout(ATTEMPT_TIMEOUT, async {
+                connect(connector, site).await?.call("RPUSH jobs one").await
+            })
+            .await??,
         )
         .parse::<u64>()?)
     };
@@ -58,9 +71,15 @@ async fn wake_worker(connector: &Connector, site: &Site) -> Result<()> {
     if is_blocked && worker.send("PING").await.is_ok() {
         match worker.read().await {
             Ok(reply) => {
-                ensure!(show(&reply) == "[jobs one]" || show(&reply).starts_with('-'), "the worker got {reply:?}")
+                ensure!(
+                    show(&reply) == "[jobs one]" || show(&reply).starts_with('-'),
+                    "the worker got {reply:?}"
+                )
             }
-            Err(error) => ensure!(!error.is::<tokio::time::error::Elapsed>(), "a blocked worker was not woken"),
+            Err(error) => ensure!(
+                !error.is::<tokio::time::error::Elapsed>(),
+                "a blocked worker was not woken"
+            ),
         }
     }
     Ok(())

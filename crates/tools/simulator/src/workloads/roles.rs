@@ -4,7 +4,9 @@ use anyhow::{Result, ensure};
 use cirrus_client::{Authorization, Client, ClientConfig, ClientError};
 use cirrus_proto::Reason;
 use cirrus_proto::v1::change_access_request::Change;
-use cirrus_proto::v1::{ChangeAccessRequest, CreateTokenRequest, CreateTokenResponse, LibraryRoles, Role, SetAccount};
+use cirrus_proto::v1::{
+    ChangeAccessRequest, CreateTokenRequest, CreateTokenResponse, LibraryRoles, Role, SetAccount,
+};
 use cirrus_tests::wait::within;
 use cirrus_tests::{bank, post};
 
@@ -16,61 +18,136 @@ use crate::progress::PATIENCE;
 const TOKEN_TTL_MS: u64 = 20 * 24 * 60 * 60 * 1000;
 
 fn is_denial(error: &ClientError) -> bool {
-    matches!(error.reason(), Some(Reason::PermissionDenied | Reason::Unauthenticated))
+    matches!(
+        error.reason(),
+        Some(Reason::PermissionDenied | Reason::Unauthenticated)
+    )
 }
 
 async fn change(client: &Client, change: Change) -> Result<()> {
-    Ok(client.admin().change_access(ChangeAccessRequest { change: Some(change) }).await.map(drop)?)
+    Ok(client
+        .admin()
+        .change_access(ChangeAccessRequest {
+            change: Some(change),
+        })
+        .await
+        .map(drop)?)
 }
 
 async fn set_account(client: &Client, name: &str, roles: &[&str]) -> Result<()> {
     let roles = roles.iter().map(|role| (*role).to_owned()).collect();
-    change(client, Change::SetAccount(SetAccount { name: name.to_owned(), roles, ..Default::default() })).await
+    change(
+        client,
+        Change::SetAccount(SetAccount {
+            name: name.to_owned(),
+            roles,
+            ..Default::default()
+        }),
+    )
+    .await
 }
 
 async fn token(client: &Client, account: &str) -> Result<CreateTokenResponse> {
-    let request = CreateTokenRequest { account: account.to_owned(), ttl_ms: TOKEN_TTL_MS, ..Default::default() };
+    let request = CreateTokenRequest {
+        account: account.to_owned(),
+        ttl_ms: TOKEN_TTL_MS,
+        ..Default::default()
+    };
     Ok(client.admin().create_token(request).await?)
 }
 
 /// Makes the cluster check rights, and the client its administrator. Returns the client's token.
 pub(super) async fn enforce(client: &Client) -> Result<String> {
     let issued = within(PATIENCE, "the administrator has a token", async || {
-        change(client, Change::SetRole(Role { name: "writer".into(), rules: vec!["allow read,write".into()] })).await?;
-        let library = LibraryRoles { library: bank::LIBRARY_NAME.to_owned(), roles: vec!["writer".into()] };
+        change(
+            client,
+            Change::SetRole(Role {
+                name: "writer".into(),
+                rules: vec!["allow read,write".into()],
+            }),
+        )
+        .await?;
+        let library = LibraryRoles {
+            library: bank::LIBRARY_NAME.to_owned(),
+            roles: vec!["writer".into()],
+        };
         change(client, Change::SetLibrary(library)).await?;
         set_account(client, "operator", &["writer"]).await?;
-        change(client, Change::SetRole(Role { name: "postman".into(), rules: vec![post::RULE.into()] })).await?;
+        change(
+            client,
+            Change::SetRole(Role {
+                name: "postman".into(),
+                rules: vec![post::RULE.into()],
+            }),
+        )
+        .await?;
         let roles = vec!["procedure".into(), "postman".into()];
-        change(client, Change::SetLibrary(LibraryRoles { library: post::LIBRARY_NAME.to_owned(), roles })).await?;
+        change(
+            client,
+            Change::SetLibrary(LibraryRoles {
+                library: post::LIBRARY_NAME.to_owned(),
+                roles,
+            }),
+        )
+        .await?;
         let rules = vec![contention::RULE.into()];
-        change(client, Change::SetRole(Role { name: "contender".into(), rules })).await?;
+        change(
+            client,
+            Change::SetRole(Role {
+                name: "contender".into(),
+                rules,
+            }),
+        )
+        .await?;
         let roles = vec!["procedure".into(), "writer".into(), "contender".into()];
-        change(client, Change::SetLibrary(LibraryRoles { library: contention::LIBRARY_NAME.to_owned(), roles }))
-            .await?;
+        change(
+            client,
+            Change::SetLibrary(LibraryRoles {
+                library: contention::LIBRARY_NAME.to_owned(),
+                roles,
+            }),
+        )
+        .await?;
         token(client, "operator").await
     });
     let issued = issued.await?;
     // If an attempt has taken effect although it failed, the next one is denied.
     within(PATIENCE, "rights are checked", async || {
-        set_account(client, "operator", &["admin"]).await.or_else(|error| {
-            ensure!(error.downcast_ref().is_some_and(is_denial), error);
-            Ok(())
-        })
+        set_account(client, "operator", &["admin"])
+            .await
+            .or_else(|error| {
+                ensure!(error.downcast_ref().is_some_and(is_denial), error);
+                Ok(())
+            })
     })
     .await?;
     client.authorization().set_token(&issued.token)?;
-    within(PATIENCE, "all shards check them", async || set_account(client, "operator", &["admin"]).await).await?;
+    within(PATIENCE, "all shards check them", async || {
+        set_account(client, "operator", &["admin"]).await
+    })
+    .await?;
     Ok(issued.token)
 }
 
 /// Each round has a new account, so that a request which arrives late cannot undo a later one.
 pub(super) async fn run(client: Client, config: ClientConfig, site: Site) -> Result<()> {
     let mut round = 0;
-    while site.goes_on(if site.settings.is_bank_only { 3000 } else { 12_000 }).await {
+    while site
+        .goes_on(if site.settings.is_bank_only {
+            3000
+        } else {
+            12_000
+        })
+        .await
+    {
         round += 1;
-        let (account, config) =
-            (format!("guest-{round}"), ClientConfig { authorization: Authorization::default(), ..config.clone() });
+        let (account, config) = (
+            format!("guest-{round}"),
+            ClientConfig {
+                authorization: Authorization::default(),
+                ..config.clone()
+            },
+        );
         let prepare = async {
             set_account(&client, &account, &["writer"]).await?;
             let issued = token(&client, &account).await?;
@@ -78,14 +155,28 @@ pub(super) async fn run(client: Client, config: ClientConfig, site: Site) -> Res
             anyhow::Ok((Client::connect(config.clone()).await?, issued.id))
         };
         // Any request may fail during a fault.
-        let Ok((guest, token_id)) = prepare.await else { continue };
+        let Ok((guest, token_id)) = prepare.await else {
+            continue;
+        };
         let granted = guest.put(account.clone(), "granted").await;
-        ensure!(!granted.as_ref().is_err_and(is_denial), "{account} was denied after its grant: {granted:?}");
-        let revocation =
-            if rand::random() { Change::RevokeToken(token_id) } else { Change::DeleteAccount(account.clone()) };
+        ensure!(
+            !granted.as_ref().is_err_and(is_denial),
+            "{account} was denied after its grant: {granted:?}"
+        );
+        let revocation = if rand::random() {
+            Change::RevokeToken(token_id)
+        } else {
+            Change::DeleteAccount(account.clone())
+        };
         if change(&client, revocation).await.is_ok() {
-            ensure!(guest.get(account.clone()).await.is_err(), "{account} has read after its revocation");
-            ensure!(guest.put(account.clone(), "revoked").await.is_err(), "{account} has written after its revocation");
+            ensure!(
+                guest.get(account.clone()).await.is_err(),
+                "{account} has read after its revocation"
+            );
+            ensure!(
+                guest.put(account.clone(), "revoked").await.is_err(),
+                "{account} has written after its revocation"
+            );
             metrics::counter!("operator_revocations").increment(1);
         }
     }

@@ -36,9 +36,16 @@ pub(super) struct Spare {
 
 impl Spare {
     /// Starts a node that sees these stores, and has nothing but the copy of the key ring.
-    pub(super) async fn start(site: &Site, stores: Stores, copy: Option<&KeyRingCopy>) -> Result<Spare> {
+    pub(super) async fn start(
+        site: &Site,
+        stores: Stores,
+        copy: Option<&KeyRingCopy>,
+    ) -> Result<Spare> {
         let host = LAST_HOST.replace(LAST_HOST.get() + 1) + 1;
-        let (address, disk) = (format!("spare-{host}:7100"), SimulatedDisk::new(Dice::new(rand::random(), "spare")));
+        let (address, disk) = (
+            format!("spare-{host}:7100"),
+            SimulatedDisk::new(Dice::new(rand::random(), "spare")),
+        );
         disk.make_steady();
         let (disk, clock) = (disk.mount(), time::clock(Arc::default()));
         if let Some(copy) = copy {
@@ -56,21 +63,40 @@ impl Spare {
         let adjust = |config: &mut NodeConfig| {
             config.stores = stores;
             config.storage.log.segment_bytes = 256 << 10;
-            config.security.encryption =
-                copy.map(|_| (ClusterKeys::Service(site.services.keys.clone()), KEY_RING.into()));
+            config.security.encryption = copy.map(|_| {
+                (
+                    ClusterKeys::Service(site.services.keys.clone()),
+                    KEY_RING.into(),
+                )
+            });
         };
-        let machine = Machine { disk, connector: site.network.connector(host), clock: clock.clone() };
-        let (server, accepted) =
-            (SimulatedNode::start(&config, machine, adjust).await?, site.network.listen(&address, host));
+        let machine = Machine {
+            disk,
+            connector: site.network.connector(host),
+            clock: clock.clone(),
+        };
+        let (server, accepted) = (
+            SimulatedNode::start(&config, machine, adjust).await?,
+            site.network.listen(&address, host),
+        );
         let (node, (running, dropped)) = (server.node.clone(), oneshot::channel());
         tokio::task::spawn_local(server.serve(accepted, async { drop(dropped.await) }));
-        let config = ClientConfig { connector: site.network.connector(CLIENTS), clock, ..ClientConfig::new([address]) };
-        let client = within(PATIENCE, "a new cluster with the saved key ring is ready", async || {
-            match node.status().not_ready() {
+        let config = ClientConfig {
+            connector: site.network.connector(CLIENTS),
+            clock,
+            ..ClientConfig::new([address])
+        };
+        let client = within(
+            PATIENCE,
+            "a new cluster with the saved key ring is ready",
+            async || match node.status().not_ready() {
                 Some(why) => bail!("{why}"),
                 None => Ok(Client::connect(config.clone()).await?),
-            }
-        });
-        Ok(Spare { client: client.await?.with_timeout(PATIENCE), _running: running })
+            },
+        );
+        Ok(Spare {
+            client: client.await?.with_timeout(PATIENCE),
+            _running: running,
+        })
     }
 }

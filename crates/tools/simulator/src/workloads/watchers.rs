@@ -29,11 +29,16 @@ fn key(counter: usize) -> String {
 
 pub(super) async fn run(client: Client, site: Site) -> Result<()> {
     let seen = WATCHERS.map(|_| Seen::default());
-    let watching = WATCHERS.iter().zip(&seen).map(|(watcher, seen)| watch(&client, *watcher, seen));
+    let watching = WATCHERS
+        .iter()
+        .zip(&seen)
+        .map(|(watcher, seen)| watch(&client, *watcher, seen));
     let writing = async {
         while site.goes_on(600).await {
             // Any request may fail during a fault.
-            let _ = client.increment(key(rand::random_range(0..COUNTERS)), 1).await;
+            let _ = client
+                .increment(key(rand::random_range(0..COUNTERS)), 1)
+                .await;
         }
         for counter in (0..COUNTERS).map(key) {
             // A watcher that has just begun again sees only later increments, so each attempt makes a new one.
@@ -41,9 +46,16 @@ pub(super) async fn run(client: Client, site: Site) -> Result<()> {
             within(PATIENCE, "the watchers have caught up", async || {
                 let wanted = *first.get_or_insert(client.increment(counter.clone(), 1).await?);
                 tokio::time::sleep(Duration::from_millis(100)).await;
-                for (_, seen) in WATCHERS.iter().zip(&seen).filter(|((prefix, ..), _)| counter.starts_with(prefix)) {
+                for (_, seen) in WATCHERS
+                    .iter()
+                    .zip(&seen)
+                    .filter(|((prefix, ..), _)| counter.starts_with(prefix))
+                {
                     let last = seen.borrow().get(counter.as_bytes()).copied();
-                    ensure!(last >= Some(wanted), "{counter} is {wanted}, and a watcher has seen {last:?}");
+                    ensure!(
+                        last >= Some(wanted),
+                        "{counter} is {wanted}, and a watcher has seen {last:?}"
+                    );
                 }
                 Ok(())
             })
@@ -64,14 +76,23 @@ async fn watch(
     (prefix, batch_size, pause_ms_max): (&'static str, u32, u64),
     seen: &Seen,
 ) -> Result<()> {
-    let open = || client.raw().watch(WatchRequest { prefix: prefix.into(), position: String::new(), batch_size });
+    let open = || {
+        client.raw().watch(WatchRequest {
+            prefix: prefix.into(),
+            position: String::new(),
+            batch_size,
+        })
+    };
     let mut changes = open();
     loop {
         let message = match changes.next().await {
             Ok(message) => message.context("a watch has ended")?,
             Err(error) => {
                 // The logs are short in some runs, and there may be no archive.
-                if matches!(error.reason(), Some(Reason::HistoryPurged | Reason::ArchiveDamaged)) {
+                if matches!(
+                    error.reason(),
+                    Some(Reason::HistoryPurged | Reason::ArchiveDamaged)
+                ) {
                     seen.borrow_mut().clear();
                     changes = open();
                 }
@@ -79,7 +100,12 @@ async fn watch(
                 continue;
             }
         };
-        for pair in message.changes.into_iter().flat_map(|change| change.keys).filter_map(|key| key.pair) {
+        for pair in message
+            .changes
+            .into_iter()
+            .flat_map(|change| change.keys)
+            .filter_map(|key| key.pair)
+        {
             let value: i64 = std::str::from_utf8(&pair.value)?.parse()?;
             let before = seen.borrow_mut().insert(pair.key.clone(), value);
             ensure!(

@@ -29,14 +29,21 @@ impl World {
 
     /// Ends the poison, and waits for its last restart, since the checks that follow rely on a cluster that is well.
     pub(super) fn recover_from_poison(&mut self) -> Result<()> {
-        self.progress.is_poison_forbidden.store(true, Ordering::Relaxed);
+        self.progress
+            .is_poison_forbidden
+            .store(true, Ordering::Relaxed);
         self.run_until("the poison is answered", PATIENCE, |world| {
             !world.progress.is_poison_under_way.load(Ordering::Relaxed)
         })?;
 
-        let disks_work_at = self.hosts().map(|host| host.disk.hangs_until()).fold(time::now(), Duration::max);
+        let disks_work_at = self
+            .hosts()
+            .map(|host| host.disk.hangs_until())
+            .fold(time::now(), Duration::max);
         let arrived_at = disks_work_at + time::STALL_MAX + LATE_POISON_TIME;
-        self.run_until("late poison has arrived", PATIENCE, |_| time::now() >= arrived_at)?;
+        self.run_until("late poison has arrived", PATIENCE, |_| {
+            time::now() >= arrived_at
+        })?;
 
         self.run_until("all poisoned nodes have restarted", PATIENCE, |world| {
             world.are_all_ready() && !world.hosts().any(NodeHost::is_tainted)

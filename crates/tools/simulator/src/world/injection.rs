@@ -38,7 +38,8 @@ impl World {
         if let Later::End(condition) = &later {
             self.conditions.insert(*condition, self.last_step);
         }
-        self.later.insert((time::now() + delay, self.last_step), later);
+        self.later
+            .insert((time::now() + delay, self.last_step), later);
     }
 
     pub(super) fn happens_later(&mut self, number: u64, later: Later) -> Result<()> {
@@ -60,7 +61,9 @@ impl World {
                     Condition::Firewall => self.network.block(BTreeSet::new(), false),
                     Condition::StaleNames => self.network.misdirect(false),
                     Condition::SlowNetwork => self.network.slow_down(None),
-                    Condition::WrongClock(id) => self.nodes[id - 1].clock_ahead_ms.store(0, Ordering::Relaxed),
+                    Condition::WrongClock(id) => self.nodes[id - 1]
+                        .clock_ahead_ms
+                        .store(0, Ordering::Relaxed),
                     Condition::FullDisk(id) => self.nodes[id - 1].disk.leave_free(None),
                 }
             }
@@ -74,7 +77,9 @@ impl World {
         let name = fault.kind.name();
         let text = format!("fault {number}: {fault}");
         if !self.is_possible(&fault.kind) {
-            self.observer.line(&format!("{text} does not happen, since Cirrus would not promise to survive it now"));
+            self.observer.line(&format!(
+                "{text} does not happen, since Cirrus would not promise to survive it now"
+            ));
             return;
         }
         self.observer.line(&text);
@@ -87,9 +92,14 @@ impl World {
 
     /// Ends the processes whose disks have stopped. Only now does their fault count.
     pub(super) fn crash_doomed(&mut self) {
-        while let Some((&id, &loses_power)) = self.doomed.iter().find(|(id, _)| self.nodes[**id - 1].disk.has_stopped())
+        while let Some((&id, &loses_power)) = self
+            .doomed
+            .iter()
+            .find(|(id, _)| self.nodes[**id - 1].disk.has_stopped())
         {
-            self.observer.line(&format!("the disk of node {id} has stopped, and the node crashes"));
+            self.observer.line(&format!(
+                "the disk of node {id} has stopped, and the node crashes"
+            ));
             *self.outcome.faults.entry(INTERRUPTED_DISK).or_default() += 1;
             self.crash(id, loses_power);
             self.do_later(RESTART_DELAY, Later::Start(id));
@@ -106,7 +116,13 @@ impl World {
             }
             // The median of the clocks is right as long as most of them are. A node that was just restarted may know only one other
             // clock, so there must not be two wrong ones.
-            FaultKind::WrongClock { .. } => has_others && self.wrong_clocks.values().all(|until| *until <= time::now()),
+            FaultKind::WrongClock { .. } => {
+                has_others
+                    && self
+                        .wrong_clocks
+                        .values()
+                        .all(|until| *until <= time::now())
+            }
             _ => true,
         }
     }
@@ -130,13 +146,20 @@ impl World {
                 runs
             }
             FaultKind::PowerCut { nodes } => {
-                let cut: Vec<usize> = nodes.into_iter().filter(|node| self.crash(*node, true)).collect();
+                let cut: Vec<usize> = nodes
+                    .into_iter()
+                    .filter(|node| self.crash(*node, true))
+                    .collect();
                 for node in &cut {
                     self.do_later(lasts, Later::Start(*node));
                 }
                 !cut.is_empty()
             }
-            FaultKind::InterruptedDisk { node, operations, loses_power } => {
+            FaultKind::InterruptedDisk {
+                node,
+                operations,
+                loses_power,
+            } => {
                 let runs = matches!(self.nodes[node - 1].started(), Started::Runs(_));
                 if runs {
                     self.nodes[node - 1].disk.stop_after(Some(operations));
@@ -166,7 +189,8 @@ impl World {
                 true
             }
             FaultKind::Firewall { breakage, rejects } => {
-                self.network.block(breakage.blocked(self.settings.nodes), rejects);
+                self.network
+                    .block(breakage.blocked(self.settings.nodes), rejects);
                 self.do_later(lasts, Later::End(Condition::Firewall));
                 true
             }
@@ -180,14 +204,19 @@ impl World {
                 self.do_later(lasts, Later::End(Condition::SlowNetwork));
                 true
             }
-            FaultKind::Reset { hosts: (one, other) } => {
+            FaultKind::Reset {
+                hosts: (one, other),
+            } => {
                 self.network.reset(one, other);
                 true
             }
             FaultKind::WrongClock { node, ahead_ms } => {
-                self.nodes[node - 1].clock_ahead_ms.store(ahead_ms, Ordering::Relaxed);
+                self.nodes[node - 1]
+                    .clock_ahead_ms
+                    .store(ahead_ms, Ordering::Relaxed);
                 self.progress.had_wrong_clock.store(true, Ordering::Relaxed);
-                self.wrong_clocks.insert(node, time::now() + lasts + CLOCK_SETTLE);
+                self.wrong_clocks
+                    .insert(node, time::now() + lasts + CLOCK_SETTLE);
                 self.do_later(lasts, Later::End(Condition::WrongClock(node)));
                 true
             }
@@ -232,8 +261,12 @@ impl World {
         }
         self.services.heal();
         self.interference = Default::default();
-        self.nodes.iter().for_each(|host| host.disk.fail_sync(false));
-        std::mem::take(&mut self.doomed).into_keys().for_each(|id| self.nodes[id - 1].disk.stop_after(None));
+        self.nodes
+            .iter()
+            .for_each(|host| host.disk.fail_sync(false));
+        std::mem::take(&mut self.doomed)
+            .into_keys()
+            .for_each(|id| self.nodes[id - 1].disk.stop_after(None));
         Ok(())
     }
 }

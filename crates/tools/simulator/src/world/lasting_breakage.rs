@@ -25,9 +25,14 @@ impl World {
             return Ok(());
         }
         let gives_up = time::now() + SETTLES_WITHIN;
-        while self.hosts().any(|host| host.disk.hangs_until() > time::now()) || !self.survives_lost_disk() {
+        while self
+            .hosts()
+            .any(|host| host.disk.hangs_until() > time::now())
+            || !self.survives_lost_disk()
+        {
             if time::now() > gives_up {
-                self.observer.line("no links break, since the cluster has not settled");
+                self.observer
+                    .line("no links break, since the cluster has not settled");
                 return Ok(());
             }
             let next_look = time::now() + LOOK_INTERVAL;
@@ -35,23 +40,40 @@ impl World {
         }
         let mut ids: Vec<usize> = self.in_service.iter().copied().collect();
         let (breakage, rejects) = (Breakage::draw(&mut dice, &ids), dice.once_in(3));
-        self.observer.line(&format!("links break until the others serve: {breakage:?}, rejects: {rejects}"));
-        self.network.block(breakage.blocked(self.settings.nodes), rejects);
+        self.observer.line(&format!(
+            "links break until the others serve: {breakage:?}, rejects: {rejects}"
+        ));
+        self.network
+            .block(breakage.blocked(self.settings.nodes), rejects);
         ids.retain(|id| breakage.spares(*id));
 
         let ended = Arc::new(Mutex::new(None));
         let token = self.progress.token.lock().clone();
-        let (checking, result) =
-            (check_all_serve(self.network.connector(CLIENTS), token, ids.clone(), SERVES_WITHIN), ended.clone());
+        let (checking, result) = (
+            check_all_serve(
+                self.network.connector(CLIENTS),
+                token,
+                ids.clone(),
+                SERVES_WITHIN,
+            ),
+            ended.clone(),
+        );
         self.clients.spawn(async move {
             let checked = checking.await;
             metrics::counter!("lasting_breakages").increment(1);
             *result.lock() = Some(checked);
         });
-        self.run_until("the connected nodes serve", PATIENCE, |_| ended.lock().is_some())?;
-        ended.lock().take().context("no result")?.with_context(|| format!("during {breakage:?}"))?;
+        self.run_until("the connected nodes serve", PATIENCE, |_| {
+            ended.lock().is_some()
+        })?;
+        ended
+            .lock()
+            .take()
+            .context("no result")?
+            .with_context(|| format!("during {breakage:?}"))?;
         self.run_until("the connected nodes are ready", SERVES_WITHIN, |world| {
-            ids.iter().all(|id| world.nodes[id - 1].not_ready().is_none())
+            ids.iter()
+                .all(|id| world.nodes[id - 1].not_ready().is_none())
         })?;
         self.observer.line("the links work again");
         self.network.block(Default::default(), false);

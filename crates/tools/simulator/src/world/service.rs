@@ -11,7 +11,9 @@ use crate::host::{NodeHost, Started};
 impl World {
     /// Returns the machines that are in service.
     pub(super) fn hosts(&self) -> impl Iterator<Item = &NodeHost> {
-        self.nodes.iter().filter(|host| self.in_service.contains(&host.id))
+        self.nodes
+            .iter()
+            .filter(|host| self.in_service.contains(&host.id))
     }
 
     pub(super) fn is_operator_done(&self) -> bool {
@@ -19,7 +21,12 @@ impl World {
     }
 
     pub(super) fn follow_operator(&mut self) -> Result<()> {
-        if let Some(id) = self.progress.dying.lock().take_if(|_| self.survives_lost_disk()) {
+        if let Some(id) = self
+            .progress
+            .dying
+            .lock()
+            .take_if(|_| self.survives_lost_disk())
+        {
             self.progress.in_service.lock().remove(&id);
         }
         let wanted = self.progress.in_service.lock().clone();
@@ -41,22 +48,35 @@ impl World {
 
     /// Whether every shard has three voters or more, which all have their data. Replicas may be moving.
     pub(super) fn survives_lost_disk(&self) -> bool {
-        let running = |host: &NodeHost| if let Started::Runs(node) = host.started() { Some(node) } else { None };
+        let running = |host: &NodeHost| {
+            if let Started::Runs(node) = host.started() {
+                Some(node)
+            } else {
+                None
+            }
+        };
         let nodes: Vec<Arc<ClusterNode>> = self.hosts().filter_map(running).collect();
         let is_complete = |shard_id| {
-            let replicas = nodes
-                .iter()
-                .filter_map(|node| Some((node.replication().node().node_id, node.replication().shard(shard_id)?)));
-            let voters: Vec<_> =
-                replicas.filter(|(_, shard)| shard.is_established()).map(|(id, shard)| (id, shard.report())).collect();
+            let replicas = nodes.iter().filter_map(|node| {
+                Some((
+                    node.replication().node().node_id,
+                    node.replication().shard(shard_id)?,
+                ))
+            });
+            let voters: Vec<_> = replicas
+                .filter(|(_, shard)| shard.is_established())
+                .map(|(id, shard)| (id, shard.report()))
+                .collect();
             let ids = voters.iter().map(|(id, _)| *id).collect();
             voters.len() >= 3
-                && voters
-                    .iter()
-                    .all(|(_, report)| report.voters == ids && report.lost_voters.is_empty() && !report.is_changing)
+                && voters.iter().all(|(_, report)| {
+                    report.voters == ids && report.lost_voters.is_empty() && !report.is_changing
+                })
         };
-        let last =
-            nodes.iter().flat_map(|node| node.replication().stored_shards()).fold(self.settings.shards, u32::max);
+        let last = nodes
+            .iter()
+            .flat_map(|node| node.replication().stored_shards())
+            .fold(self.settings.shards, u32::max);
         self.damaged.is_empty() && self.are_all_ready() && (0..=last).all(is_complete)
     }
 }

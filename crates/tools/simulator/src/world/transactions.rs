@@ -20,7 +20,10 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl World {
     pub(super) fn interfere(&mut self) {
-        for action in self.interference.step(time::now(), self.network.take_overheard()) {
+        for action in self
+            .interference
+            .step(time::now(), self.network.take_overheard())
+        {
             match action {
                 Action::Strike(fault) => {
                     self.observer.line(&format!("an ambush strikes: {fault}"));
@@ -31,22 +34,44 @@ impl World {
         }
     }
 
-    fn deliver(&self, Overheard { message, transaction_id, receiver, shard_id, command, .. }: Overheard) {
+    fn deliver(
+        &self,
+        Overheard {
+            message,
+            transaction_id,
+            receiver,
+            shard_id,
+            command,
+            ..
+        }: Overheard,
+    ) {
         let host = &self.nodes[receiver - 1];
-        let (Some(process), Started::Runs(node)) = (&host.process, host.started()) else { return };
-        self.observer
-            .line(&format!("a copy of {message:?} of transaction {transaction_id:016x} reaches node {receiver}"));
+        let (Some(process), Started::Runs(node)) = (&host.process, host.started()) else {
+            return;
+        };
+        self.observer.line(&format!(
+            "a copy of {message:?} of transaction {transaction_id:016x} reaches node {receiver}"
+        ));
         process.spawn(async move {
             // Its sender has stopped waiting for the answer.
-            let answer = node.router().command(shard_id, command, Instant::now() + COPY_TIMEOUT, false).await;
+            let answer = node
+                .router()
+                .command(shard_id, command, Instant::now() + COPY_TIMEOUT, false)
+                .await;
             metrics::counter!("late_copies").increment(answer.is_ok().into());
         });
     }
 
     /// Waits until no shard has a lock or a commit record. The faults must have ended, and the clients must begin no further requests.
     pub(super) fn wait_unlocked(&mut self) -> Result<()> {
-        let bound = if self.settings.is_bank_only { UNLOCKED_WITHIN } else { PATIENCE };
-        let waited = self.run_until("nothing is locked", bound, |world| world.check_unlocked().is_ok());
+        let bound = if self.settings.is_bank_only {
+            UNLOCKED_WITHIN
+        } else {
+            PATIENCE
+        };
+        let waited = self.run_until("nothing is locked", bound, |world| {
+            world.check_unlocked().is_ok()
+        });
         waited.map_err(|error| match self.check_unlocked() {
             Ok(()) => error,
             Err(reason) => anyhow::anyhow!("{error:#}; {reason:#}"),
@@ -56,16 +81,30 @@ impl World {
     fn check_unlocked(&self) -> Result<()> {
         let (mut known, mut led) = (BTreeSet::new(), BTreeSet::new());
         for host in self.hosts() {
-            let Started::Runs(node) = host.started() else { continue };
+            let Started::Runs(node) = host.started() else {
+                continue;
+            };
             known.extend(node.replication().stored_shards());
-            for (shard_id, shard) in node.replication().shards().into_iter().filter(|(_, shard)| shard.leads()) {
-                let head = ShardHead::load(&shard.view()).map_err(|failure| anyhow::anyhow!("{failure}"))?;
-                ensure!(head.lock_buckets == 0 && head.commit_records == 0, "shard {shard_id} has {head:?}");
+            for (shard_id, shard) in node
+                .replication()
+                .shards()
+                .into_iter()
+                .filter(|(_, shard)| shard.leads())
+            {
+                let head = ShardHead::load(&shard.view())
+                    .map_err(|failure| anyhow::anyhow!("{failure}"))?;
+                ensure!(
+                    head.lock_buckets == 0 && head.commit_records == 0,
+                    "shard {shard_id} has {head:?}"
+                );
                 led.insert(shard_id);
             }
         }
         let last = known.last().context("no node runs")?;
-        ensure!(led.len() > *last as usize, "only shards {led:?} have leaders");
+        ensure!(
+            led.len() > *last as usize,
+            "only shards {led:?} have leaders"
+        );
         Ok(())
     }
 }

@@ -33,20 +33,34 @@ pub(super) struct Redis {
 impl Redis {
     pub(super) fn open(url: &str, user: Option<&str>) -> Result<Redis> {
         // No message repeats the URL, which may have a password.
-        let url = reqwest::Url::parse(url).ok().filter(|url| matches!(url.scheme(), "redis" | "rediss"));
-        let url = url.context("URL: must be redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS")?;
+        let url = reqwest::Url::parse(url)
+            .ok()
+            .filter(|url| matches!(url.scheme(), "redis" | "rediss"));
+        let url = url.context(
+            "URL: must be redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss:// for TLS",
+        )?;
         let only = Some(url.path().trim_matches('/')).filter(|path| !path.is_empty());
-        let only: Option<i64> =
-            only.map(str::parse).transpose().context("URL: its path must be the number of a database")?;
-        ensure!(user.is_none_or(|user| !user.is_empty() && !user.contains('}')), "--user: must be a name without a }}");
+        let only: Option<i64> = only
+            .map(str::parse)
+            .transpose()
+            .context("URL: its path must be the number of a database")?;
+        ensure!(
+            user.is_none_or(|user| !user.is_empty() && !user.contains('}')),
+            "--user: must be a name without a }}"
+        );
         let mut connection = Connection::open(&url)?;
-        let info = String::from_utf8_lossy(&connection.call(&["INFO"])?.word().unwrap_or_default()).into_owned();
+        let info = String::from_utf8_lossy(&connection.call(&["INFO"])?.word().unwrap_or_default())
+            .into_owned();
         ensure!(
             only.is_some() || info.contains("# Keyspace"),
             "the server does not list its databases: name one in the URL"
         );
         let size = |line: &str| {
-            let (index, count) = line.strip_prefix("db")?.split(',').next()?.split_once(":keys=")?;
+            let (index, count) = line
+                .strip_prefix("db")?
+                .split(',')
+                .next()?
+                .split_once(":keys=")?;
             index
                 .parse::<i64>()
                 .ok()
@@ -64,10 +78,16 @@ impl Redis {
             None if info.contains("cluster_enabled:1") => Ok(Bytes::new()),
             None if index < names::DATABASES => Ok(names::database_prefix(index)),
             None => {
-                bail!("Cirrus has only {} databases: import database {index} by itself, with --user", names::DATABASES)
+                bail!(
+                    "Cirrus has only {} databases: import database {index} by itself, with --user",
+                    names::DATABASES
+                )
             }
         };
-        let databases = indexes.into_iter().map(|index| Ok((index, prefix(index)?))).collect::<Result<_>>()?;
+        let databases = indexes
+            .into_iter()
+            .map(|index| Ok((index, prefix(index)?)))
+            .collect::<Result<_>>()?;
         Ok(Redis {
             connection,
             databases,
@@ -80,25 +100,46 @@ impl Redis {
     }
 
     fn scan(&mut self, cursor: Bytes) -> Result<()> {
-        let step = self.connection.call(&["SCAN".into(), cursor, "COUNT".into(), "200".into()])?;
-        let [next, keys] = step.elements() else { bail!("the reply to SCAN is malformed") };
+        let step = self
+            .connection
+            .call(&["SCAN".into(), cursor, "COUNT".into(), "200".into()])?;
+        let [next, keys] = step.elements() else {
+            bail!("the reply to SCAN is malformed")
+        };
         let keys = Vec::from_iter(keys.elements().iter().filter_map(Reply::word));
-        let commands =
-            keys.iter().flat_map(|key| ["TYPE", "GET", "PTTL"].map(|name| request::to_bytes(&[name.as_bytes(), key])));
+        let commands = keys.iter().flat_map(|key| {
+            ["TYPE", "GET", "PTTL"].map(|name| request::to_bytes(&[name.as_bytes(), key]))
+        });
         self.connection.send(&Vec::from_iter(commands).concat())?;
         for key in keys {
-            let (value_type, value, ttl_ms) =
-                match [self.connection.read()?, self.connection.read()?, self.connection.read()?] {
-                    // It has expired, or was deleted.
-                    [_, Reply::Null, _] | [_, _, Reply::Integer(-2)] => continue,
-                    [_, Reply::Bulk(value), Reply::Integer(ttl_ms)] => ("string".to_owned(), value, ttl_ms),
-                    [Reply::Status(name), _, Reply::Integer(ttl_ms)] if name != "string" => {
-                        (name.escape_ascii().to_string(), Bytes::new(), ttl_ms)
-                    }
-                    other => bail!("key {}: TYPE, GET and PTTL gave {other:?}", key.escape_ascii()),
-                };
+            let (value_type, value, ttl_ms) = match [
+                self.connection.read()?,
+                self.connection.read()?,
+                self.connection.read()?,
+            ] {
+                // It has expired, or was deleted.
+                [_, Reply::Null, _] | [_, _, Reply::Integer(-2)] => continue,
+                [_, Reply::Bulk(value), Reply::Integer(ttl_ms)] => {
+                    ("string".to_owned(), value, ttl_ms)
+                }
+                [Reply::Status(name), _, Reply::Integer(ttl_ms)] if name != "string" => {
+                    (name.escape_ascii().to_string(), Bytes::new(), ttl_ms)
+                }
+                other => bail!(
+                    "key {}: TYPE, GET and PTTL gave {other:?}",
+                    key.escape_ascii()
+                ),
+            };
             let expires_at_ms = u64::try_from(ttl_ms).map_or(0, |ttl_ms| now_ms() + ttl_ms);
-            self.found.push_back((value_type, Pair { key, value, flags: 0, expires_at_ms }));
+            self.found.push_back((
+                value_type,
+                Pair {
+                    key,
+                    value,
+                    flags: 0,
+                    expires_at_ms,
+                },
+            ));
         }
         self.cursor = next.word().filter(|next| next != "0");
         Ok(())
@@ -111,7 +152,9 @@ impl Redis {
             } else if let Some(cursor) = self.cursor.take() {
                 self.scan(cursor)?;
             } else {
-                let Some((index, prefix)) = self.databases.pop_front() else { return Ok(None) };
+                let Some((index, prefix)) = self.databases.pop_front() else {
+                    return Ok(None);
+                };
                 self.connection.call(&["SELECT", &index.to_string()])?;
                 (self.prefix, self.cursor) = (prefix, Some("0".into()));
             }
@@ -121,12 +164,17 @@ impl Redis {
             return Ok(Some(Ok(Item::Key(Pair { key, ..pair }))));
         }
         let ask = async |command: Bytes| {
-            self.connection.send(&command).and_then(|()| self.connection.read()).inspect_err(|_| is_broken = true)
+            self.connection
+                .send(&command)
+                .and_then(|()| self.connection.read())
+                .inspect_err(|_| is_broken = true)
         };
         match futures::executor::block_on(dump(&pair.key, &value_type, ask)) {
-            Ok(commands) => {
-                Ok(Some(Ok(Item::Collection(Collection { key, expires_at_ms: pair.expires_at_ms, commands }))))
-            }
+            Ok(commands) => Ok(Some(Ok(Item::Collection(Collection {
+                key,
+                expires_at_ms: pair.expires_at_ms,
+                commands,
+            })))),
             Err(error) if is_broken => Err(error),
             Err(error) => Ok(Some(Err(format!("{}: {error}", pair.key.escape_ascii())))),
         }
@@ -143,7 +191,13 @@ impl Source for Redis {
 
     fn next(&mut self) -> Result<Option<Entry<Item>>, String> {
         self.count += 1;
-        Ok(self.next_item().map_err(|error| format!("{error:#}"))?.map(|content| Entry { number: self.count, content }))
+        Ok(self
+            .next_item()
+            .map_err(|error| format!("{error:#}"))?
+            .map(|content| Entry {
+                number: self.count,
+                content,
+            }))
     }
 
     fn progress(&self) -> (u64, Option<u64>) {

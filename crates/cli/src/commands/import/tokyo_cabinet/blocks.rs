@@ -45,7 +45,10 @@ impl Blocks {
         let blocks = Blocks::new(Box::new(file), metadata.len())?;
         let log = transaction_log(path);
         if std::fs::metadata(&log).is_ok_and(|log| log.len() > 0) {
-            return Err(format!("has an unfinished transaction in {}; open it with its server once", log.display()));
+            return Err(format!(
+                "has an unfinished transaction in {}; open it with its server once",
+                log.display()
+            ));
         }
         Ok(blocks)
     }
@@ -53,13 +56,21 @@ impl Blocks {
     /// Reads the header of a file that is `actual_bytes` long.
     pub(super) fn new(contents: Box<dyn Contents>, actual_bytes: u64) -> Result<Self, String> {
         if actual_bytes < HEADER_BYTES as u64 {
-            return Err(format!("has {actual_bytes} bytes, fewer than the header of a file of Tokyo Cabinet"));
+            return Err(format!(
+                "has {actual_bytes} bytes, fewer than the header of a file of Tokyo Cabinet"
+            ));
         }
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, contents);
         let mut header = [0; HEADER_BYTES];
-        reader.read_exact(&mut header).map_err(|error| error.to_string())?;
+        reader
+            .read_exact(&mut header)
+            .map_err(|error| error.to_string())?;
         let header = Header::parse(&header, actual_bytes)?;
-        let mut blocks = Blocks { reader, offset: HEADER_BYTES as u64, header };
+        let mut blocks = Blocks {
+            reader,
+            offset: HEADER_BYTES as u64,
+            header,
+        };
         blocks.pass(blocks.header.first_block - HEADER_BYTES as u64)?;
         Ok(blocks)
     }
@@ -79,7 +90,8 @@ impl Blocks {
                 FREE => {
                     let size = u64::from(u32::from_le_bytes(self.number().map_err(damaged)?));
                     let rest = size.checked_sub(FREE_HEAD_BYTES);
-                    let rest = rest.ok_or_else(|| damaged(format!("a free block of {size} bytes")))?;
+                    let rest =
+                        rest.ok_or_else(|| damaged(format!("a free block of {size} bytes")))?;
                     self.pass(rest).map_err(damaged)?;
                 }
                 other => return Err(damaged(format!("no block begins with {other:#04x}"))),
@@ -99,9 +111,15 @@ impl Blocks {
         self.require(contents.saturating_add(padding))?;
         if contents > ENTRY_BYTES_MAX {
             self.pass(contents + padding)?;
-            let problem =
-                format!("the record at byte {offset} has {contents} bytes, above the limit of {ENTRY_BYTES_MAX}");
-            return Ok(Block { offset, key: Vec::new(), value: Err(problem) });
+            let problem = format!(
+                "the record at byte {offset} has {contents} bytes, above the limit of \
+                 {ENTRY_BYTES_MAX}"
+            );
+            return Ok(Block {
+                offset,
+                key: Vec::new(),
+                value: Err(problem),
+            });
         }
         let key = self.bytes(key_bytes)?;
         let value = self.bytes(value_bytes)?;
@@ -116,14 +134,18 @@ impl Blocks {
         let (offset, end) = (self.offset, self.header.file_bytes);
         match bytes <= end - offset {
             true => Ok(()),
-            false => Err(format!("{bytes} bytes should follow byte {offset}, but the file ends at byte {end}")),
+            false => Err(format!(
+                "{bytes} bytes should follow byte {offset}, but the file ends at byte {end}"
+            )),
         }
     }
 
     fn pass(&mut self, bytes: u64) -> Result<(), String> {
         self.require(bytes)?;
         let forward = i64::try_from(bytes).map_err(|error| error.to_string())?;
-        self.reader.seek_relative(forward).map_err(|error| error.to_string())?;
+        self.reader
+            .seek_relative(forward)
+            .map_err(|error| error.to_string())?;
         self.offset += bytes;
         Ok(())
     }
@@ -151,7 +173,9 @@ impl Blocks {
     }
 
     fn read(&mut self, bytes: &mut [u8]) -> Result<(), String> {
-        self.reader.read_exact(bytes).map_err(|error| error.to_string())?;
+        self.reader
+            .read_exact(bytes)
+            .map_err(|error| error.to_string())?;
         self.offset += bytes.len() as u64;
         Ok(())
     }

@@ -24,7 +24,8 @@ impl Codec {
     pub(super) fn parse(options: u8, manager: &str) -> Result<Self, String> {
         if options & OTHERS != 0 {
             return Err(format!(
-                "is compressed by TCBS or a codec of its own, which import cannot read; `{manager} optimize -tl FILE` rewrites it without"
+                "is compressed by TCBS or a codec of its own, which import cannot read; \
+                 `{manager} optimize -tl FILE` rewrites it without"
             ));
         }
         Ok(match options {
@@ -49,7 +50,9 @@ fn bounded(decoder: impl Read) -> Result<Vec<u8>, String> {
     let read = decoder.take(ENTRY_BYTES_MAX + 1).read_to_end(&mut value);
     read.map_err(|error| format!("the compressed value is damaged: {error}"))?;
     match value.len() as u64 > ENTRY_BYTES_MAX {
-        true => Err(format!("the compressed value has more than {ENTRY_BYTES_MAX} bytes")),
+        true => Err(format!(
+            "the compressed value has more than {ENTRY_BYTES_MAX} bytes"
+        )),
         false => Ok(value),
     }
 }

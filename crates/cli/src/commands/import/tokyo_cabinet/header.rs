@@ -53,11 +53,21 @@ impl Header {
             1 => (Kind::Tree, "tcbmgr"),
             2 => {
                 return Err(
-                    "is a fixed-length database (.tcf); `tcfmgr list -pv` prints it for `import tsv`".to_owned()
+                    "is a fixed-length database (.tcf); `tcfmgr list -pv` prints it for `import \
+                     tsv`"
+                        .to_owned(),
                 );
             }
-            3 => return Err("is a table database (.tct), whose records are no plain values".to_owned()),
-            other => return Err(format!("is damaged: byte {KIND_AT} is {other}, which is no kind of database")),
+            3 => {
+                return Err(
+                    "is a table database (.tct), whose records are no plain values".to_owned(),
+                );
+            }
+            other => {
+                return Err(format!(
+                    "is damaged: byte {KIND_AT} is {other}, which is no kind of database"
+                ));
+            }
         };
         let little = u64::from_le_bytes(field(bytes, FILE_BYTES_AT));
         let big = u64::from_be_bytes(field(bytes, FILE_BYTES_AT));
@@ -65,18 +75,27 @@ impl Header {
         let big_endian = big < little;
         let number = |at| {
             let bytes = field(bytes, at);
-            if big_endian { u64::from_be_bytes(bytes) } else { u64::from_le_bytes(bytes) }
+            if big_endian {
+                u64::from_be_bytes(bytes)
+            } else {
+                u64::from_le_bytes(bytes)
+            }
         };
         let (file_bytes, first_block) = (number(FILE_BYTES_AT), number(FIRST_BLOCK_AT));
         if file_bytes > actual_bytes {
-            return Err(format!("is cut off: it has {actual_bytes} bytes of {file_bytes}"));
+            return Err(format!(
+                "is cut off: it has {actual_bytes} bytes of {file_bytes}"
+            ));
         }
         if first_block < HEADER_BYTES as u64 || first_block > file_bytes {
-            return Err(format!("is damaged: byte {FIRST_BLOCK_AT} says that records begin at byte {first_block}"));
+            return Err(format!(
+                "is damaged: byte {FIRST_BLOCK_AT} says that records begin at byte {first_block}"
+            ));
         }
         if bytes[FLAGS_AT] & (OPEN | FATAL) != 0 {
             return Err(format!(
-                "was not closed. Stop its server, or take a copy made by `tcrmgr copy`. After a crash, `{manager} optimize` repairs it"
+                "was not closed. Stop its server, or take a copy made by `tcrmgr copy`. After a \
+                 crash, `{manager} optimize` repairs it"
             ));
         }
         let options = bytes[OPTIONS_AT];
@@ -85,7 +104,11 @@ impl Header {
             big_endian,
             codec: Codec::parse(options, manager)?,
             link_bytes: if options & LARGE == 0 { 4 } else { 8 },
-            records: number(if kind == Kind::Tree { TREE_RECORDS_AT } else { RECORDS_AT }),
+            records: number(if kind == Kind::Tree {
+                TREE_RECORDS_AT
+            } else {
+                RECORDS_AT
+            }),
             first_block,
             file_bytes,
         })

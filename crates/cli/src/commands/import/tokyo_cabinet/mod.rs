@@ -38,11 +38,19 @@ impl TokyoCabinet {
 
     pub(super) fn in_memory(contents: Vec<u8>) -> Result<Self, String> {
         let bytes = contents.len() as u64;
-        Ok(Self::new(String::new(), Blocks::new(Box::new(std::io::Cursor::new(contents)), bytes)?))
+        Ok(Self::new(
+            String::new(),
+            Blocks::new(Box::new(std::io::Cursor::new(contents)), bytes)?,
+        ))
     }
 
     fn new(path: String, blocks: Blocks) -> Self {
-        TokyoCabinet { path, blocks, records: VecDeque::new(), number: 0 }
+        TokyoCabinet {
+            path,
+            blocks,
+            records: VecDeque::new(),
+            number: 0,
+        }
     }
 
     fn record(&mut self) -> Result<Option<Result<Pair, String>>, String> {
@@ -50,10 +58,16 @@ impl TokyoCabinet {
             if let Some(record) = self.records.pop_front() {
                 return Ok(Some(record));
             }
-            let Some(block) = self.blocks.next()? else { return Ok(None) };
+            let Some(block) = self.blocks.next()? else {
+                return Ok(None);
+            };
             match self.blocks.header.kind {
                 Kind::Hash => {
-                    let pair = |value: Vec<u8>| Pair { key: block.key.into(), value: value.into(), ..Pair::default() };
+                    let pair = |value: Vec<u8>| Pair {
+                        key: block.key.into(),
+                        value: value.into(),
+                        ..Pair::default()
+                    };
                     return Ok(Some(block.value.map(pair)));
                 }
                 Kind::Tree if pages::is_leaf(&block.key) => {
@@ -75,10 +89,16 @@ impl Source for TokyoCabinet {
     }
 
     fn next(&mut self) -> Result<Option<Entry<Pair>>, String> {
-        match self.record().map_err(|problem| format!("{}: {problem}", self.path))? {
+        match self
+            .record()
+            .map_err(|problem| format!("{}: {problem}", self.path))?
+        {
             Some(content) => {
                 self.number += 1;
-                Ok(Some(Entry { number: self.number, content }))
+                Ok(Some(Entry {
+                    number: self.number,
+                    content,
+                }))
             }
             None if self.number != self.blocks.header.records => Err(format!(
                 "{}: is damaged: its header counts {} records, and there are {}",

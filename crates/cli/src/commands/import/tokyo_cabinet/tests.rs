@@ -5,7 +5,12 @@ use super::*;
 
 /// The directory with test files that Tokyo Cabinet itself wrote.
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/tokyo_cabinet/");
-const HASHES: [&str; 4] = ["hash.tch", "big-endian.tch", "deflate-large.tch", "bzip2.tch"];
+const HASHES: [&str; 4] = [
+    "hash.tch",
+    "big-endian.tch",
+    "deflate-large.tch",
+    "bzip2.tch",
+];
 
 type Records = Vec<Result<(Vec<u8>, Vec<u8>), String>>;
 
@@ -24,7 +29,11 @@ fn read_all(source: Result<TokyoCabinet, String>) -> (Records, Option<String>) {
         match source.next() {
             Ok(Some(entry)) => {
                 assert_eq!(entry.number, records.len() as u64 + 1);
-                records.push(entry.content.map(|pair| (pair.key.to_vec(), pair.value.to_vec())));
+                records.push(
+                    entry
+                        .content
+                        .map(|pair| (pair.key.to_vec(), pair.value.to_vec())),
+                );
             }
             Ok(None) => return (records, None),
             Err(problem) => return (records, Some(problem)),
@@ -68,21 +77,40 @@ fn a_tree_has_its_records_in_pages() {
     assert_eq!(problem, None);
     let (mut pairs, problems): (Vec<_>, Vec<_>) = records.into_iter().partition(Result::is_ok);
     pairs.sort();
-    assert_eq!(pairs.into_iter().map(Result::unwrap).collect::<Vec<_>>(), expected());
-    assert_eq!(problems, [Err("key ada has another value, and a key here has one".to_owned())]);
+    assert_eq!(
+        pairs.into_iter().map(Result::unwrap).collect::<Vec<_>>(),
+        expected()
+    );
+    assert_eq!(
+        problems,
+        [Err(
+            "key ada has another value, and a key here has one".to_owned()
+        )]
+    );
 }
 
 /// Whatever bytes a file contains, reading it ends soon and without a panic.
 #[test]
 fn damaged_files_end_with_a_problem_or_their_records() {
     let read = |contents: &[u8]| read_all(TokyoCabinet::in_memory(contents.to_vec()));
-    for name in ["hash.tch", "big-endian.tch", "deflate-large.tch", "tree.tcb"] {
+    for name in [
+        "hash.tch",
+        "big-endian.tch",
+        "deflate-large.tch",
+        "tree.tcb",
+    ] {
         let sound = fs::read(Path::new(FILES).join(name)).unwrap();
         for length in 0..sound.len() {
             let (records, problem) = read(&sound[..length]);
             let problem = problem.unwrap();
-            assert!(records.is_empty(), "{name}, cut to {length} bytes: {problem}");
-            assert!(problem.contains("is cut off") || problem.contains("fewer than the header"), "{problem}");
+            assert!(
+                records.is_empty(),
+                "{name}, cut to {length} bytes: {problem}"
+            );
+            assert!(
+                problem.contains("is cut off") || problem.contains("fewer than the header"),
+                "{problem}"
+            );
         }
         for at in 0..sound.len() {
             for byte in [0, 0xff, sound[at] ^ 1] {
@@ -115,21 +143,41 @@ fn a_problem_says_what_and_where() {
         (&[(32, 3)], "is a table database".to_owned()),
         (&[(32, 9)], "byte 32 is 9".to_owned()),
         (&[(33, 1)], "was not closed. Stop its server".to_owned()),
-        (&[(36, 8)], "`tchmgr optimize -tl FILE` rewrites it".to_owned()),
-        (&[(48, 7)], "its header counts 7 records, and there are 9".to_owned()),
-        (&[(first, 0x11)], format!("is damaged at byte {first}: no block begins with 0x11")),
+        (
+            &[(36, 8)],
+            "`tchmgr optimize -tl FILE` rewrites it".to_owned(),
+        ),
+        (
+            &[(48, 7)],
+            "its header counts 7 records, and there are 9".to_owned(),
+        ),
+        (
+            &[(first, 0x11)],
+            format!("is damaged at byte {first}: no block begins with 0x11"),
+        ),
         (
             &[(first, 0xB0), (first + 1, 0), (first + 2, 0)],
             format!("is damaged at byte {first}: a free block of 0 bytes"),
         ),
-        (&[(first, 0xB0), (first + 3, 9)], format!("is damaged at byte {first}: ")),
+        (
+            &[(first, 0xB0), (first + 3, 9)],
+            format!("is damaged at byte {first}: "),
+        ),
     ] {
         let problem = with(changes);
-        assert!(problem.contains(&expected) && problem.contains("damaged.tch"), "{problem:?} has no {expected:?}");
+        assert!(
+            problem.contains(&expected) && problem.contains("damaged.tch"),
+            "{problem:?} has no {expected:?}"
+        );
     }
     fs::write(&path, &sound).unwrap();
     fs::write(folder.path().join("damaged.tch.wal"), "x").unwrap();
-    assert!(read(&path).1.unwrap().contains("has an unfinished transaction in"));
+    assert!(
+        read(&path)
+            .1
+            .unwrap()
+            .contains("has an unfinished transaction in")
+    );
     assert!(read(folder.path()).1.unwrap().contains("is no file"));
 }
 

@@ -31,11 +31,20 @@ use rollout::Deployed;
 use schemas::PlannedSchema;
 
 pub(super) async fn run(global: &Global, arguments: DeployArguments) -> Outcome {
-    let DeployArguments { dir, dry_run, skip_tests, author } = arguments;
+    let DeployArguments {
+        dir,
+        dry_run,
+        skip_tests,
+        author,
+    } = arguments;
     let directory = LibraryDirectory::new(dir);
     let client = global.client().await?;
     let local = sources::read(&directory, &client).await?;
-    let tests = if skip_tests { None } else { test(global, &directory, &local.sources)? };
+    let tests = if skip_tests {
+        None
+    } else {
+        test(global, &directory, &local.sources)?
+    };
     if let Some(tests) = tests.as_ref().filter(|tests| tests.failed() > 0) {
         match global.output {
             Format::Json => output::json(&report("tests_failed", Some(tests), &[], &[], None))?,
@@ -65,7 +74,13 @@ pub(super) async fn run(global: &Global, arguments: DeployArguments) -> Outcome 
         match global.output {
             Format::Json => {
                 let outcome = if dry_run { "planned" } else { "unchanged" };
-                output::json(&report(outcome, tests.as_ref(), &schemas, &planned(&plan, &counts), None))?;
+                output::json(&report(
+                    outcome,
+                    tests.as_ref(),
+                    &schemas,
+                    &planned(&plan, &counts),
+                    None,
+                ))?;
             }
             Format::Table => {
                 for line in schemas.iter().filter_map(|schema| schema.line(true)) {
@@ -82,12 +97,23 @@ pub(super) async fn run(global: &Global, arguments: DeployArguments) -> Outcome 
             output::line(line)?;
         }
     }
-    let deployed = rollout::roll_out(&client, &plan, &active, &author.name()).await.map_err(CommandError::from)?;
+    let deployed = rollout::roll_out(&client, &plan, &active, &author.name())
+        .await
+        .map_err(CommandError::from)?;
     let undo = rollout::commands_to_undo(&deployed);
     match global.output {
         Format::Json => {
-            let libraries: Vec<Value> = deployed.iter().map(|library| deployed_object(library, &plan)).collect();
-            output::json(&report("deployed", tests.as_ref(), &schemas, &libraries, Some(&undo)))?;
+            let libraries: Vec<Value> = deployed
+                .iter()
+                .map(|library| deployed_object(library, &plan))
+                .collect();
+            output::json(&report(
+                "deployed",
+                tests.as_ref(),
+                &schemas,
+                &libraries,
+                Some(&undo),
+            ))?;
         }
         Format::Table => tell_deployed(&plan, &deployed, &undo)?,
     }
@@ -108,7 +134,11 @@ fn test(
     let options = TestOptions {
         filter: "",
         seed: 1,
-        progress: if for_people { Progress::FailuresOnly } else { Progress::None },
+        progress: if for_people {
+            Progress::FailuresOnly
+        } else {
+            Progress::None
+        },
         show_output: false,
         coloured: output::is_coloured(&io::stdout()),
     };
@@ -116,17 +146,33 @@ fn test(
 }
 
 /// Returns the number of lines that each library gains and loses.
-async fn changed_lines(client: &Client, plan: &[Planned]) -> Result<Vec<(usize, usize)>, CommandError> {
+async fn changed_lines(
+    client: &Client,
+    plan: &[Planned],
+) -> Result<Vec<(usize, usize)>, CommandError> {
     let mut counts = Vec::with_capacity(plan.len());
     for library in plan {
         let old = match (&library.change, library.active) {
-            (Change::Source, Some(version)) => client.admin().get_library(&library.name, version).await?.source,
+            (Change::Source, Some(version)) => {
+                client
+                    .admin()
+                    .get_library(&library.name, version)
+                    .await?
+                    .source
+            }
             (Change::New, _) => Default::default(),
             _ => library.source.clone(),
         };
-        let (old, new) = (String::from_utf8_lossy(&old), String::from_utf8_lossy(&library.source));
+        let (old, new) = (
+            String::from_utf8_lossy(&old),
+            String::from_utf8_lossy(&library.source),
+        );
         let diff = TextDiff::from_lines(&*old, &*new);
-        let count = |tag: ChangeTag| diff.iter_all_changes().filter(|change| change.tag() == tag).count();
+        let count = |tag: ChangeTag| {
+            diff.iter_all_changes()
+                .filter(|change| change.tag() == tag)
+                .count()
+        };
         counts.push((count(ChangeTag::Insert), count(ChangeTag::Delete)));
     }
     Ok(counts)
@@ -142,7 +188,13 @@ fn warnings(library: &Planned) -> Vec<Warning> {
 
 fn warn(plan: &[Planned]) {
     for library in plan {
-        for Warning { line, column, code, message } in warnings(library) {
+        for Warning {
+            line,
+            column,
+            code,
+            message,
+        } in warnings(library)
+        {
             let location = lint::location(&library.name, line, column.unwrap_or(0));
             output::explain(format!("warning: {location}: {code}: {message}"));
         }
@@ -151,7 +203,16 @@ fn warn(plan: &[Planned]) {
 
 fn warning_objects(library: &Planned) -> Vec<Value> {
     let found = warnings(library).into_iter();
-    found.map(|found| lint::object(found.line, found.column.unwrap_or(0), found.code, &found.message)).collect()
+    found
+        .map(|found| {
+            lint::object(
+                found.line,
+                found.column.unwrap_or(0),
+                found.code,
+                &found.message,
+            )
+        })
+        .collect()
 }
 
 fn version_text(version: Option<u64>) -> String {
@@ -161,11 +222,23 @@ fn version_text(version: Option<u64>) -> String {
 fn tell_plan(plan: &[Planned], counts: &[(usize, usize)]) -> Result<(), CommandError> {
     let mut table = output::table(["LIBRARY", "ACTIVE", "LINES", "CHANGE"]);
     for (library, (added, removed)) in plan.iter().zip(counts) {
-        let lines = if (*added, *removed) == (0, 0) { String::new() } else { format!("+{added} -{removed}") };
-        table.add_row([library.name.clone(), version_text(library.active), lines, library.change.to_string()]);
+        let lines = if (*added, *removed) == (0, 0) {
+            String::new()
+        } else {
+            format!("+{added} -{removed}")
+        };
+        table.add_row([
+            library.name.clone(),
+            version_text(library.active),
+            lines,
+            library.change.to_string(),
+        ]);
     }
     output::print_table(&table)?;
-    let changed = plan.iter().filter(|library| library.change != Change::None).count();
+    let changed = plan
+        .iter()
+        .filter(|library| library.change != Change::None)
+        .count();
     output::line(match changed {
         0 => "nothing to deploy: all of it is active already".to_owned(),
         changed => format!("would deploy {changed} of {}", libraries(plan)),
@@ -174,13 +247,23 @@ fn tell_plan(plan: &[Planned], counts: &[(usize, usize)]) -> Result<(), CommandE
 }
 
 fn libraries(plan: &[Planned]) -> String {
-    if plan.len() == 1 { "1 library".to_owned() } else { format!("{} libraries", plan.len()) }
+    if plan.len() == 1 {
+        "1 library".to_owned()
+    } else {
+        format!("{} libraries", plan.len())
+    }
 }
 
-fn tell_deployed(plan: &[Planned], deployed: &[Deployed], undo: &[String]) -> Result<(), CommandError> {
+fn tell_deployed(
+    plan: &[Planned],
+    deployed: &[Deployed],
+    undo: &[String],
+) -> Result<(), CommandError> {
     let mut table = output::table(["LIBRARY", "WAS", "IS", "CHANGE"]);
     for library in plan {
-        let now = deployed.iter().find(|deployed| deployed.name == library.name);
+        let now = deployed
+            .iter()
+            .find(|deployed| deployed.name == library.name);
         let (was, is) = match now {
             Some(deployed) => (version_text(deployed.was), deployed.version.to_string()),
             None => (version_text(library.active), version_text(library.active)),
@@ -188,7 +271,11 @@ fn tell_deployed(plan: &[Planned], deployed: &[Deployed], undo: &[String]) -> Re
         table.add_row([library.name.clone(), was, is, library.change.to_string()]);
     }
     output::print_table(&table)?;
-    output::line(format!("deployed {} of {}", deployed.len(), libraries(plan)))?;
+    output::line(format!(
+        "deployed {} of {}",
+        deployed.len(),
+        libraries(plan)
+    ))?;
     output::line("to undo:")?;
     for command in undo {
         output::line(format!("  {command}"))?;
@@ -240,5 +327,8 @@ fn report(
 
 /// Returns a library's active version. `active` is the cluster's list of libraries.
 fn active_version(active: &[Library], name: &str) -> Option<u64> {
-    active.iter().find(|library| library.name == name).map(|library| library.version)
+    active
+        .iter()
+        .find(|library| library.name == name)
+        .map(|library| library.version)
 }

@@ -49,7 +49,10 @@ pub(super) fn plan(local: &[LocalLibrary], active: &[Library]) -> Vec<Planned> {
     let mut plan = Vec::with_capacity(local.len());
     for library in local {
         // Ignore requirements with an explicit version, since no deployment changes them.
-        let floating = library.requires.iter().filter(|required| required.written == required.name);
+        let floating = library
+            .requires
+            .iter()
+            .filter(|required| required.written == required.name);
         let requires: Vec<String> = floating.map(|required| required.name.clone()).collect();
         let running = active.iter().find(|running| running.name == library.name);
         let change = match running {
@@ -57,11 +60,19 @@ pub(super) fn plan(local: &[LocalLibrary], active: &[Library]) -> Vec<Planned> {
             Some(running) if running.sha256 != sha256(&library.source) => Change::Source,
             Some(running) => {
                 let moved = requires.iter().filter(|name| {
-                    let pin = running.requires.iter().find(|pin| pin.written == **name).map(|pin| pin.version);
+                    let pin = running
+                        .requires
+                        .iter()
+                        .find(|pin| pin.written == **name)
+                        .map(|pin| pin.version);
                     changed.contains(name.as_str()) || pin != active_version(active, name)
                 });
                 let moved: Vec<String> = moved.cloned().collect();
-                if moved.is_empty() { Change::None } else { Change::Requires(moved) }
+                if moved.is_empty() {
+                    Change::None
+                } else {
+                    Change::Requires(moved)
+                }
             }
         };
         if change != Change::None {
@@ -92,17 +103,27 @@ mod tests {
         let requires = requires.iter().map(|written| {
             let (name, version) = written.split_once('@').unwrap_or((written, "0"));
             let version = version.parse().unwrap_or_default();
-            Requirement { written: (*written).to_owned(), name: name.to_owned(), version }
+            Requirement {
+                written: (*written).to_owned(),
+                name: name.to_owned(),
+                version,
+            }
         });
-        LocalLibrary { name: name.to_owned(), source: source.to_owned().into(), requires: requires.collect() }
+        LocalLibrary {
+            name: name.to_owned(),
+            source: source.to_owned().into(),
+            requires: requires.collect(),
+        }
     }
 
     fn active(name: &str, version: u64, source: &str, requires: &[(&str, u64)]) -> Library {
-        let requires = requires.iter().map(|&(written, version)| LibraryRequirement {
-            written: written.to_owned(),
-            name: written.split('@').next().unwrap_or_default().to_owned(),
-            version,
-        });
+        let requires = requires
+            .iter()
+            .map(|&(written, version)| LibraryRequirement {
+                written: written.to_owned(),
+                name: written.split('@').next().unwrap_or_default().to_owned(),
+                version,
+            });
         Library {
             name: name.to_owned(),
             version,
@@ -113,11 +134,17 @@ mod tests {
     }
 
     fn changes(local: &[LocalLibrary], active: &[Library]) -> Vec<(String, String)> {
-        plan(local, active).into_iter().map(|planned| (planned.name, planned.change.to_string())).collect()
+        plan(local, active)
+            .into_iter()
+            .map(|planned| (planned.name, planned.change.to_string()))
+            .collect()
     }
 
     fn is(expected: &[(&str, &str)]) -> Vec<(String, String)> {
-        expected.iter().map(|(name, change)| ((*name).to_owned(), (*change).to_owned())).collect()
+        expected
+            .iter()
+            .map(|(name, change)| ((*name).to_owned(), (*change).to_owned()))
+            .collect()
     }
 
     #[test]
@@ -136,7 +163,12 @@ mod tests {
                 active("x", 1, "x", &[]),
             ]
         };
-        let nothing = [("text", "none"), ("stock", "none"), ("shop", "none"), ("x", "none")];
+        let nothing = [
+            ("text", "none"),
+            ("stock", "none"),
+            ("shop", "none"),
+            ("x", "none"),
+        ];
         assert_eq!(changes(&directory, &all("1")), is(&nothing));
         let changed = [
             ("text", "source changed"),
@@ -155,11 +187,20 @@ mod tests {
             active("floats", 1, "f", &[("text", 3)]),
             active("named", 1, "n", &[("text@3", 3)]),
         ];
-        let directory = [local("floats", "f", &["text"]), local("named", "n", &["text@3"])];
-        let expected = [("floats", "requires text, which changed"), ("named", "none")];
+        let directory = [
+            local("floats", "f", &["text"]),
+            local("named", "n", &["text@3"]),
+        ];
+        let expected = [
+            ("floats", "requires text, which changed"),
+            ("named", "none"),
+        ];
         assert_eq!(changes(&directory, &cluster), is(&expected));
         let planned = plan(&directory, &cluster);
-        assert_eq!((planned[0].active, planned[0].requires.as_slice()), (Some(1), ["text".to_owned()].as_slice()));
+        assert_eq!(
+            (planned[0].active, planned[0].requires.as_slice()),
+            (Some(1), ["text".to_owned()].as_slice())
+        );
         assert!(planned[1].requires.is_empty());
     }
 }

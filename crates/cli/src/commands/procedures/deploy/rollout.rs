@@ -14,25 +14,53 @@ use crate::failure::CommandError;
 
 /// The requests that a rollout sends to the cluster. Tests implement this trait with a fake cluster.
 pub(super) trait Registry {
-    async fn upload(&self, request: UploadLibraryRequest) -> Result<UploadLibraryResponse, ClientError>;
-    async fn activate(&self, request: ActivateLibraryRequest) -> Result<LibraryActivation, ClientError>;
-    async fn rollback(&self, request: RollbackLibraryRequest) -> Result<LibraryActivation, ClientError>;
+    async fn upload(
+        &self,
+        request: UploadLibraryRequest,
+    ) -> Result<UploadLibraryResponse, ClientError>;
+    async fn activate(
+        &self,
+        request: ActivateLibraryRequest,
+    ) -> Result<LibraryActivation, ClientError>;
+    async fn rollback(
+        &self,
+        request: RollbackLibraryRequest,
+    ) -> Result<LibraryActivation, ClientError>;
     async fn versions(&self, name: &str) -> Result<ListLibraryVersionsResponse, ClientError>;
     /// Deletes a version, or the whole library if `version` is 0.
     async fn delete(&self, name: &str, version: u64) -> Result<bool, ClientError>;
 }
 
 impl Registry for Client {
-    async fn upload(&self, request: UploadLibraryRequest) -> Result<UploadLibraryResponse, ClientError> {
+    async fn upload(
+        &self,
+        request: UploadLibraryRequest,
+    ) -> Result<UploadLibraryResponse, ClientError> {
         self.admin().upload_library_with(request).await
     }
 
-    async fn activate(&self, request: ActivateLibraryRequest) -> Result<LibraryActivation, ClientError> {
-        Ok(self.admin().activate_library(request).await?.activation.unwrap_or_default())
+    async fn activate(
+        &self,
+        request: ActivateLibraryRequest,
+    ) -> Result<LibraryActivation, ClientError> {
+        Ok(self
+            .admin()
+            .activate_library(request)
+            .await?
+            .activation
+            .unwrap_or_default())
     }
 
-    async fn rollback(&self, request: RollbackLibraryRequest) -> Result<LibraryActivation, ClientError> {
-        Ok(self.admin().rollback_library(request).await?.activation.unwrap_or_default())
+    async fn rollback(
+        &self,
+        request: RollbackLibraryRequest,
+    ) -> Result<LibraryActivation, ClientError> {
+        Ok(self
+            .admin()
+            .rollback_library(request)
+            .await?
+            .activation
+            .unwrap_or_default())
     }
 
     async fn versions(&self, name: &str) -> Result<ListLibraryVersionsResponse, ClientError> {
@@ -76,7 +104,12 @@ pub(super) struct Aborted {
 
 impl From<Aborted> for CommandError {
     fn from(aborted: Aborted) -> Self {
-        let Aborted { step, error, undone, left } = aborted;
+        let Aborted {
+            step,
+            error,
+            undone,
+            left,
+        } = aborted;
         let undone_lines = undone.iter().map(|line| format!("\n  undone: {line}"));
         let left_lines = left.iter().map(|line| format!("\n  not undone: {line}"));
         let mut told: String = undone_lines.chain(left_lines).collect();
@@ -106,7 +139,10 @@ pub(super) async fn roll_out(
             Err((error, deployed)) => {
                 let mut left = Vec::new();
                 if error.is_outcome_unknown() {
-                    left.push(format!("whether {0} was stored is not known: cirrus proc versions {0}", library.name));
+                    left.push(format!(
+                        "whether {0} was stored is not known: cirrus proc versions {0}",
+                        library.name
+                    ));
                 }
                 stored.extend(deployed);
                 return Err(abort(registry, &stored, step(), error, left, author).await);
@@ -144,8 +180,14 @@ async fn store(
         .requires
         .iter()
         .filter_map(|name| {
-            let just_stored = stored.iter().find(|deployed| deployed.name == *name).map(|deployed| deployed.version);
-            Some((name.as_str(), just_stored.or_else(|| active_version(active, name))?))
+            let just_stored = stored
+                .iter()
+                .find(|deployed| deployed.name == *name)
+                .map(|deployed| deployed.version);
+            Some((
+                name.as_str(),
+                just_stored.or_else(|| active_version(active, name))?,
+            ))
         })
         .collect();
     let request = UploadLibraryRequest {
@@ -153,12 +195,24 @@ async fn store(
         source: library.source.clone(),
         stage_only: true,
         uploaded_by: author.to_owned(),
-        pins: pins.iter().map(|(&name, &version)| LibraryPin { name: name.to_owned(), version }).collect(),
+        pins: pins
+            .iter()
+            .map(|(&name, &version)| LibraryPin {
+                name: name.to_owned(),
+                version,
+            })
+            .collect(),
         version: 0,
         request_id: None,
     };
-    let answer = registry.upload(request).await.map_err(|error| (error.into(), None))?;
-    let (header, activation) = (answer.library.unwrap_or_default(), answer.activation.unwrap_or_default());
+    let answer = registry
+        .upload(request)
+        .await
+        .map_err(|error| (error.into(), None))?;
+    let (header, activation) = (
+        answer.library.unwrap_or_default(),
+        answer.activation.unwrap_or_default(),
+    );
     let deployed = Deployed {
         name: library.name.clone(),
         // A library's first version becomes active immediately, so there is no previous one.
@@ -167,11 +221,22 @@ async fn store(
         change: library.change.clone(),
         requires: library.requires.clone(),
     };
-    let pinned = |name: &str| header.requires.iter().find(|pin| pin.written == name).map(|pin| pin.version);
-    match pins.iter().find(|(name, version)| pinned(name) != Some(**version)) {
+    let pinned = |name: &str| {
+        header
+            .requires
+            .iter()
+            .find(|pin| pin.written == name)
+            .map(|pin| pin.version)
+    };
+    match pins
+        .iter()
+        .find(|(name, version)| pinned(name) != Some(**version))
+    {
         None => Ok(deployed),
         Some((name, version)) => {
-            let problem = format!("the cluster did not pin {name}@{version}: its nodes are of an earlier version");
+            let problem = format!(
+                "the cluster did not pin {name}@{version}: its nodes are of an earlier version"
+            );
             Err((CommandError::local(problem), Some(deployed)))
         }
     }
@@ -193,22 +258,40 @@ async fn abort(
             Err(problem) => left.push(problem),
         }
     }
-    Aborted { step, error, undone, left }
+    Aborted {
+        step,
+        error,
+        undone,
+        left,
+    }
 }
 
 /// Restores the previously active version, and removes the new one. Returns a description of what was undone or, as the error, of what
 /// remains to be done by hand.
-async fn undo(registry: &impl Registry, deployed: &Deployed, author: &str) -> Result<String, String> {
+async fn undo(
+    registry: &impl Registry,
+    deployed: &Deployed,
+    author: &str,
+) -> Result<String, String> {
     let (name, pinned) = (&deployed.name, deployed.pinned());
-    let failed = |error: ClientError, command: String| format!("{pinned} ({}): {command}", error.message);
-    let listed = registry
-        .versions(name)
-        .await
-        .map_err(|error| failed(error, format!("look at it with cirrus proc versions {name}")))?;
+    let failed =
+        |error: ClientError, command: String| format!("{pinned} ({}): {command}", error.message);
+    let listed = registry.versions(name).await.map_err(|error| {
+        failed(
+            error,
+            format!("look at it with cirrus proc versions {name}"),
+        )
+    })?;
     let activation = listed.activation.unwrap_or_default();
     let Some(was) = deployed.was else {
-        if listed.versions.iter().any(|version| version.version != deployed.version) {
-            return Err(format!("{name} is new, and somebody else has stored a version of it since"));
+        if listed
+            .versions
+            .iter()
+            .any(|version| version.version != deployed.version)
+        {
+            return Err(format!(
+                "{name} is new, and somebody else has stored a version of it since"
+            ));
         }
         let command = || format!("cirrus proc delete {name}");
         return match registry.delete(name, 0).await {
@@ -218,12 +301,23 @@ async fn undo(registry: &impl Registry, deployed: &Deployed, author: &str) -> Re
     };
     let mut done = format!("{pinned} was removed; calls run version {was} as before");
     if activation.active_version == deployed.version {
-        let request = RollbackLibraryRequest { name: name.clone(), activated_by: author.to_owned(), request_id: None };
+        let request = RollbackLibraryRequest {
+            name: name.clone(),
+            activated_by: author.to_owned(),
+            request_id: None,
+        };
         let command = || format!("cirrus proc rollback {name}, then cirrus proc delete {pinned}");
-        let now = registry.rollback(request).await.map_err(|error| failed(error, command()))?.active_version;
+        let now = registry
+            .rollback(request)
+            .await
+            .map_err(|error| failed(error, command()))?
+            .active_version;
         done = format!("{pinned} was rolled back and removed; calls run version {now} again");
     } else if activation.active_version != was {
-        done = format!("{pinned} was removed; calls run version {}, by somebody else", activation.active_version);
+        done = format!(
+            "{pinned} was removed; calls run version {}, by somebody else",
+            activation.active_version
+        );
     }
     match registry.delete(name, deployed.version).await {
         Ok(_) => Ok(done),
@@ -233,7 +327,11 @@ async fn undo(registry: &impl Registry, deployed: &Deployed, author: &str) -> Re
 
 /// Returns the commands that undo a successful rollout, in the order in which to run them.
 pub(super) fn commands_to_undo(deployed: &[Deployed]) -> Vec<String> {
-    let is_new = |name: &String| deployed.iter().any(|other| other.name == *name && other.was.is_none());
+    let is_new = |name: &String| {
+        deployed
+            .iter()
+            .any(|other| other.name == *name && other.was.is_none())
+    };
     let mut commands = Vec::new();
     for library in deployed.iter().rev() {
         if library.was.is_none() {

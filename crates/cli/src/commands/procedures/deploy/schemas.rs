@@ -25,7 +25,11 @@ pub(super) async fn plan(
             Err(error) => return Err(error),
         };
         let is_changed = !cirrus_catalog::is_unchanged(&current, &request);
-        planned.push(PlannedSchema { request, was: current.version, is_changed });
+        planned.push(PlannedSchema {
+            request,
+            was: current.version,
+            is_changed,
+        });
     }
     Ok(planned)
 }
@@ -43,7 +47,13 @@ impl PlannedSchema {
     /// Returns a line that describes the result; `None` if the schema has not changed.
     pub(super) fn line(&self, dry_run: bool) -> Option<String> {
         let verb = if dry_run { "would store" } else { "stored" };
-        self.is_changed.then(|| format!("{verb} schema {} version {}", self.request.dbname, self.was + 1))
+        self.is_changed.then(|| {
+            format!(
+                "{verb} schema {} version {}",
+                self.request.dbname,
+                self.was + 1
+            )
+        })
     }
 
     pub(super) fn object(&self) -> Value {

@@ -40,31 +40,47 @@ impl LibrarySources for Sources {
     fn source(&self, name: &str, version: Option<u64>) -> Result<Bytes, Failure> {
         let wanted = (name.to_owned(), version);
         match self.directory.source(name, version) {
-            Err(failure) if failure.reason == Reason::LibraryNotFound => match self.fetched.get(&wanted) {
-                Some(source) => Ok(source.clone()),
-                None => {
-                    self.missing.borrow_mut().insert(wanted);
-                    Err(failure)
+            Err(failure) if failure.reason == Reason::LibraryNotFound => {
+                match self.fetched.get(&wanted) {
+                    Some(source) => Ok(source.clone()),
+                    None => {
+                        self.missing.borrow_mut().insert(wanted);
+                        Err(failure)
+                    }
                 }
-            },
+            }
             other => other,
         }
     }
 }
 
 /// Reads and inspects the libraries in the directory, and sorts them so that each comes after those that it requires.
-pub(super) async fn read(directory: &LibraryDirectory, client: &Client) -> Result<Local, CommandError> {
+pub(super) async fn read(
+    directory: &LibraryDirectory,
+    client: &Client,
+) -> Result<Local, CommandError> {
     let names = directory.libraries()?;
     if names.is_empty() {
-        let problem = format!("{}: there are no libraries, which are *.lua or *.luau", directory.path().display());
+        let problem = format!(
+            "{}: there are no libraries, which are *.lua or *.luau",
+            directory.path().display()
+        );
         return Err(CommandError::local(problem));
     }
-    let mut sources = Sources { directory: directory.clone(), fetched: BTreeMap::new(), missing: RefCell::default() };
+    let mut sources = Sources {
+        directory: directory.clone(),
+        fetched: BTreeMap::new(),
+        missing: RefCell::default(),
+    };
     let mut asked = BTreeSet::new();
     loop {
         let linked = link(&sources, &names);
-        let missing: Vec<Wanted> =
-            sources.missing.take().into_iter().filter(|wanted| !asked.contains(wanted)).collect();
+        let missing: Vec<Wanted> = sources
+            .missing
+            .take()
+            .into_iter()
+            .filter(|wanted| !asked.contains(wanted))
+            .collect();
         if missing.is_empty() {
             let libraries = linked.map_err(ClientError::from)?;
             return Ok(Local { sources, libraries });

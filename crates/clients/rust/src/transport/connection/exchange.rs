@@ -40,7 +40,10 @@ impl tower_service::Service<Request<Body>> for Connection {
 /// on the request.
 pub(crate) enum Exchange {
     Refused(Option<h2::Error>),
-    Sent { answer: ResponseFuture, upload: Option<Upload> },
+    Sent {
+        answer: ResponseFuture,
+        upload: Option<Upload>,
+    },
 }
 
 impl Future for Exchange {
@@ -49,16 +52,23 @@ impl Future for Exchange {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let (answer, upload) = match &mut *self {
             Exchange::Refused(error) => {
-                return Poll::Ready(Err(error.take().expect("invariant: polled to its end once")));
+                return Poll::Ready(Err(error
+                    .take()
+                    .expect("invariant: polled to its end once")));
             }
             Exchange::Sent { answer, upload } => (answer, upload),
         };
-        if upload.as_mut().is_some_and(|upload| Pin::new(upload).poll(cx).is_ready()) {
+        if upload
+            .as_mut()
+            .is_some_and(|upload| Pin::new(upload).poll(cx).is_ready())
+        {
             *upload = None;
         }
         let answer = ready!(Pin::new(answer).poll(cx))?;
         // Continue to send the requests of a stream while answers arrive.
-        let upload = upload.take().map(|upload| tokio::spawn(upload).abort_handle());
+        let upload = upload
+            .take()
+            .map(|upload| tokio::spawn(upload).abort_handle());
         Poll::Ready(Ok(answer.map(|stream| AnswerBody::new(stream, upload))))
     }
 }
@@ -81,7 +91,13 @@ pub(crate) struct Upload {
 
 impl Upload {
     fn new(body: Body, stream: SendStream<Bytes>) -> Self {
-        Upload { body, stream, waiting: Bytes::new(), following: None, ended: false }
+        Upload {
+            body,
+            stream,
+            waiting: Bytes::new(),
+            following: None,
+            ended: false,
+        }
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
@@ -182,13 +198,21 @@ mod tests {
     struct CountsWrites(DuplexStream, Arc<AtomicUsize>);
 
     impl AsyncRead for CountsWrites {
-        fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        fn poll_read(
+            mut self: Pin<&mut Self>,
+            cx: &mut Context<'_>,
+            buffer: &mut ReadBuf<'_>,
+        ) -> Poll<io::Result<()>> {
             Pin::new(&mut self.0).poll_read(cx, buffer)
         }
     }
 
     impl AsyncWrite for CountsWrites {
-        fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            cx: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
             self.1.fetch_add(1, Ordering::SeqCst);
             Pin::new(&mut self.0).poll_write(cx, bytes)
         }
@@ -226,8 +250,10 @@ mod tests {
         let (near, far) = duplex(1 << 20);
         tokio::spawn(echo(far));
         let writes = Arc::new(AtomicUsize::new(0));
-        let (requests, driven) =
-            h2::client::Builder::new().handshake::<_, Bytes>(CountsWrites(near, Arc::clone(&writes))).await.unwrap();
+        let (requests, driven) = h2::client::Builder::new()
+            .handshake::<_, Bytes>(CountsWrites(near, Arc::clone(&writes)))
+            .await
+            .unwrap();
         tokio::spawn(driven);
         let mut connection = Connection {
             authorization: Default::default(),
@@ -239,14 +265,20 @@ mod tests {
 
         // The first requests are sent before either side knows the other's settings and window.
         for bytes in [0, 1, 300, REST_BYTES_MAX, REST_BYTES_MAX + 1, 200_000, 300] {
-            let request = Request::post("http://node/").body(Body::new("x".repeat(bytes))).unwrap();
-            std::future::poll_fn(|cx| connection.poll_ready(cx)).await.unwrap();
+            let request = Request::post("http://node/")
+                .body(Body::new("x".repeat(bytes)))
+                .unwrap();
+            std::future::poll_fn(|cx| connection.poll_ready(cx))
+                .await
+                .unwrap();
             writes.store(0, Ordering::SeqCst);
             let answer = connection.call(request).await.unwrap();
             let written = writes.load(Ordering::SeqCst);
             let mut body = answer.into_body();
             let mut echoed = 0;
-            while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+            while let Some(frame) =
+                std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
+            {
                 echoed += frame.unwrap().into_data().unwrap().len();
             }
             assert_eq!(echoed, bytes);

@@ -56,10 +56,20 @@ impl Connection {
         cluster: &ClusterName,
         silent: &Arc<AtomicBool>,
     ) -> Result<Connection, String> {
-        let origin: Uri = format!("http://{address}").parse().map_err(|error| format!("not an address: {error}"))?;
-        match timeout(config.connect_timeout, Self::dial(address, origin, config, cluster, silent)).await {
+        let origin: Uri = format!("http://{address}")
+            .parse()
+            .map_err(|error| format!("not an address: {error}"))?;
+        match timeout(
+            config.connect_timeout,
+            Self::dial(address, origin, config, cluster, silent),
+        )
+        .await
+        {
             Ok(dialed) => dialed,
-            Err(_) => Err(format!("no connection within {} ms", config.connect_timeout.as_millis())),
+            Err(_) => Err(format!(
+                "no connection within {} ms",
+                config.connect_timeout.as_millis()
+            )),
         }
     }
 
@@ -70,17 +80,26 @@ impl Connection {
         cluster: &ClusterName,
         silent: &Arc<AtomicBool>,
     ) -> Result<Connection, String> {
-        let socket = config.connector.connect(address).await.map_err(|error| error.to_string())?;
+        let socket = config
+            .connector
+            .connect(address)
+            .await
+            .map_err(|error| error.to_string())?;
         let arrivals = Arc::new(AtomicU64::new(0));
         let (requests, mut connection) = h2::client::Builder::new()
             .enable_push(false)
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .initial_max_send_streams(INITIAL_STREAMS)
-            .handshake::<_, Bytes>(Socket { stream: socket, arrivals: Arc::clone(&arrivals) })
+            .handshake::<_, Bytes>(Socket {
+                stream: socket,
+                arrivals: Arc::clone(&arrivals),
+            })
             .await
             .map_err(|error| error.to_string())?;
-        let mut pings = connection.ping_pong().expect("invariant: ping_pong is taken once");
+        let mut pings = connection
+            .ping_pong()
+            .expect("invariant: ping_pong is taken once");
         tokio::select! {
             ended = &mut connection => {
                 return Err(ended.err().map_or("the node closed the connection".to_owned(), |error| error.to_string()));
@@ -94,7 +113,13 @@ impl Connection {
             arrivals,
             silent: Arc::clone(silent),
         };
-        tokio::spawn(drive(connection, pings, keepalive, Arc::clone(&ended), address.to_owned()));
+        tokio::spawn(drive(
+            connection,
+            pings,
+            keepalive,
+            Arc::clone(&ended),
+            address.to_owned(),
+        ));
         Ok(Connection {
             requests,
             origin,
@@ -116,17 +141,22 @@ impl Connection {
         is_whole: bool,
     ) -> Result<(ResponseFuture, SendStream<Bytes>), h2::Error> {
         if let Some(cluster) = self.cluster.get() {
-            request.headers_mut().insert(const { HeaderName::from_static(CLUSTER_METADATA) }, cluster.clone());
+            request.headers_mut().insert(
+                const { HeaderName::from_static(CLUSTER_METADATA) },
+                cluster.clone(),
+            );
         }
         if let Some((name, value)) = self.authorization.header() {
             request.headers_mut().insert(name, value);
         }
-        self.requests.send_request(request, is_whole).inspect_err(|error| {
-            // The node is closing the connection, so the next request needs a new one.
-            if error.is_go_away() {
-                self.ended.store(true, Ordering::Release);
-            }
-        })
+        self.requests
+            .send_request(request, is_whole)
+            .inspect_err(|error| {
+                // The node is closing the connection, so the next request needs a new one.
+                if error.is_go_away() {
+                    self.ended.store(true, Ordering::Release);
+                }
+            })
     }
 
     pub(crate) fn is_open(&self) -> bool {

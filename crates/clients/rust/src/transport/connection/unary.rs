@@ -25,7 +25,8 @@ impl Connection {
         let answer = {
             let (mut request, mut uri) = (Request::new(()), self.origin().into_parts());
             uri.path_and_query = Some(PathAndQuery::from_static(path));
-            *request.uri_mut() = Uri::from_parts(uri).expect("invariant: an origin has a scheme and an authority");
+            *request.uri_mut() =
+                Uri::from_parts(uri).expect("invariant: an origin has a scheme and an authority");
             *request.method_mut() = Method::POST;
             let headers = request.headers_mut();
             headers.insert(TE, const { HeaderValue::from_static("trailers") });
@@ -44,22 +45,34 @@ impl Connection {
             return Err(status);
         }
         if head.status != StatusCode::OK {
-            return Err(Status::new(code_of(head.status), format!("the answer has the HTTP status {}", head.status)));
+            return Err(Status::new(
+                code_of(head.status),
+                format!("the answer has the HTTP status {}", head.status),
+            ));
         }
         let mut message = OneMessage::new(bytes_max);
         while let Some(part) = body.data().await.transpose()? {
             body.flow_control().release_capacity(part.len())?;
             message.push(&part)?;
         }
-        match body.trailers().await?.filter(|trailers| trailers.contains_key(Status::GRPC_STATUS)) {
-            Some(trailers) => failure(&trailers).map_or_else(|| Ok((head.headers, message.finish()?)), Err),
+        match body
+            .trailers()
+            .await?
+            .filter(|trailers| trailers.contains_key(Status::GRPC_STATUS))
+        {
+            Some(trailers) => {
+                failure(&trailers).map_or_else(|| Ok((head.headers, message.finish()?)), Err)
+            }
             None => Err(Status::unknown("the answer ended without a status")),
         }
     }
 }
 
 fn failure(headers: &HeaderMap) -> Option<Status> {
-    headers.get(Status::GRPC_STATUS).filter(|code| *code != "0").and_then(|_| Status::from_header_map(headers))
+    headers
+        .get(Status::GRPC_STATUS)
+        .filter(|code| *code != "0")
+        .and_then(|_| Status::from_header_map(headers))
 }
 
 /// Source: "HTTP to gRPC Status Code Mapping". Only proxies answer like this.

@@ -16,8 +16,8 @@ pub(super) fn check_steps(count: usize) -> Result<(), Failure> {
         return Ok(());
     }
     let text = format!(
-        "more than {STEPS_MAX} steps of transactions are later than the time that all shards have reached. Choose a time that `cirrus \
-         backup list` shows"
+        "more than {STEPS_MAX} steps of transactions are later than the time that all shards have \
+         reached. Choose a time that `cirrus backup list` shows"
     );
     Err(Failure::new(Reason::ResultTooLarge, text))
 }
@@ -54,7 +54,10 @@ pub(in crate::restore) struct Needs {
 impl Needs {
     /// Creates a list that leaves out the steps up to a time, since all of these are restored.
     pub(in crate::restore) fn after(after_ms: u64) -> Needs {
-        Needs { after_ms, list: Vec::new() }
+        Needs {
+            after_ms,
+            list: Vec::new(),
+        }
     }
 
     /// A commit needs its locks: it has read what came before them.
@@ -64,11 +67,20 @@ impl Needs {
         by: Option<(ChangeAddress, u64)>,
     ) -> Result<(), Failure> {
         for effect in effects {
-            let Some(commit) = commit_stored_by(effect)? else { continue };
+            let Some(commit) = commit_stored_by(effect)? else {
+                continue;
+            };
             for receipt in &commit.receipts {
-                let (step, slots) =
-                    (Step::Lock((commit.transaction_id, receipt.token)), receipt.slots.unwrap_or_default());
-                self.add(Need { by, step, slots, step_at_ms: receipt.locked_at_ms })?;
+                let (step, slots) = (
+                    Step::Lock((commit.transaction_id, receipt.token)),
+                    receipt.slots.unwrap_or_default(),
+                );
+                self.add(Need {
+                    by,
+                    step,
+                    slots,
+                    step_at_ms: receipt.locked_at_ms,
+                })?;
             }
         }
         Ok(())
@@ -83,12 +95,21 @@ impl Needs {
         if !command.is_release() || users_with_timers_of(command.effects).is_empty() {
             return Ok(());
         }
-        let (step, slots) = (Step::Commit(command.record.transaction_id), one_slot(command.record.home_slot));
-        self.add(Need { by, step, slots, step_at_ms: command.committed_at_ms() })
+        let (step, slots) = (
+            Step::Commit(command.record.transaction_id),
+            one_slot(command.record.home_slot),
+        );
+        self.add(Need {
+            by,
+            step,
+            slots,
+            step_at_ms: command.committed_at_ms(),
+        })
     }
 
     fn add(&mut self, need: Need) -> Result<(), Failure> {
-        self.list.extend((need.step_at_ms > self.after_ms).then_some(need));
+        self.list
+            .extend((need.step_at_ms > self.after_ms).then_some(need));
         check_steps(self.list.len())
     }
 }

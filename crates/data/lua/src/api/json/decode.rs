@@ -15,18 +15,37 @@ use crate::walk::Ticks;
 /// a few hundredths of a second.
 const TEXT_BYTES_MAX: usize = 16 << 20;
 
-pub(super) fn decode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
+pub(super) fn decode(
+    context: &Context,
+    lua: &Lua,
+    arguments: &[Value],
+) -> Result<Returned, Raised> {
     let Value::String(text) = &arguments[0] else {
-        return Err(Raised::Misuse(format!("expected a string, got {}", type_name(&arguments[0]))));
+        return Err(Raised::Misuse(format!(
+            "expected a string, got {}",
+            type_name(&arguments[0])
+        )));
     };
     let bytes = text.as_bytes();
     if bytes.len() > TEXT_BYTES_MAX {
-        let problem = format!("the text is {} bytes, above the limit of {TEXT_BYTES_MAX}", bytes.len());
+        let problem = format!(
+            "the text is {} bytes, above the limit of {TEXT_BYTES_MAX}",
+            bytes.len()
+        );
         return Err(Raised::Misuse(problem));
     }
-    let mut builder = Builder { context, lua, ticks: Ticks::default(), stopped: None };
+    let mut builder = Builder {
+        context,
+        lua,
+        ticks: Ticks::default(),
+        stopped: None,
+    };
     let mut reader = serde_json::Deserializer::from_slice(&bytes);
-    let built = Node { builder: &mut builder, depth: 0 }.deserialize(&mut reader);
+    let built = Node {
+        builder: &mut builder,
+        depth: 0,
+    }
+    .deserialize(&mut reader);
     let read = built.and_then(|built| reader.end().map(|()| built));
     match (builder.stopped, read) {
         (Some(error), _) => Err(Raised::Lua(error)),
@@ -95,13 +114,19 @@ impl<'de> Visitor<'de> for Node<'_, '_> {
 
     fn visit_i64<E>(self, value: i64) -> Result<Returned, E> {
         let exact = (-EXACT_INTEGER_MAX..=EXACT_INTEGER_MAX).contains(&value);
-        Ok(if exact { Returned::Value(Value::Integer(value)) } else { Returned::Integer(value) })
+        Ok(if exact {
+            Returned::Value(Value::Integer(value))
+        } else {
+            Returned::Integer(value)
+        })
     }
 
     fn visit_u64<E: serde::de::Error>(self, value: u64) -> Result<Returned, E> {
         match i64::try_from(value) {
             Ok(value) => self.visit_i64(value),
-            Err(_) => Err(E::custom(format!("the number {value} does not fit in signed 64 bits"))),
+            Err(_) => Err(E::custom(format!(
+                "the number {value} does not fit in signed 64 bits"
+            ))),
         }
     }
 
@@ -111,7 +136,9 @@ impl<'de> Visitor<'de> for Node<'_, '_> {
 
     fn visit_str<E: serde::de::Error>(self, value: &str) -> Result<Returned, E> {
         let string = self.builder.lua.create_string(value);
-        Ok(Returned::Value(Value::String(self.builder.stop_at(string)?)))
+        Ok(Returned::Value(Value::String(
+            self.builder.stop_at(string)?,
+        )))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Returned, A::Error> {
@@ -119,7 +146,10 @@ impl<'de> Visitor<'de> for Node<'_, '_> {
         let table = self.builder.lua.create_table();
         let table = self.builder.stop_at(table)?;
         let mut length = 0;
-        while let Some(element) = elements.next_element_seed(Node { builder: self.builder, depth: self.depth + 1 })? {
+        while let Some(element) = elements.next_element_seed(Node {
+            builder: self.builder,
+            depth: self.depth + 1,
+        })? {
             length += 1;
             let set = self.builder.context.set(&table, length, element);
             self.builder.stop_at(set)?;
@@ -134,7 +164,10 @@ impl<'de> Visitor<'de> for Node<'_, '_> {
         let table = self.builder.lua.create_table();
         let table = self.builder.stop_at(table)?;
         while let Some(name) = fields.next_key_seed(Name(self.builder))? {
-            let value = fields.next_value_seed(Node { builder: self.builder, depth: self.depth + 1 })?;
+            let value = fields.next_value_seed(Node {
+                builder: self.builder,
+                depth: self.depth + 1,
+            })?;
             let set = self.builder.context.set(&table, name, value);
             self.builder.stop_at(set)?;
         }

@@ -15,8 +15,15 @@ use crate::walk::{Shape, Walk};
 /// Strings are escaped in pieces of this size, with a check of time and memory between them.
 const PIECE_BYTES: usize = 64 * 1024;
 
-pub(super) fn encode(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
-    let mut encoder = Encoder { walk: Walk::new(context, DEPTH_MAX), output: Vec::new() };
+pub(super) fn encode(
+    context: &Context,
+    lua: &Lua,
+    arguments: &[Value],
+) -> Result<Returned, Raised> {
+    let mut encoder = Encoder {
+        walk: Walk::new(context, DEPTH_MAX),
+        output: Vec::new(),
+    };
     encoder.value(&arguments[0])?;
     Ok(Returned::Value(string(lua, &encoder.output)?))
 }
@@ -35,7 +42,9 @@ impl Encoder<'_> {
             value if value.is_null() => self.output.extend(b"null"),
             Value::Boolean(true) => self.output.extend(b"true"),
             Value::Boolean(false) => self.output.extend(b"false"),
-            Value::Integer(integer) => write!(self.output, "{integer}").map_err(mlua::Error::external)?,
+            Value::Integer(integer) => {
+                write!(self.output, "{integer}").map_err(mlua::Error::external)?
+            }
             // Write negative zero as 0, not as -0, just as `kv.put` does.
             Value::Number(0.0) => self.output.push(b'0'),
             Value::Number(number) if number.is_finite() => {
@@ -50,7 +59,11 @@ impl Encoder<'_> {
     }
 
     fn table(&mut self, table: &Table) -> Result<(), Raised> {
-        match self.walk.enter(table).map_err(|problem| self.refused(problem))? {
+        match self
+            .walk
+            .enter(table)
+            .map_err(|problem| self.refused(problem))?
+        {
             Shape::Map => self.object(table)?,
             Shape::List(length) => self.array(table, length)?,
         }
@@ -111,12 +124,17 @@ impl Encoder<'_> {
 
     fn string(&mut self, bytes: &[u8]) -> Result<(), Raised> {
         if let Err(error) = std::str::from_utf8(bytes) {
-            return Err(self.refused(format!("the string is not UTF-8 at byte {}", error.valid_up_to() + 1)));
+            return Err(self.refused(format!(
+                "the string is not UTF-8 at byte {}",
+                error.valid_up_to() + 1
+            )));
         }
         self.output.push(b'"');
         for piece in bytes.chunks(PIECE_BYTES) {
             self.walk.context.check_budget()?;
-            self.walk.context.check_memory(self.output.len() + piece.len())?;
+            self.walk
+                .context
+                .check_memory(self.output.len() + piece.len())?;
             escape(piece, &mut self.output);
         }
         self.output.push(b'"');
@@ -158,7 +176,12 @@ fn escape(piece: &[u8], output: &mut Vec<u8>) {
         plain_from = index + 1;
         output.extend([b'\\', letter]);
         if letter == b'u' {
-            output.extend([b'0', b'0', HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]]);
+            output.extend([
+                b'0',
+                b'0',
+                HEX[usize::from(byte >> 4)],
+                HEX[usize::from(byte & 15)],
+            ]);
         }
     }
     output.extend_from_slice(&piece[plain_from..]);

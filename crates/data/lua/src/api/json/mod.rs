@@ -37,14 +37,32 @@ use crate::text::type_name;
 const DEPTH_MAX: usize = 64;
 
 pub(super) const FUNCTIONS: &[PureFunction] = &[
-    PureFunction { table: Some("json"), name: "encode", arguments: 1..=1, run: encode::encode },
-    PureFunction { table: Some("json"), name: "decode", arguments: 1..=1, run: decode::decode },
-    PureFunction { table: Some("json"), name: "array", arguments: 1..=1, run: array },
+    PureFunction {
+        table: Some("json"),
+        name: "encode",
+        arguments: 1..=1,
+        run: encode::encode,
+    },
+    PureFunction {
+        table: Some("json"),
+        name: "decode",
+        arguments: 1..=1,
+        run: decode::decode,
+    },
+    PureFunction {
+        table: Some("json"),
+        name: "array",
+        arguments: 1..=1,
+        run: array,
+    },
 ];
 
 fn array(context: &Context, _lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
     let Value::Table(table) = &arguments[0] else {
-        return Err(Raised::Misuse(format!("expected a table, got {}", type_name(&arguments[0]))));
+        return Err(Raised::Misuse(format!(
+            "expected a table, got {}",
+            type_name(&arguments[0])
+        )));
     };
     match table.metatable() {
         None if table.is_readonly() => Err(Raised::Misuse("the table is read-only".to_owned())),
@@ -52,7 +70,11 @@ fn array(context: &Context, _lua: &Lua, arguments: &[Value]) -> Result<Returned,
             table.set_metatable(Some(context.array.clone()))?;
             Ok(Returned::Value(Value::Table(table.clone())))
         }
-        Some(metatable) if metatable == context.array => Ok(Returned::Value(Value::Table(table.clone()))),
-        Some(_) => Err(Raised::Misuse("the table has a metatable already".to_owned())),
+        Some(metatable) if metatable == context.array => {
+            Ok(Returned::Value(Value::Table(table.clone())))
+        }
+        Some(_) => Err(Raised::Misuse(
+            "the table has a metatable already".to_owned(),
+        )),
     }
 }

@@ -27,12 +27,28 @@ use super::{Access, Answer, MANY, Operation, Raised, expect_text, one};
 use crate::databases::{SqlDatabases, SqlRequest};
 
 pub(crate) const OPERATIONS: &[Operation] = &[
-    Operation { table: Some("sql"), name: "exec", arguments: 2..=MANY, returns: 1, run: execute },
-    Operation { table: Some("sql"), name: "query", arguments: 2..=MANY, returns: 1, run: query },
+    Operation {
+        table: Some("sql"),
+        name: "exec",
+        arguments: 2..=MANY,
+        returns: 1,
+        run: execute,
+    },
+    Operation {
+        table: Some("sql"),
+        name: "query",
+        arguments: 2..=MANY,
+        returns: 1,
+        run: query,
+    },
 ];
 
-pub(super) const FUNCTIONS: &[PureFunction] =
-    &[PureFunction { table: Some("sql"), name: "blob", arguments: 1..=1, run: blob }];
+pub(super) const FUNCTIONS: &[PureFunction] = &[PureFunction {
+    table: Some("sql"),
+    name: "blob",
+    arguments: 1..=1,
+    run: blob,
+}];
 
 /// The databases that a call can use, and the facts about the call that its SQL requests need.
 pub struct Sql<'a> {
@@ -63,8 +79,17 @@ fn run(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], read_only: b
         access.budget.exhaust();
         return Err(out_of_time());
     }
-    let ParsedRequest { database, statements, is_list } =
-        ParsedRequest::read(lua, sql.context, access.transaction.limits(), sql.key, arguments)?;
+    let ParsedRequest {
+        database,
+        statements,
+        is_list,
+    } = ParsedRequest::read(
+        lua,
+        sql.context,
+        access.transaction.limits(),
+        sql.key,
+        arguments,
+    )?;
     if access.trace.is_some() {
         access.described = Some(request::description(&database, &statements));
     }

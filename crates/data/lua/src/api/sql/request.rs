@@ -50,20 +50,32 @@ impl ParsedRequest {
         arguments: &[Value],
     ) -> Result<ParsedRequest, Raised> {
         let database = database(lua, key, &arguments[0])?;
-        let mut reader = Reader { context, bytes: 0, bytes_max: limits.write_set_bytes, ticks: Ticks::default() };
+        let mut reader = Reader {
+            context,
+            bytes: 0,
+            bytes_max: limits.write_set_bytes,
+            ticks: Ticks::default(),
+        };
         let (statements, is_list) = match &arguments[1] {
             Value::Table(list) if arguments.len() == 2 => (reader.list(list)?, true),
             Value::Table(_) => {
-                return Err(Raised::Misuse("a list of statements has the parameters with each statement".to_owned()));
+                return Err(Raised::Misuse(
+                    "a list of statements has the parameters with each statement".to_owned(),
+                ));
             }
             text => (vec![reader.statement(text, &arguments[2..])?], false),
         };
-        Ok(ParsedRequest { database, statements, is_list })
+        Ok(ParsedRequest {
+            database,
+            statements,
+            is_list,
+        })
     }
 }
 
 fn database(lua: &Lua, key: Option<&Bytes>, given: &Value) -> Result<SqlDatabase, Raised> {
-    let (mut dbname, mut dbfile, mut user) = (None, 0, key.map(|key| key.slice_ref(routing_key(key))));
+    let (mut dbname, mut dbfile, mut user) =
+        (None, 0, key.map(|key| key.slice_ref(routing_key(key))));
     match given {
         Value::Table(_) => {
             for (name, value) in options(Some(given))? {
@@ -81,7 +93,11 @@ fn database(lua: &Lua, key: Option<&Bytes>, given: &Value) -> Result<SqlDatabase
     let user = user.ok_or_else(|| missing("user: there is no call whose key tells it"))?;
     let dbname = String::from_utf8(dbname.ok_or_else(|| missing("dbname"))?.into());
     let dbname = dbname.map_err(|_| Raised::Misuse("dbname must be UTF-8".to_owned()))?;
-    Ok(SqlDatabase { dbfile, user, dbname })
+    Ok(SqlDatabase {
+        dbfile,
+        user,
+        dbname,
+    })
 }
 
 struct Reader<'a> {
@@ -101,7 +117,9 @@ impl Reader<'_> {
                 Value::Table(statement) => {
                     let parts = self.elements(statement, "a statement with its parameters")?;
                     let Some((text, parameters)) = parts.split_first() else {
-                        return Err(Raised::Misuse("a statement with its parameters is empty".to_owned()));
+                        return Err(Raised::Misuse(
+                            "a statement with its parameters is empty".to_owned(),
+                        ));
                     };
                     self.statement(text, parameters)?
                 }
@@ -120,37 +138,63 @@ impl Reader<'_> {
             self.count(0)?;
             match pair?.0 {
                 Value::Integer(place) if (1..=length as i64).contains(&place) => count += 1,
-                _ => return Err(Raised::Misuse(format!("{what} is no list, or has a hole: json.null can fill it"))),
+                _ => {
+                    return Err(Raised::Misuse(format!(
+                        "{what} is no list, or has a hole: json.null can fill it"
+                    )));
+                }
             }
         }
         if count != length {
-            return Err(Raised::Misuse(format!("{what} has a hole: json.null can fill it")));
+            return Err(Raised::Misuse(format!(
+                "{what} has a hole: json.null can fill it"
+            )));
         }
-        Ok((1..=length).map(|place| table.raw_get(place)).collect::<mlua::Result<_>>()?)
+        Ok((1..=length)
+            .map(|place| table.raw_get(place))
+            .collect::<mlua::Result<_>>()?)
     }
 
     fn statement(&mut self, text: &Value, given: &[Value]) -> Result<SqlStatement, Raised> {
         let Value::String(text) = text else {
-            return Err(Raised::Misuse(format!("a statement must be a string, got {}", type_name(text))));
+            return Err(Raised::Misuse(format!(
+                "a statement must be a string, got {}",
+                type_name(text)
+            )));
         };
         let sql = self.text(&text.as_bytes(), "a statement")?;
-        let mut statement = SqlStatement { sql, ..SqlStatement::default() };
+        let mut statement = SqlStatement {
+            sql,
+            ..SqlStatement::default()
+        };
         match given {
             [Value::Table(named)] => {
                 for pair in named.pairs::<Value, Value>() {
                     let (name, value) = pair?;
                     let Value::String(name) = name else {
-                        return Err(Raised::Misuse(format!("a parameter's name is a {}", type_name(&name))));
+                        return Err(Raised::Misuse(format!(
+                            "a parameter's name is a {}",
+                            type_name(&name)
+                        )));
                     };
                     let name = self.text(&name.as_bytes(), "a parameter's name")?;
                     let cell = self.cell(&value, || format!("parameter {name}"))?;
-                    let name = if name.starts_with([':', '@', '$']) { name } else { format!(":{name}") };
-                    statement.named_parameters.push(SqlNamedParameter { name, value: Some(cell) });
+                    let name = if name.starts_with([':', '@', '$']) {
+                        name
+                    } else {
+                        format!(":{name}")
+                    };
+                    statement.named_parameters.push(SqlNamedParameter {
+                        name,
+                        value: Some(cell),
+                    });
                 }
             }
             _ => {
                 for (number, value) in (1..).zip(given) {
-                    statement.parameters.push(self.cell(value, || format!("parameter {number}"))?);
+                    statement
+                        .parameters
+                        .push(self.cell(value, || format!("parameter {number}"))?);
                 }
             }
         }
@@ -166,8 +210,12 @@ impl Reader<'_> {
             Value::Number(number) => sql_cell::Kind::Double(*number),
             Value::String(string) => {
                 let bytes = string.as_bytes();
-                let text = std::str::from_utf8(&bytes)
-                    .map_err(|_| Raised::Misuse(format!("{} is no UTF-8: sql.blob makes bytes a blob", what())))?;
+                let text = std::str::from_utf8(&bytes).map_err(|_| {
+                    Raised::Misuse(format!(
+                        "{} is no UTF-8: sql.blob makes bytes a blob",
+                        what()
+                    ))
+                })?;
                 self.count(text.len())?;
                 sql_cell::Kind::Text(text.to_owned())
             }
@@ -175,7 +223,13 @@ impl Reader<'_> {
                 self.count(buffer.len())?;
                 sql_cell::Kind::Blob(buffer.to_vec().into())
             }
-            other => return Err(Raised::Misuse(format!("{} is a {}", what(), type_name(other)))),
+            other => {
+                return Err(Raised::Misuse(format!(
+                    "{} is a {}",
+                    what(),
+                    type_name(other)
+                )));
+            }
         };
         self.count(0)?;
         Ok(SqlCell { kind: Some(kind) })
@@ -183,7 +237,8 @@ impl Reader<'_> {
 
     fn text(&mut self, bytes: &[u8], what: &str) -> Result<String, Raised> {
         self.count(bytes.len())?;
-        let text = std::str::from_utf8(bytes).map_err(|_| Raised::Misuse(format!("{what} must be UTF-8")))?;
+        let text = std::str::from_utf8(bytes)
+            .map_err(|_| Raised::Misuse(format!("{what} must be UTF-8")))?;
         Ok(text.to_owned())
     }
 
@@ -195,7 +250,9 @@ impl Reader<'_> {
         if self.bytes > self.bytes_max {
             let (actual, limit) = (self.bytes, self.bytes_max);
             let problem = format!("{actual} bytes or more in all, above the limit of {limit}");
-            let failure = Failure::invalid_field("statements", problem).with("actual", actual).with("limit", limit);
+            let failure = Failure::invalid_field("statements", problem)
+                .with("actual", actual)
+                .with("limit", limit);
             return Err(failure.into());
         }
         Ok(())
@@ -223,9 +280,23 @@ fn one_statement(statement: &SqlStatement) -> String {
     if text.len() < words.len() || head.len() < statement.sql.len() {
         text.push('…');
     }
-    let named = statement.named_parameters.iter().filter_map(|parameter| parameter.value.as_ref());
-    let mut sizes: Vec<String> = statement.parameters.iter().chain(named).take(PARAMETERS_TOLD).map(size).collect();
-    if statement.parameters.len().max(statement.named_parameters.len()) > PARAMETERS_TOLD {
+    let named = statement
+        .named_parameters
+        .iter()
+        .filter_map(|parameter| parameter.value.as_ref());
+    let mut sizes: Vec<String> = statement
+        .parameters
+        .iter()
+        .chain(named)
+        .take(PARAMETERS_TOLD)
+        .map(size)
+        .collect();
+    if statement
+        .parameters
+        .len()
+        .max(statement.named_parameters.len())
+        > PARAMETERS_TOLD
+    {
         sizes.push("…".to_owned());
     }
     if !sizes.is_empty() {

@@ -24,14 +24,31 @@ pub(super) struct Tables<'a> {
 
 impl<'a> Tables<'a> {
     pub(super) fn new(lua: &'a Lua, context: &'a Context) -> Self {
-        Tables { lua, context, ticks: Ticks::default() }
+        Tables {
+            lua,
+            context,
+            ticks: Ticks::default(),
+        }
     }
 
     /// Converts the results of a single statement, or of a list. `rows_only` is set for queries.
-    pub(super) fn answer(&mut self, results: Vec<SqlResult>, is_list: bool, rows_only: bool) -> mlua::Result<Value> {
-        let answers = if is_list { Some(self.list(results.len())?) } else { None };
+    pub(super) fn answer(
+        &mut self,
+        results: Vec<SqlResult>,
+        is_list: bool,
+        rows_only: bool,
+    ) -> mlua::Result<Value> {
+        let answers = if is_list {
+            Some(self.list(results.len())?)
+        } else {
+            None
+        };
         for (result, place) in results.into_iter().zip(1..) {
-            let answer = if rows_only { self.rows(result)? } else { self.changes(result)? };
+            let answer = if rows_only {
+                self.rows(result)?
+            } else {
+                self.changes(result)?
+            };
             match &answers {
                 Some(answers) => answers.raw_set(place, answer)?,
                 None => return Ok(Value::Table(answer)),
@@ -43,14 +60,22 @@ impl<'a> Tables<'a> {
     fn changes(&mut self, result: SqlResult) -> mlua::Result<Table> {
         let table = self.lua.create_table_with_capacity(0, 3)?;
         let affected = i64::try_from(result.affected_rows).unwrap_or(i64::MAX);
-        self.context.set(&table, "affected_rows", integer(affected))?;
-        self.context.set(&table, "last_insert_rowid", integer(result.last_insert_rowid))?;
+        self.context
+            .set(&table, "affected_rows", integer(affected))?;
+        self.context.set(
+            &table,
+            "last_insert_rowid",
+            integer(result.last_insert_rowid),
+        )?;
         table.raw_set("rows", self.rows(result)?)?;
         Ok(table)
     }
 
     fn rows(&mut self, result: SqlResult) -> mlua::Result<Table> {
-        let names = result.columns.iter().map(|column| self.lua.create_string(&column.name));
+        let names = result
+            .columns
+            .iter()
+            .map(|column| self.lua.create_string(&column.name));
         let names: Vec<LuaString> = names.collect::<mlua::Result<_>>()?;
         let rows = self.list(result.rows.len())?;
         for (row, place) in result.rows.into_iter().zip(1..) {
@@ -71,8 +96,12 @@ impl<'a> Tables<'a> {
             None | Some(sql_cell::Kind::Null(_)) => None,
             Some(sql_cell::Kind::Int64(number)) => Some(integer(number)),
             Some(sql_cell::Kind::Double(number)) => Some(Returned::Value(Value::Number(number))),
-            Some(sql_cell::Kind::Text(text)) => Some(Returned::Value(Value::String(self.lua.create_string(text)?))),
-            Some(sql_cell::Kind::Blob(blob)) => Some(Returned::Value(Value::String(self.lua.create_string(blob)?))),
+            Some(sql_cell::Kind::Text(text)) => Some(Returned::Value(Value::String(
+                self.lua.create_string(text)?,
+            ))),
+            Some(sql_cell::Kind::Blob(blob)) => Some(Returned::Value(Value::String(
+                self.lua.create_string(blob)?,
+            ))),
         })
     }
 

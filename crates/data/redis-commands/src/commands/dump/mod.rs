@@ -22,16 +22,23 @@ fn checksum(bytes: &[u8]) -> [u8; 8] {
 }
 
 pub(crate) fn dump(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let Some(value) = cx.get(&args[1])? else { return Ok(Reply::Null) };
+    let Some(value) = cx.get(&args[1])? else {
+        return Ok(Reply::Null);
+    };
     let (value_type, bare) = (value.value_type(), |member| (member, Bytes::new()));
     let (tag, elements) = match value_type {
         ValueType::STRING => (rdb::STRING, vec![bare(value.value)]),
         ValueType::List => (
             rdb::LIST,
-            list::values(cx, &Tree::open(cx, &args[1], value_type)?, 0..u64::MAX, FRONT)?
-                .into_iter()
-                .map(bare)
-                .collect(),
+            list::values(
+                cx,
+                &Tree::open(cx, &args[1], value_type)?,
+                0..u64::MAX,
+                FRONT,
+            )?
+            .into_iter()
+            .map(bare)
+            .collect(),
         ),
         ValueType::Set => (rdb::SET, Members::open(cx, &args[1], value_type)?.all(cx)?),
         ValueType::Hash => (rdb::HASH, Members::open(cx, &args[1], value_type)?.all(cx)?),
@@ -67,19 +74,38 @@ pub(crate) fn restore(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply>
         }
     }
     if !replaces && cx.get(key)?.is_some() {
-        return Err(Error::Reply("BUSYKEY Target key name already exists.".into()));
+        return Err(Error::Reply(
+            "BUSYKEY Target key name already exists.".into(),
+        ));
     }
     ensure(integer(&args[2])? >= 0, "Invalid TTL value, must be >= 0")?;
-    let expires_at_ms = if args[2] == "0" { 0 } else { moment(cx, &args[0], form, &args[2], 0)? };
-    let is_intact = args[3].split_last_chunk().is_some_and(|(rest, sum)| rest.len() > 2 && checksum(rest) == *sum);
+    let expires_at_ms = if args[2] == "0" {
+        0
+    } else {
+        moment(cx, &args[0], form, &args[2], 0)?
+    };
+    let is_intact = args[3]
+        .split_last_chunk()
+        .is_some_and(|(rest, sum)| rest.len() > 2 && checksum(rest) == *sum);
     ensure(is_intact, "DUMP payload version or checksum are wrong")?;
     let (value_type, mut words) = rdb::read(cx, args[3].slice(..args[3].len() - 10))?;
-    for score in words.iter_mut().skip(1).step_by(2).filter(|_| value_type == ValueType::Zset) {
+    for score in words
+        .iter_mut()
+        .skip(1)
+        .step_by(2)
+        .filter(|_| value_type == ValueType::Zset)
+    {
         *score = Bytes::copy_from_slice(&encode_score(double(score)?));
     }
     cx.delete(key)?;
     match value_type {
-        ValueType::STRING => cx.put(key, Value { value: words.remove(0), ..Value::default() })?,
+        ValueType::STRING => cx.put(
+            key,
+            Value {
+                value: words.remove(0),
+                ..Value::default()
+            },
+        )?,
         ValueType::List => _ = list::push(cx, key, &words, BACK)?,
         _ => {
             let mut members = Members::open(cx, key, value_type)?;
@@ -89,5 +115,15 @@ pub(crate) fn restore(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply>
             members.0.save(cx)?;
         }
     }
-    cx.get(key)?.map_or(Ok(()), |value| cx.put(key, Value { expires_at_ms, ..value })).map(|()| Reply::OK)
+    cx.get(key)?
+        .map_or(Ok(()), |value| {
+            cx.put(
+                key,
+                Value {
+                    expires_at_ms,
+                    ..value
+                },
+            )
+        })
+        .map(|()| Reply::OK)
 }

@@ -42,17 +42,37 @@ pub(super) fn read(cx: &Context<'_, '_>, mut input: Bytes) -> Result<(ValueType,
         SET | INTEGER_SET | PACKED_SET => (ValueType::Set, 1),
         HASH | PACKED_HASH => (ValueType::Hash, 2),
         ZSET | PACKED_ZSET => (ValueType::Zset, 2),
-        _ => return fail(format!("Bad data format: the RDB type {tag} is not supported")),
+        _ => {
+            return fail(format!(
+                "Bad data format: the RDB type {tag} is not supported"
+            ));
+        }
     };
     let is_whole = elements(cx, tag, &mut input, &mut words).is_some() && input.is_empty();
     cx.spend(0)?;
-    ensure(is_whole && !words.is_empty() && words.len().is_multiple_of(width), "Bad data format")
-        .map(|()| (value_type, words))
+    ensure(
+        is_whole && !words.is_empty() && words.len().is_multiple_of(width),
+        "Bad data format",
+    )
+    .map(|()| (value_type, words))
 }
 
-fn elements(cx: &Context<'_, '_>, tag: u8, input: &mut Bytes, words: &mut Vec<Bytes>) -> Option<()> {
-    for _ in 0..if matches!(tag, LIST | SET | HASH | ZSET | PACKED_LIST) { length(input)? } else { 1 } {
-        let is_packed = if tag == PACKED_LIST { length(input)? == 2 } else { tag >= INTEGER_SET };
+fn elements(
+    cx: &Context<'_, '_>,
+    tag: u8,
+    input: &mut Bytes,
+    words: &mut Vec<Bytes>,
+) -> Option<()> {
+    for _ in 0..if matches!(tag, LIST | SET | HASH | ZSET | PACKED_LIST) {
+        length(input)?
+    } else {
+        1
+    } {
+        let is_packed = if tag == PACKED_LIST {
+            length(input)? == 2
+        } else {
+            tag >= INTEGER_SET
+        };
         let mut first = string(cx, input)?;
         match tag {
             HASH => words.extend([first, string(cx, input)?]),
@@ -60,7 +80,10 @@ fn elements(cx: &Context<'_, '_>, tag: u8, input: &mut Bytes, words: &mut Vec<By
             _ if !is_packed => words.push(first),
             _ => {
                 let header = split(&mut first, if tag == INTEGER_SET { 8 } else { 6 })?;
-                while !matches!((tag, &first[..]), (INTEGER_SET, []) | (PACKED_HASH.., [0xff])) {
+                while !matches!(
+                    (tag, &first[..]),
+                    (INTEGER_SET, []) | (PACKED_HASH.., [0xff])
+                ) {
                     cx.spend(ELEMENT_WORK).ok()?;
                     words.push(if tag == INTEGER_SET {
                         digits(&mut first, header[0].clamp(2, 8).into())?
@@ -115,8 +138,16 @@ fn decompress(mut input: Bytes, size: usize) -> Option<Bytes> {
         if control < 32 {
             out.extend_from_slice(&split(&mut input, control + 1)?);
         } else {
-            let count = 2 + (control >> 5) + if control >> 5 == 7 { byte(&mut input)? } else { 0 };
-            let from = out.len().checked_sub(1 + ((control & 31) << 8 | byte(&mut input)?))?;
+            let count = 2
+                + (control >> 5)
+                + if control >> 5 == 7 {
+                    byte(&mut input)?
+                } else {
+                    0
+                };
+            let from = out
+                .len()
+                .checked_sub(1 + ((control & 31) << 8 | byte(&mut input)?))?;
             (from..from + count).for_each(|at| out.push(out[at]));
         }
     }
@@ -129,10 +160,19 @@ fn packed(input: &mut Bytes) -> Option<Bytes> {
     let element = match byte(input)? {
         small @ ..0x80 => small.to_string().into(),
         short @ 0x80..0xc0 => split(input, short & 0x3f)?,
-        high @ 0xc0..0xe0 => ((((high << 8 | byte(input)?) << 3) as i16) >> 3).to_string().into(),
+        high @ 0xc0..0xe0 => ((((high << 8 | byte(input)?) << 3) as i16) >> 3)
+            .to_string()
+            .into(),
         high @ 0xe0..0xf0 => byte(input).and_then(|low| split(input, (high & 15) << 8 | low))?,
-        0xf0 => input.try_get_u32_le().ok().and_then(|length| split(input, length as usize))?,
+        0xf0 => input
+            .try_get_u32_le()
+            .ok()
+            .and_then(|length| split(input, length as usize))?,
         tag => digits(input, *[2, 3, 4, 8].get(tag - 0xf1)?)?,
     };
-    split(input, 1 + [128, 16_383, 2_097_151].partition_point(|least| *least <= before - input.len())).map(|_| element)
+    split(
+        input,
+        1 + [128, 16_383, 2_097_151].partition_point(|least| *least <= before - input.len()),
+    )
+    .map(|_| element)
 }

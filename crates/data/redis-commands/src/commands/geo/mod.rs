@@ -30,16 +30,23 @@ fn cell(degrees: f64, most: f64) -> i64 {
 }
 
 fn interleave(column: i64, row: i64) -> i64 {
-    (0..BITS).fold(0, |hash, bit| hash | (column >> bit & 1) << (2 * bit + 1) | (row >> bit & 1) << (2 * bit))
+    (0..BITS).fold(0, |hash, bit| {
+        hash | (column >> bit & 1) << (2 * bit + 1) | (row >> bit & 1) << (2 * bit)
+    })
 }
 
 impl Point {
     fn parse(words: &[Bytes]) -> Result<Point> {
         let (longitude, latitude) = (double(&words[0])?, double(&words[1])?);
         if longitude.abs() > 180.0 || latitude.abs() > LATITUDE_MAX {
-            return fail(format!("invalid longitude,latitude pair {longitude:.6},{latitude:.6}"));
+            return fail(format!(
+                "invalid longitude,latitude pair {longitude:.6},{latitude:.6}"
+            ));
         }
-        Ok(Point { longitude, latitude })
+        Ok(Point {
+            longitude,
+            latitude,
+        })
     }
 
     /// Returns the middle of a score's cell.
@@ -49,56 +56,99 @@ impl Point {
             let edge = |cell: u64| -most + cell as f64 / f64::from(1 << BITS) * (2.0 * most);
             (edge(cell) + edge(cell + 1)) / 2.0
         };
-        Point { longitude: middle(score as u64 >> 1, 180.0), latitude: middle(score as u64, LATITUDE_MAX) }
+        Point {
+            longitude: middle(score as u64 >> 1, 180.0),
+            latitude: middle(score as u64, LATITUDE_MAX),
+        }
     }
 
     fn hash(self, latitude_max: f64) -> i64 {
         let last = (1 << BITS) - 1;
-        interleave(cell(self.longitude, 180.0).min(last), cell(self.latitude, latitude_max).min(last))
+        interleave(
+            cell(self.longitude, 180.0).min(last),
+            cell(self.latitude, latitude_max).min(last),
+        )
     }
 
     /// By the haversine formula.
     fn distance_m(self, other: Point) -> f64 {
         let half_sine = |from: f64, to: f64| ((to.to_radians() - from.to_radians()) / 2.0).sin();
-        let (north, east) = (half_sine(self.latitude, other.latitude), half_sine(self.longitude, other.longitude));
+        let (north, east) = (
+            half_sine(self.latitude, other.latitude),
+            half_sine(self.longitude, other.longitude),
+        );
         let narrowing = self.latitude.to_radians().cos() * other.latitude.to_radians().cos();
-        2.0 * EARTH_RADIUS_M * (north * north + narrowing * east * east).sqrt().min(1.0).asin()
+        2.0 * EARTH_RADIUS_M
+            * (north * north + narrowing * east * east)
+                .sqrt()
+                .min(1.0)
+                .asin()
     }
 
     fn reply(self) -> Reply {
-        Reply::array([self.longitude, self.latitude].map(|degrees| Reply::Double(format_fixed(degrees).into())))
+        Reply::array(
+            [self.longitude, self.latitude]
+                .map(|degrees| Reply::Double(format_fixed(degrees).into())),
+        )
     }
 }
 
 fn unit_m(name: &[u8]) -> Result<f64> {
-    let unit =
-        [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)].into_iter().find(|(unit, _)| is(name, unit));
-    unit.map_or_else(|| fail("unsupported unit provided. please use M, KM, FT, MI"), |(_, metres)| Ok(metres))
+    let unit = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)]
+        .into_iter()
+        .find(|(unit, _)| is(name, unit));
+    unit.map_or_else(
+        || fail("unsupported unit provided. please use M, KM, FT, MI"),
+        |(_, metres)| Ok(metres),
+    )
 }
 
 pub(crate) fn geoadd(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let flag_count = args[2..].iter().take_while(|word| ["nx", "xx", "ch"].iter().any(|flag| is(word, flag))).count();
+    let flag_count = args[2..]
+        .iter()
+        .take_while(|word| ["nx", "xx", "ch"].iter().any(|flag| is(word, flag)))
+        .count();
     let (head, places) = args.split_at(2 + flag_count);
-    let is_contrary = ["nx", "xx"].iter().all(|flag| head[2..].iter().any(|word| is(word, flag)));
-    ensure(places.len().is_multiple_of(3) && !is_contrary, "syntax error")?;
+    let is_contrary = ["nx", "xx"]
+        .iter()
+        .all(|flag| head[2..].iter().any(|word| is(word, flag)));
+    ensure(
+        places.len().is_multiple_of(3) && !is_contrary,
+        "syntax error",
+    )?;
     let mut words = head.to_vec();
     for place in places.chunks(3) {
-        words.extend([Point::parse(place)?.hash(LATITUDE_MAX).to_string().into(), place[2].clone()]);
+        words.extend([
+            Point::parse(place)?.hash(LATITUDE_MAX).to_string().into(),
+            place[2].clone(),
+        ]);
     }
     zset::zadd(cx, &words, false)
 }
 
 pub(crate) fn geodist(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     ensure(args.len() <= 5, "syntax error")?;
-    let (unit, places) =
-        (args.get(4).map_or(Ok(1.0), |name| unit_m(name))?, Members::open(cx, &args[1], ValueType::Zset)?);
+    let (unit, places) = (
+        args.get(4).map_or(Ok(1.0), |name| unit_m(name))?,
+        Members::open(cx, &args[1], ValueType::Zset)?,
+    );
     let both = places.score(cx, &args[2])?.zip(places.score(cx, &args[3])?);
-    Ok(both.map(|(one, other)| format!("{:.4}", Point::of_score(one).distance_m(Point::of_score(other)) / unit)).into())
+    Ok(both
+        .map(|(one, other)| {
+            format!(
+                "{:.4}",
+                Point::of_score(one).distance_m(Point::of_score(other)) / unit
+            )
+        })
+        .into())
 }
 
 pub(crate) fn geopos(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let position =
-        |score: Option<Bytes>| score.map_or(Reply::NullArray, |score| Point::of_score(decode_score(&score)).reply());
+    let position = |score: Option<Bytes>| {
+        score.map_or(Reply::NullArray, |score| {
+            Point::of_score(decode_score(&score)).reply()
+        })
+    };
     Members::open(cx, &args[1], ValueType::Zset)?.each(cx, &args[2..], position)
 }
 
@@ -108,7 +158,8 @@ pub(crate) fn geohash(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply>
         let Some(hash) = score.map(|score| Point::of_score(decode_score(&score)).hash(90.0)) else {
             return Reply::Null;
         };
-        let digits = (0..10).map(|at| b"0123456789bcdefghjkmnpqrstuvwxyz"[(hash >> (47 - 5 * at) & 31) as usize]);
+        let digits = (0..10)
+            .map(|at| b"0123456789bcdefghjkmnpqrstuvwxyz"[(hash >> (47 - 5 * at) & 31) as usize]);
         Bytes::from_iter(digits.chain([b'0'])).into()
     })
 }

@@ -23,14 +23,22 @@ struct Area {
 impl Area {
     fn parse(words: &[Bytes]) -> Result<Area> {
         let (is_box, east, north) = match words {
-            [width, height, _] => {
-                (true, double_or(width, "need numeric width")? / 2.0, double_or(height, "need numeric height")? / 2.0)
+            [width, height, _] => (
+                true,
+                double_or(width, "need numeric width")? / 2.0,
+                double_or(height, "need numeric height")? / 2.0,
+            ),
+            _ => {
+                double_or(&words[0], "need numeric radius").map(|radius| (false, radius, radius))?
             }
-            _ => double_or(&words[0], "need numeric radius").map(|radius| (false, radius, radius))?,
         };
         ensure(
             east.min(north) >= 0.0,
-            if is_box { "height or width cannot be negative" } else { "radius cannot be negative" },
+            if is_box {
+                "height or width cannot be negative"
+            } else {
+                "radius cannot be negative"
+            },
         )?;
         unit_m(&words[words.len() - 1]).map(|unit_m| Area {
             east_m: east * unit_m,
@@ -41,9 +49,14 @@ impl Area {
     }
 
     fn contains(self, centre: Point, point: Point) -> bool {
-        let corner = Point { longitude: centre.longitude, latitude: point.latitude };
+        let corner = Point {
+            longitude: centre.longitude,
+            latitude: point.latitude,
+        };
         match self.is_box {
-            true => centre.distance_m(corner) <= self.north_m && corner.distance_m(point) <= self.east_m,
+            true => {
+                centre.distance_m(corner) <= self.north_m && corner.distance_m(point) <= self.east_m
+            }
             false => centre.distance_m(point) <= self.east_m,
         }
     }
@@ -51,14 +64,26 @@ impl Area {
     /// Returns ranges of scores that cover it.
     fn squares(self, centre: Point) -> BTreeSet<(i64, i64)> {
         let north = (self.north_m / EARTH_RADIUS_M).to_degrees().min(180.0);
-        let narrowing = (centre.latitude.abs() + north).min(LATITUDE_MAX).to_radians().cos();
-        let east = (2.0 * (self.east_m / (2.0 * EARTH_RADIUS_M) / narrowing).min(1.0).asin()).to_degrees();
+        let narrowing = (centre.latitude.abs() + north)
+            .min(LATITUDE_MAX)
+            .to_radians()
+            .cos();
+        let east = (2.0
+            * (self.east_m / (2.0 * EARTH_RADIUS_M) / narrowing)
+                .min(1.0)
+                .asin())
+        .to_degrees();
         let [left, right] = [-east, east].map(|side| cell(centre.longitude + side, 180.0));
         let [bottom, top] = [-north, north].map(|side| cell(centre.latitude + side, LATITUDE_MAX));
         let shift = (right - left).max(top - bottom).max(2).ilog2().min(BITS) - 1;
-        let column =
-            |column: i64| (bottom >> shift..=top >> shift).map(move |row| interleave(column << shift, row << shift));
-        (left >> shift..=right >> shift).flat_map(column).map(|start| (start, start + (1 << (2 * shift)))).collect()
+        let column = |column: i64| {
+            (bottom >> shift..=top >> shift)
+                .map(move |row| interleave(column << shift, row << shift))
+        };
+        (left >> shift..=right >> shift)
+            .flat_map(column)
+            .map(|start| (start, start + (1 << (2 * shift))))
+            .collect()
     }
 }
 
@@ -87,16 +112,26 @@ fn parse<'a>(
         if !is_member {
             return Ok(Some((Point::parse(words.values(2)?)?, false)));
         }
-        let score = places.score(cx, words.value()?)?.or((places.len() == 0).then_some(0.0));
+        let score = places
+            .score(cx, words.value()?)?
+            .or((places.len() == 0).then_some(0.0));
         score.map_or_else(
             || fail("could not decode requested zset member"),
             |score| Ok(Some((Point::of_score(score), true))),
         )
     };
-    let (mut options, is_old) = (Options { destination, ..Options::default() }, name.starts_with("georadius"));
+    let (mut options, is_old) = (
+        Options {
+            destination,
+            ..Options::default()
+        },
+        name.starts_with("georadius"),
+    );
     if is_old {
-        (options.centre, options.area) =
-            (centre(&mut words, name.contains("member"))?, Some(Area::parse(words.values(2)?)?));
+        (options.centre, options.area) = (
+            centre(&mut words, name.contains("member"))?,
+            Some(Area::parse(words.values(2)?)?),
+        );
     }
     while let Some(keyword) = words.keyword() {
         let (is_member, is_box) = (keyword == "frommember", keyword == "bybox");
@@ -108,15 +143,20 @@ fn parse<'a>(
             ("asc" | "desc", _) => options.is_descending = Some(keyword == "desc"),
             ("count", _) => options.count = Some(integer(words.value()?)?.max(0) as usize),
             ("store" | "storedist", true) if !name.ends_with("_ro") => {
-                (options.destination, options.stores_distances) = (Some(words.value()?), keyword == "storedist");
+                (options.destination, options.stores_distances) =
+                    (Some(words.value()?), keyword == "storedist");
             }
             ("storedist", false) if destination.is_some() => options.stores_distances = true,
             ("frommember" | "fromlonlat", false)
-                if options.centre.is_none_or(|(_, was_member)| was_member == is_member) =>
+                if options
+                    .centre
+                    .is_none_or(|(_, was_member)| was_member == is_member) =>
             {
                 options.centre = centre(&mut words, is_member)?;
             }
-            ("byradius" | "bybox", false) if options.area.is_none_or(|area| area.is_box == is_box) => {
+            ("byradius" | "bybox", false)
+                if options.area.is_none_or(|area| area.is_box == is_box) =>
+            {
                 options.area = Some(Area::parse(words.values(2 + usize::from(is_box))?)?);
             }
             _ => return Err(Error::SYNTAX),
@@ -124,21 +164,39 @@ fn parse<'a>(
         ensure(options.count != Some(0), "COUNT must be > 0")?;
     }
     if options.destination.is_some() && options.with.contains(&true) {
-        let what = if is_old { "STORE option in GEORADIUS" } else { "GEOSEARCHSTORE" };
-        return fail(format!("{what} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"));
+        let what = if is_old {
+            "STORE option in GEORADIUS"
+        } else {
+            "GEOSEARCHSTORE"
+        };
+        return fail(format!(
+            "{what} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
+        ));
     }
     Ok(options)
 }
 
 pub(crate) fn search(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let (name, mut words) = (lower(&args[0]), Words(&args[1..]));
-    let destination = (name == "geosearchstore").then(|| words.value()).transpose()?;
+    let destination = (name == "geosearchstore")
+        .then(|| words.value())
+        .transpose()?;
     let places = Members::open(cx, words.value()?, ValueType::Zset)?;
     let options = parse(cx, &name, &places, words, destination)?;
-    let missing = |what: &str| Error::new(format!("exactly one of {what} can be specified for {}", shown(&args[0])));
-    let (centre, _) = options.centre.ok_or_else(|| missing("FROMMEMBER or FROMLONLAT"))?;
+    let missing = |what: &str| {
+        Error::new(format!(
+            "exactly one of {what} can be specified for {}",
+            shown(&args[0])
+        ))
+    };
+    let (centre, _) = options
+        .centre
+        .ok_or_else(|| missing("FROMMEMBER or FROMLONLAT"))?;
     let area = options.area.ok_or_else(|| missing("BYRADIUS and BYBOX"))?;
-    ensure(!options.takes_any || options.count.is_some(), "the ANY argument requires COUNT argument")?;
+    ensure(
+        !options.takes_any || options.count.is_some(),
+        "the ANY argument requires COUNT argument",
+    )?;
     let (mut found, count) = (Vec::new(), options.count.unwrap_or(usize::MAX));
     for (start, end) in area.squares(centre) {
         let rank = |score: i64| places.rank(cx, &encode_score(score as f64), b"");
@@ -150,24 +208,45 @@ pub(crate) fn search(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
             }
         }
     }
-    if let Some(is_descending) =
-        options.is_descending.or((options.count.is_some() && !options.takes_any).then_some(false))
+    if let Some(is_descending) = options
+        .is_descending
+        .or((options.count.is_some() && !options.takes_any).then_some(false))
     {
-        found.sort_by(|one, other| if is_descending { other.2.total_cmp(&one.2) } else { one.2.total_cmp(&other.2) });
+        found.sort_by(|one, other| {
+            if is_descending {
+                other.2.total_cmp(&one.2)
+            } else {
+                one.2.total_cmp(&other.2)
+            }
+        });
     }
     let found = found.into_iter().take(count);
     if let Some(key) = options.destination {
-        let scored =
-            found.map(|(member, score, distance)| (member, if options.stores_distances { distance } else { score }));
+        let scored = found.map(|(member, score, distance)| {
+            (
+                member,
+                if options.stores_distances {
+                    distance
+                } else {
+                    score
+                },
+            )
+        });
         return Members::store(cx, key, ValueType::Zset, &Vec::from_iter(scored));
     }
     Ok(Reply::array(found.map(|(member, score, distance)| {
         if !options.with.contains(&true) {
             return member.into();
         }
-        let details = [format!("{distance:.4}").into(), Reply::Integer(score as i64), Point::of_score(score).reply()];
-        let wanted =
-            details.into_iter().zip(options.with).filter_map(|(detail, is_wanted)| is_wanted.then_some(detail));
+        let details = [
+            format!("{distance:.4}").into(),
+            Reply::Integer(score as i64),
+            Point::of_score(score).reply(),
+        ];
+        let wanted = details
+            .into_iter()
+            .zip(options.with)
+            .filter_map(|(detail, is_wanted)| is_wanted.then_some(detail));
         Reply::array([member.into()].into_iter().chain(wanted))
     })))
 }

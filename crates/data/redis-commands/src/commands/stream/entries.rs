@@ -30,7 +30,10 @@ impl Trim {
         let mut trim = Trim::default();
         loop {
             let has_value = words.0.len() > 1;
-            if let Some(strategy) = ["maxlen", "minid"].into_iter().find(|name| has_value && words.skip(name)) {
+            if let Some(strategy) = ["maxlen", "minid"]
+                .into_iter()
+                .find(|name| has_value && words.skip(name))
+            {
                 ensure(
                     !trim.is_wanted(),
                     "syntax error, MAXLEN and MINID options at the same time are not compatible",
@@ -39,14 +42,20 @@ impl Trim {
                 match (strategy, words.value()?) {
                     ("minid", word) => trim.id_min = Some(id::parse(word)?),
                     (_, word) => {
-                        trim.length_max =
-                            Some(integer(word).and(at_least(word, 0, "The MAXLEN argument must be >= 0."))? as u64)
+                        trim.length_max = Some(integer(word).and(at_least(
+                            word,
+                            0,
+                            "The MAXLEN argument must be >= 0.",
+                        ))? as u64)
                     }
                 }
             } else if has_value && words.skip("limit") {
                 let word = words.value()?;
-                trim.limit =
-                    Some(or_unlimited(integer(word).and(at_least(word, 0, "The LIMIT argument must be >= 0."))?));
+                trim.limit = Some(or_unlimited(integer(word).and(at_least(
+                    word,
+                    0,
+                    "The LIMIT argument must be >= 0.",
+                ))?));
             } else if is_add && words.skip("nomkstream") {
                 trim.must_exist = true;
             } else {
@@ -65,7 +74,10 @@ impl Trim {
             self.is_wanted() || is_unlimited,
             "syntax error, LIMIT cannot be used without specifying a trimming strategy",
         )?;
-        ensure(self.is_wanted() || is_add, "syntax error, XTRIM must be called with a trimming strategy")?;
+        ensure(
+            self.is_wanted() || is_add,
+            "syntax error, XTRIM must be called with a trimming strategy",
+        )?;
         ensure(
             self.is_approximate || self.limit.is_none(),
             "syntax error, LIMIT cannot be used without the special ~ option",
@@ -76,11 +88,17 @@ impl Trim {
     fn apply(&self, cx: &mut Context<'_, '_>, stream: &mut Stream) -> Result<u64> {
         let mut count = match self.id_min {
             Some(id) => stream.span(cx, ENTRIES, &[], id, id)?.start,
-            None => stream.length.saturating_sub(self.length_max.unwrap_or(u64::MAX)),
+            None => stream
+                .length
+                .saturating_sub(self.length_max.unwrap_or(u64::MAX)),
         };
         if self.is_approximate {
             count = count.min(self.limit.unwrap_or(BLOCK * BLOCK));
-            count -= if count == stream.length { 0 } else { count % BLOCK };
+            count -= if count == stream.length {
+                0
+            } else {
+                count % BLOCK
+            };
         }
         stream.tree.remove_ranks(cx, 0..count).map(|()| count)
     }
@@ -99,19 +117,33 @@ pub(crate) fn xadd(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     if words.0.is_empty() || !words.0.len().is_multiple_of(2) {
         return Err(Error::arity("xadd"));
     }
-    ensure(most > 0, "The ID specified in XADD must be greater than 0-0")?;
+    ensure(
+        most > 0,
+        "The ID specified in XADD must be greater than 0-0",
+    )?;
     let mut stream = Stream::open(cx, &args[1])?;
     if trim.must_exist && !stream.exists() {
         return Ok(Reply::Null);
     }
-    ensure(stream.last_id < Id::MAX, "The stream has exhausted the last possible ID, unable to add more items")?;
+    ensure(
+        stream.last_id < Id::MAX,
+        "The stream has exhausted the last possible ID, unable to add more items",
+    )?;
     let id = least.max(stream.last_id + 1);
-    ensure(id <= most, "The ID specified in XADD is equal or smaller than the target stream top item")?;
+    ensure(
+        id <= most,
+        "The ID specified in XADD is equal or smaller than the target stream top item",
+    )?;
     let fields = request::to_bytes(words.0);
     check_size(cx, "entry", fields.len())?;
-    stream.tree.put(cx, &key(ENTRIES, &[], &id.to_be_bytes()), &fields)?;
-    (stream.last_id, stream.length, stream.entries_added) =
-        (id, stream.length + 1, stream.entries_added.saturating_add(1));
+    stream
+        .tree
+        .put(cx, &key(ENTRIES, &[], &id.to_be_bytes()), &fields)?;
+    (stream.last_id, stream.length, stream.entries_added) = (
+        id,
+        stream.length + 1,
+        stream.entries_added.saturating_add(1),
+    );
     stream.put_head(cx)?;
     trim.apply(cx, &mut stream)?;
     stream.save(cx, id::text(id))
@@ -131,9 +163,17 @@ pub(crate) fn xlen(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 pub(crate) fn xrange(cx: &mut Context<'_, '_>, args: &[Bytes], backwards: bool) -> Result<Reply> {
-    let (first, last) = if backwards { (&args[3], &args[2]) } else { (&args[2], &args[3]) };
-    let (first, last, mut words, mut count) =
-        (id::bound(first, false)?, id::bound(last, true)?, Words(&args[4..]), u64::MAX);
+    let (first, last) = if backwards {
+        (&args[3], &args[2])
+    } else {
+        (&args[2], &args[3])
+    };
+    let (first, last, mut words, mut count) = (
+        id::bound(first, false)?,
+        id::bound(last, true)?,
+        Words(&args[4..]),
+        u64::MAX,
+    );
     while words.skip("count") {
         count = integer(words.value()?)?.max(0) as u64;
     }
@@ -142,13 +182,27 @@ pub(crate) fn xrange(cx: &mut Context<'_, '_>, args: &[Bytes], backwards: bool) 
     if count == 0 && stream.exists() {
         return Ok(Reply::NullArray);
     }
-    stream.entries(cx, take(stream.span(cx, ENTRIES, &[], first, last)?, count, backwards), backwards).map(Reply::Array)
+    stream
+        .entries(
+            cx,
+            take(
+                stream.span(cx, ENTRIES, &[], first, last)?,
+                count,
+                backwards,
+            ),
+            backwards,
+        )
+        .map(Reply::Array)
 }
 
 pub(crate) fn xdel(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let (mut stream, mut removed) = (Stream::open(cx, &args[1])?, 0u64);
     for id in id::parse_all(if stream.exists() { &args[2..] } else { &[] })? {
-        if stream.tree.remove(cx, &key(ENTRIES, &[], &id.to_be_bytes()))?.is_some() {
+        if stream
+            .tree
+            .remove(cx, &key(ENTRIES, &[], &id.to_be_bytes()))?
+            .is_some()
+        {
             (stream.max_deleted_id, removed) = (stream.max_deleted_id.max(id), removed + 1);
         }
     }
@@ -159,16 +213,21 @@ pub(crate) fn xdel(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 pub(crate) fn xsetid(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (last_id, mut words, mut added, mut deleted) = (id::parse(&args[2])?, Words(&args[3..]), None, 0);
+    let (last_id, mut words, mut added, mut deleted) =
+        (id::parse(&args[2])?, Words(&args[3..]), None, 0);
     while let Some(keyword) = words.keyword() {
         match (&*keyword, words.value()?) {
             ("entriesadded", word) => {
-                added = Some(integer(word).and(at_least(word, 0, "entries_added must be positive"))?)
+                added =
+                    Some(integer(word).and(at_least(word, 0, "entries_added must be positive"))?)
             }
             ("maxdeletedid", word) => deleted = id::parse(word)?,
             _ => return Err(Error::SYNTAX),
         }
-        ensure(deleted <= last_id, "The ID specified in XSETID is smaller than the provided max_deleted_entry_id")?;
+        ensure(
+            deleted <= last_id,
+            "The ID specified in XSETID is smaller than the provided max_deleted_entry_id",
+        )?;
     }
     let mut stream = Stream::open(cx, &args[1])?;
     ensure(stream.exists(), "no such key")?;
@@ -181,7 +240,11 @@ pub(crate) fn xsetid(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
         stream.length as i64 <= stream.entries_added,
         "The entries_added specified in XSETID is smaller than the target stream length",
     )?;
-    stream.max_deleted_id = if deleted > 0 { deleted } else { stream.max_deleted_id };
+    stream.max_deleted_id = if deleted > 0 {
+        deleted
+    } else {
+        stream.max_deleted_id
+    };
     stream.put_head(cx)?;
     stream.save(cx, Reply::OK)
 }

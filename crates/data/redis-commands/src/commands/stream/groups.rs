@@ -9,19 +9,30 @@ use crate::{Context, Error, Reply, Result};
 
 pub(super) fn wrong_options(args: &[Bytes]) -> Error {
     let (command, subcommand) = (shown(&args[0]).to_uppercase(), shown(&args[1]));
-    Error::new(format!("unknown subcommand or wrong number of arguments for '{subcommand}'. Try {command} HELP."))
+    Error::new(format!(
+        "unknown subcommand or wrong number of arguments for '{subcommand}'. Try {command} HELP."
+    ))
 }
 
 fn open(cx: &Context<'_, '_>, args: &[Bytes], may_create: bool) -> Result<Stream> {
     let stream = Stream::open(cx, &args[2])?;
-    let problem = "The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option \
-                   to create an empty stream automatically.";
+    let problem = "The XGROUP subcommand requires the key to exist. Note that for CREATE you may \
+                   want to use the MKSTREAM option to create an empty stream automatically.";
     ensure(may_create || stream.exists(), problem).map(|()| stream)
 }
 
 pub(super) fn with_group(cx: &Context<'_, '_>, args: &[Bytes], stream: Stream) -> Result<Stream> {
-    let missing = || format!("NOGROUP No such consumer group '{}' for key name '{}'", shown(&args[3]), shown(&args[2]));
-    stream.group(cx, &args[3])?.map(|_| stream).ok_or_else(|| Error::Reply(missing().into()))
+    let missing = || {
+        format!(
+            "NOGROUP No such consumer group '{}' for key name '{}'",
+            shown(&args[3]),
+            shown(&args[2])
+        )
+    };
+    stream
+        .group(cx, &args[3])?
+        .map(|_| stream)
+        .ok_or_else(|| Error::Reply(missing().into()))
 }
 
 /// Returns ENTRIESREAD and MKSTREAM.
@@ -41,32 +52,60 @@ fn options(args: &[Bytes]) -> Result<(Option<i64>, bool)> {
 pub(crate) fn create(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let (entries_read, may_create) = options(args)?;
     let mut stream = open(cx, args, may_create)?;
-    let last_id = if args[4] == "$" { stream.last_id } else { id::parse(&args[4])? };
+    let last_id = if args[4] == "$" {
+        stream.last_id
+    } else {
+        id::parse(&args[4])?
+    };
     if stream.group(cx, &args[3])?.is_some() {
-        return Err(Error::Reply("BUSYGROUP Consumer Group name already exists".into()));
+        return Err(Error::Reply(
+            "BUSYGROUP Consumer Group name already exists".into(),
+        ));
     }
     stream.put_head(cx)?;
-    stream.put_group(cx, &args[3], Group { last_id, entries_read })?;
+    stream.put_group(
+        cx,
+        &args[3],
+        Group {
+            last_id,
+            entries_read,
+        },
+    )?;
     stream.save(cx, Reply::OK)
 }
 
 pub(crate) fn set_id(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let ((entries_read, _), mut stream) = (options(args)?, with_group(cx, args, open(cx, args, false)?)?);
+    let ((entries_read, _), mut stream) = (
+        options(args)?,
+        with_group(cx, args, open(cx, args, false)?)?,
+    );
     let last_id = match &args[4][..] {
         b"$" => stream.last_id,
         edge @ (b"-" | b"+") => id::bound(edge, false)?,
         word => id::parse(word)?,
     };
-    stream.put_group(cx, &args[3], Group { last_id, entries_read })?;
+    stream.put_group(
+        cx,
+        &args[3],
+        Group {
+            last_id,
+            entries_read,
+        },
+    )?;
     stream.save(cx, Reply::OK)
 }
 
 pub(crate) fn destroy(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let mut stream = open(cx, args, false)?;
     for region in [CONSUMERS, PENDING, OWN_PENDING] {
-        stream.tree.remove_ranks(cx, stream.region(cx, region, &[&args[3]])?)?;
+        stream
+            .tree
+            .remove_ranks(cx, stream.region(cx, region, &[&args[3]])?)?;
     }
-    let existed = stream.tree.remove(cx, &key(GROUPS, &[], &args[3]))?.is_some();
+    let existed = stream
+        .tree
+        .remove(cx, &key(GROUPS, &[], &args[3]))?
+        .is_some();
     stream.save(cx, existed)
 }
 
@@ -79,7 +118,11 @@ pub(crate) fn create_consumer(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Resul
 pub(crate) fn delete_consumer(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let mut stream = with_group(cx, args, open(cx, args, false)?)?;
     let pending = stream.ids(cx, stream.region(cx, OWN_PENDING, &[&args[3], &args[4]])?)?;
-    pending.iter().try_for_each(|id| stream.acknowledge(cx, &args[3], *id).map(drop))?;
-    stream.tree.remove(cx, &key(CONSUMERS, &[&args[3]], &args[4]))?;
+    pending
+        .iter()
+        .try_for_each(|id| stream.acknowledge(cx, &args[3], *id).map(drop))?;
+    stream
+        .tree
+        .remove(cx, &key(CONSUMERS, &[&args[3]], &args[4]))?;
     stream.save(cx, pending.len())
 }

@@ -24,8 +24,11 @@ pub(super) fn of_key(key: &[u8]) -> Id {
 
 fn parse_with(word: &[u8], default_sequence: u64) -> Result<Id> {
     let word = shown(word);
-    let (ms, sequence) =
-        word.split_once('-').map_or((&*word, Ok(default_sequence)), |(ms, sequence)| (ms, sequence.parse()));
+    let (ms, sequence) = word
+        .split_once('-')
+        .map_or((&*word, Ok(default_sequence)), |(ms, sequence)| {
+            (ms, sequence.parse())
+        });
     let id = ms.parse().and_then(|ms| Ok(new(ms, sequence?)));
     id.or_else(|_| fail("Invalid stream ID specified as stream command argument"))
 }
@@ -45,7 +48,9 @@ pub(super) fn bound(word: &[u8], is_last: bool) -> Result<Id> {
         (b"-", _) => Ok(0),
         (b"+", _) => Ok(Id::MAX),
         ([b'(', open @ ..], false) => parse(open)?.checked_add(1).ok_or_else(|| empty("start")),
-        ([b'(', open @ ..], true) => parse_with(open, u64::MAX)?.checked_sub(1).ok_or_else(|| empty("end")),
+        ([b'(', open @ ..], true) => parse_with(open, u64::MAX)?
+            .checked_sub(1)
+            .ok_or_else(|| empty("end")),
         _ => parse_with(word, if is_last { u64::MAX } else { 0 }),
     }
 }

@@ -23,16 +23,29 @@ fn each_group(
     describe: &dyn Fn(&Bytes, Fields) -> Result<[Fields; 2]>,
 ) -> Result<Reply> {
     let (first_id, mut groups) = (stream.edge_id(cx, false)?, Vec::new());
-    for (key, stored) in stream.tree.elements(cx, stream.region(cx, GROUPS, &[])?, false)? {
-        let (name, Group { last_id, entries_read }) = (key.slice(1..), Group::decode(stored));
-        let lag = stream.entries_up_to(last_id, first_id, entries_read).map(|read| stream.entries_added - read);
+    for (key, stored) in stream
+        .tree
+        .elements(cx, stream.region(cx, GROUPS, &[])?, false)?
+    {
+        let (
+            name,
+            Group {
+                last_id,
+                entries_read,
+            },
+        ) = (key.slice(1..), Group::decode(stored));
+        let lag = stream
+            .entries_up_to(last_id, first_id, entries_read)
+            .map(|read| stream.entries_added - read);
         let progress = vec![
             ("last-delivered-id", id::text(last_id).into()),
             ("entries-read", entries_read.into()),
             ("lag", lag.into()),
         ];
         let [first, second] = describe(&name, progress)?;
-        groups.push(Reply::record([vec![("name", name.into())], first, second].concat()));
+        groups.push(Reply::record(
+            [vec![("name", name.into())], first, second].concat(),
+        ));
     }
     Ok(Reply::Array(groups))
 }
@@ -40,37 +53,85 @@ fn each_group(
 pub(crate) fn groups(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let stream = open(cx, args)?;
     each_group(cx, &stream, &|name, progress| {
-        let count = |region| stream.region(cx, region, &[name]).map(|all| all.count().into());
-        Ok([vec![("consumers", count(CONSUMERS)?), ("pending", count(PENDING)?)], progress])
+        let count = |region| {
+            stream
+                .region(cx, region, &[name])
+                .map(|all| all.count().into())
+        };
+        Ok([
+            vec![
+                ("consumers", count(CONSUMERS)?),
+                ("pending", count(PENDING)?),
+            ],
+            progress,
+        ])
     })
 }
 
 pub(crate) fn consumers(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let stream = with_group(cx, args, open(cx, args)?)?;
     let describe = |(name, seen_ms): (Bytes, u64)| {
-        let (pending, idle_ms) =
-            (stream.region(cx, OWN_PENDING, &[&args[3], &name])?.count(), cx.tx.now_ms().saturating_sub(seen_ms));
-        Ok(Reply::record(vec![("name", name.into()), ("pending", pending.into()), ("idle", idle_ms.into())]))
+        let (pending, idle_ms) = (
+            stream.region(cx, OWN_PENDING, &[&args[3], &name])?.count(),
+            cx.tx.now_ms().saturating_sub(seen_ms),
+        );
+        Ok(Reply::record(vec![
+            ("name", name.into()),
+            ("pending", pending.into()),
+            ("idle", idle_ms.into()),
+        ]))
     };
-    stream.consumers(cx, &args[3])?.into_iter().map(describe).collect::<Result<_>>().map(Reply::Array)
+    stream
+        .consumers(cx, &args[3])?
+        .into_iter()
+        .map(describe)
+        .collect::<Result<_>>()
+        .map(Reply::Array)
 }
 
 /// Lists up to `count` pending entries of a group, and of each of its consumers.
-fn group_in_full(cx: &Context<'_, '_>, stream: &Stream, group: &[u8], count: u64) -> Result<Fields> {
+fn group_in_full(
+    cx: &Context<'_, '_>,
+    stream: &Stream,
+    group: &[u8],
+    count: u64,
+) -> Result<Fields> {
     let pending = |region, names: &[&[u8]]| -> Result<Fields> {
         let all = stream.region(cx, region, names)?;
-        let listed = stream.deliveries(cx, group, take(all.clone(), count, false))?.into_iter().map(|one| {
-            let named = [id::text(one.id)].into_iter().chain((region == PENDING).then_some(one.consumer));
-            Reply::array(named.map(Reply::from).chain([one.at_ms.into(), one.count.into()]))
-        });
-        Ok(vec![("pel-count", all.count().into()), ("pending", Reply::array(listed))])
+        let listed = stream
+            .deliveries(cx, group, take(all.clone(), count, false))?
+            .into_iter()
+            .map(|one| {
+                let named = [id::text(one.id)]
+                    .into_iter()
+                    .chain((region == PENDING).then_some(one.consumer));
+                Reply::array(
+                    named
+                        .map(Reply::from)
+                        .chain([one.at_ms.into(), one.count.into()]),
+                )
+            });
+        Ok(vec![
+            ("pel-count", all.count().into()),
+            ("pending", Reply::array(listed)),
+        ])
     };
     let mut consumers = Vec::new();
     for (name, seen_ms) in stream.consumers(cx, group)? {
         let own = pending(OWN_PENDING, &[group, &name])?;
-        consumers.push(Reply::record([vec![("name", name.into()), ("seen-time", seen_ms.into())], own].concat()));
+        consumers.push(Reply::record(
+            [
+                vec![("name", name.into()), ("seen-time", seen_ms.into())],
+                own,
+            ]
+            .concat(),
+        ));
     }
-    Ok([pending(PENDING, &[group])?, vec![("consumers", Reply::Array(consumers))]].concat())
+    Ok([
+        pending(PENDING, &[group])?,
+        vec![("consumers", Reply::Array(consumers))],
+    ]
+    .concat())
 }
 
 pub(crate) fn stream(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
@@ -89,11 +150,18 @@ pub(crate) fn stream(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
         ("radix-tree-keys", Reply::Integer(0)),
         ("radix-tree-nodes", Reply::Integer(0)),
         ("last-generated-id", id::text(stream.last_id).into()),
-        ("max-deleted-entry-id", id::text(stream.max_deleted_id).into()),
+        (
+            "max-deleted-entry-id",
+            id::text(stream.max_deleted_id).into(),
+        ),
         ("entries-added", stream.entries_added.into()),
-        ("recorded-first-entry-id", id::text(stream.edge_id(cx, false)?).into()),
+        (
+            "recorded-first-entry-id",
+            id::text(stream.edge_id(cx, false)?).into(),
+        ),
     ];
-    let entries = |count, at_back| stream.entries(cx, take(0..stream.length, count, at_back), false);
+    let entries =
+        |count, at_back| stream.entries(cx, take(0..stream.length, count, at_back), false);
     match full_count {
         None => fields.extend([
             ("groups", stream.region(cx, GROUPS, &[])?.count().into()),
@@ -104,7 +172,9 @@ pub(crate) fn stream(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
             ("entries", Reply::Array(entries(count, false)?)),
             (
                 "groups",
-                each_group(cx, &stream, &|name, progress| Ok([progress, group_in_full(cx, &stream, name, count)?]))?,
+                each_group(cx, &stream, &|name, progress| {
+                    Ok([progress, group_in_full(cx, &stream, name, count)?])
+                })?,
             ),
         ]),
     }

@@ -65,7 +65,10 @@ struct Group {
 
 impl Group {
     fn decode(mut stored: Bytes) -> Group {
-        Group { last_id: stored.get_u128(), entries_read: Some(stored.get_i64()).filter(|read| *read >= 0) }
+        Group {
+            last_id: stored.get_u128(),
+            entries_read: Some(stored.get_i64()).filter(|read| *read >= 0),
+        }
     }
 }
 
@@ -78,27 +81,53 @@ struct Delivery {
 }
 
 fn entry_reply(id: Id, fields: Option<Bytes>) -> Reply {
-    Reply::pair(id::text(id), fields.as_ref().and_then(Reply::decode).map_or(Reply::NullArray, |(fields, _)| fields))
+    Reply::pair(
+        id::text(id),
+        fields
+            .as_ref()
+            .and_then(Reply::decode)
+            .map_or(Reply::NullArray, |(fields, _)| fields),
+    )
 }
 
 impl Stream {
     fn open(cx: &Context<'_, '_>, key: &[u8]) -> Result<Stream> {
         let tree = Tree::open(cx, key, ValueType::Stream)?;
         let (length, head) = tree.seek(cx, &[HEAD])?;
-        let (last_id, max_deleted_id, entries_added) =
-            head.map_or((0, 0, 0), |mut head| (head.get_u128(), head.get_u128(), head.get_i64()));
-        Ok(Stream { tree, length, last_id, max_deleted_id, entries_added })
+        let (last_id, max_deleted_id, entries_added) = head.map_or((0, 0, 0), |mut head| {
+            (head.get_u128(), head.get_u128(), head.get_i64())
+        });
+        Ok(Stream {
+            tree,
+            length,
+            last_id,
+            max_deleted_id,
+            entries_added,
+        })
     }
 
     /// Opens a stream that must have a group. `context` ends the error.
-    fn with_group(cx: &Context<'_, '_>, key: &[u8], name: &[u8], context: &str) -> Result<(Stream, Group)> {
+    fn with_group(
+        cx: &Context<'_, '_>,
+        key: &[u8],
+        name: &[u8],
+        context: &str,
+    ) -> Result<(Stream, Group)> {
         let stream = Stream::open(cx, key)?;
         let missing = || {
             Error::Reply(
-                format!("NOGROUP No such key '{}' or consumer group '{}'{context}", shown(key), shown(name)).into(),
+                format!(
+                    "NOGROUP No such key '{}' or consumer group '{}'{context}",
+                    shown(key),
+                    shown(name)
+                )
+                .into(),
             )
         };
-        stream.group(cx, name)?.map(|group| (stream, group)).ok_or_else(missing)
+        stream
+            .group(cx, name)?
+            .map(|group| (stream, group))
+            .ok_or_else(missing)
     }
 
     fn exists(&self) -> bool {
@@ -109,8 +138,12 @@ impl Stream {
         self.tree.put(
             cx,
             &[HEAD],
-            &[&self.last_id.to_be_bytes()[..], &self.max_deleted_id.to_be_bytes(), &self.entries_added.to_be_bytes()]
-                .concat(),
+            &[
+                &self.last_id.to_be_bytes()[..],
+                &self.max_deleted_id.to_be_bytes(),
+                &self.entries_added.to_be_bytes(),
+            ]
+            .concat(),
         )
     }
 
@@ -126,7 +159,14 @@ impl Stream {
     }
 
     /// The same from one id to another, inclusive.
-    fn span(&self, cx: &Context<'_, '_>, region: u8, names: &[&[u8]], first: Id, last: Id) -> Result<Range<u64>> {
+    fn span(
+        &self,
+        cx: &Context<'_, '_>,
+        region: u8,
+        names: &[&[u8]],
+        first: Id,
+        last: Id,
+    ) -> Result<Range<u64>> {
         self.tree.between(
             cx,
             &key(region, names, &first.to_be_bytes()),
@@ -135,41 +175,70 @@ impl Stream {
     }
 
     fn ids(&self, cx: &Context<'_, '_>, ranks: Range<u64>) -> Result<Vec<Id>> {
-        Ok(self.tree.elements(cx, ranks, false)?.iter().map(|(key, _)| id::of_key(key)).collect())
+        Ok(self
+            .tree
+            .elements(cx, ranks, false)?
+            .iter()
+            .map(|(key, _)| id::of_key(key))
+            .collect())
     }
 
     /// Returns the id of the first or the last entry; 0 if there is none.
     fn edge_id(&self, cx: &Context<'_, '_>, at_back: bool) -> Result<Id> {
-        Ok(self.ids(cx, take(0..self.length, 1, at_back))?.pop().unwrap_or(0))
+        Ok(self
+            .ids(cx, take(0..self.length, 1, at_back))?
+            .pop()
+            .unwrap_or(0))
     }
 
-    fn entries(&self, cx: &Context<'_, '_>, ranks: Range<u64>, backwards: bool) -> Result<Vec<Reply>> {
+    fn entries(
+        &self,
+        cx: &Context<'_, '_>,
+        ranks: Range<u64>,
+        backwards: bool,
+    ) -> Result<Vec<Reply>> {
         let found = self.tree.elements(cx, ranks, backwards)?;
         cx.spend(found.iter().map(|(_, fields)| 8 * fields.len()).sum())?;
-        Ok(found.into_iter().map(|(key, fields)| entry_reply(id::of_key(&key), Some(fields))).collect())
+        Ok(found
+            .into_iter()
+            .map(|(key, fields)| entry_reply(id::of_key(&key), Some(fields)))
+            .collect())
     }
 
     fn fields(&self, cx: &Context<'_, '_>, id: Id) -> Result<Option<Bytes>> {
         let fields = self.tree.get(cx, &key(ENTRIES, &[], &id.to_be_bytes()))?;
-        cx.spend(8 * fields.as_ref().map_or(0, Bytes::len)).map(|()| fields)
+        cx.spend(8 * fields.as_ref().map_or(0, Bytes::len))
+            .map(|()| fields)
     }
 
     fn group(&self, cx: &Context<'_, '_>, name: &[u8]) -> Result<Option<Group>> {
-        Ok(self.tree.get(cx, &key(GROUPS, &[], name))?.map(Group::decode))
+        Ok(self
+            .tree
+            .get(cx, &key(GROUPS, &[], name))?
+            .map(Group::decode))
     }
 
     fn put_group(&mut self, cx: &mut Context<'_, '_>, name: &[u8], group: Group) -> Result<()> {
         self.tree.put(
             cx,
             &key(GROUPS, &[], name),
-            &[&group.last_id.to_be_bytes()[..], &group.entries_read.unwrap_or(-1).to_be_bytes()].concat(),
+            &[
+                &group.last_id.to_be_bytes()[..],
+                &group.entries_read.unwrap_or(-1).to_be_bytes(),
+            ]
+            .concat(),
         )
     }
 
     /// Returns a group's consumers, each with the time at which it was last seen.
     fn consumers(&self, cx: &Context<'_, '_>, group: &[u8]) -> Result<Vec<(Bytes, u64)>> {
-        let found = self.tree.elements(cx, self.region(cx, CONSUMERS, &[group])?, false)?;
-        Ok(found.into_iter().map(|(key, mut seen)| (key.slice(5 + group.len()..), seen.get_u64())).collect())
+        let found = self
+            .tree
+            .elements(cx, self.region(cx, CONSUMERS, &[group])?, false)?;
+        Ok(found
+            .into_iter()
+            .map(|(key, mut seen)| (key.slice(5 + group.len()..), seen.get_u64()))
+            .collect())
     }
 
     /// Creates a consumer, or notes that it was seen unless that is more recent than `precision_ms`. Returns whether it is new.
@@ -189,29 +258,68 @@ impl Stream {
     }
 
     fn delivery(&self, cx: &Context<'_, '_>, group: &[u8], id: Id) -> Result<Option<Delivery>> {
-        let stored = self.tree.get(cx, &key(PENDING, &[group], &id.to_be_bytes()))?;
-        Ok(stored.map(|mut stored| Delivery { id, at_ms: stored.get_u64(), count: stored.get_u64(), consumer: stored }))
+        let stored = self
+            .tree
+            .get(cx, &key(PENDING, &[group], &id.to_be_bytes()))?;
+        Ok(stored.map(|mut stored| Delivery {
+            id,
+            at_ms: stored.get_u64(),
+            count: stored.get_u64(),
+            consumer: stored,
+        }))
     }
 
     /// Returns the deliveries with these ranks, in either region of pending entries.
-    fn deliveries(&self, cx: &Context<'_, '_>, group: &[u8], ranks: Range<u64>) -> Result<Vec<Delivery>> {
-        self.ids(cx, ranks)?.into_iter().filter_map(|id| self.delivery(cx, group, id).transpose()).collect()
+    fn deliveries(
+        &self,
+        cx: &Context<'_, '_>,
+        group: &[u8],
+        ranks: Range<u64>,
+    ) -> Result<Vec<Delivery>> {
+        self.ids(cx, ranks)?
+            .into_iter()
+            .filter_map(|id| self.delivery(cx, group, id).transpose())
+            .collect()
     }
 
-    fn put_delivery(&mut self, cx: &mut Context<'_, '_>, group: &[u8], delivery: &Delivery) -> Result<()> {
-        let Delivery { id, at_ms, count, consumer } = delivery;
+    fn put_delivery(
+        &mut self,
+        cx: &mut Context<'_, '_>,
+        group: &[u8],
+        delivery: &Delivery,
+    ) -> Result<()> {
+        let Delivery {
+            id,
+            at_ms,
+            count,
+            consumer,
+        } = delivery;
         self.acknowledge(cx, group, *id)?;
         self.tree.put(
             cx,
             &key(PENDING, &[group], &id.to_be_bytes()),
             &[&at_ms.to_be_bytes()[..], &count.to_be_bytes(), consumer].concat(),
         )?;
-        self.tree.put(cx, &key(OWN_PENDING, &[group, consumer], &id.to_be_bytes()), b"")
+        self.tree.put(
+            cx,
+            &key(OWN_PENDING, &[group, consumer], &id.to_be_bytes()),
+            b"",
+        )
     }
 
     fn acknowledge(&mut self, cx: &mut Context<'_, '_>, group: &[u8], id: Id) -> Result<bool> {
-        let Some(stored) = self.tree.remove(cx, &key(PENDING, &[group], &id.to_be_bytes()))? else { return Ok(false) };
-        self.tree.remove(cx, &key(OWN_PENDING, &[group, &stored[16..]], &id.to_be_bytes())).map(|_| true)
+        let Some(stored) = self
+            .tree
+            .remove(cx, &key(PENDING, &[group], &id.to_be_bytes()))?
+        else {
+            return Ok(false);
+        };
+        self.tree
+            .remove(
+                cx,
+                &key(OWN_PENDING, &[group, &stored[16..]], &id.to_be_bytes()),
+            )
+            .map(|_| true)
     }
 
     /// Returns how many entries were added up to an id, if deletions leave that known. `counted` is the group's own count of them. See
@@ -225,7 +333,8 @@ impl Stream {
         } else if id == self.last_id || self.length == 0 && id < self.last_id {
             Some(self.entries_added)
         } else {
-            (!has_gaps && id <= first_id).then(|| self.entries_added - self.length as i64 + i64::from(id == first_id))
+            (!has_gaps && id <= first_id)
+                .then(|| self.entries_added - self.length as i64 + i64::from(id == first_id))
         }
     }
 }

@@ -17,8 +17,15 @@ fn idle_ms(cx: &Context<'_, '_>, delivery: &Delivery) -> i64 {
 
 pub(crate) fn xack(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let mut stream = Stream::open(cx, &args[1])?;
-    let ids = id::parse_all(if stream.group(cx, &args[2])?.is_some() { &args[3..] } else { &[] })?;
-    let count = ids.into_iter().map(|id| stream.acknowledge(cx, &args[2], id).map(u64::from)).sum::<Result<u64>>()?;
+    let ids = id::parse_all(if stream.group(cx, &args[2])?.is_some() {
+        &args[3..]
+    } else {
+        &[]
+    })?;
+    let count = ids
+        .into_iter()
+        .map(|id| stream.acknowledge(cx, &args[2], id).map(u64::from))
+        .sum::<Result<u64>>()?;
     stream.save(cx, count)
 }
 
@@ -28,9 +35,22 @@ fn summary(cx: &Context<'_, '_>, stream: &Stream, group: &[u8]) -> Result<Reply>
         let count = stream.region(cx, OWN_PENDING, &[group, &name])?.count();
         consumers.extend((count > 0).then(|| Reply::pair(name, count.to_string())));
     }
-    let edge = |at_back| stream.ids(cx, take(all.clone(), 1, at_back)).map(|mut ids| ids.pop().map(id::text).into());
-    let consumers = if all.is_empty() { Reply::NullArray } else { Reply::Array(consumers) };
-    Ok(Reply::Array(vec![(all.end - all.start).into(), edge(false)?, edge(true)?, consumers]))
+    let edge = |at_back| {
+        stream
+            .ids(cx, take(all.clone(), 1, at_back))
+            .map(|mut ids| ids.pop().map(id::text).into())
+    };
+    let consumers = if all.is_empty() {
+        Reply::NullArray
+    } else {
+        Reply::Array(consumers)
+    };
+    Ok(Reply::Array(vec![
+        (all.end - all.start).into(),
+        edge(false)?,
+        edge(true)?,
+        consumers,
+    ]))
 }
 
 pub(crate) fn xpending(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
@@ -39,17 +59,28 @@ pub(crate) fn xpending(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply
         return summary(cx, &Stream::with_group(cx, &args[1], group, "")?.0, group);
     }
     ensure((6..=9).contains(&args.len()), "syntax error")?;
-    let (idle_min_ms, range) = (if words.skip("idle") { integer(words.value()?)? } else { 0 }, words.values(3)?);
-    let (count, first, last) =
-        (integer(&range[2])?.max(0) as usize, id::bound(&range[0], false)?, id::bound(&range[1], true)?);
+    let (idle_min_ms, range) = (
+        if words.skip("idle") {
+            integer(words.value()?)?
+        } else {
+            0
+        },
+        words.values(3)?,
+    );
+    let (count, first, last) = (
+        integer(&range[2])?.max(0) as usize,
+        id::bound(&range[0], false)?,
+        id::bound(&range[1], true)?,
+    );
     let ((stream, _), mut found) = (Stream::with_group(cx, &args[1], group, "")?, Vec::new());
     let span = match words.0.first() {
         Some(consumer) => stream.span(cx, OWN_PENDING, &[group, consumer], first, last)?,
         None => stream.span(cx, PENDING, &[group], first, last)?,
     };
     stream.tree.visit(cx, span, false, &mut |key, _| {
-        if let Some(one) =
-            stream.delivery(cx, group, id::of_key(&key))?.filter(|one| count > 0 && idle_ms(cx, one) >= idle_min_ms)
+        if let Some(one) = stream
+            .delivery(cx, group, id::of_key(&key))?
+            .filter(|one| count > 0 && idle_ms(cx, one) >= idle_min_ms)
         {
             found.push(Reply::Array(vec![
                 id::text(one.id).into(),
@@ -72,19 +103,44 @@ fn claim(
     fields: Option<Bytes>,
 ) -> Result<Reply> {
     stream.note_consumer(cx, &args[2], &args[3], 0)?;
-    stream.put_delivery(cx, &args[2], &Delivery { consumer: args[3].clone(), ..delivery })?;
-    Ok(if fields.is_some() { entry_reply(delivery.id, fields) } else { id::text(delivery.id).into() })
+    stream.put_delivery(
+        cx,
+        &args[2],
+        &Delivery {
+            consumer: args[3].clone(),
+            ..delivery
+        },
+    )?;
+    Ok(if fields.is_some() {
+        entry_reply(delivery.id, fields)
+    } else {
+        id::text(delivery.id).into()
+    })
 }
 
 pub(crate) fn xclaim(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let ((mut stream, group), now_ms) = (Stream::with_group(cx, &args[1], &args[2], "")?, cx.tx.now_ms() as i64);
-    let idle_min_ms = at_least(&args[4], i64::MIN, "Invalid min-idle-time argument for XCLAIM")?;
+    let ((mut stream, group), now_ms) = (
+        Stream::with_group(cx, &args[1], &args[2], "")?,
+        cx.tx.now_ms() as i64,
+    );
+    let idle_min_ms = at_least(
+        &args[4],
+        i64::MIN,
+        "Invalid min-idle-time argument for XCLAIM",
+    )?;
     let ids = Vec::from_iter(args[5..].iter().map_while(|word| id::parse(word).ok()));
     let (mut words, mut at_ms, mut count, mut last_id, mut forces, mut with_fields) =
         (Words(&args[5 + ids.len()..]), now_ms, -1, 0, false, true);
     while let Ok(option) = words.value() {
         let number = |word: &[u8]| {
-            at_least(word, i64::MIN, &format!("Invalid {} option argument for XCLAIM", shown(option).to_uppercase()))
+            at_least(
+                word,
+                i64::MIN,
+                &format!(
+                    "Invalid {} option argument for XCLAIM",
+                    shown(option).to_uppercase()
+                ),
+            )
         };
         match (&*lower(option), words.0.is_empty()) {
             ("force", _) => forces = true,
@@ -107,27 +163,59 @@ pub(crate) fn xclaim(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
         };
         let old = match stream.delivery(cx, &args[2], id)? {
             Some(old) if idle_ms(cx, &old) >= idle_min_ms => old,
-            None if forces => Delivery { id, at_ms, count: 1, consumer: Bytes::new() },
+            None if forces => Delivery {
+                id,
+                at_ms,
+                count: 1,
+                consumer: Bytes::new(),
+            },
             _ => continue,
         };
-        let count = count.try_into().unwrap_or(old.count + u64::from(with_fields));
-        claimed.push(claim(cx, &mut stream, args, Delivery { at_ms, count, ..old }, with_fields.then_some(fields))?);
+        let count = count
+            .try_into()
+            .unwrap_or(old.count + u64::from(with_fields));
+        claimed.push(claim(
+            cx,
+            &mut stream,
+            args,
+            Delivery {
+                at_ms,
+                count,
+                ..old
+            },
+            with_fields.then_some(fields),
+        )?);
     }
     stream.save(cx, Reply::Array(claimed))
 }
 
 pub(crate) fn xautoclaim(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let idle_min_ms = at_least(&args[4], i64::MIN, "Invalid min-idle-time argument for XAUTOCLAIM")?;
-    let (first, mut words, mut count, mut with_fields) = (id::bound(&args[5], false)?, Words(&args[6..]), 100, true);
+    let idle_min_ms = at_least(
+        &args[4],
+        i64::MIN,
+        "Invalid min-idle-time argument for XAUTOCLAIM",
+    )?;
+    let (first, mut words, mut count, mut with_fields) =
+        (id::bound(&args[5], false)?, Words(&args[6..]), 100, true);
     while let Some(keyword) = words.keyword() {
         match &*keyword {
-            "count" => count = within(words.value()?, 1, i64::MAX / 16).or_else(|_| fail("COUNT must be > 0"))? as u64,
+            "count" => {
+                count = within(words.value()?, 1, i64::MAX / 16)
+                    .or_else(|_| fail("COUNT must be > 0"))? as u64
+            }
             "justid" => with_fields = false,
             _ => return Err(Error::SYNTAX),
         }
     }
-    let ((mut stream, _), attempts) = (Stream::with_group(cx, &args[1], &args[2], "")?, count * ATTEMPTS_PER_CLAIM);
-    let span = take(stream.span(cx, PENDING, &[&args[2]], first, Id::MAX)?, attempts + 1, false);
+    let ((mut stream, _), attempts) = (
+        Stream::with_group(cx, &args[1], &args[2], "")?,
+        count * ATTEMPTS_PER_CLAIM,
+    );
+    let span = take(
+        stream.span(cx, PENDING, &[&args[2]], first, Id::MAX)?,
+        attempts + 1,
+        false,
+    );
     let (mut next, mut claimed, mut deleted) = (0, Vec::new(), Vec::new());
     for (old, attempt) in stream.deliveries(cx, &args[2], span)?.into_iter().zip(0..) {
         if attempt == attempts || (claimed.len() + deleted.len()) as u64 == count {
@@ -135,13 +223,34 @@ pub(crate) fn xautoclaim(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Rep
             break;
         }
         match stream.fields(cx, old.id)? {
-            None => deleted.push(stream.acknowledge(cx, &args[2], old.id).map(|_| id::text(old.id))?),
+            None => deleted.push(
+                stream
+                    .acknowledge(cx, &args[2], old.id)
+                    .map(|_| id::text(old.id))?,
+            ),
             Some(fields) if idle_ms(cx, &old) >= idle_min_ms => {
-                let new = Delivery { at_ms: cx.tx.now_ms(), count: old.count + u64::from(with_fields), ..old };
-                claimed.push(claim(cx, &mut stream, args, new, with_fields.then_some(fields))?);
+                let new = Delivery {
+                    at_ms: cx.tx.now_ms(),
+                    count: old.count + u64::from(with_fields),
+                    ..old
+                };
+                claimed.push(claim(
+                    cx,
+                    &mut stream,
+                    args,
+                    new,
+                    with_fields.then_some(fields),
+                )?);
             }
             Some(_) => {}
         }
     }
-    stream.save(cx, Reply::Array(vec![id::text(next).into(), Reply::Array(claimed), Reply::array(deleted)]))
+    stream.save(
+        cx,
+        Reply::Array(vec![
+            id::text(next).into(),
+            Reply::Array(claimed),
+            Reply::array(deleted),
+        ]),
+    )
 }

@@ -28,15 +28,28 @@ struct Options<'a> {
 
 fn parse(args: &[Bytes]) -> Result<Options<'_>> {
     let (mut words, has_group) = (Words(&args[1..]), is(&args[0], "xreadgroup"));
-    let mut options =
-        Options { count: u64::MAX, timeout_ms: None, reader: None, needs_acknowledgement: true, keys_and_ids: &[] };
+    let mut options = Options {
+        count: u64::MAX,
+        timeout_ms: None,
+        reader: None,
+        needs_acknowledgement: true,
+        keys_and_ids: &[],
+    };
     while options.keys_and_ids.is_empty() {
         let keyword = lower(words.value()?);
         match &*keyword {
             "count" => options.count = or_unlimited(integer(words.value()?)?.max(0)),
             "block" => {
-                let timeout = at_least(words.value()?, i64::MIN, "timeout is not an integer or out of range")?;
-                options.timeout_ms = Some(timeout.try_into().or_else(|_| fail("timeout is negative"))?);
+                let timeout = at_least(
+                    words.value()?,
+                    i64::MIN,
+                    "timeout is not an integer or out of range",
+                )?;
+                options.timeout_ms = Some(
+                    timeout
+                        .try_into()
+                        .or_else(|_| fail("timeout is negative"))?,
+                );
             }
             "group" => options.reader = Some(words.values(2)?),
             "noack" => options.needs_acknowledgement = false,
@@ -51,12 +64,24 @@ fn parse(args: &[Bytes]) -> Result<Options<'_>> {
         }
     }
     let is_balanced = options.keys_and_ids.len().is_multiple_of(2);
-    ensure(is_balanced, "Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")?;
-    ensure(has_group == options.reader.is_some(), "Missing GROUP option for XREADGROUP").map(|()| options)
+    ensure(
+        is_balanced,
+        "Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.",
+    )?;
+    ensure(
+        has_group == options.reader.is_some(),
+        "Missing GROUP option for XREADGROUP",
+    )
+    .map(|()| options)
 }
 
 /// Returns the id after which to read; `None` for a group's new entries.
-fn start(cx: &Context<'_, '_>, key: &[u8], word: &[u8], reader: Option<&[Bytes]>) -> Result<Option<Id>> {
+fn start(
+    cx: &Context<'_, '_>,
+    key: &[u8],
+    word: &[u8],
+    reader: Option<&[Bytes]>,
+) -> Result<Option<Id>> {
     let stream = reader.map_or_else(
         || Stream::open(cx, key),
         |reader| Ok(Stream::with_group(cx, key, &reader[0], MISSING_GROUP)?.0),
@@ -65,65 +90,127 @@ fn start(cx: &Context<'_, '_>, key: &[u8], word: &[u8], reader: Option<&[Bytes]>
         (b"$", None) => Ok(Some(stream.last_id)),
         (b">", Some(_)) => Ok(None),
         (b"$", _) => fail(
-            "The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by specifying a \
-             proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
+            "The $ ID is meaningless in the context of XREADGROUP: you want to read the history \
+             of this consumer by specifying a proper ID, or use the > ID to get new messages. The \
+             $ ID would just return an empty result set.",
         ),
-        (b">", _) => {
-            fail("The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.")
-        }
+        (b">", _) => fail(
+            "The > ID can be specified only when calling XREADGROUP using the GROUP <group> \
+             <consumer> option.",
+        ),
         _ => id::parse(word).map(Some),
     }
 }
 
 /// Returns `None` if there is nothing new.
-fn read(cx: &mut Context<'_, '_>, key: &[u8], after: Option<Id>, options: &Options<'_>) -> Result<Option<Vec<Reply>>> {
-    let following = |cx: &Context<'_, '_>, stream: &Stream, region, names: &[&[u8]], id: Id| -> Result<Range<u64>> {
-        id.checked_add(1)
-            .map_or(Ok(0..0), |first| Ok(take(stream.span(cx, region, names, first, Id::MAX)?, options.count, false)))
+fn read(
+    cx: &mut Context<'_, '_>,
+    key: &[u8],
+    after: Option<Id>,
+    options: &Options<'_>,
+) -> Result<Option<Vec<Reply>>> {
+    let following = |cx: &Context<'_, '_>,
+                     stream: &Stream,
+                     region,
+                     names: &[&[u8]],
+                     id: Id|
+     -> Result<Range<u64>> {
+        id.checked_add(1).map_or(Ok(0..0), |first| {
+            Ok(take(
+                stream.span(cx, region, names, first, Id::MAX)?,
+                options.count,
+                false,
+            ))
+        })
     };
     let Some([name, consumer]) = options.reader else {
         let stream = Stream::open(cx, key)?;
-        let entries = stream.entries(cx, following(cx, &stream, ENTRIES, &[], after.unwrap_or(0))?, false)?;
+        let entries = stream.entries(
+            cx,
+            following(cx, &stream, ENTRIES, &[], after.unwrap_or(0))?,
+            false,
+        )?;
         return Ok(Some(entries).filter(|entries| !entries.is_empty()));
     };
-    let ((mut stream, mut group), at_ms, mut entries) =
-        (Stream::with_group(cx, key, name, MISSING_GROUP)?, cx.tx.now_ms(), Vec::new());
+    let ((mut stream, mut group), at_ms, mut entries) = (
+        Stream::with_group(cx, key, name, MISSING_GROUP)?,
+        cx.tx.now_ms(),
+        Vec::new(),
+    );
     if let Some(after) = after {
-        for delivery in stream.deliveries(cx, name, following(cx, &stream, OWN_PENDING, &[name, consumer], after)?)? {
+        for delivery in stream.deliveries(
+            cx,
+            name,
+            following(cx, &stream, OWN_PENDING, &[name, consumer], after)?,
+        )? {
             let fields = stream.fields(cx, delivery.id)?;
             entries.push(entry_reply(delivery.id, fields.clone()));
             fields.map_or(Ok(()), |_| {
-                stream.put_delivery(cx, name, &Delivery { at_ms, count: delivery.count + 1, ..delivery })
+                stream.put_delivery(
+                    cx,
+                    name,
+                    &Delivery {
+                        at_ms,
+                        count: delivery.count + 1,
+                        ..delivery
+                    },
+                )
             })?;
         }
-    } else if let Some(new) = Some(following(cx, &stream, ENTRIES, &[], group.last_id)?).filter(|new| !new.is_empty()) {
+    } else if let Some(new) =
+        Some(following(cx, &stream, ENTRIES, &[], group.last_id)?).filter(|new| !new.is_empty())
+    {
         let first_id = stream.edge_id(cx, false)?;
         entries = stream.entries(cx, new.clone(), false)?;
         for id in stream.ids(cx, new)? {
-            group.entries_read =
-                stream.entries_up_to(id, first_id, group.entries_read.map(|read| read.saturating_add(1)));
+            group.entries_read = stream.entries_up_to(
+                id,
+                first_id,
+                group.entries_read.map(|read| read.saturating_add(1)),
+            );
             group.last_id = id;
             if options.needs_acknowledgement {
-                stream.put_delivery(cx, name, &Delivery { id, at_ms, count: 1, consumer: consumer.clone() })?;
+                stream.put_delivery(
+                    cx,
+                    name,
+                    &Delivery {
+                        id,
+                        at_ms,
+                        count: 1,
+                        consumer: consumer.clone(),
+                    },
+                )?;
             }
         }
         stream.put_group(cx, name, group)?;
     }
     let is_served = after.is_some() || !entries.is_empty();
     if is_served || options.timeout_ms.is_some() {
-        stream.note_consumer(cx, name, consumer, if is_served { 0 } else { SEEN_PRECISION_MS })?;
+        stream.note_consumer(
+            cx,
+            name,
+            consumer,
+            if is_served { 0 } else { SEEN_PRECISION_MS },
+        )?;
     }
     stream.tree.save(cx).map(|()| is_served.then_some(entries))
 }
 
 pub(crate) fn xread(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let options = parse(args)?;
-    let (keys, words) = options.keys_and_ids.split_at(options.keys_and_ids.len() / 2);
-    let starts =
-        keys.iter().zip(words).map(|(key, word)| start(cx, key, word, options.reader)).collect::<Result<Vec<_>>>()?;
+    let (keys, words) = options
+        .keys_and_ids
+        .split_at(options.keys_and_ids.len() / 2);
+    let starts = keys
+        .iter()
+        .zip(words)
+        .map(|(key, word)| start(cx, key, word, options.reader))
+        .collect::<Result<Vec<_>>>()?;
     let mut found = Vec::new();
     for (key, after) in keys.iter().zip(&starts) {
-        found.extend(read(cx, key, *after, &options)?.map(|entries| [key.into(), Reply::Array(entries)]));
+        found.extend(
+            read(cx, key, *after, &options)?.map(|entries| [key.into(), Reply::Array(entries)]),
+        );
     }
     if !found.is_empty() {
         return Ok(if cx.resp3 {
@@ -134,7 +221,9 @@ pub(crate) fn xread(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     }
     if let Some(timeout_ms) = options.timeout_ms {
         cx.block(keys, ValueType::Stream, timeout_ms);
-        let ids = starts.iter().map(|after| after.map_or(">".into(), id::text));
+        let ids = starts
+            .iter()
+            .map(|after| after.map_or(">".into(), id::text));
         let command = Vec::from_iter(args[..args.len() - keys.len()].iter().cloned().chain(ids));
         cx.wait.get_or_insert_default().command = request::to_bytes(&command);
     }

@@ -18,12 +18,16 @@ where
     /// Dispatches a request that has just been routed, unless it is a barrier or may be behind one.
     pub(super) fn admit(&mut self, pending: Pending, operation: Operation) {
         let span = pending.span;
-        let is_barrier =
-            span.first != span.last && self.shards.map().is_some_and(|map| !map.find(span.first).1.covers(span));
+        let is_barrier = span.first != span.last
+            && self
+                .shards
+                .map()
+                .is_some_and(|map| !map.find(span.first).1.covers(span));
         if !is_barrier && self.barriers.is_empty() || pending.access.is_none() {
             return self.dispatch(pending, operation);
         }
-        self.barriers.arrive(pending.number, operation.slots(), (pending, operation));
+        self.barriers
+            .arrive(pending.number, operation.slots(), (pending, operation));
     }
 
     /// Dispatches the requests that no longer have to wait.
@@ -33,13 +37,23 @@ where
         }
         let Some(map) = self.shards.map() else { return };
         // During a split, an earlier request may be held, or be in the lane of another shard than the one that has its key now.
-        let is_stale = |(lane, shard_id): (&Lane<_>, u32)| !lane.is_empty() && self.differs_in(Some(&map), shard_id);
-        let is_settled = self.held.is_empty() && !(self.has_newer_map() && self.lanes.iter().zip(0..).any(is_stale));
+        let is_stale = |(lane, shard_id): (&Lane<_>, u32)| {
+            !lane.is_empty() && self.differs_in(Some(&map), shard_id)
+        };
+        let is_settled = self.held.is_empty()
+            && !(self.has_newer_map() && self.lanes.iter().zip(0..).any(is_stale));
         let lanes = &self.lanes;
-        let is_idle = |shard_id: u32| is_settled && lanes.get(shard_id as usize).is_none_or(Lane::is_empty);
+        let is_idle =
+            |shard_id: u32| is_settled && lanes.get(shard_id as usize).is_none_or(Lane::is_empty);
         for (pending, operation) in self.barriers.take_ready(&map, is_idle) {
             match self.shards.route(&operation) {
-                Ok(shard_id) => self.dispatch(Pending { shard_id, ..pending }, operation),
+                Ok(shard_id) => self.dispatch(
+                    Pending {
+                        shard_id,
+                        ..pending
+                    },
+                    operation,
+                ),
                 Err(failure) => self.answer(pending, response_of_failure(failure)),
             }
         }

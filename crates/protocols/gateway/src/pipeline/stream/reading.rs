@@ -29,7 +29,10 @@ where
     /// Reads requests as long as there is room for them. Returns whether it has read any.
     pub(super) fn read(&mut self, context: &mut Context<'_>) -> bool {
         if self.closed.is_none() && self.stopping.as_mut().poll(context).is_ready() {
-            self.closed = Some(Closed::With(Failure::new(Reason::ShuttingDown, "the node is stopping")));
+            self.closed = Some(Closed::With(Failure::new(
+                Reason::ShuttingDown,
+                "the node is stopping",
+            )));
         }
         let mut read = 0;
         let mut now = None;
@@ -64,7 +67,11 @@ where
                     read += 1;
                     if !has_turn || !self.shards.has_share() {
                         let is_first = self.shards.waiting() == 0;
-                        self.queued = Some(Box::new(Queued { request, is_first, turn: self.shards.queue_for_turn() }));
+                        self.queued = Some(Box::new(Queued {
+                            request,
+                            is_first,
+                            turn: self.shards.queue_for_turn(),
+                        }));
                         break;
                     }
                     self.accept(request, *now.get_or_insert_with(Instant::now));

@@ -8,7 +8,9 @@ use cirrus_proto::{Failure, Reason};
 use cirrus_replication::Recipient;
 use futures::Stream;
 
-use super::{Job, OpenPipeline, Outcome, Pending, READY_BYTES_MAX, Routing, is_refusal, value_bytes};
+use super::{
+    Job, OpenPipeline, Outcome, Pending, READY_BYTES_MAX, Routing, is_refusal, value_bytes,
+};
 use crate::pipeline::lane::Access;
 use crate::pipeline::relay::{Event, Relay, failure_of_broken};
 use crate::pipeline::translate::{Operation, response_of_failure};
@@ -22,14 +24,31 @@ where
 {
     pub(super) fn relay(&mut self, leader: Recipient, pending: Pending, operation: Operation) {
         if pending.started.elapsed() >= self.bounds.deadline {
-            let text = format!("the deadline passed while the request waited for shard {}", pending.shard_id);
-            return self.conclude(None, pending, response_of_failure(Failure::new(Reason::DeadlineExceeded, text)));
+            let text = format!(
+                "the deadline passed while the request waited for shard {}",
+                pending.shard_id
+            );
+            return self.conclude(
+                None,
+                pending,
+                response_of_failure(Failure::new(Reason::DeadlineExceeded, text)),
+            );
         }
         let shards = &self.shards;
-        let relay =
-            self.relays.entry(leader).or_insert_with_key(|leader| Relay::new(|requests| shards.open(leader, requests)));
-        let request = PipelineRequest { id: 0, request: operation.clone().into_request() };
-        relay.send(pending.number, request, pending.started + self.bounds.deadline, (pending, operation));
+        let relay = self
+            .relays
+            .entry(leader)
+            .or_insert_with_key(|leader| Relay::new(|requests| shards.open(leader, requests)));
+        let request = PipelineRequest {
+            id: 0,
+            request: operation.clone().into_request(),
+        };
+        relay.send(
+            pending.number,
+            request,
+            pending.started + self.bounds.deadline,
+            (pending, operation),
+        );
     }
 
     /// Collects answers from other nodes. Returns whether there were any.
@@ -48,7 +67,11 @@ where
                     Poll::Pending => return true,
                     Poll::Ready(event) => {
                         let broken = matches!(event, Event::Broken(..));
-                        bytes += if let Event::Answered(_, response) = &event { value_bytes(response) } else { 0 };
+                        bytes += if let Event::Answered(_, response) = &event {
+                            value_bytes(response)
+                        } else {
+                            0
+                        };
                         events.push(event);
                         if broken {
                             return false;
@@ -63,15 +86,26 @@ where
                 Event::Answered(request, response) => self.settle_relayed(request, response),
                 Event::Overdue((pending, _)) => {
                     let is_read = pending.access == Some(Access::Read);
-                    let reason = if is_read { Reason::DeadlineExceeded } else { Reason::OutcomeUnknown };
+                    let reason = if is_read {
+                        Reason::DeadlineExceeded
+                    } else {
+                        Reason::OutcomeUnknown
+                    };
                     let shard_id = pending.shard_id;
-                    let text = format!("the leader of shard {shard_id} did not answer before the deadline");
-                    self.conclude(None, pending, response_of_failure(Failure::new(reason, text)));
+                    let text = format!(
+                        "the leader of shard {shard_id} did not answer before the deadline"
+                    );
+                    self.conclude(
+                        None,
+                        pending,
+                        response_of_failure(Failure::new(reason, text)),
+                    );
                     self.advance(shard_id);
                 }
                 Event::Broken(unanswered, cause) => {
                     for request in unanswered {
-                        let failure = failure_of_broken(&cause, request.0.access == Some(Access::Read));
+                        let failure =
+                            failure_of_broken(&cause, request.0.access == Some(Access::Read));
                         self.settle_relayed(request, response_of_failure(failure));
                     }
                 }
@@ -86,9 +120,13 @@ where
             self.hold(None, pending, operation);
             return self.advance(shard_id);
         }
-        if let Some(access) = pending.access.filter(|_| is_refusal(&response) && self.may_wait(&pending)) {
+        if let Some(access) = pending
+            .access
+            .filter(|_| is_refusal(&response) && self.may_wait(&pending))
+        {
             self.note_map_of(&response, &pending);
-            self.lane(shard_id).relay_refused(number, access, (pending, operation));
+            self.lane(shard_id)
+                .relay_refused(number, access, (pending, operation));
             return self.pause(shard_id);
         }
         self.conclude(None, pending, response);

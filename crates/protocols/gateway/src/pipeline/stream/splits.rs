@@ -29,7 +29,10 @@ where
         let shard_id = pending.shard_id;
         match pending.access {
             None => self.run(None, pending, operation),
-            Some(_) if self.has_newer_map() && self.differs_in(self.shards.map().as_deref(), shard_id) => {
+            Some(_)
+                if self.has_newer_map()
+                    && self.differs_in(self.shards.map().as_deref(), shard_id) =>
+            {
                 self.held.push((pending, operation))
             }
             Some(access) => {
@@ -45,7 +48,8 @@ where
 
     /// Whether a shard has been split, or is new, in a newer map.
     pub(super) fn differs_in(&self, newer: Option<&ShardMap>, shard_id: u32) -> bool {
-        newer.and_then(|map| map.slots_of(shard_id)) != self.map.as_ref().and_then(|map| map.slots_of(shard_id))
+        newer.and_then(|map| map.slots_of(shard_id))
+            != self.map.as_ref().and_then(|map| map.slots_of(shard_id))
     }
 
     /// Whether a request no longer belongs to the shard to which it was routed.
@@ -74,8 +78,13 @@ where
 
     /// Records the map of the node that has refused a request, unless an earlier refusal has stated it.
     pub(super) fn note_map_of(&mut self, refusal: &Response, pending: &Pending) {
-        let Response::Failure(failure) = refusal else { return };
-        let shard_count = failure.metadata.get(SHARD_COUNT_METADATA).and_then(|count| count.parse().ok());
+        let Response::Failure(failure) = refusal else {
+            return;
+        };
+        let shard_count = failure
+            .metadata
+            .get(SHARD_COUNT_METADATA)
+            .and_then(|count| count.parse().ok());
         if shard_count > self.awaited_map.map(|(awaited, _)| awaited) {
             // The request needs the other half of its time to run.
             self.awaited_map = shard_count.zip(Some(pending.started + self.bounds.deadline / 2));
@@ -83,18 +92,30 @@ where
     }
 
     pub(super) fn awaits_map(&self) -> bool {
-        self.awaited_map.is_some_and(|(count, until)| self.shards.shard_count() < count && Instant::now() < until)
+        self.awaited_map.is_some_and(|(count, until)| {
+            self.shards.shard_count() < count && Instant::now() < until
+        })
     }
 
     /// Whether a held request has been overtaken in its old lane, by one for a shard that it uses now.
     fn is_overtaken(&mut self, pending: &Pending) -> bool {
-        let first_slot = self.shards.map().map_or(0, |map| map.find(pending.span.first).1.first);
-        self.lane(pending.shard_id).is_overtaken(pending.number, first_slot)
+        let first_slot = self
+            .shards
+            .map()
+            .map_or(0, |map| map.find(pending.span.first).1.first);
+        self.lane(pending.shard_id)
+            .is_overtaken(pending.number, first_slot)
     }
 
     pub(super) fn answer_overtaken(&mut self, pending: Pending) {
-        let text = format!("the leader of shard {} changed, and a later request came first", pending.shard_id);
-        self.answer(pending, response_of_failure(Failure::new(Reason::NotLeader, text)));
+        let text = format!(
+            "the leader of shard {} changed, and a later request came first",
+            pending.shard_id
+        );
+        self.answer(
+            pending,
+            response_of_failure(Failure::new(Reason::NotLeader, text)),
+        );
     }
 
     /// Routes the held requests again once the lanes of the split shards are empty. Returns whether it did.
@@ -119,7 +140,13 @@ where
                 Ok(shard_id) => {
                     // The split may have separated the request's keys, so it passes the barriers again.
                     self.barriers.lift(pending.number);
-                    self.admit(Pending { shard_id, ..pending }, operation);
+                    self.admit(
+                        Pending {
+                            shard_id,
+                            ..pending
+                        },
+                        operation,
+                    );
                 }
                 Err(failure) => self.answer(pending, response_of_failure(failure)),
             }

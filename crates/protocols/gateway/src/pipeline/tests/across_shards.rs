@@ -20,25 +20,61 @@ impl Stage {
     fn new() -> Stage {
         let (world, begun) = (Arc::new(World::default()), Arc::new(Mutex::new(Vec::new())));
         let ((requests, receiver), for_runs) = (mpsc::unbounded_channel(), Arc::clone(&begun));
-        let run = move |Job { pending, runner, operation, .. }| {
+        let run = move |Job {
+                            pending,
+                            runner,
+                            operation,
+                            ..
+                        }| {
             let (end, ended) = tokio::sync::oneshot::channel::<Option<Reason>>();
             for_runs.lock().unwrap().push((key_of(&operation), end));
             Box::pin(async move {
-                let refusal = ended.await.unwrap().map(|reason| Failure::new(reason, "the shard was split"));
+                let refusal = ended
+                    .await
+                    .unwrap()
+                    .map(|reason| Failure::new(reason, "the shard was split"));
                 let result = refusal.map_or(Ok(Response::Put(PutResponse::default())), Err);
-                Outcome { pending, runner, result, operation: Some(operation) }
+                Outcome {
+                    pending,
+                    runner,
+                    result,
+                    operation: Some(operation),
+                }
             })
         };
         let routes = Routes(Arc::clone(&world));
-        let answers = OpenPipeline::new(Requests::new(receiver), routes, run, BOUNDS, Box::pin(std::future::pending()));
-        let client = Client { requests: Some(requests), answers: Box::pin(answers), next_id: 0 };
-        Stage { world, client, begun, answers: HashMap::new() }
+        let answers = OpenPipeline::new(
+            Requests::new(receiver),
+            routes,
+            run,
+            BOUNDS,
+            Box::pin(std::future::pending()),
+        );
+        let client = Client {
+            requests: Some(requests),
+            answers: Box::pin(answers),
+            next_id: 0,
+        };
+        Stage {
+            world,
+            client,
+            begun,
+            answers: HashMap::new(),
+        }
     }
 
     fn batch(&mut self, keys: [&str; 2]) -> u64 {
-        let put = |key: &str| PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
-        let operations = keys.map(|key| WriteOperation { operation: Some(write_operation::Operation::Put(put(key))) });
-        self.client.send(Request::Batch(BatchRequest { operations: operations.into(), request_id: None }))
+        let put = |key: &str| PutRequest {
+            key: key.to_owned().into(),
+            ..PutRequest::default()
+        };
+        let operations = keys.map(|key| WriteOperation {
+            operation: Some(write_operation::Operation::Put(put(key))),
+        });
+        self.client.send(Request::Batch(BatchRequest {
+            operations: operations.into(),
+            request_id: None,
+        }))
     }
 
     /// Lets the pipeline do all that it can, and returns the requests that are running then.
@@ -50,12 +86,20 @@ impl Stage {
                 self.answers.insert(answer.id, answer.response.unwrap());
             }
         }
-        self.begun.lock().unwrap().iter().map(|(key, _)| key.clone()).collect()
+        self.begun
+            .lock()
+            .unwrap()
+            .iter()
+            .map(|(key, _)| key.clone())
+            .collect()
     }
 
     fn end(&mut self, key: &str, refusal: Option<Reason>) {
         let mut begun = self.begun.lock().unwrap();
-        let place = begun.iter().position(|(running, _)| running == key).unwrap();
+        let place = begun
+            .iter()
+            .position(|(running, _)| running == key)
+            .unwrap();
         begun.remove(place).1.send(refusal).unwrap();
     }
 }
@@ -63,7 +107,10 @@ impl Stage {
 /// Returns a key in one of so many equal ranges of slots.
 fn key_in(range: u32, ranges: u32) -> String {
     let slots = SlotRange::at_founding(range, ranges);
-    (0..1000).map(|nth| nth.to_string()).find(|key| slots.has_key(key.as_bytes())).unwrap()
+    (0..1000)
+        .map(|nth| nth.to_string())
+        .find(|key| slots.has_key(key.as_bytes()))
+        .unwrap()
 }
 
 #[tokio::test]

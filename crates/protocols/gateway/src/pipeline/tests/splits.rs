@@ -19,8 +19,15 @@ impl Script {
         let (world, (answers, scripted)) = (Arc::new(World::default()), mpsc::unbounded_channel());
         world.led_elsewhere.store(true, Ordering::Relaxed);
         *world.scripted.lock().unwrap() = Some(scripted);
-        let bounds = Bounds { deadline: Duration::from_secs(60), ..BOUNDS };
-        Script { client: open(&world, bounds, std::future::pending()), world, answers }
+        let bounds = Bounds {
+            deadline: Duration::from_secs(60),
+            ..BOUNDS
+        };
+        Script {
+            client: open(&world, bounds, std::future::pending()),
+            world,
+            answers,
+        }
     }
 
     /// Returns the ids of the requests that the other node has received since the last call.
@@ -29,19 +36,43 @@ impl Script {
             assert!(self.client.answers.next().now_or_never().is_none());
             tokio::task::yield_now().await;
         }
-        std::iter::from_fn(|| Some(self.world.unanswered.lock().unwrap().as_mut()?.try_recv().ok()?.id)).collect()
+        std::iter::from_fn(|| {
+            Some(
+                self.world
+                    .unanswered
+                    .lock()
+                    .unwrap()
+                    .as_mut()?
+                    .try_recv()
+                    .ok()?
+                    .id,
+            )
+        })
+        .collect()
     }
 
     async fn accept(&mut self, id: u64) {
-        self.answers.send(Ok(PipelineResponse { id, response: Some(Response::Put(PutResponse::default())) })).unwrap();
+        self.answers
+            .send(Ok(PipelineResponse {
+                id,
+                response: Some(Response::Put(PutResponse::default())),
+            }))
+            .unwrap();
         self.client.answers.next().await.unwrap().unwrap();
     }
 }
 
 /// Returns a key that stays in shard 1 when it is split, and one that moves.
 fn keys() -> [String; 2] {
-    let key_in = |half: SlotRange| (0..1000).map(|nth| nth.to_string()).find(|key| half.has_key(key.as_bytes()));
-    SlotRange::at_founding(1, SHARDS).halves().unwrap().map(|half| key_in(half).unwrap())
+    let key_in = |half: SlotRange| {
+        (0..1000)
+            .map(|nth| nth.to_string())
+            .find(|key| half.has_key(key.as_bytes()))
+    };
+    SlotRange::at_founding(1, SHARDS)
+        .halves()
+        .unwrap()
+        .map(|half| key_in(half).unwrap())
 }
 
 #[tokio::test]
@@ -65,15 +96,29 @@ async fn a_refused_write_runs_in_the_new_shard_unless_a_later_one_got_there_firs
         script.accept(0).await;
         script.relayed().await;
         script.accept(2).await;
-        let refusal = Failure::new(Reason::NotLeader, "not here").with(SHARD_COUNT_METADATA, SHARDS + 1);
-        script.answers.send(Ok(PipelineResponse { id: 1, response: Some(response_of_failure(refusal)) })).unwrap();
-        let early = tokio::time::timeout(Duration::from_millis(100), script.client.answers.next()).await;
-        assert!(early.is_err(), "the request waits until this node knows the split: {early:?}");
+        let refusal =
+            Failure::new(Reason::NotLeader, "not here").with(SHARD_COUNT_METADATA, SHARDS + 1);
+        script
+            .answers
+            .send(Ok(PipelineResponse {
+                id: 1,
+                response: Some(response_of_failure(refusal)),
+            }))
+            .unwrap();
+        let early =
+            tokio::time::timeout(Duration::from_millis(100), script.client.answers.next()).await;
+        assert!(
+            early.is_err(),
+            "the request waits until this node knows the split: {early:?}"
+        );
 
         script.world.is_split.store(true, Ordering::Relaxed);
         script.world.led_elsewhere.store(false, Ordering::Relaxed);
         assert_eq!(reason(&script.client.finish().await[&refused]), expected);
-        assert_eq!(script.world.ran.lock().unwrap().len(), usize::from(expected.is_empty()));
+        assert_eq!(
+            script.world.ran.lock().unwrap().len(),
+            usize::from(expected.is_empty())
+        );
     }
 }
 
@@ -94,5 +139,8 @@ async fn a_request_is_not_relayed_after_its_deadline() {
     script.relayed().await;
     tokio::time::advance(Duration::from_secs(61)).await;
     script.accept(0).await;
-    assert_eq!(reason(&script.client.finish().await[&late]), "DEADLINE_EXCEEDED");
+    assert_eq!(
+        reason(&script.client.finish().await[&late]),
+        "DEADLINE_EXCEEDED"
+    );
 }

@@ -14,7 +14,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{
-    DiskStall, HALF_WRITTEN, QUICK, REFUSED, SLOW, Settings, TestNode, increment, incremented, put, soon, until, value,
+    DiskStall, HALF_WRITTEN, QUICK, REFUSED, SLOW, Settings, TestNode, increment, incremented, put,
+    soon, until, value,
 };
 use crate::raft::state_machine::read_fence;
 use crate::raft::types::{ApplyOutcome, Completion, ProposalBytes};
@@ -35,13 +36,24 @@ async fn commands_see_effects_in_flight_and_are_answered_once_these_are_durable_
         // Submit one command at a time, so that each becomes a separate proposal.
         until("it is evaluated", || node.evaluations.begun() == nth).await;
     }
-    assert_eq!((value(&shard, "counter"), shard.applied_next()), (None, applied_before), "nothing can be applied yet");
-    assert!(answers.iter().all(|answer| !answer.is_finished()), "so nothing may be answered");
+    assert_eq!(
+        (value(&shard, "counter"), shard.applied_next()),
+        (None, applied_before),
+        "nothing can be applied yet"
+    );
+    assert!(
+        answers.iter().all(|answer| !answer.is_finished()),
+        "so nothing may be answered"
+    );
 
     drop(stall);
     for (nth, answer) in answers.into_iter().enumerate() {
         let executed = answer.await.unwrap().unwrap();
-        assert_eq!(incremented(&executed), nth as i64 + 1, "evaluated on top of those before it");
+        assert_eq!(
+            incremented(&executed),
+            nth as i64 + 1,
+            "evaluated on top of those before it"
+        );
         assert!(shard.applied_next() > executed.applied_index);
     }
     assert_eq!(value(&shard, "counter").unwrap(), IN_FLIGHT_MIN.to_string());
@@ -51,12 +63,22 @@ async fn commands_see_effects_in_flight_and_are_answered_once_these_are_durable_
 async fn a_command_that_takes_too_long_is_evaluated_anew_on_the_shards_thread() {
     let node = TestNode::lead_alone(Settings::default()).await;
     let shard = node.shard();
-    let submitted: Vec<_> = (0..3).map(|nth| shard.submit(put(SLOW, nth.to_string()), soon(), None)).collect();
+    let submitted: Vec<_> = (0..3)
+        .map(|nth| shard.submit(put(SLOW, nth.to_string()), soon(), None))
+        .collect();
     for submitted in submitted {
         submitted.unwrap().outcome().await.unwrap();
     }
-    assert_eq!(value(&shard, SLOW).unwrap(), "2", "in the order in which they came");
-    assert_eq!(value(&shard, HALF_WRITTEN), None, "what was given up leaves nothing");
+    assert_eq!(
+        value(&shard, SLOW).unwrap(),
+        "2",
+        "in the order in which they came"
+    );
+    assert_eq!(
+        value(&shard, HALF_WRITTEN),
+        None,
+        "what was given up leaves nothing"
+    );
     assert_eq!(node.evaluations.begun(), 3);
 }
 
@@ -95,7 +117,10 @@ async fn commands_that_wait_together_share_an_entry_and_keep_their_order() {
         assert_eq!(incremented(&executed), nth as i64 + 1);
         entries.insert(executed.applied_index);
     }
-    assert!(entries.len() <= 2 + timed_out, "201 commands in entries {entries:?}");
+    assert!(
+        entries.len() <= 2 + timed_out,
+        "201 commands in entries {entries:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,18 +148,32 @@ async fn what_a_shard_requires_of_the_catalog_is_kept_without_other_effects() {
     let node = TestNode::lead_alone(Settings::default()).await;
     let shard = node.shard();
     for (asked, expected) in [(7, 7), (5, 7), (9, 9)] {
-        let kind = pb::command::Kind::RequireCatalog(pb::RequireCatalog { catalog_index: asked, ..Default::default() });
+        let kind = pb::command::Kind::RequireCatalog(pb::RequireCatalog {
+            catalog_index: asked,
+            ..Default::default()
+        });
         shard.execute(pb::Command::own(kind), soon()).await.unwrap();
         let kept = ShardHead::load(&shard.view()).unwrap();
         assert_eq!(kept.catalog_index, expected, "a later leader must know it");
-        assert_eq!(shard.head_in_memory(), Some(kept), "a read must not get the head from before the command");
+        assert_eq!(
+            shard.head_in_memory(),
+            Some(kept),
+            "a read must not get the head from before the command"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_mailbox_refuses_at_once_and_takes_commands_again_once_it_has_room() {
-    let limits = Limits { mailbox_commands: 8, ..Limits::DEFAULT };
-    let node = TestNode::lead_alone(Settings { limits, ..Settings::default() }).await;
+    let limits = Limits {
+        mailbox_commands: 8,
+        ..Limits::DEFAULT
+    };
+    let node = TestNode::lead_alone(Settings {
+        limits,
+        ..Settings::default()
+    })
+    .await;
     let shard = node.shard();
     node.evaluations.hold();
     let mut submitted = vec![shard.submit(increment("counter"), soon(), None).unwrap()];
@@ -156,7 +195,11 @@ async fn a_full_mailbox_refuses_at_once_and_takes_commands_again_once_it_has_roo
         submitted.outcome().await.unwrap();
     }
     let last = shard.execute(increment("counter"), soon()).await.unwrap();
-    assert_eq!(incremented(&last), accepted as i64 + 1, "the refused one did not count");
+    assert_eq!(
+        incremented(&last),
+        accepted as i64 + 1,
+        "the refused one did not count"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -177,7 +220,10 @@ async fn a_command_whose_deadline_passed_while_it_waited_is_never_evaluated() {
     assert_eq!(impatient.unwrap_err().reason, Reason::DeadlineExceeded);
     assert_eq!(incremented(&first.outcome().await.unwrap()), 1);
     assert_eq!(incremented(&last.outcome().await.unwrap()), 2);
-    assert_eq!(forgotten.outcome().await.unwrap_err().reason, Reason::DeadlineExceeded);
+    assert_eq!(
+        forgotten.outcome().await.unwrap_err().reason,
+        Reason::DeadlineExceeded
+    );
     assert_eq!(node.evaluations.begun(), 2);
     assert_eq!(value(&shard, "counter").unwrap(), "2");
 }
@@ -188,17 +234,30 @@ async fn what_was_acknowledged_survives_a_stop_without_a_flush() {
     for restarts in 0..2 {
         let shard = node.shard();
         let writes = join_all((0..100).map(|_| shard.execute(increment("counter"), soon()))).await;
-        let last = writes.iter().map(|write| incremented(write.as_ref().unwrap())).max();
-        assert_eq!(last, Some(100 * (restarts + 1)), "it went on from what it had");
+        let last = writes
+            .iter()
+            .map(|write| incremented(write.as_ref().unwrap()))
+            .max();
+        assert_eq!(
+            last,
+            Some(100 * (restarts + 1)),
+            "it went on from what it had"
+        );
         let (term, applied) = (shard.report().term, shard.applied_next());
         drop(shard);
 
         node = node.crash_and_restart().await;
         node.until_it_leads().await;
         let shard = node.shard();
-        assert_eq!(value(&shard, "counter").unwrap(), format!("{}", 100 * (restarts + 1)));
+        assert_eq!(
+            value(&shard, "counter").unwrap(),
+            format!("{}", 100 * (restarts + 1))
+        );
         assert!(shard.applied_next() > applied);
-        assert!(shard.report().term > term, "a restarted leader does not go on in its old term");
+        assert!(
+            shard.report().term > term,
+            "a restarted leader does not go on in its old term"
+        );
     }
 }
 
@@ -208,40 +267,79 @@ async fn a_proposal_that_does_not_follow_the_last_one_in_its_own_term_is_skipped
     let shard = node.shard();
     shard.execute(put("key", "sound"), soon()).await.unwrap();
     let fence = read_fence(shard.state()).unwrap();
-    assert_eq!(fence, pb::StoredFence { term: shard.report().term, sequence: 1 });
+    assert_eq!(
+        fence,
+        pb::StoredFence {
+            term: shard.report().term,
+            sequence: 1
+        }
+    );
 
     let skipped = [
         (fence.term, fence.sequence, "a repeat"),
-        (fence.term, fence.sequence + 2, "its predecessor was rejected"),
-        (fence.term - 1, fence.sequence + 1, "evaluated in an earlier term"),
+        (
+            fence.term,
+            fence.sequence + 2,
+            "its predecessor was rejected",
+        ),
+        (
+            fence.term - 1,
+            fence.sequence + 1,
+            "evaluated in an earlier term",
+        ),
         (fence.term + 1, 1, "evaluated in a term that has not come"),
     ];
     for (term, sequence, why) in skipped {
-        assert_eq!(propose(&shard, term, sequence).await, ApplyOutcome::Skipped, "{why}");
+        assert_eq!(
+            propose(&shard, term, sequence).await,
+            ApplyOutcome::Skipped,
+            "{why}"
+        );
         assert_eq!(value(&shard, "key").unwrap(), "sound", "{why}");
         assert_eq!(read_fence(shard.state()).unwrap(), fence, "{why}");
     }
 
     // This proposal is valid and takes the next sequence number, but does not come from the executor. The executor's own next proposal is
     // therefore skipped.
-    assert_eq!(propose(&shard, fence.term, fence.sequence + 1).await, ApplyOutcome::Applied);
+    assert_eq!(
+        propose(&shard, fence.term, fence.sequence + 1).await,
+        ApplyOutcome::Applied
+    );
     assert_eq!(value(&shard, "key").unwrap(), "crafted");
     let void = shard.execute(put("key", "void"), soon()).await.unwrap_err();
-    assert!(matches!(void.reason, Reason::NotLeader | Reason::NoLeader), "{void}");
+    assert!(
+        matches!(void.reason, Reason::NotLeader | Reason::NoLeader),
+        "{void}"
+    );
     assert_eq!(value(&shard, "key").unwrap(), "crafted");
     // After the skipped proposal, the executor starts again from the applied state.
-    shard.execute(put("key", "sound again"), soon()).await.unwrap();
+    shard
+        .execute(put("key", "sound again"), soon())
+        .await
+        .unwrap();
     assert_eq!(value(&shard, "key").unwrap(), "sound again");
 }
 
 /// Passes a proposal directly to Raft, bypassing the executor. It stores "crafted" under "key".
 async fn propose(shard: &Shard, term: u64, sequence: u64) -> ApplyOutcome {
-    let stored = pb::StoredValue { version: 1, value: "crafted".into(), ..Default::default() };
+    let stored = pb::StoredValue {
+        version: 1,
+        value: "crafted".into(),
+        ..Default::default()
+    };
     let put = effect::put(pb::Table::Data, "key".into(), stored.encode_to_vec().into());
-    let proposal = pb::Proposal { term, sequence, effects: vec![put], ..Default::default() };
+    let proposal = pb::Proposal {
+        term,
+        sequence,
+        effects: vec![put],
+        ..Default::default()
+    };
     let (sender, receiver) = oneshot::channel();
     let completion = Completion::new(move |result| drop(sender.send(result)));
-    let write = shard.group().write(ProposalBytes::Loaded(proposal.encode_to_vec().into())).responder(completion);
+    let write = shard
+        .group()
+        .write(ProposalBytes::Loaded(proposal.encode_to_vec().into()))
+        .responder(completion);
     write.await.unwrap();
     receiver.await.unwrap().unwrap().unwrap().data
 }
@@ -250,13 +348,28 @@ async fn propose(shard: &Shard, term: u64, sequence: u64) -> ApplyOutcome {
 async fn a_command_that_needs_the_disk_leaves_the_runtimes_thread() {
     let node = TestNode::lead_alone(Settings::default()).await;
     // A put reads the old value only if the shard has values that expire.
-    let first = PutRequest { key: QUICK.into(), value: "first".into(), ttl_ms: 3_600_000, ..PutRequest::default() };
-    node.shard().execute(pb::Command::own(pb::command::Kind::Put(first)), soon()).await.unwrap();
+    let first = PutRequest {
+        key: QUICK.into(),
+        value: "first".into(),
+        ttl_ms: 3_600_000,
+        ..PutRequest::default()
+    };
+    node.shard()
+        .execute(pb::Command::own(pb::command::Kind::Put(first)), soon())
+        .await
+        .unwrap();
     assert_eq!(node.evaluations.begun(), 1, "everything is in memory");
     node.shard().state().flush().unwrap();
     let node = node.crash_and_restart().await;
     node.until_it_leads().await;
-    node.shard().execute(put(QUICK, "second"), soon()).await.unwrap();
-    assert_eq!(node.evaluations.begun(), 2, "the old value is only on disk, so the shard's thread takes over");
+    node.shard()
+        .execute(put(QUICK, "second"), soon())
+        .await
+        .unwrap();
+    assert_eq!(
+        node.evaluations.begun(),
+        2,
+        "the old value is only on disk, so the shard's thread takes over"
+    );
     assert_eq!(value(&node.shard(), QUICK).unwrap(), "second");
 }

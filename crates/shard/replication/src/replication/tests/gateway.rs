@@ -31,7 +31,11 @@ impl Gateway {
         let address = listener.local_addr().unwrap();
         let shared = Arc::new(Shared::default());
         let task = tokio::spawn(accept(listener, shared.clone()));
-        Gateway { address, shared, task }
+        Gateway {
+            address,
+            shared,
+            task,
+        }
     }
 
     pub(super) fn address(&self) -> String {
@@ -74,17 +78,27 @@ impl Drop for Gateway {
 async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     while let Ok((mut inside, _)) = listener.accept().await {
         let mut open = shared.open.subscribe();
-        let Some(server) = *shared.server.lock() else { continue };
+        let Some(server) = *shared.server.lock() else {
+            continue;
+        };
         if !*open.borrow_and_update() {
             continue;
         }
-        let holds = (shared.holds_requests.subscribe(), shared.holds_answers.subscribe());
+        let holds = (
+            shared.holds_requests.subscribe(),
+            shared.holds_answers.subscribe(),
+        );
         tokio::spawn(async move {
-            let Ok(mut outside) = TcpStream::connect(server).await else { return };
+            let Ok(mut outside) = TcpStream::connect(server).await else {
+                return;
+            };
             inside.set_nodelay(true).unwrap();
             outside.set_nodelay(true).unwrap();
             let ((requests, to_caller), (answers, to_node)) = (inside.split(), outside.split());
-            let both = futures::future::try_join(pass(requests, to_node, holds.0), pass(answers, to_caller, holds.1));
+            let both = futures::future::try_join(
+                pass(requests, to_node, holds.0),
+                pass(answers, to_caller, holds.1),
+            );
             tokio::select! {
                 _ = both => {}
                 _ = open.wait_for(|open| !open) => {}
@@ -93,7 +107,11 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     }
 }
 
-async fn pass(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, mut holds: watch::Receiver<bool>) -> std::io::Result<()> {
+async fn pass(
+    mut from: ReadHalf<'_>,
+    mut to: WriteHalf<'_>,
+    mut holds: watch::Receiver<bool>,
+) -> std::io::Result<()> {
     let mut buffer = vec![0; 64 << 10];
     loop {
         let length = from.read(&mut buffer).await?;

@@ -67,12 +67,20 @@ fn soon() -> Instant {
 }
 
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Command {
-    let request = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
+    let request = PutRequest {
+        key: key.into(),
+        value: value.into(),
+        ..PutRequest::default()
+    };
     Command::own(Kind::Put(request))
 }
 
 fn increment(key: &'static str) -> Command {
-    let request = IncrementRequest { key: key.into(), delta: 1, ..IncrementRequest::default() };
+    let request = IncrementRequest {
+        key: key.into(),
+        delta: 1,
+        ..IncrementRequest::default()
+    };
     Command::own(Kind::Increment(request))
 }
 
@@ -152,7 +160,12 @@ impl Evaluations {
         let mut counts = self.counts.lock();
         counts.begun += 1;
         let deadline = soon();
-        while counts.held && !self.released.wait_until(&mut counts, deadline.into_std()).timed_out() {}
+        while counts.held
+            && !self
+                .released
+                .wait_until(&mut counts, deadline.into_std())
+                .timed_out()
+        {}
     }
 }
 
@@ -190,9 +203,17 @@ impl Evaluator for TestEvaluator {
         }
         if let Some(Kind::RequireCatalog(request)) = &command.kind {
             transaction.require_catalog(request.catalog_index);
-            return Ok(Evaluated { reply: Reply { kind: Some(reply::Kind::Done(pb::Done {})) }, procedure: None });
+            return Ok(Evaluated {
+                reply: Reply {
+                    kind: Some(reply::Kind::Done(pb::Done {})),
+                },
+                procedure: None,
+            });
         }
-        Ok(Evaluated { reply: cirrus_kv::evaluate(command, transaction)?, procedure: None })
+        Ok(Evaluated {
+            reply: cirrus_kv::evaluate(command, transaction)?,
+            procedure: None,
+        })
     }
 
     /// Returns true for most commands, since a test may block their evaluation.
@@ -217,7 +238,12 @@ struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        let timing = Timing { heartbeat_ms: 100, election_min_ms: 400, election_max_ms: 700, ..Timing::default() };
+        let timing = Timing {
+            heartbeat_ms: 100,
+            election_min_ms: 400,
+            election_max_ms: 700,
+            ..Timing::default()
+        };
         Settings {
             shard_id: 1,
             timing,
@@ -253,13 +279,23 @@ struct TestNode {
 impl TestNode {
     /// Starts a node that does not belong to a group yet. The leader of a group can add it.
     async fn start(id: u64, settings: Settings) -> Self {
-        Self::start_from(id, settings, tempfile::tempdir().unwrap(), Gateway::start().await, None).await
+        Self::start_from(
+            id,
+            settings,
+            tempfile::tempdir().unwrap(),
+            Gateway::start().await,
+            None,
+        )
+        .await
     }
 
     /// Starts a node that leads a new group with itself as the only member.
     async fn lead_alone(settings: Settings) -> Self {
         let node = Self::start(1, settings).await;
-        node.replication.begin_replica(WantedReplica::founding(node.settings.shard_id, 0)).await.unwrap();
+        node.replication
+            .begin_replica(WantedReplica::founding(node.settings.shard_id, 0))
+            .await
+            .unwrap();
         node.shard().initialize(&[node.member()]).await.unwrap();
         node.until_it_leads().await;
         node
@@ -287,7 +323,10 @@ impl TestNode {
             http_address: String::new(),
             owner,
             new_incarnation: [id as u8; 16],
-            start_id: std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64,
+            start_id: std::time::SystemTime::UNIX_EPOCH
+                .elapsed()
+                .unwrap()
+                .as_nanos() as u64,
             data_dir: data.path().to_owned(),
             timing: settings.timing.clone(),
             limits: settings.limits.into(),
@@ -299,10 +338,14 @@ impl TestNode {
             },
             disk_usage: Arc::new(move || {
                 let free = free_bytes.lock().get(&id).copied().unwrap_or(u64::MAX);
-                Some(DiskUsage { total: u64::MAX, free })
+                Some(DiskUsage {
+                    total: u64::MAX,
+                    free,
+                })
             }),
         };
-        let make_evaluator: MakeEvaluator = Arc::new(move |_| Box::new(for_executor.clone().make()));
+        let make_evaluator: MakeEvaluator =
+            Arc::new(move |_| Box::new(for_executor.clone().make()));
         let mut opened = Replication::open(config.clone(), make_evaluator.clone());
         // After a simulated crash, the previous instance may still be closing the log.
         until("the log opens", || {
@@ -318,7 +361,9 @@ impl TestNode {
         let begins = Arc::downgrade(&replication);
         tokio::spawn(async move {
             while let Some(replica) = wanted.recv().await {
-                let Some(replication) = begins.upgrade() else { return };
+                let Some(replication) = begins.upgrade() else {
+                    return;
+                };
                 replication.begin_replica(replica).await.unwrap();
             }
         });
@@ -330,7 +375,9 @@ impl TestNode {
         let (stop_server, stopped) = oneshot::channel();
         let server = tonic::transport::Server::builder().add_service(service);
         let (requests, incoming) = mpsc::channel(16);
-        let serving = server.serve_with_incoming_shutdown(ReceiverStream::new(incoming), async { drop(stopped.await) });
+        let serving = server.serve_with_incoming_shutdown(ReceiverStream::new(incoming), async {
+            drop(stopped.await)
+        });
         let links = replication.clone();
         let accepting = async move {
             let mut open = JoinSet::new();
@@ -339,7 +386,9 @@ impl TestNode {
                 open.spawn(async move {
                     let mut first = [1];
                     match stream.peek(&mut first).await {
-                        Ok(1) if first == [cirrus_proto::LINK_FIRST_BYTE] => links.serve_link(stream, None).await,
+                        Ok(1) if first == [cirrus_proto::LINK_FIRST_BYTE] => {
+                            links.serve_link(stream, None).await
+                        }
                         Ok(_) => drop(requests.send(Ok::<_, std::io::Error>(stream)).await),
                         // The test has closed the gateway.
                         Err(_) => {}
@@ -353,7 +402,16 @@ impl TestNode {
                 () = accepting => {}
             }
         });
-        TestNode { id, settings, data, replication, evaluations, gateway, stop_server, server }
+        TestNode {
+            id,
+            settings,
+            data,
+            replication,
+            evaluations,
+            gateway,
+            stop_server,
+            server,
+        }
     }
 
     fn member(&self) -> Node {
@@ -361,29 +419,54 @@ impl TestNode {
     }
 
     fn shard(&self) -> Arc<Shard> {
-        self.replication.shard(self.settings.shard_id).expect("every test node starts its shard")
+        self.replication
+            .shard(self.settings.shard_id)
+            .expect("every test node starts its shard")
     }
 
     async fn until_it_leads(&self) {
-        until("the node leads", || self.replication.shard(self.settings.shard_id).is_some_and(|shard| shard.leads()))
-            .await;
+        until("the node leads", || {
+            self.replication
+                .shard(self.settings.shard_id)
+                .is_some_and(|shard| shard.leads())
+        })
+        .await;
     }
 
     /// Returns the index of the last purged entry in the node's log.
     fn purged_upto(&self) -> Option<u64> {
-        Some(self.replication.context.log.shard(self.settings.shard_id).state().last_purged?.index)
+        Some(
+            self.replication
+                .context
+                .log
+                .shard(self.settings.shard_id)
+                .state()
+                .last_purged?
+                .index,
+        )
     }
 
     /// Returns the names of everything in the shard's snapshot folder.
     fn snapshots(&self) -> BTreeSet<String> {
         let folder = self.replication.files.snapshots_of(self.settings.shard_id);
         let entries = std::fs::read_dir(folder).unwrap();
-        entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+        entries
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect()
     }
 
     /// Stops the node without a hand-over or a flush, and starts it again from its files on disk.
     async fn crash_and_restart(self) -> Self {
-        let TestNode { id, settings, data, replication, gateway, stop_server, server, .. } = self;
+        let TestNode {
+            id,
+            settings,
+            data,
+            replication,
+            gateway,
+            stop_server,
+            server,
+            ..
+        } = self;
         gateway.close();
         drop(stop_server);
         tokio::time::timeout(BOUND, server).await.unwrap().unwrap();
@@ -395,8 +478,14 @@ impl TestNode {
         // are opened again.
         let (log, state) = (replication.context.log.clone(), shard.state().clone());
         drop((replication, shard));
-        until("everybody else let go of the log", || Arc::strong_count(&log) == 1).await;
-        until("everybody else let go of the state", || Arc::strong_count(&state) == 1).await;
+        until("everybody else let go of the log", || {
+            Arc::strong_count(&log) == 1
+        })
+        .await;
+        until("everybody else let go of the state", || {
+            Arc::strong_count(&state) == 1
+        })
+        .await;
         drop((log, state));
         Self::start_from(id, settings, data, gateway, owner).await
     }
@@ -417,7 +506,12 @@ impl DiskStall {
             // The wait ends when the other end of the channel is dropped.
             let _ = released.recv_timeout(BOUND);
         });
-        node.replication.context.log.shard(u32::MAX).save_vote(pb::Vote::default(), done).unwrap();
+        node.replication
+            .context
+            .log
+            .shard(u32::MAX)
+            .save_vote(pb::Vote::default(), done)
+            .unwrap();
         begun.recv_timeout(BOUND).unwrap();
         DiskStall { _release: release }
     }
@@ -448,10 +542,17 @@ impl Cluster {
     }
 
     /// Runs an action on the leader, and repeats it until it succeeds.
-    async fn on_leader<T>(&self, what: &str, action: impl AsyncFn(Arc<Shard>) -> Result<T, Failure>) -> T {
+    async fn on_leader<T>(
+        &self,
+        what: &str,
+        action: impl AsyncFn(Arc<Shard>) -> Result<T, Failure>,
+    ) -> T {
         let deadline = soon();
         loop {
-            let outcome = match self.leader().and_then(|node| node.replication.shard(node.settings.shard_id)) {
+            let outcome = match self
+                .leader()
+                .and_then(|node| node.replication.shard(node.settings.shard_id))
+            {
                 Some(shard) => action(shard).await,
                 None => Err(Failure::new(Reason::NoLeader, "nobody leads")),
             };
@@ -466,14 +567,26 @@ impl Cluster {
     async fn put(&self, key: &str, value: &str) -> Executed {
         let command = put(key.to_owned(), value.to_owned());
         let deadline = || Instant::now() + Duration::from_secs(3);
-        self.on_leader("put", async |shard| shard.execute(command.clone(), deadline()).await).await
+        self.on_leader("put", async |shard| {
+            shard.execute(command.clone(), deadline()).await
+        })
+        .await
     }
 
     async fn add_voter(&self, node: &TestNode) {
         let bound = Duration::from_secs(5);
-        self.on_leader("add a learner", async |shard| shard.add_learner(node.member(), bound).await).await;
-        self.on_leader("make it a voter", async |shard| shard.promote(node.id, bound).await).await;
-        until("the newcomer has begun", || node.replication.shard(node.settings.shard_id).is_some()).await;
+        self.on_leader("add a learner", async |shard| {
+            shard.add_learner(node.member(), bound).await
+        })
+        .await;
+        self.on_leader("make it a voter", async |shard| {
+            shard.promote(node.id, bound).await
+        })
+        .await;
+        until("the newcomer has begun", || {
+            node.replication.shard(node.settings.shard_id).is_some()
+        })
+        .await;
     }
 
     /// Transfers leadership to a node.

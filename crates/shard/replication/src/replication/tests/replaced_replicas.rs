@@ -34,10 +34,15 @@ async fn until_three_vote(cluster: &Cluster, without: &TestNode) {
 async fn a_learner_that_no_leader_knows_gives_way_to_the_next() {
     let cluster = Cluster::start(1, Settings::default()).await;
     let newcomer = TestNode::start(2, Settings::default()).await;
-    let forgotten = WantedReplica(Target { shard_id: 1, replica_id: 1001 });
+    let forgotten = WantedReplica(Target {
+        shard_id: 1,
+        replica_id: 1001,
+    });
     newcomer.replication.begin_replica(forgotten).await.unwrap();
     cluster.put("key", "value").await;
-    tokio::time::timeout(BOUND, cluster.add_voter(&newcomer)).await.unwrap();
+    tokio::time::timeout(BOUND, cluster.add_voter(&newcomer))
+        .await
+        .unwrap();
     let cluster = Cluster(cluster.0.into_iter().chain([newcomer]).collect());
     cluster.until_all_have("key", "value").await;
     assert!(cluster.0[1].shard().replica_id() > 1001);
@@ -52,19 +57,33 @@ async fn a_replica_that_is_being_filled_outlives_a_change_of_leaders() {
     let loser = &cluster.0[2];
     let (shard_id, replica_id) = (loser.shard().id(), loser.shard().replica_id());
     let shard = loser.shard();
-    loser.replication.groups.set_lost(Target { shard_id, replica_id }, "as the test wants".to_owned());
+    loser.replication.groups.set_lost(
+        Target {
+            shard_id,
+            replica_id,
+        },
+        "as the test wants".to_owned(),
+    );
     shard.stop().await;
     let state = shard.state().clone();
     drop(shard);
-    until("everybody else let go of the state", || std::sync::Arc::strong_count(&state) == 1).await;
+    until("everybody else let go of the state", || {
+        std::sync::Arc::strong_count(&state) == 1
+    })
+    .await;
     drop(state);
     cluster
-        .on_leader("a learner", async |shard| match shard.report().lost_voters.contains(&3) {
-            true => shard.add_learner(loser.member(), CHANGE_BOUND).await,
-            false => Err(Failure::internal("the leader has not noticed")),
+        .on_leader("a learner", async |shard| {
+            match shard.report().lost_voters.contains(&3) {
+                true => shard.add_learner(loser.member(), CHANGE_BOUND).await,
+                false => Err(Failure::internal("the leader has not noticed")),
+            }
         })
         .await;
-    until("the learner has begun", || loser.replication.shard(shard_id).is_some()).await;
+    until("the learner has begun", || {
+        loser.replication.shard(shard_id).is_some()
+    })
+    .await;
 
     loser.gateway.close();
     cluster.transfer_to(2).await;
@@ -85,7 +104,12 @@ async fn nothing_runs_on_an_older_copy_however_late_it_starts() {
     peers.refused_by(2, Some(format!("node 1 {OLDER_COPY}")));
     until("its groups stop", || node.replication.shards().is_empty()).await;
     assert!(node.replication.start_shard(1).await.unwrap().is_none());
-    let failure = node.replication.begin_replica(WantedReplica::founding(1, 0)).await.err().unwrap();
+    let failure = node
+        .replication
+        .begin_replica(WantedReplica::founding(1, 0))
+        .await
+        .err()
+        .unwrap();
     assert_eq!(failure.reason, Reason::NodeConflict);
     // This shard was still being opened when the node was refused.
     let late = node.replication.run_shard(1, state).await.unwrap();

@@ -14,7 +14,8 @@ pub(super) struct NodeService(pub(super) Arc<Replication>);
 
 #[tonic::async_trait]
 impl NodeRpc for NodeService {
-    type FollowLocalLogsStream = futures::stream::Empty<Result<pb::FollowLocalLogsResponse, Status>>;
+    type FollowLocalLogsStream =
+        futures::stream::Empty<Result<pb::FollowLocalLogsResponse, Status>>;
 
     async fn follow_local_logs(
         &self,
@@ -27,18 +28,30 @@ impl NodeRpc for NodeService {
         &self,
         request: Request<Streaming<pb::SnapshotChunk>>,
     ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
-        self.0.serve_snapshot(request.into_inner(), None).await.map(Response::new)
+        self.0
+            .serve_snapshot(request.into_inner(), None)
+            .await
+            .map(Response::new)
     }
 
-    async fn execute(&self, _: Request<pb::ExecuteRequest>) -> Result<Response<pb::ExecuteResponse>, Status> {
+    async fn execute(
+        &self,
+        _: Request<pb::ExecuteRequest>,
+    ) -> Result<Response<pb::ExecuteResponse>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
 
-    async fn greet(&self, _: Request<pb::GreetRequest>) -> Result<Response<pb::GreetResponse>, Status> {
+    async fn greet(
+        &self,
+        _: Request<pb::GreetRequest>,
+    ) -> Result<Response<pb::GreetResponse>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
 
-    async fn join(&self, _: Request<pb::JoinRequest>) -> Result<Response<pb::JoinResponse>, Status> {
+    async fn join(
+        &self,
+        _: Request<pb::JoinRequest>,
+    ) -> Result<Response<pb::JoinResponse>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }
 

@@ -21,7 +21,10 @@ const STAYS: &str = "bar";
 const MOVES: &str = "foo";
 
 fn split() -> Command {
-    Command::own(Kind::SplitShard(SplitShard { new_shard_id: 2, slots: Some(SlotRange::ALL) }))
+    Command::own(Kind::SplitShard(SplitShard {
+        new_shard_id: 2,
+        slots: Some(SlotRange::ALL),
+    }))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -29,19 +32,49 @@ async fn a_leader_answers_no_read_while_its_followers_run_the_new_shard_without_
     let cluster = Cluster::start(3, Settings::default()).await;
     cluster.put(MOVES, "before").await;
     let leader = cluster.leader().unwrap();
-    let (parent, delay) = (leader.shard(), leader.replication.files.lock_replica(2).await);
+    let (parent, delay) = (
+        leader.shard(),
+        leader.replication.files.lock_replica(2).await,
+    );
     let submitted = parent.submit(split(), soon(), None).unwrap();
-    let child = || cluster.0.iter().filter_map(|node| node.replication.shard(2)).find(|child| child.leads());
+    let child = || {
+        cluster
+            .0
+            .iter()
+            .filter_map(|node| node.replication.shard(2))
+            .find(|child| child.leads())
+    };
     until("the new shard has a leader", || child().is_some()).await;
-    child().unwrap().execute(put(MOVES, "after"), soon()).await.unwrap();
+    child()
+        .unwrap()
+        .execute(put(MOVES, "after"), soon())
+        .await
+        .unwrap();
 
-    assert_eq!((value(&parent, MOVES).unwrap(), parent.own_slots()), ("before".into(), Ok(None)));
-    parent.read_barrier(Instant::now() + Duration::from_millis(300)).await.unwrap_err();
+    assert_eq!(
+        (value(&parent, MOVES).unwrap(), parent.own_slots()),
+        ("before".into(), Ok(None))
+    );
+    parent
+        .read_barrier(Instant::now() + Duration::from_millis(300))
+        .await
+        .unwrap_err();
     drop(delay);
     submitted.outcome().await.unwrap();
-    cluster.on_leader("a read", async |shard| shard.read_barrier(soon()).await).await;
-    let refusal = cluster.leader().unwrap().shard().execute(put(MOVES, "late"), soon()).await.unwrap_err();
-    assert_eq!((refusal.reason, refusal.shard_count_after_split()), (Reason::NoLeader, Some(2)));
+    cluster
+        .on_leader("a read", async |shard| shard.read_barrier(soon()).await)
+        .await;
+    let refusal = cluster
+        .leader()
+        .unwrap()
+        .shard()
+        .execute(put(MOVES, "late"), soon())
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (refusal.reason, refusal.shard_count_after_split()),
+        (Reason::NoLeader, Some(2))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -50,9 +83,15 @@ async fn a_snapshot_does_not_skip_a_split_that_the_follower_has_acknowledged() {
     let (leader, follower) = (&cluster.0[0], TestNode::start(2, Settings::default()).await);
     let source = leader.shard();
     source.add_learner(follower.member(), BOUND).await.unwrap();
-    until("the learner has begun", || follower.replication.shard(1).is_some()).await;
+    until("the learner has begun", || {
+        follower.replication.shard(1).is_some()
+    })
+    .await;
     follower.gateway.close();
-    until("the link is down", || !leader.replication.is_connected(follower.id)).await;
+    until("the link is down", || {
+        !leader.replication.is_connected(follower.id)
+    })
+    .await;
     cluster.put(MOVES, "kept").await;
     let index = source.execute(split(), soon()).await.unwrap().applied_index;
     cluster.put(STAYS, "later").await;
@@ -60,8 +99,10 @@ async fn a_snapshot_does_not_skip_a_split_that_the_follower_has_acknowledged() {
         state: source.state().clone(),
         folder: leader.replication.files.snapshots_of(1),
     });
-    let ((meta, files), last_split) =
-        (own.clone().files(SnapshotMeta::default()).await.unwrap(), own.last_split().await.unwrap());
+    let ((meta, files), last_split) = (
+        own.clone().files(SnapshotMeta::default()).await.unwrap(),
+        own.last_split().await.unwrap(),
+    );
 
     // From here on, the test sends the leader's messages.
     source.stop().await;
@@ -73,14 +114,46 @@ async fn a_snapshot_does_not_skip_a_split_that_the_follower_has_acknowledged() {
         Default::default(),
         leader.replication.context.completions.clone(),
     );
-    let (vote, entries) = (log.read_vote().await.unwrap().unwrap(), log.try_get_log_entries(..=index).await.unwrap());
-    let append = AppendRequest { vote, prev_log_id: None, entries, leader_commit: None };
-    assert!(follower.shard().group().append_entries(append).await.unwrap().is_ok());
-    let target = Target { shard_id: 1, replica_id: follower.shard().replica_id() };
-    transfer::send(source.links(), &follower.member(), target, vote, meta, last_split, files).await.unwrap();
+    let (vote, entries) = (
+        log.read_vote().await.unwrap().unwrap(),
+        log.try_get_log_entries(..=index).await.unwrap(),
+    );
+    let append = AppendRequest {
+        vote,
+        prev_log_id: None,
+        entries,
+        leader_commit: None,
+    };
+    assert!(
+        follower
+            .shard()
+            .group()
+            .append_entries(append)
+            .await
+            .unwrap()
+            .is_ok()
+    );
+    let target = Target {
+        shard_id: 1,
+        replica_id: follower.shard().replica_id(),
+    };
+    transfer::send(
+        source.links(),
+        &follower.member(),
+        target,
+        vote,
+        meta,
+        last_split,
+        files,
+    )
+    .await
+    .unwrap();
 
     assert_eq!(value(&follower.shard(), STAYS).unwrap(), "later");
-    assert_eq!(value(&follower.replication.shard(2).unwrap(), MOVES).unwrap(), "kept");
+    assert_eq!(
+        value(&follower.replication.shard(2).unwrap(), MOVES).unwrap(),
+        "kept"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -91,6 +164,13 @@ async fn a_new_shard_that_failed_to_start_is_started_again() {
     let failed = node.shard();
     failed.execute(split(), soon()).await.unwrap_err();
     std::fs::remove_file(obstacle).unwrap();
-    until("the new shard has a leader", || node.replication.shard(2).is_some_and(|child| child.leads())).await;
-    until("a read that began before the restart notices the split", || failed.own_slots().unwrap().is_some()).await;
+    until("the new shard has a leader", || {
+        node.replication.shard(2).is_some_and(|child| child.leads())
+    })
+    .await;
+    until(
+        "a read that began before the restart notices the split",
+        || failed.own_slots().unwrap().is_some(),
+    )
+    .await;
 }

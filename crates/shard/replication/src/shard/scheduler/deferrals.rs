@@ -52,7 +52,9 @@ impl Scheduler {
             Deferral::OtherShards { needs, .. } if envelope.run.is_some() => {
                 self.return_to_coordinator(envelope, RunOutcome::Incomplete(needs));
             }
-            Deferral::OtherShards { needs, home_slot } => self.hand_over(envelope, needs, home_slot),
+            Deferral::OtherShards { needs, home_slot } => {
+                self.hand_over(envelope, needs, home_slot)
+            }
             Deferral::NewTransaction => self.return_to_coordinator(envelope, RunOutcome::Closed),
             Deferral::Offload(work) => self.offload(envelope, work),
         }
@@ -69,8 +71,13 @@ impl Scheduler {
         }
     }
 
-    fn begin_preparation(&mut self, mut envelope: Box<Envelope>, preparation: Box<dyn Preparation>) {
-        metrics::counter!("cirrus_commands_yielded_total", "shard" => self.shard_id.to_string()).increment(1);
+    fn begin_preparation(
+        &mut self,
+        mut envelope: Box<Envelope>,
+        preparation: Box<dyn Preparation>,
+    ) {
+        metrics::counter!("cirrus_commands_yielded_total", "shard" => self.shard_id.to_string())
+            .increment(1);
         envelope.yields += 1;
 
         let place = self.waiters.enlist(&mut envelope);
@@ -80,8 +87,16 @@ impl Scheduler {
         }
 
         let remote = envelope.run.as_ref().zip(envelope.boundary);
-        let remote = remote.map(|(run, boundary)| RemoteView { data: run.remote.clone(), boundary });
-        self.preparations.push_back(PreparationJob { place, command: envelope.command.clone(), remote, preparation });
+        let remote = remote.map(|(run, boundary)| RemoteView {
+            data: run.remote.clone(),
+            boundary,
+        });
+        self.preparations.push_back(PreparationJob {
+            place,
+            command: envelope.command.clone(),
+            remote,
+            preparation,
+        });
         self.waiters.park(envelope, Wait::Preparation, None);
     }
 
@@ -105,7 +120,10 @@ impl Scheduler {
             return;
         }
         let waiter = self.waiters.get_mut(place);
-        let mut envelope = waiter.envelope.take().expect("nothing wakes a command during its preparation");
+        let mut envelope = waiter
+            .envelope
+            .take()
+            .expect("nothing wakes a command during its preparation");
 
         match prepared {
             Prepared::Done(preparation) => {
@@ -122,7 +140,11 @@ impl Scheduler {
         }
     }
 
-    fn begin_task(&mut self, mut envelope: Box<Envelope>, task: BoxFuture<'static, Result<(), Failure>>) {
+    fn begin_task(
+        &mut self,
+        mut envelope: Box<Envelope>,
+        task: BoxFuture<'static, Result<(), Failure>>,
+    ) {
         let place = self.waiters.enlist(&mut envelope);
         self.waiters.get_mut(place).task = Some(TaskState::Running);
         // The task may need the locks that the command has reserved.
@@ -167,7 +189,10 @@ impl Scheduler {
     /// Returns the command, unless its task still runs, or has failed.
     #[inline]
     pub(super) fn check_task(&mut self, envelope: Box<Envelope>) -> Option<Box<Envelope>> {
-        match envelope.place.and_then(|place| self.waiters.get(place).task.as_ref()) {
+        match envelope
+            .place
+            .and_then(|place| self.waiters.get(place).task.as_ref())
+        {
             None => return Some(envelope),
             Some(TaskState::Running) => self.wait_for_task(envelope),
             Some(TaskState::Failed(failure)) => self.fail(envelope, failure.clone()),
@@ -178,16 +203,30 @@ impl Scheduler {
     fn send_elsewhere(&mut self, envelope: &mut Envelope) -> PlaceGuard {
         let place = self.waiters.enlist(envelope);
         self.waiters.send_elsewhere(place);
-        PlaceGuard { place, mailbox: self.mailbox.clone() }
+        PlaceGuard {
+            place,
+            mailbox: self.mailbox.clone(),
+        }
     }
 
     fn hand_over(&mut self, envelope: Box<Envelope>, needs: Needs, home_slot: u32) {
-        let Some(mut envelope) = self.leave_mailbox(envelope) else { return };
+        let Some(mut envelope) = self.leave_mailbox(envelope) else {
+            return;
+        };
         let guard = self.send_elsewhere(&mut envelope);
 
-        let handover = Handover { shard_id: self.shard_id, home_slot, needs, envelope, guard };
+        let handover = Handover {
+            shard_id: self.shard_id,
+            home_slot,
+            needs,
+            envelope,
+            guard,
+        };
         if let Err(SendError(handover)) = self.handovers.send(handover) {
-            handover.answer(Err(Failure::new(Reason::ShuttingDown, "the node is stopping")));
+            handover.answer(Err(Failure::new(
+                Reason::ShuttingDown,
+                "the node is stopping",
+            )));
         }
     }
 
@@ -196,31 +235,50 @@ impl Scheduler {
         match &envelope.run {
             Some(run) => {
                 run.discard(outcome);
-                self.waiters.send_elsewhere(envelope.place.expect("a run has the place of its command"));
+                self.waiters
+                    .send_elsewhere(envelope.place.expect("a run has the place of its command"));
             }
             None => self.finish(&envelope),
         }
         // Only a Lock's coordinator reads this reply. That of a run reads the outcome.
-        let reply = Reply { kind: Some(reply::Kind::Locked(Locked { conflicts: true, ..Locked::default() })) };
-        envelope.answer(Ok(Executed { reply, applied_index: 0 }));
+        let reply = Reply {
+            kind: Some(reply::Kind::Locked(Locked {
+                conflicts: true,
+                ..Locked::default()
+            })),
+        };
+        envelope.answer(Ok(Executed {
+            reply,
+            applied_index: 0,
+        }));
     }
 
-    fn offload(&mut self, envelope: Box<Envelope>, work: BoxFuture<'static, Result<Reply, Failure>>) {
-        let Some(mut envelope) = self.leave_mailbox(envelope) else { return };
+    fn offload(
+        &mut self,
+        envelope: Box<Envelope>,
+        work: BoxFuture<'static, Result<Reply, Failure>>,
+    ) {
+        let Some(mut envelope) = self.leave_mailbox(envelope) else {
+            return;
+        };
         let guard = self.send_elsewhere(&mut envelope);
         // The work takes its locks with commands of its own.
         self.waiters.cancel_reservation(guard.place);
 
         self.tasks.push(Box::pin(async move {
             let running = tokio::spawn(work);
-            let result = match tokio::time::timeout_at(envelope.deadline - ANSWER_MARGIN, running).await {
-                Ok(Ok(result)) => result.map(|reply| Executed { reply, applied_index: 0 }),
-                Ok(Err(error)) => Err(Failure::internal(error)),
-                Err(_) => {
-                    let text = "the change is large, and goes on after the request's deadline";
-                    Err(Failure::new(Reason::OutcomeUnknown, text))
-                }
-            };
+            let result =
+                match tokio::time::timeout_at(envelope.deadline - ANSWER_MARGIN, running).await {
+                    Ok(Ok(result)) => result.map(|reply| Executed {
+                        reply,
+                        applied_index: 0,
+                    }),
+                    Ok(Err(error)) => Err(Failure::internal(error)),
+                    Err(_) => {
+                        let text = "the change is large, and goes on after the request's deadline";
+                        Err(Failure::new(Reason::OutcomeUnknown, text))
+                    }
+                };
             envelope.answer(result);
             drop(guard);
         }));

@@ -41,11 +41,18 @@ pub(crate) struct Place {
 impl Place {
     /// Returns a position before all waiters of this age, and after all older ones.
     pub(super) fn first_of(age: Age) -> Place {
-        Place { began_at_ms: age.began_at_ms, tie_breaker: age.tie_breaker, serial: 0 }
+        Place {
+            began_at_ms: age.began_at_ms,
+            tie_breaker: age.tie_breaker,
+            serial: 0,
+        }
     }
 
     pub(crate) fn age(self) -> Age {
-        Age { began_at_ms: self.began_at_ms, tie_breaker: self.tie_breaker }
+        Age {
+            began_at_ms: self.began_at_ms,
+            tie_breaker: self.tie_breaker,
+        }
     }
 }
 

@@ -23,14 +23,24 @@ pub struct LocalLock {
 impl LocalLock {
     /// Creates a lock that is not granted yet.
     pub(crate) fn request(key: Bytes, mailbox: &Mailbox) -> LocalLock {
-        let request =
-            LockRequest { id: rand::random(), key, is_dropped: AtomicBool::new(false), wanted_until: Mutex::new(None) };
-        LocalLock { request: Arc::new(request), mailbox: mailbox.clone() }
+        let request = LockRequest {
+            id: rand::random(),
+            key,
+            is_dropped: AtomicBool::new(false),
+            wanted_until: Mutex::new(None),
+        };
+        LocalLock {
+            request: Arc::new(request),
+            mailbox: mailbox.clone(),
+        }
     }
 
     /// Whether a command waits for this lock. One whose client has left counts until its deadline.
     pub fn is_contended(&self) -> bool {
-        self.request.wanted_until.lock().is_some_and(|until| Instant::now() < until)
+        self.request
+            .wanted_until
+            .lock()
+            .is_some_and(|until| Instant::now() < until)
     }
 }
 
@@ -61,14 +71,25 @@ impl LocalLocks {
         if request.is_dropped.load(Ordering::Acquire) {
             return;
         }
-        let other_holder =
-            self.0.insert(request.key.clone(), Holder { request: request.clone(), granted_at: Instant::now() });
-        assert!(other_holder.is_none(), "a command was evaluated while the lock that it takes was held");
+        let other_holder = self.0.insert(
+            request.key.clone(),
+            Holder {
+                request: request.clone(),
+                granted_at: Instant::now(),
+            },
+        );
+        assert!(
+            other_holder.is_none(),
+            "a command was evaluated while the lock that it takes was held"
+        );
     }
 
     /// Does nothing if the request was never granted.
     pub(super) fn release(&mut self, request: &LockRequest) {
-        if self.holder(&request.key).is_some_and(|holder| holder.request.id == request.id) {
+        if self
+            .holder(&request.key)
+            .is_some_and(|holder| holder.request.id == request.id)
+        {
             self.0.remove(&request.key);
         }
     }

@@ -61,24 +61,38 @@ impl Scheduler {
         if let Some(request) = &envelope.acquires {
             return Some(&request.key).filter(is_held).cloned();
         }
-        self.waiters.get(envelope.place?).reservation.local_locks.iter().find(is_held).cloned()
+        self.waiters
+            .get(envelope.place?)
+            .reservation
+            .local_locks
+            .iter()
+            .find(is_held)
+            .cloned()
     }
 
     /// Only a command that takes a lock respects reservations. Any other is over before it could be in somebody's way.
     fn find_older_reserver(&self, envelope: &Envelope) -> Option<Place> {
         if let Some(request) = &envelope.acquires {
             let age = envelope.place.map(Place::age);
-            return self.waiters.find_reserver(age, |reserved| reserved.local_locks.contains(&request.key));
+            return self
+                .waiters
+                .find_reserver(age, |reserved| reserved.local_locks.contains(&request.key));
         }
-        let Some(Kind::Lock(lock)) = &envelope.command.kind else { return None };
+        let Some(Kind::Lock(lock)) = &envelope.command.kind else {
+            return None;
+        };
         let footprint = Footprint::of_lock(lock);
-        self.waiters.find_reserver(lock.age, |reserved| reserved.user_locks.overlaps(&footprint))
+        self.waiters.find_reserver(lock.age, |reserved| {
+            reserved.user_locks.overlaps(&footprint)
+        })
     }
 
     fn wait_for_reservation(&mut self, mut envelope: Box<Envelope>, reserver: Place) {
         let place = self.waiters.enlist(&mut envelope);
         if let Some(request) = &envelope.acquires {
-            self.reservation_of(place).local_locks.insert(request.key.clone());
+            self.reservation_of(place)
+                .local_locks
+                .insert(request.key.clone());
         }
         if let Some(Kind::Lock(lock)) = &envelope.command.kind {
             self.reserve_users(place, Footprint::of_lock(lock));
@@ -87,8 +101,16 @@ impl Scheduler {
             return self.return_to_coordinator(envelope, RunOutcome::Conflict);
         }
 
-        self.waiters.get_mut(reserver).reservation.followers.insert(place);
-        self.block(envelope, Wait::Reservation, Instant::now() + RESERVATION_RECHECK);
+        self.waiters
+            .get_mut(reserver)
+            .reservation
+            .followers
+            .insert(place);
+        self.block(
+            envelope,
+            Wait::Reservation,
+            Instant::now() + RESERVATION_RECHECK,
+        );
     }
 
     /// Wait-die: whoever holds locks waits only for younger transactions, so no transactions wait for each other in a circle.
@@ -101,30 +123,55 @@ impl Scheduler {
         if let Some(until) = lock_holders_deadline(&envelope) {
             // A holder of the same age is this transaction's earlier attempt, whose release is on its way.
             let own_age = Place::first_of(place.age());
-            let is_oldest = blocked.holders.values().all(|holder| own_age <= Place::first_of(*holder));
+            let is_oldest = blocked
+                .holders
+                .values()
+                .all(|holder| own_age <= Place::first_of(*holder));
             if !is_oldest || until <= now {
                 return self.return_to_coordinator(envelope, RunOutcome::Conflict);
             }
             due_at = due_at.min(until);
         }
-        self.block(envelope, Wait::UserLocks { holders: blocked.holders.into_keys().collect() }, due_at);
+        self.block(
+            envelope,
+            Wait::UserLocks {
+                holders: blocked.holders.into_keys().collect(),
+            },
+            due_at,
+        );
     }
 
-    pub(super) fn wait_for_local_lock(&mut self, mut envelope: Box<Envelope>, key: Bytes, limit: WaitLimit) {
+    pub(super) fn wait_for_local_lock(
+        &mut self,
+        mut envelope: Box<Envelope>,
+        key: Bytes,
+        limit: WaitLimit,
+    ) {
         let now = Instant::now();
-        let holder = self.local_locks.holder(&key).expect("no lock is released during a batch").clone();
+        let holder = self
+            .local_locks
+            .holder(&key)
+            .expect("no lock is released during a batch")
+            .clone();
         let place = self.waiters.enlist(&mut envelope);
         self.reservation_of(place).local_locks.insert(key);
         self.waiters.begin_grace(place, holder.granted_at);
 
         let waiter = self.waiters.get_mut(place);
-        waiter.wait = Wait::LocalLock { holder: holder.request.id };
+        waiter.wait = Wait::LocalLock {
+            holder: holder.request.id,
+        };
         match limit {
             WaitLimit::Deadline => {}
             WaitLimit::Timeout { after, failure } => {
-                waiter.lock_timeout = Some(LockTimeout { at: now + after, failure })
+                waiter.lock_timeout = Some(LockTimeout {
+                    at: now + after,
+                    failure,
+                })
             }
-            WaitLimit::WouldDeadlock => return self.return_to_coordinator(envelope, RunOutcome::Conflict),
+            WaitLimit::WouldDeadlock => {
+                return self.return_to_coordinator(envelope, RunOutcome::Conflict);
+            }
         }
 
         let mut gives_up_at = envelope.deadline;
@@ -144,7 +191,13 @@ impl Scheduler {
         }
 
         holder.request.note_waiter(gives_up_at);
-        self.block(envelope, Wait::LocalLock { holder: holder.request.id }, gives_up_at);
+        self.block(
+            envelope,
+            Wait::LocalLock {
+                holder: holder.request.id,
+            },
+            gives_up_at,
+        );
     }
 
     fn reserve_users(&mut self, place: Place, footprint: Footprint) {
@@ -164,7 +217,9 @@ impl Scheduler {
 
     /// Parks a command outside the mailbox, until `due_at` or its deadline at most.
     pub(super) fn block(&mut self, envelope: Box<Envelope>, wait: Wait, due_at: Instant) {
-        let Some(mut envelope) = self.leave_mailbox(envelope) else { return };
+        let Some(mut envelope) = self.leave_mailbox(envelope) else {
+            return;
+        };
         // Only preparations that were outdated count. Otherwise a few locks would earn a command the right to hold its shard up.
         envelope.yields = 0;
         envelope.preparation = None;

@@ -72,7 +72,9 @@ enum WaitersSlice {
 }
 
 impl WaitersSlice {
-    const FRESH: WaitersSlice = WaitersSlice::Running { used: Duration::ZERO };
+    const FRESH: WaitersSlice = WaitersSlice::Running {
+        used: Duration::ZERO,
+    };
 
     fn is_running(&self) -> bool {
         matches!(self, WaitersSlice::Running { .. })
@@ -113,7 +115,10 @@ impl Scheduler {
             shard_id,
             arrivals: VecDeque::new(),
             waiters: Waiters::default(),
-            blocked: Limiter::new("commands that wait for locks or other shards", mailbox.capacity()),
+            blocked: Limiter::new(
+                "commands that wait for locks or other shards",
+                mailbox.capacity(),
+            ),
             local_locks: LocalLocks::default(),
             slices: TimeSlices::default(),
             waiters_slice: WaitersSlice::FRESH,
@@ -138,7 +143,8 @@ impl Scheduler {
             Event::Answered(place) => self.vacate(place),
             Event::Unlocked(request) => {
                 self.local_locks.release(&request);
-                self.waiters.wake_all(|waiter| waiter.wait == Wait::LocalLock { holder: request.id });
+                self.waiters
+                    .wake_all(|waiter| waiter.wait == Wait::LocalLock { holder: request.id });
             }
         }
     }
@@ -171,7 +177,11 @@ impl Scheduler {
 
     /// Returns about how many commands [`Self::next`] may have. With 0, it has none.
     pub(crate) fn runnable_count(&self) -> usize {
-        let woken = if self.waiters_slice.is_running() { self.waiters.woken_count() } else { 0 };
+        let woken = if self.waiters_slice.is_running() {
+            self.waiters.woken_count()
+        } else {
+            0
+        };
         woken + self.arrivals.len()
     }
 
@@ -181,7 +191,10 @@ impl Scheduler {
             Arrival::Command(envelope) => Some(&**envelope),
             Arrival::Prepared(_) | Arrival::NextSlice(_) | Arrival::WaitersNextSlice => None,
         });
-        self.waiters.woken().chain(arrived).map(|envelope| &*envelope.command)
+        self.waiters
+            .woken()
+            .chain(arrived)
+            .map(|envelope| &*envelope.command)
     }
 
     /// Claims the next command that may run. Pass it to [`Self::complete`], [`Self::finish`], [`Self::fail`] or [`Self::defer`].
@@ -193,9 +206,15 @@ impl Scheduler {
                 self.fail(envelope, Failure::new(Reason::DeadlineExceeded, text));
                 continue;
             }
-            let Some(envelope) = self.check_order(envelope) else { continue };
-            let Some(envelope) = self.check_task(envelope) else { continue };
-            let Some(envelope) = self.check_locks(envelope) else { continue };
+            let Some(envelope) = self.check_order(envelope) else {
+                continue;
+            };
+            let Some(envelope) = self.check_task(envelope) else {
+                continue;
+            };
+            let Some(envelope) = self.check_locks(envelope) else {
+                continue;
+            };
 
             let is_claimed = envelope.ticket.claim();
             if is_claimed {
@@ -215,7 +234,11 @@ impl Scheduler {
             }
             match self.arrivals.pop_front()? {
                 // The coordinator has sent a run of a command that was handed over before this replica lost its leadership.
-                Arrival::Command(envelope) if envelope.place.is_some_and(|place| !self.waiters.contains(place)) => {
+                Arrival::Command(envelope)
+                    if envelope
+                        .place
+                        .is_some_and(|place| !self.waiters.contains(place)) =>
+                {
                     envelope.answer(Err(not_leader(self.shard_id)));
                 }
                 Arrival::Command(envelope) => return Some(envelope),
@@ -231,7 +254,11 @@ impl Scheduler {
 
     /// Returns the command, unless it must stay behind another one of its pipeline or its user.
     fn check_order(&mut self, mut envelope: Box<Envelope>) -> Option<Box<Envelope>> {
-        if envelope.place.is_none() && envelope.pipeline.is_some_and(|id| self.waiters.has_pipeline(id)) {
+        if envelope.place.is_none()
+            && envelope
+                .pipeline
+                .is_some_and(|id| self.waiters.has_pipeline(id))
+        {
             // Keeping its order is no reason to refuse a command. If there is no other room, it stays in the mailbox.
             if let Ok(permit) = self.blocked.try_acquire(Self::tenant_of(&envelope)) {
                 let place = self.waiters.enlist(&mut envelope);
@@ -265,7 +292,10 @@ impl Scheduler {
     /// Gives a command a place, and exchanges its room in the mailbox for room among the blocked commands. Answers it if there is none.
     fn leave_mailbox(&mut self, mut envelope: Box<Envelope>) -> Option<Box<Envelope>> {
         envelope.permit = None;
-        if envelope.place.is_some_and(|place| self.waiters.get(place).permit.is_some()) {
+        if envelope
+            .place
+            .is_some_and(|place| self.waiters.get(place).permit.is_some())
+        {
             return Some(envelope);
         }
 
@@ -281,7 +311,10 @@ impl Scheduler {
                 Some(envelope)
             }
             Err(refusal) => {
-                self.fail(envelope, mailbox_full(refusal, "wait for locks or for other shards"));
+                self.fail(
+                    envelope,
+                    mailbox_full(refusal, "wait for locks or for other shards"),
+                );
                 None
             }
         }
@@ -293,7 +326,12 @@ impl Scheduler {
             Some(Kind::Lock(lock)) => lock.users.first().map_or(&[][..], |user| user),
             _ => envelope.user(),
         };
-        match envelope.command.caller.as_ref().filter(|caller| !caller.is_anonymous()) {
+        match envelope
+            .command
+            .caller
+            .as_ref()
+            .filter(|caller| !caller.is_anonymous())
+        {
             Some(caller) => Tenant::of_caller_for_user(Some(caller), user),
             None => Tenant::of_user(user),
         }
@@ -331,16 +369,21 @@ impl Scheduler {
         if let Some(Kind::Release(release)) = &envelope.command.kind {
             self.waiters.release_user_locks(release.transaction_id);
         }
-        if let Some(since) = envelope.place.and_then(|place| self.waiters.get(place).reservation.since) {
+        if let Some(since) = envelope
+            .place
+            .and_then(|place| self.waiters.get(place).reservation.since)
+        {
             self.report_lock_wait(&envelope.command, since.elapsed(), reply);
         }
         self.finish(envelope);
     }
 
     fn report_lock_wait(&self, command: &Command, waited: Duration, reply: &mut Reply) {
-        metrics::histogram!("cirrus_lock_wait_seconds", "shard" => self.shard_id.to_string()).record(waited);
+        metrics::histogram!("cirrus_lock_wait_seconds", "shard" => self.shard_id.to_string())
+            .record(waited);
 
-        if let (Some(Kind::Call(request)), Some(reply::Kind::Call(response))) = (&command.kind, &mut reply.kind)
+        if let (Some(Kind::Call(request)), Some(reply::Kind::Call(response))) =
+            (&command.kind, &mut reply.kind)
             && (request.trace || request.dry_run)
         {
             let took_us = waited.as_micros() as u64;
@@ -348,7 +391,15 @@ impl Scheduler {
                 step.at_us += took_us;
             }
             let text = format!("for another transaction's lock in shard {}", self.shard_id);
-            response.steps.insert(0, CallStep { operation: "wait".to_owned(), took_us, text, ..CallStep::default() });
+            response.steps.insert(
+                0,
+                CallStep {
+                    operation: "wait".to_owned(),
+                    took_us,
+                    text,
+                    ..CallStep::default()
+                },
+            );
         }
     }
 
@@ -373,7 +424,9 @@ impl Scheduler {
 
     /// Removes a waiter that has its answer.
     fn vacate(&mut self, place: Place) {
-        let Some(waiter) = self.waiters.remove(place) else { return };
+        let Some(waiter) = self.waiters.remove(place) else {
+            return;
+        };
         if self.slow_users.get(&waiter.user) == Some(&place) {
             self.resume_user(&waiter.user);
         }

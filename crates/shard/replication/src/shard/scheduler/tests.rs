@@ -34,7 +34,11 @@ impl Preparation for NoWork {
 }
 
 fn put(name: &str, locks: &str) -> Kind {
-    Kind::Put(PutRequest { key: name.to_owned().into(), value: locks.to_owned().into(), ..Default::default() })
+    Kind::Put(PutRequest {
+        key: name.to_owned().into(),
+        value: locks.to_owned().into(),
+        ..Default::default()
+    })
 }
 
 impl Harness {
@@ -42,7 +46,14 @@ impl Harness {
         let (mailbox, inbox) = Mailbox::new(CAPACITY);
         let (sender, handovers) = mpsc::unbounded_channel();
         let scheduler = Scheduler::new(1, &mailbox, sender, Arc::new(ContentionMeter::new()));
-        Harness { scheduler, mailbox, inbox, handovers, clients: Vec::new(), began: Instant::now() }
+        Harness {
+            scheduler,
+            mailbox,
+            inbox,
+            handovers,
+            clients: Vec::new(),
+            began: Instant::now(),
+        }
     }
 
     fn submit(&mut self, kind: Kind, adjust: impl FnOnce(&mut Envelope)) {
@@ -58,12 +69,16 @@ impl Harness {
     }
 
     fn write_in(&mut self, pipeline: PipelineId, name: &str, locks: &str) {
-        self.submit(put(name, locks), |envelope| envelope.pipeline = Some(pipeline));
+        self.submit(put(name, locks), |envelope| {
+            envelope.pipeline = Some(pipeline)
+        });
     }
 
     fn begin(&mut self, name: &str, key: &str) -> LocalLock {
         let lock = LocalLock::request(key.to_owned().into(), &self.mailbox);
-        self.submit(put(name, ""), |envelope| envelope.acquires = Some(lock.request.clone()));
+        self.submit(put(name, ""), |envelope| {
+            envelope.acquires = Some(lock.request.clone())
+        });
         lock
     }
 
@@ -76,7 +91,8 @@ impl Harness {
             }
         }
         self.scheduler.advance();
-        self.scheduler.set_clock(self.began.elapsed().as_millis() as u64);
+        self.scheduler
+            .set_clock(self.began.elapsed().as_millis() as u64);
         self.scheduler.next(Instant::now())
     }
 
@@ -91,9 +107,18 @@ impl Harness {
         while let Some(envelope) = self.next() {
             match &envelope.command.kind {
                 Some(Kind::Put(put)) => {
-                    let held = put.value.chunks(1).find(|key| self.scheduler.local_locks().holder(key).is_some());
+                    let held = put
+                        .value
+                        .chunks(1)
+                        .find(|key| self.scheduler.local_locks().holder(key).is_some());
                     if let Some(key) = held.map(Bytes::copy_from_slice) {
-                        self.scheduler.defer(envelope, Deferral::LocalLock { key, limit: WaitLimit::Deadline });
+                        self.scheduler.defer(
+                            envelope,
+                            Deferral::LocalLock {
+                                key,
+                                limit: WaitLimit::Deadline,
+                            },
+                        );
                         continue;
                     }
                     done.push(put.key.escape_ascii().to_string());
@@ -115,8 +140,17 @@ impl Harness {
 }
 
 fn lock_on_ada(transaction_id: u64) -> Lock {
-    let age = Some(Age { began_at_ms: transaction_id, tie_breaker: 1 });
-    Lock { transaction_id, age, users: vec!["ada".into()], may_wait: true, ..Lock::default() }
+    let age = Some(Age {
+        began_at_ms: transaction_id,
+        tie_breaker: 1,
+    });
+    Lock {
+        transaction_id,
+        age,
+        users: vec!["ada".into()],
+        may_wait: true,
+        ..Lock::default()
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -178,7 +212,17 @@ async fn waiters_take_no_room_in_the_mailbox_and_leave_room_for_other_users_wait
         shard.run();
     }
     assert_eq!(shard.mailbox.waiting(), 0);
-    assert_eq!(shard.clients.pop().unwrap().outcome().await.unwrap_err().reason, Reason::MailboxFull);
+    assert_eq!(
+        shard
+            .clients
+            .pop()
+            .unwrap()
+            .outcome()
+            .await
+            .unwrap_err()
+            .reason,
+        Reason::MailboxFull
+    );
 
     shard.write("bob", "b");
     assert_eq!(shard.run(), NOTHING);
@@ -222,7 +266,9 @@ async fn others_pass_a_slow_command_but_its_user_and_pipelines_keep_their_order(
     assert_eq!(shard.run(), ["{bob}1", "{bob}2"]);
 
     let job = shard.scheduler.take_preparation().unwrap();
-    shard.scheduler.handle(Event::Prepared(job.place, Prepared::Done(job.preparation)));
+    shard
+        .scheduler
+        .handle(Event::Prepared(job.place, Prepared::Done(job.preparation)));
     assert_eq!(shard.run(), ["{ada}1", "{ada}2", "{eve}1"]);
 }
 
@@ -244,16 +290,31 @@ async fn a_waiter_keeps_younger_transactions_from_its_users() {
     let mut shard = Harness::new();
     tokio::time::advance(Duration::from_millis(5)).await;
     shard.write("ada", "");
-    let blocked = Blocked { holders: [(1, Age::default())].into(), footprint: Footprint::of_key(b"ada") };
+    let blocked = Blocked {
+        holders: [(1, Age::default())].into(),
+        footprint: Footprint::of_key(b"ada"),
+    };
     shard.defer_next(Deferral::UserLocks(blocked));
 
     shard.submit(Kind::Lock(lock_on_ada(4)), |_| {});
     shard.submit(Kind::Lock(lock_on_ada(6)), |_| {});
-    shard.submit(Kind::Lock(Lock { may_wait: false, ..lock_on_ada(7) }), |_| {});
+    shard.submit(
+        Kind::Lock(Lock {
+            may_wait: false,
+            ..lock_on_ada(7)
+        }),
+        |_| {},
+    );
     assert_eq!(shard.run(), ["lock 4"]);
     assert!(shard.last_client_has_conflict());
 
-    shard.submit(Kind::Release(Release { transaction_id: 1, ..Release::default() }), |_| {});
+    shard.submit(
+        Kind::Release(Release {
+            transaction_id: 1,
+            ..Release::default()
+        }),
+        |_| {},
+    );
     assert_eq!(shard.run(), ["ada", "lock 6"]);
 }
 
@@ -262,8 +323,17 @@ async fn a_transaction_that_holds_users_waits_for_a_local_lock_only_briefly() {
     let mut shard = Harness::new();
     let _lock = shard.begin("holder", "a");
     shard.run();
-    shard.submit(Kind::Lock(Lock { may_wait: false, ..lock_on_ada(0) }), |_| {});
-    shard.defer_next(Deferral::LocalLock { key: "a".into(), limit: WaitLimit::Deadline });
+    shard.submit(
+        Kind::Lock(Lock {
+            may_wait: false,
+            ..lock_on_ada(0)
+        }),
+        |_| {},
+    );
+    shard.defer_next(Deferral::LocalLock {
+        key: "a".into(),
+        limit: WaitLimit::Deadline,
+    });
     assert!(!shard.last_client_has_conflict());
 
     tokio::time::advance(GRACE_MIN).await;
@@ -279,7 +349,10 @@ async fn a_command_keeps_its_place_while_it_locks_other_shards() {
     let _second = shard.begin("second", "a");
     shard.run();
     drop(first);
-    shard.defer_next(Deferral::OtherShards { needs: Needs::default(), home_slot: 0 });
+    shard.defer_next(Deferral::OtherShards {
+        needs: Needs::default(),
+        home_slot: 0,
+    });
     assert_eq!(shard.run(), NOTHING);
 
     drop(shard.handovers.try_recv().unwrap());
@@ -293,8 +366,17 @@ async fn a_transaction_that_holds_users_does_not_wait_for_one_that_has_long_been
     shard.run();
     tokio::time::advance(Duration::from_secs(4)).await;
 
-    shard.submit(Kind::Lock(Lock { may_wait: false, ..lock_on_ada(0) }), |_| {});
-    shard.defer_next(Deferral::LocalLock { key: "a".into(), limit: WaitLimit::Deadline });
+    shard.submit(
+        Kind::Lock(Lock {
+            may_wait: false,
+            ..lock_on_ada(0)
+        }),
+        |_| {},
+    );
+    shard.defer_next(Deferral::LocalLock {
+        key: "a".into(),
+        limit: WaitLimit::Deadline,
+    });
     assert!(shard.last_client_has_conflict());
 }
 
@@ -331,9 +413,20 @@ async fn wait_among_transactions(holds_ms: &[u64], bound: Duration) -> Option<Du
     for (number, holds_ms) in holds_ms.iter().enumerate() {
         let key = number.to_string();
         let queue = [shard.begin(&key, &key), shard.begin(&key, &key)].into();
-        locks.push(BusyLock { key, holds: Duration::from_millis(*holds_ms), queue, held_until: None });
+        locks.push(BusyLock {
+            key,
+            holds: Duration::from_millis(*holds_ms),
+            queue,
+            held_until: None,
+        });
     }
-    shard.write("all", &locks.iter().map(|lock| lock.key.as_str()).collect::<String>());
+    shard.write(
+        "all",
+        &locks
+            .iter()
+            .map(|lock| lock.key.as_str())
+            .collect::<String>(),
+    );
 
     while shard.began.elapsed() < bound {
         let done = shard.run();
@@ -346,7 +439,9 @@ async fn wait_among_transactions(holds_ms: &[u64], bound: Duration) -> Option<Du
             lock.held_until = Some(Instant::now() + lock.holds);
         }
         // Only one ends in each step, so the locks are never all free by chance.
-        let held = locks.iter_mut().filter(|lock| lock.held_until.is_some_and(|until| until <= Instant::now()));
+        let held = locks
+            .iter_mut()
+            .filter(|lock| lock.held_until.is_some_and(|until| until <= Instant::now()));
         if let Some(lock) = held.min_by_key(|lock| lock.held_until) {
             lock.held_until = None;
             lock.queue.pop_front();

@@ -36,7 +36,8 @@ impl TimeSlices {
         }
 
         let known = self.used.remove_entry(user);
-        let (user, used_before) = known.unwrap_or_else(|| (Bytes::copy_from_slice(user), Duration::ZERO));
+        let (user, used_before) =
+            known.unwrap_or_else(|| (Bytes::copy_from_slice(user), Duration::ZERO));
         let used = used_before + took;
         if used < TIME_SLICE {
             self.used.insert(user, used);

@@ -88,7 +88,9 @@ pub(super) struct Waiter {
 
 impl Waiter {
     pub(super) fn is_abandoned(&self) -> bool {
-        self.envelope.as_ref().is_some_and(|envelope| envelope.reply_to.is_closed())
+        self.envelope
+            .as_ref()
+            .is_some_and(|envelope| envelope.reply_to.is_closed())
     }
 }
 
@@ -116,11 +118,15 @@ impl Waiters {
         let age = match &envelope.command.kind {
             Some(Kind::Lock(lock)) => lock.age.unwrap_or_default(),
             // The upper half keeps the order within this shard, and the lower one tells apart the transactions of different shards.
-            _ => {
-                Age { began_at_ms: self.now_ms, tie_breaker: self.last_serial << 32 | u64::from(rand::random::<u32>()) }
-            }
+            _ => Age {
+                began_at_ms: self.now_ms,
+                tie_breaker: self.last_serial << 32 | u64::from(rand::random::<u32>()),
+            },
         };
-        let place = Place { serial: self.last_serial, ..Place::first_of(age) };
+        let place = Place {
+            serial: self.last_serial,
+            ..Place::first_of(age)
+        };
         envelope.place = Some(place);
 
         if let Some(pipeline) = envelope.pipeline {
@@ -152,11 +158,15 @@ impl Waiters {
     }
 
     pub(super) fn get(&self, place: Place) -> &Waiter {
-        self.all.get(&place).expect("a command keeps its place until it is finished")
+        self.all
+            .get(&place)
+            .expect("a command keeps its place until it is finished")
     }
 
     pub(super) fn get_mut(&mut self, place: Place) -> &mut Waiter {
-        self.all.get_mut(&place).expect("a command keeps its place until it is finished")
+        self.all
+            .get_mut(&place)
+            .expect("a command keeps its place until it is finished")
     }
 
     pub(super) fn has_pipeline(&self, pipeline: PipelineId) -> bool {
@@ -164,7 +174,12 @@ impl Waiters {
     }
 
     /// Keeps a command until something wakes it, or until `due_at`.
-    pub(super) fn park(&mut self, mut envelope: Box<Envelope>, wait: Wait, due_at: Option<Instant>) {
+    pub(super) fn park(
+        &mut self,
+        mut envelope: Box<Envelope>,
+        wait: Wait,
+        due_at: Option<Instant>,
+    ) {
         let place = self.enlist(&mut envelope);
         // Behind a local lock, the period counts from its grant. Behind the same transactions as before, it goes on.
         let is_stuck = matches!(wait, Wait::UserLocks { .. }) && self.get(place).wait == wait;
@@ -215,22 +230,32 @@ impl Waiters {
     }
 
     /// Returns the youngest waiter that is older than `age` and has such a reservation in force. Without an age, all waiters are older.
-    pub(super) fn find_reserver(&self, age: Option<Age>, conflicts: impl Fn(&Reservation) -> bool) -> Option<Place> {
+    pub(super) fn find_reserver(
+        &self,
+        age: Option<Age>,
+        conflicts: impl Fn(&Reservation) -> bool,
+    ) -> Option<Place> {
         let now = Instant::now();
         let older = match age {
             Some(age) => self.all.range(..Place::first_of(age)),
             None => self.all.range(..),
         };
-        let mut conflicting =
-            older.rev().filter(|(_, waiter)| conflicts(&waiter.reservation) && !waiter.is_abandoned());
-        let in_force = conflicting.find(|(place, waiter)| now < waiter.grace_until || self.woken.contains(place));
+        let mut conflicting = older
+            .rev()
+            .filter(|(_, waiter)| conflicts(&waiter.reservation) && !waiter.is_abandoned());
+        let in_force = conflicting
+            .find(|(place, waiter)| now < waiter.grace_until || self.woken.contains(place));
         in_force.map(|(place, _)| *place)
     }
 
     pub(super) fn cancel_reservation(&mut self, place: Place) {
         let reservation = std::mem::take(&mut self.get_mut(place).reservation);
         for follower in reservation.followers {
-            if self.all.get(&follower).is_some_and(|waiter| waiter.wait == Wait::Reservation) {
+            if self
+                .all
+                .get(&follower)
+                .is_some_and(|waiter| waiter.wait == Wait::Reservation)
+            {
                 self.wake(follower);
             }
         }
@@ -238,7 +263,11 @@ impl Waiters {
 
     /// Lets a waiter run again. Does nothing if it has left.
     pub(super) fn wake(&mut self, place: Place) {
-        if self.all.get(&place).is_some_and(|waiter| waiter.envelope.is_some()) {
+        if self
+            .all
+            .get(&place)
+            .is_some_and(|waiter| waiter.envelope.is_some())
+        {
             self.set_due(place, None);
             self.woken.insert(place);
         }
@@ -263,7 +292,9 @@ impl Waiters {
                 holders.remove(&transaction_id);
             }
         }
-        self.wake_all(|waiter| matches!(&waiter.wait, Wait::UserLocks { holders } if holders.is_empty()));
+        self.wake_all(
+            |waiter| matches!(&waiter.wait, Wait::UserLocks { holders } if holders.is_empty()),
+        );
     }
 
     pub(super) fn due_at(&self) -> Option<Instant> {
@@ -276,7 +307,11 @@ impl Waiters {
         {
             self.set_due(place, None);
             match self.get(place) {
-                Waiter { wait: Wait::Elsewhere, ticket, .. } => ticket.mark_blocked(),
+                Waiter {
+                    wait: Wait::Elsewhere,
+                    ticket,
+                    ..
+                } => ticket.mark_blocked(),
                 _ => self.wake(place),
             }
         }
@@ -287,13 +322,20 @@ impl Waiters {
     }
 
     pub(super) fn woken(&self) -> impl Iterator<Item = &Envelope> {
-        self.woken.iter().filter_map(|place| self.get(*place).envelope.as_deref())
+        self.woken
+            .iter()
+            .filter_map(|place| self.get(*place).envelope.as_deref())
     }
 
     /// Takes the command of the oldest waiter that may run. The waiter keeps its place.
     pub(super) fn take_woken(&mut self) -> Option<Box<Envelope>> {
         let place = self.woken.pop_first()?;
-        Some(self.get_mut(place).envelope.take().expect("only a waiter that has its command is woken"))
+        Some(
+            self.get_mut(place)
+                .envelope
+                .take()
+                .expect("only a waiter that has its command is woken"),
+        )
     }
 
     /// Removes a waiter, and wakes those who have waited for it. Returns `None` if it has been rejected before.
@@ -319,11 +361,16 @@ impl Waiters {
         self.woken.clear();
         self.due.clear();
         self.pipeline_tails.clear();
-        std::mem::take(&mut self.all).into_values().filter_map(|waiter| waiter.envelope)
+        std::mem::take(&mut self.all)
+            .into_values()
+            .filter_map(|waiter| waiter.envelope)
     }
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.all.is_empty() && self.woken.is_empty() && self.due.is_empty() && self.pipeline_tails.is_empty()
+        self.all.is_empty()
+            && self.woken.is_empty()
+            && self.due.is_empty()
+            && self.pipeline_tails.is_empty()
     }
 }

@@ -35,7 +35,10 @@ impl ContentionMeter {
         let halvings = (halved_at.elapsed().as_secs() / HALF_LIFE.as_secs()).min(63) as u32;
         if halvings > 0 {
             *halved_at = Instant::now();
-            contention.hot_users.iter_mut().for_each(|(_, waits)| *waits >>= halvings);
+            contention
+                .hot_users
+                .iter_mut()
+                .for_each(|(_, waits)| *waits >>= halvings);
             contention.hot_users.retain(|(_, waits)| *waits > 0);
         }
         update(contention)
@@ -57,7 +60,9 @@ impl ContentionMeter {
 
     /// Stores what a look at the locks has shown.
     pub fn note_locks(&self, locks: u64, oldest_lock_ms: u64) {
-        self.update(|contention| (contention.locks, contention.oldest_lock_ms) = (locks, oldest_lock_ms));
+        self.update(|contention| {
+            (contention.locks, contention.oldest_lock_ms) = (locks, oldest_lock_ms)
+        });
     }
 
     pub(super) fn get(&self) -> Contention {

@@ -20,21 +20,25 @@ impl Shard {
     pub async fn locks(&self, footprint: Option<Footprint>) -> Result<Vec<StoredLock>, Failure> {
         let read = move |view: &dyn View| {
             let buckets = ShardHead::load(view)?.lock_buckets;
-            footprint
-                .as_ref()
-                .map_or_else(|| locks::all(view, buckets), |used| locks::against_read(view, buckets, used))
+            footprint.as_ref().map_or_else(
+                || locks::all(view, buckets),
+                |used| locks::against_read(view, buckets, used),
+            )
         };
         if let Ok(locks) = read(&MemoryView::new(&self.state)) {
             return Ok(locks);
         }
         let state = self.state.clone();
-        threads::spawn_blocking(move || read(&StateView(&state))).await.map_err(Failure::internal)?
+        threads::spawn_blocking(move || read(&StateView(&state)))
+            .await
+            .map_err(Failure::internal)?
     }
 
     /// Whether the applied state may have locks.
     #[inline]
     pub fn may_have_locks(&self) -> bool {
-        self.head_in_memory().is_none_or(|head| head.lock_buckets != 0)
+        self.head_in_memory()
+            .is_none_or(|head| head.lock_buckets != 0)
     }
 
     /// Waits until the locks that are now in a read's way are released. Their transactions may have been acknowledged already. Later locks
@@ -42,18 +46,33 @@ impl Shard {
     ///
     /// # Errors
     /// DEADLINE_EXCEEDED; NOT_LEADER or NO_LEADER if the replica stops.
-    pub fn await_unlocked(&self, footprint: Footprint, deadline: Instant) -> BoxFuture<'_, Result<(), Failure>> {
+    pub fn await_unlocked(
+        &self,
+        footprint: Footprint,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             let mut next_index = self.applied_next();
             let mut awaited = self.locks(Some(footprint.clone())).await?;
             if !awaited.is_empty() {
-                footprint.users.iter().take(1).for_each(|user| self.contention.note_wait(user));
+                footprint
+                    .users
+                    .iter()
+                    .take(1)
+                    .for_each(|user| self.contention.note_wait(user));
             }
             while !awaited.is_empty() {
                 if self.wait_applied(next_index, deadline).await.is_err() {
-                    let text = format!("the deadline passed while the read waited for a lock in shard {}", self.id);
+                    let text = format!(
+                        "the deadline passed while the read waited for a lock in shard {}",
+                        self.id
+                    );
                     let late = Failure::new(Reason::DeadlineExceeded, text);
-                    return Err(if Instant::now() < deadline { self.elsewhere() } else { late });
+                    return Err(if Instant::now() < deadline {
+                        self.elsewhere()
+                    } else {
+                        late
+                    });
                 }
                 next_index = self.applied_next();
                 let held = self.locks(Some(footprint.clone())).await?;

@@ -71,16 +71,32 @@ impl Run {
     }
 
     /// Whether the locks are certain to be held, and the values that were read under them are not those of an erased user.
-    pub(crate) fn may_commit(&self, open: &OpenIds, term: u64, sealer: Option<&dyn Sealer>) -> bool {
-        let generation =
-            |user| sealer.and_then(|sealer| sealer.generation_of(user)).map_or(0, |holder| holder.generation);
+    pub(crate) fn may_commit(
+        &self,
+        open: &OpenIds,
+        term: u64,
+        sealer: Option<&dyn Sealer>,
+    ) -> bool {
+        let generation = |user| {
+            sealer
+                .and_then(|sealer| sealer.generation_of(user))
+                .map_or(0, |holder| holder.generation)
+        };
         self.term == term
             && open.contains(self.transaction_id)
-            && self.remote.users().all(|user| generation(&user.name) == user.generation)
+            && self
+                .remote
+                .users()
+                .all(|user| generation(&user.name) == user.generation)
     }
 
     /// Returns the effects that store the commit record, and adds the transaction to the command's record.
-    pub(crate) fn commit(&self, writes: Vec<Effect>, record: &mut CommandRecord, head: &mut ShardHead) -> Vec<Effect> {
+    pub(crate) fn commit(
+        &self,
+        writes: Vec<Effect>,
+        record: &mut CommandRecord,
+        head: &mut ShardHead,
+    ) -> Vec<Effect> {
         record.transaction_id = self.transaction_id;
         let commit = StoredCommit {
             transaction_id: self.transaction_id,
@@ -106,10 +122,16 @@ impl OpenTransaction {
     /// # Errors
     /// NOT_LEADER, NO_LEADER.
     pub fn new(home: &Shard, id: u64) -> Result<OpenTransaction, Failure> {
-        let term = Some(home.leader.borrow()).filter(|view| view.is_here).map(|view| view.term);
+        let term = Some(home.leader.borrow())
+            .filter(|view| view.is_here)
+            .map(|view| view.term);
         let term = term.ok_or_else(|| home.elsewhere())?;
         home.open.0.lock().insert(id);
-        Ok(OpenTransaction { id, term, open: home.open.clone() })
+        Ok(OpenTransaction {
+            id,
+            term,
+            open: home.open.clone(),
+        })
     }
 
     /// Returns its id.
@@ -141,7 +163,8 @@ impl OpenTransaction {
             discarded: Mutex::default(),
             commit: Mutex::default(),
         });
-        let (mut envelope, submitted) = Envelope::new(home.id, client.command.clone(), client.deadline);
+        let (mut envelope, submitted) =
+            Envelope::new(home.id, client.command.clone(), client.deadline);
         envelope.run = Some(run.clone());
         envelope.span = client.span.clone();
         envelope.on_behalf_of = client.on_behalf_of.clone();

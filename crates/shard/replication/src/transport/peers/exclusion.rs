@@ -11,8 +11,9 @@ use super::Peers;
 use crate::node::Node;
 
 /// The message that refuses a removed node. That node recognises this text, and stops its groups.
-pub(super) const REMOVED: &str = "was removed from the cluster. Stop it, and delete its data directory. To use the machine again, \
-                                  get a new id from `cirrus cluster add`";
+pub(super) const REMOVED: &str = "was removed from the cluster. Stop it, and delete its data \
+                                  directory. To use the machine again, get a new id from `cirrus \
+                                  cluster add`";
 
 /// How long a node of another cluster is reported after its last greeting.
 const FOREIGNER_REPORTED_FOR: Duration = Duration::from_secs(10);
@@ -23,13 +24,20 @@ impl Peers {
         if let (Some(own), Some(node)) = (self.cluster_id.get(), &greeting.node)
             && ![own, ""].contains(&greeting.cluster_id.as_str())
         {
-            *self.foreigner.lock() = Some((Instant::now(), format!("node {} at {:.300}", node.node_id, node.address)));
+            *self.foreigner.lock() = Some((
+                Instant::now(),
+                format!("node {} at {:.300}", node.node_id, node.address),
+            ));
         }
     }
 
     /// Names a node of another cluster that has recently greeted this one.
     pub(crate) fn foreigner(&self) -> Option<String> {
-        self.foreigner.lock().clone().filter(|(at, _)| at.elapsed() < FOREIGNER_REPORTED_FOR).map(|(_, node)| node)
+        self.foreigner
+            .lock()
+            .clone()
+            .filter(|(at, _)| at.elapsed() < FOREIGNER_REPORTED_FOR)
+            .map(|(_, node)| node)
     }
 
     /// Returns the cluster's feature level, as far as this node knows.
@@ -51,7 +59,8 @@ impl Peers {
             return;
         }
         if node_id == self.own.node_id {
-            self.outdated.send_replace(Some(format!("{} {REMOVED}", self.own)));
+            self.outdated
+                .send_replace(Some(format!("{} {REMOVED}", self.own)));
         }
         self.forget(node_id);
     }
@@ -64,14 +73,22 @@ impl Peers {
         self.contacts().forget(node_id);
     }
 
-    pub(crate) fn check_may_take_part(&self, node: &Node, greeting: &pb::Greeting) -> Result<(), String> {
+    pub(crate) fn check_may_take_part(
+        &self,
+        node: &Node,
+        greeting: &pb::Greeting,
+    ) -> Result<(), String> {
         if self.is_removed(node.node_id) {
             return Err(format!("{node} {REMOVED}"));
         }
-        let (supported, level) = (greeting.feature_level_max.max(feature_level::FIRST), self.feature_level());
+        let (supported, level) = (
+            greeting.feature_level_max.max(feature_level::FIRST),
+            self.feature_level(),
+        );
         if supported < level {
             return Err(format!(
-                "{node} supports feature level {supported}, but the cluster is at {level}: install a newer version"
+                "{node} supports feature level {supported}, but the cluster is at {level}: \
+                 install a newer version"
             ));
         }
         Ok(())

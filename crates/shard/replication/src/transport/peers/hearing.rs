@@ -27,7 +27,9 @@ impl Listener<'_> {
         // Without TLS, anybody can open a link under any id. Only the nodes of the cluster take up memory.
         if now >= self.next_note && self.peers.node(self.node_id).is_some() {
             self.next_note = now + NOTE_INTERVAL;
-            self.peers.contacts().note_heard(self.node_id, self.direction, now);
+            self.peers
+                .contacts()
+                .note_heard(self.node_id, self.direction, now);
         }
     }
 
@@ -42,13 +44,20 @@ impl Listener<'_> {
             let node = peers
                 .node(contact.node_id)
                 .or_else(|| (contact.node_id == peers.own.node_id).then(|| peers.own.clone()));
-            let Some(node) = node.filter(|_| report.last().is_none_or(|last| last.node_id < contact.node_id)) else {
+            let Some(node) = node.filter(|_| {
+                report
+                    .last()
+                    .is_none_or(|last| last.node_id < contact.node_id)
+            }) else {
                 continue;
             };
             if !contact.leads.is_empty() && matches!(peers.way_to(node.node_id), Way::Through(_)) {
                 peers.leaders.note_passed_on(&node, contact.leads.clone());
             }
-            report.push(pb::Contact { leads: Default::default(), ..contact.clone() });
+            report.push(pb::Contact {
+                leads: Default::default(),
+                ..contact.clone()
+            });
         }
         peers.contacts().note_report(self.node_id, report, now);
     }
@@ -65,16 +74,30 @@ impl Peers {
 
     /// Returns another node of the cluster.
     pub(crate) fn node(&self, node_id: u64) -> Option<Node> {
-        self.known.lock().get(&node_id).filter(|_| node_id != self.own.node_id).map(|known| known.node.clone())
+        self.known
+            .lock()
+            .get(&node_id)
+            .filter(|_| node_id != self.own.node_id)
+            .map(|known| known.node.clone())
     }
 
     pub(crate) fn listen_to(&self, node_id: u64, direction: Direction) -> Listener<'_> {
-        Listener { peers: self, node_id, direction, next_note: Instant::now() }
+        Listener {
+            peers: self,
+            node_id,
+            direction,
+            next_note: Instant::now(),
+        }
     }
 
     /// Returns a ping that also reports on this node's links.
     pub(crate) fn ping_to(&self, node_id: u64) -> pb::Ping {
-        let contacts = self.contacts().report(node_id, |id| self.leaders.led_by(id), Instant::now());
-        pb::Ping { contacts, ..self.ping() }
+        let contacts =
+            self.contacts()
+                .report(node_id, |id| self.leaders.led_by(id), Instant::now());
+        pb::Ping {
+            contacts,
+            ..self.ping()
+        }
     }
 }

@@ -57,13 +57,28 @@ struct Arrival {
 impl Pipeline {
     /// Creates a client. `nodes` contains the address of each node and a connection to it. `number` differs between clients, so that they
     /// use different nodes while a shard's leader is unknown.
-    pub(super) fn new(client: Client, nodes: Vec<(String, Connection)>, number: usize, window: usize) -> Pipeline {
-        let lane_of_address = nodes.iter().map(|(address, _)| address.clone()).zip(0..).collect();
+    pub(super) fn new(
+        client: Client,
+        nodes: Vec<(String, Connection)>,
+        number: usize,
+        window: usize,
+    ) -> Pipeline {
+        let lane_of_address = nodes
+            .iter()
+            .map(|(address, _)| address.clone())
+            .zip(0..)
+            .collect();
         // Accept values of any size, since the node already limits them.
         let stub = |channel| KeyValueClient::new(channel).max_decoding_message_size(usize::MAX);
         Pipeline {
             client,
-            lanes: nodes.into_iter().map(|(_, channel)| Lane { stub: stub(channel), sender: None }).collect(),
+            lanes: nodes
+                .into_iter()
+                .map(|(_, channel)| Lane {
+                    stub: stub(channel),
+                    sender: None,
+                })
+                .collect(),
             lane_of_address,
             answers: SelectAll::new(),
             in_flight: vec![None; window],
@@ -92,7 +107,10 @@ impl Pipeline {
         };
         // Add a final error, so that every stream ends with exactly one error: anything after the first error is ignored.
         let ended = futures::stream::iter([Err(Status::unavailable("the node ended the stream"))]);
-        let arrivals = answers.flatten_stream().chain(ended).map(move |what| Arrival { lane, what });
+        let arrivals = answers
+            .flatten_stream()
+            .chain(ended)
+            .map(move |what| Arrival { lane, what });
         let until_error = arrivals.scan(false, |is_over, arrival| {
             let item = (!*is_over).then_some(());
             *is_over |= arrival.what.is_err();
@@ -122,16 +140,28 @@ impl Pipeline {
 impl PipelinedSession for Pipeline {
     fn submit(&mut self, id: usize, request: Request) {
         let (lane, kind) = match request {
-            Request::Put { key, value } => {
-                (self.lane_for(&key), Kind::Put(PutRequest { key, value, ..PutRequest::default() }))
-            }
-            Request::Get { key } => (self.lane_for(&key), Kind::Get(GetRequest { key, ..GetRequest::default() })),
+            Request::Put { key, value } => (
+                self.lane_for(&key),
+                Kind::Put(PutRequest {
+                    key,
+                    value,
+                    ..PutRequest::default()
+                }),
+            ),
+            Request::Get { key } => (
+                self.lane_for(&key),
+                Kind::Get(GetRequest {
+                    key,
+                    ..GetRequest::default()
+                }),
+            ),
             Request::Call { .. }
             | Request::Transfer { .. }
             | Request::Modify { .. }
             | Request::Scan { .. }
             | Request::Cycle { .. } => {
-                let error = OperationError::new("UNSUPPORTED", "a pipeline carries only puts and gets");
+                let error =
+                    OperationError::new("UNSUPPORTED", "a pipeline carries only puts and gets");
                 self.failed.push_back((id, error));
                 return;
             }
@@ -142,7 +172,10 @@ impl PipelinedSession for Pipeline {
         };
         self.in_flight[id] = Some(lane);
         // If the stream is already broken, its final error will fail this request, too.
-        drop(sender.send(PipelineRequest { id: id as u64, request: Some(kind) }));
+        drop(sender.send(PipelineRequest {
+            id: id as u64,
+            request: Some(kind),
+        }));
         self.lanes[lane].sender = Some(sender);
     }
 
@@ -161,7 +194,10 @@ impl PipelinedSession for Pipeline {
                 Ok(answer) => match self.land(&answer) {
                     Some(id) => return (id, outcome(answer.response)),
                     None => {
-                        let message = format!("the node answered request {}, which is not in flight", answer.id);
+                        let message = format!(
+                            "the node answered request {}, which is not in flight",
+                            answer.id
+                        );
                         self.break_stream(arrival.lane, &Status::internal(message));
                     }
                 },
@@ -179,9 +215,17 @@ fn outcome(answer: Option<Outcome>) -> Result<Answer, OperationError> {
                 Some(reason) => reason.as_str(),
                 None => cirrus_proto::code_name(Code::from(failure.code)),
             };
-            let retry_after = (failure.retry_after_ms > 0).then(|| Duration::from_millis(failure.retry_after_ms));
-            Err(OperationError { kind: kind.into(), message: failure.message, retry_after })
+            let retry_after =
+                (failure.retry_after_ms > 0).then(|| Duration::from_millis(failure.retry_after_ms));
+            Err(OperationError {
+                kind: kind.into(),
+                message: failure.message,
+                retry_after,
+            })
         }
-        _ => Err(OperationError::new("UNEXPECTED_ANSWER", "an answer of another kind than the request")),
+        _ => Err(OperationError::new(
+            "UNEXPECTED_ANSWER",
+            "an answer of another kind than the request",
+        )),
     }
 }

@@ -17,7 +17,9 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
 use tonic::{Code, Request, Streaming};
 
-use cirrus_proto::v1::{CallRequest, GetRequest, PutRequest, StatusRequest, StatusResponse, UploadLibraryRequest};
+use cirrus_proto::v1::{
+    CallRequest, GetRequest, PutRequest, StatusRequest, StatusResponse, UploadLibraryRequest,
+};
 use cirrus_proto::{Failure, LEADER_METADATA};
 use std::sync::Arc;
 use tonic::{Response, Status};
@@ -71,21 +73,32 @@ impl FakeNode {
             self.world.astray.fetch_add(1, Ordering::SeqCst);
             let address = &self.world.addresses[leader];
             if self.world.refuses_astray.load(Ordering::SeqCst) {
-                return Err(Failure::new(Reason::NotLeader, "ask another").with("leader", address).into());
+                return Err(Failure::new(Reason::NotLeader, "ask another")
+                    .with("leader", address)
+                    .into());
             }
-            response.metadata_mut().insert(LEADER_METADATA, address.parse().unwrap());
+            response
+                .metadata_mut()
+                .insert(LEADER_METADATA, address.parse().unwrap());
         }
         Ok(response)
     }
 
     fn store(&self, put: PutRequest) -> v1::PutResponse {
         self.world.values.lock().insert(put.key, put.value);
-        v1::PutResponse { applied: true, version: 1 }
+        v1::PutResponse {
+            applied: true,
+            version: 1,
+        }
     }
 
     fn read(&self, key: &Bytes) -> v1::GetResponse {
         let value = self.world.values.lock().get(key).cloned();
-        v1::GetResponse { found: value.is_some(), value: value.unwrap_or_default(), ..Default::default() }
+        v1::GetResponse {
+            found: value.is_some(),
+            value: value.unwrap_or_default(),
+            ..Default::default()
+        }
     }
 }
 
@@ -113,7 +126,10 @@ impl KeyValue for FakeNode {
         self.answer(&put.key.clone(), self.store(put))
     }
 
-    async fn pipeline(&self, request: Request<Streaming<v1::PipelineRequest>>) -> Answer<Self::PipelineStream> {
+    async fn pipeline(
+        &self,
+        request: Request<Streaming<v1::PipelineRequest>>,
+    ) -> Answer<Self::PipelineStream> {
         let node = self.clone();
         let answers = request.into_inner().map(move |request| {
             let v1::PipelineRequest { id, request } = request?;
@@ -130,11 +146,18 @@ impl KeyValue for FakeNode {
                     };
                     pipeline_response::Response::Failure(failure)
                 }
-                pipeline_request::Request::Put(put) => pipeline_response::Response::Put(node.store(put)),
-                pipeline_request::Request::Get(get) => pipeline_response::Response::Get(node.read(&get.key)),
+                pipeline_request::Request::Put(put) => {
+                    pipeline_response::Response::Put(node.store(put))
+                }
+                pipeline_request::Request::Get(get) => {
+                    pipeline_response::Response::Get(node.read(&get.key))
+                }
                 other => panic!("{other:?}"),
             };
-            Ok(v1::PipelineResponse { id, response: Some(response) })
+            Ok(v1::PipelineResponse {
+                id,
+                response: Some(response),
+            })
         });
         Ok(Response::new(Box::pin(answers)))
     }
@@ -160,17 +183,36 @@ impl KeyValue for FakeNode {
 impl Procedures for FakeNode {
     type FollowLogsStream = Answers<v1::FollowLogsResponse>;
 
-    async fn upload_library(&self, request: Request<UploadLibraryRequest>) -> Answer<v1::UploadLibraryResponse> {
+    async fn upload_library(
+        &self,
+        request: Request<UploadLibraryRequest>,
+    ) -> Answer<v1::UploadLibraryResponse> {
         let upload = request.into_inner();
-        let library = v1::Library { name: upload.name.clone(), version: 1, ..Default::default() };
-        self.world.libraries.lock().insert(upload.name, upload.source);
-        Ok(Response::new(v1::UploadLibraryResponse { library: Some(library), ..Default::default() }))
+        let library = v1::Library {
+            name: upload.name.clone(),
+            version: 1,
+            ..Default::default()
+        };
+        self.world
+            .libraries
+            .lock()
+            .insert(upload.name, upload.source);
+        Ok(Response::new(v1::UploadLibraryResponse {
+            library: Some(library),
+            ..Default::default()
+        }))
     }
 
     async fn call(&self, request: Request<CallRequest>) -> Answer<v1::CallResponse> {
         let call = request.into_inner();
         let (library, function) = call.procedure.split_once('.').unwrap();
-        let source = self.world.libraries.lock().get(library).cloned().ok_or_else(|| Status::not_found("library"))?;
+        let source = self
+            .world
+            .libraries
+            .lock()
+            .get(library)
+            .cloned()
+            .ok_or_else(|| Status::not_found("library"))?;
         assert!(String::from_utf8_lossy(&source).contains(&format!("function {function}(")));
         let mut values = self.world.values.lock();
         let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).parse::<i64>().unwrap();
@@ -178,19 +220,37 @@ impl Procedures for FakeNode {
         let result = Bytes::from(sum.to_string());
         values.insert(call.key.clone(), result.clone());
         drop(values);
-        self.answer(&call.key, v1::CallResponse { result, ..Default::default() })
+        self.answer(
+            &call.key,
+            v1::CallResponse {
+                result,
+                ..Default::default()
+            },
+        )
     }
 
-    async fn list_libraries(&self, _: Request<v1::ListLibrariesRequest>) -> Answer<v1::ListLibrariesResponse> {
+    async fn list_libraries(
+        &self,
+        _: Request<v1::ListLibrariesRequest>,
+    ) -> Answer<v1::ListLibrariesResponse> {
         unused()
     }
-    async fn get_library(&self, _: Request<v1::GetLibraryRequest>) -> Answer<v1::GetLibraryResponse> {
+    async fn get_library(
+        &self,
+        _: Request<v1::GetLibraryRequest>,
+    ) -> Answer<v1::GetLibraryResponse> {
         unused()
     }
-    async fn activate_library(&self, _: Request<v1::ActivateLibraryRequest>) -> Answer<v1::ActivateLibraryResponse> {
+    async fn activate_library(
+        &self,
+        _: Request<v1::ActivateLibraryRequest>,
+    ) -> Answer<v1::ActivateLibraryResponse> {
         unused()
     }
-    async fn rollback_library(&self, _: Request<v1::RollbackLibraryRequest>) -> Answer<v1::RollbackLibraryResponse> {
+    async fn rollback_library(
+        &self,
+        _: Request<v1::RollbackLibraryRequest>,
+    ) -> Answer<v1::RollbackLibraryResponse> {
         unused()
     }
     async fn set_library_limits(
@@ -205,7 +265,10 @@ impl Procedures for FakeNode {
     ) -> Answer<v1::ListLibraryVersionsResponse> {
         unused()
     }
-    async fn follow_logs(&self, _: Request<v1::FollowLogsRequest>) -> Answer<Self::FollowLogsStream> {
+    async fn follow_logs(
+        &self,
+        _: Request<v1::FollowLogsRequest>,
+    ) -> Answer<Self::FollowLogsStream> {
         unused()
     }
     async fn list_running_calls(
@@ -223,25 +286,46 @@ impl Procedures for FakeNode {
     ) -> Answer<v1::ScheduleProcedureResponse> {
         unused()
     }
-    async fn list_schedules(&self, _: Request<v1::ListSchedulesRequest>) -> Answer<v1::ListSchedulesResponse> {
+    async fn list_schedules(
+        &self,
+        _: Request<v1::ListSchedulesRequest>,
+    ) -> Answer<v1::ListSchedulesResponse> {
         unused()
     }
-    async fn delete_schedule(&self, _: Request<v1::DeleteScheduleRequest>) -> Answer<v1::DeleteScheduleResponse> {
+    async fn delete_schedule(
+        &self,
+        _: Request<v1::DeleteScheduleRequest>,
+    ) -> Answer<v1::DeleteScheduleResponse> {
         unused()
     }
-    async fn list_timers(&self, _: Request<v1::ListTimersRequest>) -> Answer<v1::ListTimersResponse> {
+    async fn list_timers(
+        &self,
+        _: Request<v1::ListTimersRequest>,
+    ) -> Answer<v1::ListTimersResponse> {
         unused()
     }
-    async fn change_timers(&self, _: Request<v1::ChangeTimersRequest>) -> Answer<v1::ChangeTimersResponse> {
+    async fn change_timers(
+        &self,
+        _: Request<v1::ChangeTimersRequest>,
+    ) -> Answer<v1::ChangeTimersResponse> {
         unused()
     }
-    async fn lint_library(&self, _: Request<v1::LintLibraryRequest>) -> Answer<v1::LintLibraryResponse> {
+    async fn lint_library(
+        &self,
+        _: Request<v1::LintLibraryRequest>,
+    ) -> Answer<v1::LintLibraryResponse> {
         unused()
     }
-    async fn test_library(&self, _: Request<v1::TestLibraryRequest>) -> Answer<v1::TestLibraryResponse> {
+    async fn test_library(
+        &self,
+        _: Request<v1::TestLibraryRequest>,
+    ) -> Answer<v1::TestLibraryResponse> {
         unused()
     }
-    async fn delete_library(&self, _: Request<v1::DeleteLibraryRequest>) -> Answer<v1::DeleteLibraryResponse> {
+    async fn delete_library(
+        &self,
+        _: Request<v1::DeleteLibraryRequest>,
+    ) -> Answer<v1::DeleteLibraryResponse> {
         unused()
     }
 }
@@ -257,37 +341,67 @@ impl Cluster for FakeNode {
     async fn drain_node(&self, _: Request<v1::DrainNodeRequest>) -> Answer<v1::DrainNodeResponse> {
         unused()
     }
-    async fn remove_node(&self, _: Request<v1::RemoveNodeRequest>) -> Answer<v1::RemoveNodeResponse> {
+    async fn remove_node(
+        &self,
+        _: Request<v1::RemoveNodeRequest>,
+    ) -> Answer<v1::RemoveNodeResponse> {
         unused()
     }
     async fn get_plan(&self, _: Request<v1::GetPlanRequest>) -> Answer<v1::GetPlanResponse> {
         unused()
     }
-    async fn split_shards(&self, _: Request<v1::SplitShardsRequest>) -> Answer<v1::SplitShardsResponse> {
+    async fn split_shards(
+        &self,
+        _: Request<v1::SplitShardsRequest>,
+    ) -> Answer<v1::SplitShardsResponse> {
         unused()
     }
-    async fn pause_moves(&self, _: Request<v1::PauseMovesRequest>) -> Answer<v1::PauseMovesResponse> {
+    async fn pause_moves(
+        &self,
+        _: Request<v1::PauseMovesRequest>,
+    ) -> Answer<v1::PauseMovesResponse> {
         unused()
     }
-    async fn list_events(&self, _: Request<v1::ListEventsRequest>) -> Answer<v1::ListEventsResponse> {
+    async fn list_events(
+        &self,
+        _: Request<v1::ListEventsRequest>,
+    ) -> Answer<v1::ListEventsResponse> {
         unused()
     }
-    async fn get_settings(&self, _: Request<v1::GetSettingsRequest>) -> Answer<v1::GetSettingsResponse> {
+    async fn get_settings(
+        &self,
+        _: Request<v1::GetSettingsRequest>,
+    ) -> Answer<v1::GetSettingsResponse> {
         unused()
     }
-    async fn change_settings(&self, _: Request<v1::ChangeSettingsRequest>) -> Answer<v1::ChangeSettingsResponse> {
+    async fn change_settings(
+        &self,
+        _: Request<v1::ChangeSettingsRequest>,
+    ) -> Answer<v1::ChangeSettingsResponse> {
         unused()
     }
-    async fn get_metrics(&self, _: Request<v1::GetMetricsRequest>) -> Answer<v1::GetMetricsResponse> {
+    async fn get_metrics(
+        &self,
+        _: Request<v1::GetMetricsRequest>,
+    ) -> Answer<v1::GetMetricsResponse> {
         unused()
     }
-    async fn init_cluster(&self, _: Request<v1::InitClusterRequest>) -> Answer<v1::InitClusterResponse> {
+    async fn init_cluster(
+        &self,
+        _: Request<v1::InitClusterRequest>,
+    ) -> Answer<v1::InitClusterResponse> {
         unused()
     }
-    async fn lift_quarantine(&self, _: Request<v1::LiftQuarantineRequest>) -> Answer<v1::LiftQuarantineResponse> {
+    async fn lift_quarantine(
+        &self,
+        _: Request<v1::LiftQuarantineRequest>,
+    ) -> Answer<v1::LiftQuarantineResponse> {
         unused()
     }
-    async fn finalize_upgrade(&self, _: Request<v1::FinalizeUpgradeRequest>) -> Answer<v1::FinalizeUpgradeResponse> {
+    async fn finalize_upgrade(
+        &self,
+        _: Request<v1::FinalizeUpgradeRequest>,
+    ) -> Answer<v1::FinalizeUpgradeResponse> {
         unused()
     }
     type VerifyStream = Answers<v1::VerifyResponse>;
@@ -305,16 +419,25 @@ impl Cluster for FakeNode {
             let (first, last) = routing::slots_of_shard(shard_id, SHARD_COUNT);
             v1::ShardStatus {
                 shard_id,
-                slots: vec![v1::SlotRange { first: first.into(), last: last.into() }],
+                slots: vec![v1::SlotRange {
+                    first: first.into(),
+                    last: last.into(),
+                }],
                 leader_node_id: self.world.leader(shard_id) as u64 + 1,
                 term: 1,
                 ..Default::default()
             }
         };
-        let catalog = v1::ShardStatus { leader_node_id: 1, term: 1, ..Default::default() };
+        let catalog = v1::ShardStatus {
+            leader_node_id: 1,
+            term: 1,
+            ..Default::default()
+        };
         Ok(Response::new(StatusResponse {
             nodes: self.world.addresses.iter().enumerate().map(node).collect(),
-            shards: std::iter::once(catalog).chain((1..=SHARD_COUNT).map(shard)).collect(),
+            shards: std::iter::once(catalog)
+                .chain((1..=SHARD_COUNT).map(shard))
+                .collect(),
             ..Default::default()
         }))
     }
@@ -325,10 +448,19 @@ async fn start() -> Arc<World> {
     for _ in 0..NODE_COUNT {
         listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
     }
-    let addresses = listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect();
-    let world = Arc::new(World { addresses, ..World::default() });
+    let addresses = listeners
+        .iter()
+        .map(|listener| listener.local_addr().unwrap().to_string())
+        .collect();
+    let world = Arc::new(World {
+        addresses,
+        ..World::default()
+    });
     for (number, listener) in listeners.into_iter().enumerate() {
-        let node = FakeNode { world: Arc::clone(&world), number };
+        let node = FakeNode {
+            world: Arc::clone(&world),
+            number,
+        };
         let server = Server::builder()
             .add_service(KeyValueServer::new(node.clone()))
             .add_service(ProceduresServer::new(node.clone()))
@@ -340,7 +472,14 @@ async fn start() -> Arc<World> {
 
 /// Connects through the first node only. The client must learn the addresses of the other nodes from it.
 async fn connect(world: &World) -> CirrusDriver {
-    CirrusDriver::connect(&world.addresses[..1], &Default::default(), 2, Duration::from_secs(10)).await.unwrap()
+    CirrusDriver::connect(
+        &world.addresses[..1],
+        &Default::default(),
+        2,
+        Duration::from_secs(10),
+    )
+    .await
+    .unwrap()
 }
 
 fn key(number: usize) -> Bytes {
@@ -354,11 +493,20 @@ async fn every_request_goes_straight_to_its_leader() {
     driver.prepare(Operation::Call).await.unwrap();
     let mut session = driver.session(1).await.unwrap();
     for number in 0..50 {
-        session.put(key(number), Bytes::from_static(b"value")).await.unwrap();
+        session
+            .put(key(number), Bytes::from_static(b"value"))
+            .await
+            .unwrap();
         assert_eq!(session.get(key(number)).await.unwrap(), Some(5));
-        session.call(Bytes::from(format!("number {number}"))).await.unwrap();
+        session
+            .call(Bytes::from(format!("number {number}")))
+            .await
+            .unwrap();
     }
-    assert_eq!(session.get(Bytes::from_static(b"absent")).await.unwrap(), None);
+    assert_eq!(
+        session.get(Bytes::from_static(b"absent")).await.unwrap(),
+        None
+    );
     assert_eq!(world.astray.load(Ordering::SeqCst), 0);
 }
 
@@ -375,17 +523,26 @@ async fn a_leader_that_moved_is_learnt_from_the_first_answer() {
     let mut moved = driver.session(0).await.unwrap();
     moved.put(key(1), value.clone()).await.unwrap();
     moved.put(key(1), value.clone()).await.unwrap();
-    assert!(world.astray.load(Ordering::SeqCst) <= 1, "forwarded once, or not at all after a refresh");
+    assert!(
+        world.astray.load(Ordering::SeqCst) <= 1,
+        "forwarded once, or not at all after a refresh"
+    );
 
     world.refuses_astray.store(true, Ordering::SeqCst);
     world.rotation.fetch_add(1, Ordering::SeqCst);
     moved.put(key(1), value.clone()).await.unwrap();
     moved.put(key(1), value).await.unwrap();
-    assert!(world.astray.load(Ordering::SeqCst) <= 2, "refused once, or not at all after a refresh");
+    assert!(
+        world.astray.load(Ordering::SeqCst) <= 2,
+        "refused once, or not at all after a refresh"
+    );
 }
 
 fn put(number: usize, value: &'static [u8]) -> crate::workload::Request {
-    crate::workload::Request::Put { key: key(number), value: Bytes::from_static(value) }
+    crate::workload::Request::Put {
+        key: key(number),
+        value: Bytes::from_static(value),
+    }
 }
 
 #[tokio::test]
@@ -411,7 +568,10 @@ async fn a_pipeline_answers_every_request_under_its_id() {
     assert_eq!(world.values.lock().len(), 99);
 
     pipeline.submit(3, crate::workload::Request::Get { key: key(3) });
-    assert_eq!(pipeline.completion().await, (3, Ok(crate::driver::Answer::Value(Some(5)))));
+    assert_eq!(
+        pipeline.completion().await,
+        (3, Ok(crate::driver::Answer::Value(Some(5))))
+    );
 }
 
 #[tokio::test]
@@ -428,11 +588,17 @@ async fn a_broken_stream_fails_what_was_on_it_and_the_next_request_opens_another
         assert_eq!(outcome.unwrap_err().kind, "SHUTTING_DOWN");
     }
     pipeline.submit(0, put(7, b"value"));
-    assert_eq!(pipeline.completion().await, (0, Ok(crate::driver::Answer::Done)));
+    assert_eq!(
+        pipeline.completion().await,
+        (0, Ok(crate::driver::Answer::Done))
+    );
 }
 
 async fn measure(world: &World, operation: Operation, mode: Mode) -> Report {
-    let target = Target { system: System::Cirrus, endpoints: world.addresses.clone() };
+    let target = Target {
+        system: System::Cirrus,
+        endpoints: world.addresses.clone(),
+    };
     let args = KvArgs {
         credentials: Default::default(),
         operation,
@@ -463,12 +629,20 @@ async fn measure(world: &World, operation: Operation, mode: Mode) -> Report {
 
 #[tokio::test]
 async fn whole_runs_succeed_at_every_operation() {
-    for operation in [Operation::Put, Operation::Get, Operation::Mixed, Operation::Call] {
+    for operation in [
+        Operation::Put,
+        Operation::Get,
+        Operation::Mixed,
+        Operation::Call,
+    ] {
         for mode in [Mode::Unary, Mode::Pipeline] {
             if System::Cirrus.require_support(operation, mode).is_ok() {
                 let world = start().await;
                 let report = measure(&world, operation, mode).await;
-                assert!(report.operations > 10 && report.errors.is_empty(), "{report}");
+                assert!(
+                    report.operations > 10 && report.errors.is_empty(),
+                    "{report}"
+                );
                 if operation == Operation::Get {
                     assert_eq!(world.values.lock().len(), 100, "all keys were stored first");
                 }

@@ -47,7 +47,12 @@ async fn next_change(stream: &mut Stream) -> Result<(), OperationError> {
             Ok(Some(message)) if message.changes.is_empty() => {}
             Ok(Some(_)) => return Ok(()),
             Ok(None) => return Err(OperationError::new("BROKEN", "the node ended a watch")),
-            Err(status) => return Err(grpc::operation_error(&status, Failure::from_status(&status))),
+            Err(status) => {
+                return Err(grpc::operation_error(
+                    &status,
+                    Failure::from_status(&status),
+                ));
+            }
         }
     }
 }
@@ -55,7 +60,12 @@ async fn next_change(stream: &mut Stream) -> Result<(), OperationError> {
 /// Waits for a live query's next outcome.
 async fn next_outcome(stream: &mut Streaming<SubscribeResponse>) -> anyhow::Result<Outcome> {
     loop {
-        if let Some(outcome) = stream.message().await?.context("the node ended a live query")?.outcome {
+        if let Some(outcome) = stream
+            .message()
+            .await?
+            .context("the node ended a live query")?
+            .outcome
+        {
             return Ok(outcome);
         }
     }
@@ -65,7 +75,11 @@ impl CirrusDriver {
     /// Returns a connection for each of so many streams.
     fn for_streams(&self, count: usize) -> anyhow::Result<Vec<Connection>> {
         let (address, _) = self.channels.first().context("the cluster has no node")?;
-        let channels = grpc::connections(&self.config.connector, address, count.div_ceil(STREAMS_PER_CONNECTION))?;
+        let channels = grpc::connections(
+            &self.config.connector,
+            address,
+            count.div_ceil(STREAMS_PER_CONNECTION),
+        )?;
         Ok(channels
             .into_iter()
             .cycle()
@@ -75,21 +89,44 @@ impl CirrusDriver {
     }
 
     /// Creates a user's database, opens a stream with one query on it, as that user's page would, and waits for the result.
-    async fn subscribe(&self, number: usize, connection: Connection) -> anyhow::Result<Streaming<SubscribeResponse>> {
+    async fn subscribe(
+        &self,
+        number: usize,
+        connection: Connection,
+    ) -> anyhow::Result<Streaming<SubscribeResponse>> {
         let database = Some(v1::SqlDatabase {
             dbfile: 0,
             user: format!("bench/live/{number}").into(),
             dbname: "bench_live".into(),
         });
-        let one = |sql: &str| vec![v1::SqlStatement { sql: sql.to_owned(), ..Default::default() }];
+        let one = |sql: &str| {
+            vec![v1::SqlStatement {
+                sql: sql.to_owned(),
+                ..Default::default()
+            }]
+        };
         let statements = one("CREATE TABLE IF NOT EXISTS notes AS SELECT 'first' AS text");
         self.client
             .raw()
-            .send(v1::SqlExecuteRequest { database: database.clone(), statements, request_id: None })
+            .send(v1::SqlExecuteRequest {
+                database: database.clone(),
+                statements,
+                request_id: None,
+            })
             .await?;
-        let query = v1::SqlQueryRequest { database, statements: one("SELECT text FROM notes"), consistency: 0 };
-        let queries = vec![v1::LiveQuery { query: Some(v1::live_query::Query::Sql(query)), ..Default::default() }];
-        let mut stream = LiveClient::new(connection).subscribe(v1::SubscribeRequest { queries }).await?.into_inner();
+        let query = v1::SqlQueryRequest {
+            database,
+            statements: one("SELECT text FROM notes"),
+            consistency: 0,
+        };
+        let queries = vec![v1::LiveQuery {
+            query: Some(v1::live_query::Query::Sql(query)),
+            ..Default::default()
+        }];
+        let mut stream = LiveClient::new(connection)
+            .subscribe(v1::SubscribeRequest { queries })
+            .await?
+            .into_inner();
         match next_outcome(&mut stream).await? {
             Outcome::Sql(_) => Ok(stream),
             other => anyhow::bail!("a live query got {other:?}"),
@@ -98,7 +135,9 @@ impl CirrusDriver {
 
     pub(crate) async fn idle_live_queries(&self, count: usize) -> anyhow::Result<IdleWatchers> {
         let connections = self.for_streams(count)?.into_iter().enumerate();
-        let opening: Vec<_> = connections.map(|(number, connection)| self.subscribe(number, connection)).collect();
+        let opening: Vec<_> = connections
+            .map(|(number, connection)| self.subscribe(number, connection))
+            .collect();
         let streams: Vec<_> = futures::stream::iter(opening)
             .buffered(CONNECTS_AT_ONCE)
             .try_collect()
@@ -106,7 +145,10 @@ impl CirrusDriver {
             .context("opening the live queries")?;
         let idling = streams.into_iter().map(|mut stream| async move {
             match next_outcome(&mut stream).await {
-                Ok(outcome) => OperationError::new("UNEXPECTED_ANSWER", format!("an idle live query got {outcome:?}")),
+                Ok(outcome) => OperationError::new(
+                    "UNEXPECTED_ANSWER",
+                    format!("an idle live query got {outcome:?}"),
+                ),
                 Err(error) => OperationError::new("BROKEN", error),
             }
         });
@@ -122,21 +164,40 @@ impl CirrusDriver {
             .map(|(prefix, connection)| {
                 let mut stub = KeyValueClient::new(connection);
                 async move {
-                    let mut stream =
-                        stub.watch(WatchRequest { prefix: prefix.into(), ..Default::default() }).await?.into_inner();
+                    let mut stream = stub
+                        .watch(WatchRequest {
+                            prefix: prefix.into(),
+                            ..Default::default()
+                        })
+                        .await?
+                        .into_inner();
                     stream.message().await.map(|_| stream)
                 }
             })
             .collect();
-        futures::stream::iter(opening).buffered(CONNECTS_AT_ONCE).try_collect().await.context("opening the watchers")
+        futures::stream::iter(opening)
+            .buffered(CONNECTS_AT_ONCE)
+            .try_collect()
+            .await
+            .context("opening the watchers")
     }
 
     pub(crate) async fn idle_watchers(&self, count: usize) -> anyhow::Result<IdleWatchers> {
-        let streams = self.watch((0..count).map(|number| format!("bench/idle/{number}/")).collect()).await?;
-        let unexpected = || OperationError::new("UNEXPECTED_ANSWER", "an idle watcher has seen a change");
-        let idling = streams
-            .into_iter()
-            .map(|mut stream| async move { next_change(&mut stream).await.err().unwrap_or_else(unexpected) });
+        let streams = self
+            .watch(
+                (0..count)
+                    .map(|number| format!("bench/idle/{number}/"))
+                    .collect(),
+            )
+            .await?;
+        let unexpected =
+            || OperationError::new("UNEXPECTED_ANSWER", "an idle watcher has seen a change");
+        let idling = streams.into_iter().map(|mut stream| async move {
+            next_change(&mut stream)
+                .await
+                .err()
+                .unwrap_or_else(unexpected)
+        });
         Ok(IdleWatchers(idling.collect()))
     }
 
@@ -148,24 +209,43 @@ impl CirrusDriver {
         warmup: Duration,
         length: Duration,
     ) -> anyhow::Result<Measurement> {
-        let (mut streams, mut writer) =
-            (self.watch(vec![WATCHED_KEY.to_owned(); count]).await?, self.session(0).await?);
+        let (mut streams, mut writer) = (
+            self.watch(vec![WATCHED_KEY.to_owned(); count]).await?,
+            self.session(0).await?,
+        );
         let (window, mut notes) = (Window::after(warmup, length), Recorder::new());
         // After an error, nobody knows which watcher has seen what.
         while Instant::now() < window.end && notes.error_count() == 0 {
             let began = Instant::now();
             let seeing = streams.iter_mut().map(|stream| async move {
-                let late = |_| Err(OperationError::new("NO_ANSWER", "a watcher has not seen a put in time"));
-                (tokio::time::timeout(DELIVERY_MAX, next_change(stream)).await.unwrap_or_else(late), Instant::now())
+                let late = |_| {
+                    Err(OperationError::new(
+                        "NO_ANSWER",
+                        "a watcher has not seen a put in time",
+                    ))
+                };
+                (
+                    tokio::time::timeout(DELIVERY_MAX, next_change(stream))
+                        .await
+                        .unwrap_or_else(late),
+                    Instant::now(),
+                )
             });
-            let (put, seen) =
-                tokio::join!(writer.put(WATCHED_KEY.into(), value.clone()), futures::future::join_all(seeing));
+            let (put, seen) = tokio::join!(
+                writer.put(WATCHED_KEY.into(), value.clone()),
+                futures::future::join_all(seeing)
+            );
             put.err().iter().for_each(|error| notes.note_error(error));
             for (outcome, ended) in seen {
                 notes.note(&window, began, ended, outcome.as_ref().copied());
             }
             tokio::time::sleep(PUT_PAUSE).await;
         }
-        Ok(Measurement { notes, length, processor_time: None, server_time: None })
+        Ok(Measurement {
+            notes,
+            length,
+            processor_time: None,
+            server_time: None,
+        })
     }
 }

@@ -38,9 +38,12 @@ async fn serve(stream: TcpStream) -> io::Result<()> {
             }
             ["get", key] => match values.get(key) {
                 None => b"END\r\n".to_vec(),
-                Some(value) => {
-                    [format!("VALUE {key} 0 {}\r\n", value.len() - 2).as_bytes(), value, b"END\r\n"].concat()
-                }
+                Some(value) => [
+                    format!("VALUE {key} 0 {}\r\n", value.len() - 2).as_bytes(),
+                    value,
+                    b"END\r\n",
+                ]
+                .concat(),
             },
             _ => panic!("unknown command {line:?}"),
         };
@@ -57,7 +60,11 @@ async fn refuse(mut stream: TcpStream) -> io::Result<()> {
     let mut request = [0; 4096];
     while let count @ 1.. = stream.read(&mut request).await? {
         let is_version = request[..count].starts_with(b"version");
-        let answer: &[u8] = if is_version { b"VERSION 1.6\r\n" } else { b"SERVER_ERROR out of memory\r\n" };
+        let answer: &[u8] = if is_version {
+            b"VERSION 1.6\r\n"
+        } else {
+            b"SERVER_ERROR out of memory\r\n"
+        };
         stream.write_all(answer).await?;
     }
     Ok(())
@@ -79,7 +86,9 @@ where
 }
 
 async fn session(address: &str) -> MemcachedSession {
-    let driver = MemcachedDriver::connect(&[address.to_owned()], Duration::from_secs(5)).await.unwrap();
+    let driver = MemcachedDriver::connect(&[address.to_owned()], Duration::from_secs(5))
+        .await
+        .unwrap();
     driver.session(0).await.unwrap()
 }
 
@@ -97,11 +106,20 @@ async fn what_is_set_is_what_is_got() {
 #[tokio::test]
 async fn a_refusal_is_an_error_of_its_kind_and_the_session_goes_on() {
     let mut session = session(&listen(serve).await).await;
-    let error = session.put(Bytes::from_static(b"full"), Bytes::from_static(b"value")).await.unwrap_err();
+    let error = session
+        .put(Bytes::from_static(b"full"), Bytes::from_static(b"value"))
+        .await
+        .unwrap_err();
     assert_eq!(error.kind, "SERVER_ERROR");
     assert!(error.message.contains("out of memory"), "{}", error.message);
-    session.put(Bytes::from_static(b"key"), Bytes::from_static(b"value")).await.unwrap();
-    assert_eq!(session.get(Bytes::from_static(b"key")).await.unwrap(), Some(5));
+    session
+        .put(Bytes::from_static(b"key"), Bytes::from_static(b"value"))
+        .await
+        .unwrap();
+    assert_eq!(
+        session.get(Bytes::from_static(b"key")).await.unwrap(),
+        Some(5)
+    );
 }
 
 #[tokio::test]
@@ -109,9 +127,15 @@ async fn a_target_that_is_not_there_is_reported_after_the_patience() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     drop(listener);
-    let error = MemcachedDriver::connect(&[address], Duration::from_millis(250)).await.err().unwrap();
+    let error = MemcachedDriver::connect(&[address], Duration::from_millis(250))
+        .await
+        .err()
+        .unwrap();
     let message = format!("{error:#}");
-    assert!(message.contains("not ready after 0.25 s") && message.contains("refused"), "{message}");
+    assert!(
+        message.contains("not ready after 0.25 s") && message.contains("refused"),
+        "{message}"
+    );
 }
 
 fn arguments(operation: Operation, address: &str) -> KvArgs {
@@ -127,7 +151,10 @@ fn arguments(operation: Operation, address: &str) -> KvArgs {
         idle_watchers: 0,
         idle_live_queries: 0,
         get_percent: 50,
-        target: Some(Target { system: crate::System::Memcached, endpoints: vec![address.to_owned()] }),
+        target: Some(Target {
+            system: crate::System::Memcached,
+            endpoints: vec![address.to_owned()],
+        }),
         mode: Mode::Unary,
         window: 1,
         connections: 1,
@@ -140,7 +167,9 @@ async fn measure(operation: Operation, address: &str) -> Report {
     let args = arguments(operation, address);
     let plan = Plan::new(&args).unwrap();
     let target = args.target.clone().unwrap();
-    let driver = MemcachedDriver::connect(&target.endpoints, plan.patience).await.unwrap();
+    let driver = MemcachedDriver::connect(&target.endpoints, plan.patience)
+        .await
+        .unwrap();
     Report::new(&args, target, &load::run(&driver, &plan).await.unwrap())
 }
 
@@ -151,10 +180,16 @@ async fn a_whole_run_against_a_server_counts_what_it_did() {
     assert!(report.errors.is_empty(), "{report}");
     assert!((report.throughput_per_second - report.operations as f64 / 0.3).abs() < 1e-6);
     let latencies = report.latency_us;
-    assert!(0.0 < latencies.p50 && latencies.p50 <= latencies.p99 && latencies.p99 <= latencies.max, "{report}");
+    assert!(
+        0.0 < latencies.p50 && latencies.p50 <= latencies.p99 && latencies.p99 <= latencies.max,
+        "{report}"
+    );
     // Four clients always have a request in flight. By Little's law, latency times throughput is therefore four.
     let busy = latencies.mean * report.throughput_per_second / 1e6;
-    assert!((2.0..6.0).contains(&busy), "{busy} requests in flight on average: {report}");
+    assert!(
+        (2.0..6.0).contains(&busy),
+        "{busy} requests in flight on average: {report}"
+    );
 }
 
 #[tokio::test]
@@ -165,8 +200,14 @@ async fn values_that_are_not_there_are_errors_and_a_refused_preparation_ends_the
     assert!(report.errors["MISSING_VALUE"].count > 0);
     assert!(report.require_success().is_err());
 
-    let args = KvArgs { seconds: 0.2, ..arguments(Operation::Put, &listen(refuse).await) };
+    let args = KvArgs {
+        seconds: 0.2,
+        ..arguments(Operation::Put, &listen(refuse).await)
+    };
     let target = args.target.clone().unwrap();
     let outcome = crate::measure(args, target).await.unwrap();
-    assert!(outcome.errors["SERVER_ERROR"].count > 0 && outcome.operations == 0, "{outcome}");
+    assert!(
+        outcome.errors["SERVER_ERROR"].count > 0 && outcome.operations == 0,
+        "{outcome}"
+    );
 }
