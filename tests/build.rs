@@ -1,5 +1,6 @@
-//! Copies the Rust code of docs/rust.md and of the client's doc comments into files that `the_rust_client_serves_programs.rs` includes.
-//! There, it is compiled with the other tests and runs against a real node. Doc tests would have no node, and need a build of their own.
+//! Copies the Rust code of docs/rust.md and of the client's doc comments into files that
+//! `the_rust_client_serves_programs.rs` includes. There, it is compiled with the other tests and
+//! runs against a real node. Doc tests would have no node, and need a build of their own.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
@@ -26,7 +27,8 @@ fn main() -> io::Result<()> {
     fs::write(out.join("examples.rs"), format!("vec![\n{examples}]\n"))
 }
 
-/// Adds an expression `example(origin, runs, function)` for each example below `path`. Each defines, in hidden lines, `async fn example`.
+/// Adds an expression `example(origin, runs, function)` for each example below `path`. Each
+/// defines, in hidden lines, `async fn example`.
 fn add_examples(path: &Path, examples: &mut String) -> io::Result<()> {
     if path.is_dir() {
         let mut entries = fs::read_dir(path)?

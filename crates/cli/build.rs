@@ -1,5 +1,6 @@
-//! Compiles the commit id of the source into the program: the value of `CIRRUS_COMMIT` or, if that is not set, the commit that is checked
-//! out. Also includes the console, if `scripts/setup/build-console` has made it.
+//! Compiles the commit id of the source into the program: the value of `CIRRUS_COMMIT` or, if that
+//! is not set, the commit that is checked out. Also includes the console, if
+//! `scripts/setup/build-console` has made it.
 
 use std::error::Error;
 use std::path::Path;
@@ -24,7 +25,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// Returns the source of a `ConsoleFiles`.
 fn console_files() -> Result<String, Box<dyn Error>> {
-    // The folder always exists, since git has a hidden file in it. For a missing one, cargo would run this script for every build.
+    // The folder always exists, since git has a hidden file in it. For a missing one, cargo would
+    // run this script for every build.
     const FOLDER: &str = "../clients/console/dist";
     println!("cargo::rerun-if-changed={FOLDER}");
     let mut files = Vec::new();
@@ -40,9 +42,11 @@ fn console_files() -> Result<String, Box<dyn Error>> {
     Ok(format!("&[{}]", files.join(",")))
 }
 
-/// Returns the commit that is checked out; `None` if git is missing, or if the source is not a git checkout.
+/// Returns the commit that is checked out; `None` if git is missing, or if the source is not a git
+/// checkout.
 fn checked_out() -> Option<String> {
-    // Name the repository. Otherwise git would also search the parent directories, and might find the repository of another project.
+    // Name the repository. Otherwise git would also search the parent directories, and might find
+    // the repository of another project.
     let repository = Path::new(&std::env::var_os("CARGO_MANIFEST_DIR")?).join("../../.git");
     let git = |arguments: &[&str]| {
         let output = Command::new("git")
@@ -55,8 +59,8 @@ fn checked_out() -> Option<String> {
         output.status.success().then(|| text.trim().to_owned())
     };
     let commit = git(&["rev-parse", "--short=12", "HEAD"])?;
-    // Git adds a line to `logs/HEAD` for each commit and checkout, and cargo then runs this script again. Do not name a missing file, since
-    // cargo would run the script for every build.
+    // Git adds a line to `logs/HEAD` for each commit and checkout, and cargo then runs this script
+    // again. Do not name a missing file, since cargo would run the script for every build.
     let history = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
     if Path::new(&history).exists() {
         println!("cargo::rerun-if-changed={history}");

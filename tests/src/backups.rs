@@ -83,7 +83,8 @@ impl TestCluster {
         Ok(url)
     }
 
-    /// Returns the lines of an export in an order that does not depend on the shards, without its first line.
+    /// Returns the lines of an export in an order that does not depend on the shards, without its
+    /// first line.
     pub async fn contents(&self) -> Result<Vec<String>> {
         self.command_line().contents().await
     }

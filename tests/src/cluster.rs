@@ -1,8 +1,8 @@
 //! Starts clusters whose nodes are real `cirrus serve` processes.
 //!
-//! Every cluster has its own temporary directory and its own ports, so tests may run at the same time. Dropping the cluster kills its
-//! nodes. If a test panics, the directory is kept, and the end of every node's log is printed. If `CIRRUS_TEST_KEEP` is set, the directory
-//! is always kept.
+//! Every cluster has its own temporary directory and its own ports, so tests may run at the same
+//! time. Dropping the cluster kills its nodes. If a test panics, the directory is kept, and the end
+//! of every node's log is printed. If `CIRRUS_TEST_KEEP` is set, the directory is always kept.
 
 mod changes;
 mod faults;
@@ -42,7 +42,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct ClusterOptions {
     /// Number of nodes. Their ids start at 1.
     pub nodes: u64,
-    /// Number of data shards. The default is 4 instead of the 8 of `cirrus serve`, because a cluster with fewer shards starts faster.
+    /// Number of data shards. The default is 4 instead of the 8 of `cirrus serve`, because a
+    /// cluster with fewer shards starts faster.
     pub shards: u32,
     /// Whether a [`Network`] connects the nodes, so that a test can cut the links between them.
     pub network: bool,
@@ -50,12 +51,13 @@ pub struct ClusterOptions {
     pub faults: bool,
     /// Contents of the configuration file that every node gets with `--config`, in TOML.
     pub config: String,
-    /// Number of runtime threads of every node. By default nodes with odd ids have one and the others two, so that tests cover both kinds
-    /// of runtime.
+    /// Number of runtime threads of every node. By default nodes with odd ids have one and the
+    /// others two, so that tests cover both kinds of runtime.
     pub worker_threads: Option<usize>,
     /// Further environment variables for the nodes and the command line.
     pub environment: Vec<(String, String)>,
-    /// Whether the cluster has TLS and roles. Its clients and its command line then act as the account `admin`.
+    /// Whether the cluster has TLS and roles. Its clients and its command line then act as the
+    /// account `admin`.
     pub secure: bool,
     /// Whether the nodes encrypt users' data. `CIRRUS_TEST_ENCRYPTED` makes this the default.
     pub encrypted: bool,
@@ -64,7 +66,8 @@ pub struct ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// Returns the options for a test of failover: three nodes with this many shards, and with the timeouts of production.
+    /// Returns the options for a test of failover: three nodes with this many shards, and with the
+    /// timeouts of production.
     pub fn failover(shards: u32) -> ClusterOptions {
         ClusterOptions {
             shards,
@@ -104,7 +107,8 @@ struct Node {
     http: SocketAddr,
     redis: SocketAddr,
     memcached: SocketAddr,
-    /// Sockets that reserve the node's ports, so that no other test takes them while the node is down.
+    /// Sockets that reserve the node's ports, so that no other test takes them while the node is
+    /// down.
     _reserved: Vec<UdpSocket>,
     directory: PathBuf,
     log: PathBuf,
@@ -137,7 +141,8 @@ impl Node {
     }
 }
 
-/// Returns the path of the `cirrus` binary: the value of `CIRRUS_BIN`, or the binary in this test's target directory.
+/// Returns the path of the `cirrus` binary: the value of `CIRRUS_BIN`, or the binary in this test's
+/// target directory.
 ///
 /// # Errors
 /// If the binary does not exist. The message says how to build it.
@@ -169,7 +174,8 @@ pub fn cirrus_binary() -> Result<PathBuf> {
 }
 
 impl TestCluster {
-    /// Starts a cluster and waits until every node is ready, every shard has a leader, and every node votes in every shard.
+    /// Starts a cluster and waits until every node is ready, every shard has a leader, and every
+    /// node votes in every shard.
     pub async fn start(options: ClusterOptions) -> Result<TestCluster> {
         let mut attempt = 1;
         loop {
@@ -189,7 +195,8 @@ impl TestCluster {
         }
     }
 
-    /// Starts a cluster for a test that is not about replication: one node, or three in the long checks.
+    /// Starts a cluster for a test that is not about replication: one node, or three in the long
+    /// checks.
     pub async fn of_any_size() -> Result<TestCluster> {
         TestCluster::start(ClusterOptions {
             nodes: size(1, 3),
@@ -344,7 +351,8 @@ impl TestCluster {
             .collect()
     }
 
-    /// Returns a node's own gRPC address, host:port, even if a relay forwards the other nodes' traffic to it.
+    /// Returns a node's own gRPC address, host:port, even if a relay forwards the other nodes'
+    /// traffic to it.
     pub fn endpoint(&self, node_id: u64) -> Result<String> {
         Ok(self.of(node_id)?.listen.to_string())
     }
@@ -491,7 +499,8 @@ impl TestCluster {
         self.wait_gone(node_id).await
     }
 
-    /// Stops all nodes at the same time (SIGTERM), and returns how long that took. Fails if a node ends with an error.
+    /// Stops all nodes at the same time (SIGTERM), and returns how long that took. Fails if a node
+    /// ends with an error.
     pub async fn stop_all(&mut self) -> Result<Duration> {
         let told = Instant::now();
         let awake = self.awake();

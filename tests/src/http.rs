@@ -71,7 +71,8 @@ pub async fn exchange(
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> Result<Answer> {
-    // With HTTP/1.0, the node marks the end of an answer of unknown length by closing the connection, instead of sending chunks.
+    // With HTTP/1.0, the node marks the end of an answer of unknown length by closing the
+    // connection, instead of sending chunks.
     let mut request = format!(
         "{method} {path} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {}\r\n",
         body.len()
@@ -83,7 +84,8 @@ pub async fn exchange(
     let exchange = async {
         let mut stream = tokio::net::TcpStream::connect(address).await?;
         let (mut answers, mut requests) = stream.split();
-        // The node refuses a body that is too long before it has received all of it, so a failed write is not an error.
+        // The node refuses a body that is too long before it has received all of it, so a failed
+        // write is not an error.
         let sending = async {
             let _ = requests
                 .write_all(&[request.as_bytes(), body].concat())
@@ -91,8 +93,8 @@ pub async fn exchange(
         };
         let mut answer = Vec::new();
         let (_, read) = tokio::join!(sending, answers.read_to_end(&mut answer));
-        // If the node refuses a body that is still being sent, it may reset the connection after its answer. A failed read is therefore an
-        // error only if there is no answer.
+        // If the node refuses a body that is still being sent, it may reset the connection after
+        // its answer. A failed read is therefore an error only if there is no answer.
         if answer.is_empty() {
             read?;
         }
@@ -122,8 +124,8 @@ pub async fn exchange(
         .context("no HTTP answer within 20 s")?
 }
 
-/// Sends a request with `curl`, as people do; `curl` must be installed. Sends the body unchanged, with the content type of a form, which is
-/// curl's default.
+/// Sends a request with `curl`, as people do; `curl` must be installed. Sends the body unchanged,
+/// with the content type of a form, which is curl's default.
 pub async fn curl(
     address: SocketAddr,
     method: &str,
@@ -179,7 +181,8 @@ pub async fn send_http(address: SocketAddr, request: String) -> Result<(u16, Str
     let exchange = async {
         let mut stream = tokio::net::TcpStream::connect(address).await?;
         let (mut answers, mut requests) = stream.split();
-        // The node refuses a body that is too long before it has received all of it, so a failed write is not an error.
+        // The node refuses a body that is too long before it has received all of it, so a failed
+        // write is not an error.
         let sending = async {
             let _ = requests.write_all(request.as_bytes()).await;
             anyhow::Ok(())
@@ -204,7 +207,8 @@ pub async fn send_http(address: SocketAddr, request: String) -> Result<(u16, Str
         .context("no HTTP answer within 20 s")?
 }
 
-/// Returns the sum of a metric over its labels, from Prometheus' text format. Returns 0 if the text does not contain the metric.
+/// Returns the sum of a metric over its labels, from Prometheus' text format. Returns 0 if the text
+/// does not contain the metric.
 pub fn metric_sum(text: &str, name: &str) -> f64 {
     let samples = text
         .lines()

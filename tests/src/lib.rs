@@ -1,14 +1,19 @@
 //! Helpers for tests that start real nodes, cause faults, and check what the clients saw.
 //!
-//! Each file under `tests/` tests one promise of the system, and is named after it. This library contains what these tests share:
-//! - [`cluster`] starts clusters of `cirrus serve` processes, and kills, pauses and restarts these nodes;
+//! Each file under `tests/` tests one promise of the system, and is named after it. This library
+//! contains what these tests share:
+//! - [`cluster`] starts clusters of `cirrus serve` processes, and kills, pauses and restarts these
+//!   nodes;
 //! - [`loose_node`] runs a single node that belongs to no such cluster, with any command line;
 //! - [`secure_setup`] starts secure clusters with the commands from the documentation;
-//! - [`tier`] gives the size of a load and the seed of random choices, which differ between the quick checks and the long ones;
+//! - [`tier`] gives the size of a load and the seed of random choices, which differ between the
+//!   quick checks and the long ones;
 //! - [`wait`] waits until a condition holds, for example until a shard has a leader;
-//! - [`shards`] and [`http`] read the nodes' status and metrics, and [`replicas`] compares their data;
+//! - [`shards`] and [`http`] read the nodes' status and metrics, and [`replicas`] compares their
+//!   data;
 //! - [`network`] relays the traffic between the nodes, and cuts links in one direction or both;
-//! - [`node_client`] sends requests to one node without retries, and distinguishes a refusal from an unknown outcome;
+//! - [`node_client`] sends requests to one node without retries, and distinguishes a refusal from
+//!   an unknown outcome;
 //! - [`command_line`] runs the binary as people and scripts do;
 //! - [`python`] creates environments for Python clients, and runs programs in them;
 //! - [`redis`] speaks Redis's protocol, starts a real Redis, and checks histories of lists;
@@ -17,14 +22,17 @@
 //! - [`sql_logic`] runs SQL logic tests on a cluster and on plain SQLite, and compares the answers;
 //! - [`random_database`] makes up SQLite databases, and questions about them;
 //! - [`workload`] runs many concurrent clients, and records a [`history`];
-//! - [`writers`] runs clients that write while a test causes faults, and counts the acknowledged writes;
-//! - [`bank`] moves money between shards, and checks that these transactions are strictly serializable;
+//! - [`writers`] runs clients that write while a test causes faults, and counts the acknowledged
+//!   writes;
+//! - [`bank`] moves money between shards, and checks that these transactions are strictly
+//!   serializable;
 //! - [`checker`] decides whether a history is linearizable.
 //!
 //! A test returns [`TestResult`](outcome::TestResult).
 //!
-//! Invariants: every wait has a time limit, and its error names what it waited for. No test depends on a fixed port, a fixed directory or
-//! another test. A failed test keeps the nodes' logs on disk, and prints their paths.
+//! Invariants: every wait has a time limit, and its error names what it waited for. No test depends
+//! on a fixed port, a fixed directory or another test. A failed test keeps the nodes' logs on disk,
+//! and prints their paths.
 
 pub mod backups;
 pub mod cluster;

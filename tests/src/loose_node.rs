@@ -12,7 +12,8 @@ use nix::unistd::Pid;
 use crate::cluster::cirrus_binary;
 use crate::wait::eventually;
 
-/// A `cirrus serve` process whose command line the test chooses. Dropping this value kills the process.
+/// A `cirrus serve` process whose command line the test chooses. Dropping this value kills the
+/// process.
 pub struct LooseNode {
     process: Child,
     log: PathBuf,

@@ -1,12 +1,15 @@
 //! Connects the nodes of a test cluster through links that a test can cut.
 //!
-//! Each node advertises the address of a relay, and other nodes send everything to this relay. To know whether a link is cut, the relay
-//! must know which node opened a connection, but all connections come from 127.0.0.1. Therefore the relay looks the connection's socket up
-//! in `/proc/net/tcp`, and finds the process that owns it. On a machine with thousands of connections, this search takes seconds. So the
-//! relay searches only after a link is cut, on another thread, and once for all connections that it has accepted until then.
+//! Each node advertises the address of a relay, and other nodes send everything to this relay. To
+//! know whether a link is cut, the relay must know which node opened a connection, but all
+//! connections come from 127.0.0.1. Therefore the relay looks the connection's socket up in
+//! `/proc/net/tcp`, and finds the process that owns it. On a machine with thousands of connections,
+//! this search takes seconds. So the relay searches only after a link is cut, on another thread,
+//! and once for all connections that it has accepted until then.
 //!
-//! A cut link behaves like an unplugged cable: no bytes arrive, connections stay open, and new connections are accepted but get no answer.
-//! Bytes that are sent while it is cut arrive after the repair. Connections from other processes, such as the test itself, are never cut.
+//! A cut link behaves like an unplugged cable: no bytes arrive, connections stay open, and new
+//! connections are accepted but get no answer. Bytes that are sent while it is cut arrive after the
+//! repair. Connections from other processes, such as the test itself, are never cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -156,14 +159,16 @@ impl Relay {
         if wire.wait_until_whole(&mut cut, Way::In).await.is_err() {
             return;
         }
-        // If the node is down, the relay closes the incoming connection, as the node's own operating system would.
+        // If the node is down, the relay closes the incoming connection, as the node's own
+        // operating system would.
         let Ok(outgoing) = TcpStream::connect(self.target).await else {
             return;
         };
         let _ = (incoming.set_nodelay(true), outgoing.set_nodelay(true));
         let (incoming_read, incoming_write) = incoming.into_split();
         let (outgoing_read, outgoing_write) = outgoing.into_split();
-        // If one side closes its connection, for example because its process was killed, the relay closes the other one, too.
+        // If one side closes its connection, for example because its process was killed, the relay
+        // closes the other one, too.
         tokio::select! {
             _ = copy(incoming_read, outgoing_write, &wire, Way::In) => {}
             _ = copy(outgoing_read, incoming_write, &wire, Way::Out) => {}
@@ -304,7 +309,8 @@ impl Wire<'_> {
             .map(drop)
     }
 
-    /// Finds the caller as soon as any link is cut, because this is no longer possible after the caller has closed its end. Never returns.
+    /// Finds the caller as soon as any link is cut, because this is no longer possible after the
+    /// caller has closed its end. Never returns.
     async fn find_caller_once_cut(&self, cut: &mut watch::Receiver<BTreeSet<Direction>>) {
         if cut.wait_for(|cut| !cut.is_empty()).await.is_ok() {
             self.caller().await;
@@ -343,7 +349,8 @@ mod tests {
 
     /// If no byte arrives within this time, the test considers the link cut.
     const SILENCE: Duration = Duration::from_millis(200);
-    /// How long the test waits for a byte that must arrive. On a busy machine, a relay may take seconds.
+    /// How long the test waits for a byte that must arrive. On a busy machine, a relay may take
+    /// seconds.
     const ARRIVAL_MAX: Duration = Duration::from_secs(60);
 
     async fn byte_arrives(stream: &mut TcpStream, expected: u8) -> bool {

@@ -1,4 +1,5 @@
-//! A client for one node. It sends each request exactly once: it does not route or retry, and adds no request id.
+//! A client for one node. It sends each request exactly once: it does not route or retry, and adds
+//! no request id.
 
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-/// Adds the deadline to every request, so that the node knows it. Tonic's own timeout would apply only in the client.
+/// Adds the deadline to every request, so that the node knows it. Tonic's own timeout would apply
+/// only in the client.
 #[derive(Clone, Copy)]
 pub struct WithDeadline(Duration);
 
@@ -33,7 +35,8 @@ impl Interceptor for WithDeadline {
 /// A connection that adds deadlines to its requests.
 type Connection = InterceptedService<Channel, WithDeadline>;
 
-/// A client for one node. It connects when it sends its first request, and reconnects if the connection breaks.
+/// A client for one node. It connects when it sends its first request, and reconnects if the
+/// connection breaks.
 #[derive(Clone)]
 pub struct NodeClient {
     /// The node's gRPC address, host:port.
@@ -49,7 +52,8 @@ pub struct NodeClient {
 }
 
 impl NodeClient {
-    /// Creates a client. `timeout` limits each request, and reaches the node as the request's deadline.
+    /// Creates a client. `timeout` limits each request, and reaches the node as the request's
+    /// deadline.
     pub fn new(address: &str, timeout: Duration) -> Result<NodeClient> {
         NodeClient::with_connector(address, timeout, Connector::default())
     }
@@ -64,7 +68,8 @@ impl NodeClient {
             Endpoint::from_shared(format!("http://{address}")).context("a node's address")?;
         let endpoint = endpoint
             .connect_timeout(Duration::from_secs(10))
-            // A paused node keeps its connections open. Without this setting, requests to it would pile up.
+            // A paused node keeps its connections open. Without this setting, requests to it would
+            // pile up.
             .keep_alive_while_idle(true)
             .http2_keep_alive_interval(Duration::from_secs(2))
             .keep_alive_timeout(Duration::from_secs(5))
@@ -225,7 +230,8 @@ pub fn reason(status: &Status) -> Option<Reason> {
     Failure::from_status(status).map(|failure| failure.reason)
 }
 
-/// Whether a request certainly had no effect, because the cluster refused it or because it was never sent.
+/// Whether a request certainly had no effect, because the cluster refused it or because it was
+/// never sent.
 pub fn certainly_refused(status: &Status) -> bool {
     if let Some(failure) = Failure::from_status(status) {
         return matches!(

@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 use crate::http::exchange;
 use crate::python;
 
-/// Serves until its standard input ends, which happens when the test ends. Moto's own server would search all its services for
-/// each request.
+/// Serves until its standard input ends, which happens when the test ends. Moto's own server would
+/// search all its services for each request.
 const SERVER: &str = "
 import logging, sys, threading
 from moto.moto_server.werkzeug_app import create_backend_app
@@ -25,7 +25,8 @@ print(server.server_address[1], flush=True)
 sys.stdin.read()
 ";
 
-/// The server, with an empty bucket named `bucket`. It keeps its objects in memory, so a relay plays its crashes.
+/// The server, with an empty bucket named `bucket`. It keeps its objects in memory, so a relay
+/// plays its crashes.
 pub struct ObjectStore {
     /// The variables with which `cirrus` reaches it.
     pub environment: Vec<(String, String)>,

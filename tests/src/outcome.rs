@@ -3,7 +3,8 @@
 use std::fmt;
 
 /// The result of a test that uses `?`. If a `?` meets an error, the test panics there. Therefore a
-/// [`TestCluster`](crate::cluster::TestCluster) that is dropped afterwards notices that the test failed, and keeps its logs.
+/// [`TestCluster`](crate::cluster::TestCluster) that is dropped afterwards notices that the test
+/// failed, and keeps its logs.
 pub type TestResult = Result<(), Failed>;
 
 /// A type without values: converting an error into it panics.

@@ -20,7 +20,8 @@ pub async fn set(client: &Client, name: &str, value: u64) -> Result<()> {
     Ok(())
 }
 
-/// Checks that nothing moves, and that every shard has all its replicas on these nodes. Returns the status of the whole cluster.
+/// Checks that nothing moves, and that every shard has all its replicas on these nodes. Returns the
+/// status of the whole cluster.
 pub async fn check_replicated(client: &Client, node_ids: &[u64]) -> Result<StatusResponse> {
     let plan = client.admin().get_plan().await?.plan.context("no plan")?;
     ensure!(
@@ -43,7 +44,8 @@ pub async fn check_replicated(client: &Client, node_ids: &[u64]) -> Result<Statu
             "{shard:?}"
         );
     }
-    // The status has the voters that the answering node's replica knows. If that replica has just moved away, they are outdated.
+    // The status has the voters that the answering node's replica knows. If that replica has just
+    // moved away, they are outdated.
     for node in status.nodes.iter().filter(|node| {
         status
             .shards
@@ -66,7 +68,8 @@ pub async fn check_replicated(client: &Client, node_ids: &[u64]) -> Result<Statu
     Ok(status)
 }
 
-/// Like [`check_replicated`]. Also checks that the nodes have equal shares of replicas and leaders, and keep no replica that has moved.
+/// Like [`check_replicated`]. Also checks that the nodes have equal shares of replicas and leaders,
+/// and keep no replica that has moved.
 pub async fn check_even(client: &Client, node_ids: &[u64]) -> Result<StatusResponse> {
     let status = check_replicated(client, node_ids).await?;
     let nodes: Vec<&NodeStatus> = status

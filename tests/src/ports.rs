@@ -8,8 +8,8 @@ use rand::Rng as _;
 /// Ports for the nodes. They are below the range that Linux uses for outgoing connections.
 pub(crate) const PORTS: std::ops::Range<u16> = 15_000..32_000;
 
-/// Reserves a TCP port, if it is free. The UDP socket is the reservation: other tests skip a port that they cannot bind for UDP. The nodes
-/// themselves do not use UDP.
+/// Reserves a TCP port, if it is free. The UDP socket is the reservation: other tests skip a port
+/// that they cannot bind for UDP. The nodes themselves do not use UDP.
 pub(crate) fn reserve_port(port: u16) -> Option<UdpSocket> {
     let address = (Ipv4Addr::LOCALHOST, port);
     UdpSocket::bind(address)

@@ -20,7 +20,8 @@ pub async fn verify(client: &Client, shard_ids: Vec<u32>) -> Result<Vec<VerifyRe
     Ok(shards)
 }
 
-/// Like [`verify`], but fails unless exactly these nodes were compared, and their replicas are identical.
+/// Like [`verify`], but fails unless exactly these nodes were compared, and their replicas are
+/// identical.
 pub async fn verify_identical(
     client: &Client,
     shard_ids: Vec<u32>,

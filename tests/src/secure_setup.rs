@@ -117,7 +117,8 @@ impl SecureSetup {
         Ok(setup)
     }
 
-    /// Returns a path in the cluster's directory. `certs/admin` has the administrator's credentials.
+    /// Returns a path in the cluster's directory. `certs/admin` has the administrator's
+    /// credentials.
     pub fn path(&self, name: &str) -> String {
         self.directory.path().join(name).display().to_string()
     }

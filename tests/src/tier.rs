@@ -1,4 +1,5 @@
-//! What differs between `./scripts/test` and `./scripts/test --all`: the size of loads, and the seed of random choices.
+//! What differs between `./scripts/test` and `./scripts/test --all`: the size of loads, and the
+//! seed of random choices.
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
@@ -15,7 +16,8 @@ pub fn size<T>(quick: T, full: T) -> T {
     if is_full() { full } else { quick }
 }
 
-/// Returns a generator that depends only on `CIRRUS_TEST_SEED` and on `part`, which tells the generators of one test apart.
+/// Returns a generator that depends only on `CIRRUS_TEST_SEED` and on `part`, which tells the
+/// generators of one test apart.
 pub fn seeded(part: impl Hash) -> StdRng {
     let mut hasher = DefaultHasher::new();
     (std::env::var_os("CIRRUS_TEST_SEED"), part).hash(&mut hasher);

@@ -5,7 +5,8 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio::time::Instant;
 
-/// Maximum time to wait for a condition. It is long enough for a slow and busy machine; only a failing test waits that long.
+/// Maximum time to wait for a condition. It is long enough for a slow and busy machine; only a
+/// failing test waits that long.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// The shortest pause between two checks of a condition.
@@ -21,8 +22,8 @@ pub async fn eventually<T>(what: &str, condition: impl AsyncFnMut() -> Result<T>
     within(PATIENCE, what, condition).await
 }
 
-/// Like [`eventually`], but checks less often the longer it waits. It is for checks that start a program or ask every node. The awaited
-/// state must last, since a brief one could be missed.
+/// Like [`eventually`], but checks less often the longer it waits. It is for checks that start a
+/// program or ask every node. The awaited state must last, since a brief one could be missed.
 ///
 /// # Errors
 /// The last error of `condition`, after [`PATIENCE`].
@@ -33,7 +34,8 @@ pub async fn eventually_with_backoff<T>(
     poll(PATIENCE, PAUSE_MAX, what, condition).await
 }
 
-/// Like [`eventually`], but waits at most `bound`. Tests use it for promises that include a time limit.
+/// Like [`eventually`], but waits at most `bound`. Tests use it for promises that include a time
+/// limit.
 ///
 /// # Errors
 /// The last error of `condition`, after `bound`.

@@ -47,7 +47,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         out.join("request_shapes.rs"),
         request_shapes::generate(&pool)?,
     )?;
-    // The maps in these messages are ordered, since plans and reports must not depend on the order of hashes.
+    // The maps in these messages are ordered, since plans and reports must not depend on the order
+    // of hashes.
     let ordered = [
         "StoredLayout",
         "Ping",

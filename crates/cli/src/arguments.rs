@@ -56,7 +56,8 @@ pub(crate) struct Cli {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// gRPC addresses of one or more of the cluster's nodes, separated by commas. [default: a running `cirrus dev`, or 127.0.0.1:7100]
+    /// gRPC addresses of one or more of the cluster's nodes, separated by commas. [default: a
+    /// running `cirrus dev`, or 127.0.0.1:7100]
     #[arg(
         long,
         global = true,
@@ -65,14 +66,16 @@ pub(crate) struct Global {
         value_name = "HOST:PORT,…"
     )]
     endpoints: Vec<String>,
-    /// The id of the expected cluster, as shown by `cirrus status`. Nodes of any other cluster refuse the request.
+    /// The id of the expected cluster, as shown by `cirrus status`. Nodes of any other cluster
+    /// refuse the request.
     #[arg(long, global = true, env = "CIRRUS_CLUSTER", value_name = "ID")]
     pub(crate) cluster: Option<String>,
-    /// Connect with TLS: a directory with the cluster's ca.crt, and perhaps your certificate. CIRRUS_TOKEN, or CIRRUS_ACCOUNT with
-    /// CIRRUS_PASSWORD, count before the certificate.
+    /// Connect with TLS: a directory with the cluster's ca.crt, and perhaps your certificate.
+    /// CIRRUS_TOKEN, or CIRRUS_ACCOUNT with CIRRUS_PASSWORD, count before the certificate.
     #[arg(long, global = true, env = "CIRRUS_CREDENTIALS", value_name = "DIR")]
     credentials: Option<PathBuf>,
-    /// Maximum time for each request, including retries. Reads of the past get at least ten minutes.
+    /// Maximum time for each request, including retries. Reads of the past get at least ten
+    /// minutes.
     #[arg(
         long,
         global = true,
@@ -101,7 +104,8 @@ pub(crate) enum Format {
 const PATIENT_TIMEOUT_MIN: Duration = Duration::from_secs(600);
 
 impl Global {
-    /// Returns the cluster to which requests go. It is looked for at the first call, since many commands need none.
+    /// Returns the cluster to which requests go. It is looked for at the first call, since many
+    /// commands need none.
     pub(crate) fn target(&self) -> Result<&Target, ClientError> {
         let found = self.target.get_or_init(|| {
             let (endpoints, cluster_id) = (self.endpoints.clone(), self.cluster.clone());
@@ -186,7 +190,8 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with = "watch")]
         check: bool,
     },
-    /// Say whether the node on this machine is ready, and if not, why; exit 1 if it is not. This needs no credentials.
+    /// Say whether the node on this machine is ready, and if not, why; exit 1 if it is not. This
+    /// needs no credentials.
     Health {
         /// The node's HTTP address.
         #[arg(
@@ -255,7 +260,8 @@ pub(crate) enum Command {
     Scan(ScanArgs),
     /// Print the changes of keys as they happen, until you press Ctrl-C.
     Watch(WatchArgs),
-    /// Print all keys, databases, libraries, schemas and schedules as JSON lines, which `cirrus import json` reads.
+    /// Print all keys, databases, libraries, schemas and schedules as JSON lines, which
+    /// `cirrus import json` reads.
     Export,
     /// Import data from Tokyo Tyrant, LightCloud, SPHiveDB, SQLite files, text, or another cluster.
     #[command(subcommand)]
@@ -270,7 +276,8 @@ pub(crate) enum Command {
     Security(SecurityCommand),
     /// Measure throughput and latency.
     Bench(cirrus_bench::BenchArgs),
-    /// Print a configuration file for `cirrus serve --config`, with every setting explained and commented out.
+    /// Print a configuration file for `cirrus serve --config`, with every setting explained and
+    /// commented out.
     Config,
     /// Print a completion script for a shell.
     ///
@@ -292,7 +299,8 @@ pub(crate) struct GetArgs {
     /// How fresh the value must be.
     #[arg(long, value_enum, default_value_t = Consistency::Linearizable)]
     pub(crate) consistency: Consistency,
-    /// Print the value that the key had at this time, such as '10 minutes ago'. This needs an archive.
+    /// Print the value that the key had at this time, such as '10 minutes ago'. This needs an
+    /// archive.
     #[arg(long, value_name = "TIME", value_parser = crate::moments::parse, conflicts_with = "consistency")]
     pub(crate) at: Option<u64>,
     /// Print no newline after the value.
@@ -355,7 +363,8 @@ pub(crate) struct IncrementArgs {
     /// The number to add; may be negative.
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     pub(crate) delta: i64,
-    /// If the key has no value yet, let the new value expire after this many milliseconds; 0: never.
+    /// If the key has no value yet, let the new value expire after this many milliseconds; 0:
+    /// never.
     #[arg(long, value_name = "MS", default_value_t = 0)]
     pub(crate) ttl_ms: u64,
 }

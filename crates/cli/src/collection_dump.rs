@@ -1,4 +1,5 @@
-//! Reads one of Redis's collections, from Redis or from Cirrus, as the commands that build it again. The commands lack their key.
+//! Reads one of Redis's collections, from Redis or from Cirrus, as the commands that build it
+//! again. The commands lack their key.
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
@@ -225,7 +226,8 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
         Ok(())
     }
 
-    /// The groups are read before the entries, so that what happens meanwhile is delivered again rather than never.
+    /// The groups are read before the entries, so that what happens meanwhile is delivered again
+    /// rather than never.
     async fn stream(&mut self) -> Result<()> {
         if self.ask("EXISTS", &[]).await? == Reply::Integer(0) {
             return Ok(());

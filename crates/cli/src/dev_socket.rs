@@ -1,8 +1,10 @@
-//! How other commands find a running `cirrus dev`, and ask it to start a node (docs/decisions/0064).
+//! How other commands find a running `cirrus dev`, and ask it to start a node
+//! (docs/decisions/0064).
 //!
-//! Each `dev` listens on a socket in a directory that only its user can enter. A socket does not outlive its process, so what a command
-//! learns there is never stale. The protocol is lines of JSON: `dev` sends a [`DevCluster`]; the command may send a node's id; `dev` then
-//! sends a [`Started`].
+//! Each `dev` listens on a socket in a directory that only its user can enter. A socket does not
+//! outlive its process, so what a command learns there is never stale. The protocol is lines of
+//! JSON: `dev` sends a [`DevCluster`]; the command may send a node's id; `dev` then sends a
+//! [`Started`].
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Write as _};
@@ -63,7 +65,8 @@ impl DevConnection {
             }
             match DevConnection::open(&socket) {
                 Ok(connection) => found.push(connection),
-                // Its process was killed. If the file cannot be removed, the next command skips it again.
+                // Its process was killed. If the file cannot be removed, the next command skips it
+                // again.
                 Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
                     drop(fs::remove_file(&socket))
                 }
@@ -126,7 +129,8 @@ pub(crate) fn listen() -> Result<(UnixListener, SocketFile), String> {
             .mode(0o700)
             .create(&directory)?;
         check_private(&directory)?;
-        // It gets its name only once it listens. Before that, another command would take it for dead.
+        // It gets its name only once it listens. Before that, another command would take it for
+        // dead.
         let new = directory.join(format!("{:08x}", rand::random::<u32>()));
         let (listener, socket) = (UnixListener::bind(&new)?, new.with_extension("sock"));
         fs::rename(&new, &socket)?;

@@ -15,7 +15,8 @@ pub(crate) type Outcome = Result<ExitCode, CommandError>;
 /// Why a command failed.
 #[derive(Debug)]
 pub(crate) struct CommandError {
-    /// A reason from the API, the name of a gRPC status code, or `LOCAL` for an error in this process.
+    /// A reason from the API, the name of a gRPC status code, or `LOCAL` for an error in this
+    /// process.
     reason: String,
     message: String,
     outcome_unknown: bool,
@@ -25,14 +26,16 @@ pub(crate) struct CommandError {
     reader_gone: bool,
     /// Fields next to `error` in the JSON object.
     beside: Vec<(String, Value)>,
-    /// Whether this is a negative answer instead of an error, for example because a condition did not hold. The exit status is then 1.
+    /// Whether this is a negative answer instead of an error, for example because a condition did
+    /// not hold. The exit status is then 1.
     answer: bool,
 }
 
 /// The reason for failures in which no node was involved.
 const LOCAL: &str = "LOCAL";
 
-/// The exit code for errors. Negative answers, for example that a condition did not hold, have exit code 1.
+/// The exit code for errors. Negative answers, for example that a condition did not hold, have exit
+/// code 1.
 const EXIT_ERROR: u8 = 2;
 
 impl CommandError {

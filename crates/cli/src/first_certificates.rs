@@ -1,4 +1,5 @@
-//! The certificates that a cluster needs before it runs: those of its authority, its first nodes and its administrator.
+//! The certificates that a cluster needs before it runs: those of its authority, its first nodes
+//! and its administrator.
 
 use std::io;
 
@@ -13,9 +14,11 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const NODE_LIFETIME_MS: u64 = 90 * DAY_MS;
 /// The life of a certificate that a person keeps, and renews.
 pub(crate) const ACCOUNT_LIFETIME_MS: u64 = 365 * DAY_MS;
-/// The life of an administrator's certificate that stays beside the nodes, where nobody would notice it expire.
+/// The life of an administrator's certificate that stays beside the nodes, where nobody would
+/// notice it expire.
 pub(crate) const UNATTENDED_LIFETIME_MS: u64 = 3650 * DAY_MS;
-/// The directory with the administrator's certificate, among the others, or in the data directory of `serve --auto-tls`.
+/// The directory with the administrator's certificate, among the others, or in the data directory
+/// of `serve --auto-tls`.
 pub(crate) const ADMIN_DIRECTORY: &str = "admin";
 
 /// Creates the authority of a new cluster, whose id is random unless it is given.

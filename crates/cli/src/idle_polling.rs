@@ -1,14 +1,17 @@
 //! Makes the thread of a single-threaded node poll for events for a while before it sleeps.
 //!
-//! On virtual machines, waking a thread whose processor sleeps takes 25 to 50 µs, and a write needs five or six such wake-ups on its way
-//! through the cluster. To avoid them, the thread polls for events instead of sleeping if its recent waits were short. After each poll, it
-//! yields the processor to others. The polling window is the time for which it polls before it sleeps. The window adapts like the kernel's
-//! halt polling for virtual processors (Documentation/virt/guest-halt-polling.rst): a wait that ended soon after the thread went to sleep
-//! doubles the window, and one longer than the window's limit halves it. An idle node's thread therefore sleeps immediately, and a busy one
-//! never waits, so it does not poll.
+//! On virtual machines, waking a thread whose processor sleeps takes 25 to 50 µs, and a write needs
+//! five or six such wake-ups on its way through the cluster. To avoid them, the thread polls for
+//! events instead of sleeping if its recent waits were short. After each poll, it yields the
+//! processor to others. The polling window is the time for which it polls before it sleeps. The
+//! window adapts like the kernel's halt polling for virtual processors
+//! (Documentation/virt/guest-halt-polling.rst): a wait that ended soon after the thread went to
+//! sleep doubles the window, and one longer than the window's limit halves it. An idle node's
+//! thread therefore sleeps immediately, and a busy one never waits, so it does not poll.
 //!
-//! tokio runs a callback before it parks its thread. If polling is worthwhile, the callback wakes a task. tokio then runs the task, checks
-//! for events without blocking, and calls the callback again.
+//! tokio runs a callback before it parks its thread. If polling is worthwhile, the callback wakes a
+//! task. tokio then runs the task, checks for events without blocking, and calls the callback
+//! again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,13 +20,15 @@ use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 
-/// The smallest window above zero. A window that would shrink below this becomes zero, and a window of zero grows to this size.
+/// The smallest window above zero. A window that would shrink below this becomes zero, and a window
+/// of zero grows to this size.
 const WINDOW_MIN: Duration = Duration::from_micros(25);
 
 /// If more time than this passes between two polls, the thread has had work in between.
 const ROUND_MAX: Duration = Duration::from_micros(5);
 
-/// Creates a runtime with a single thread, which polls for up to `longest` before it sleeps. With zero, it sleeps immediately.
+/// Creates a runtime with a single thread, which polls for up to `longest` before it sleeps. With
+/// zero, it sleeps immediately.
 ///
 /// # Errors
 /// Fails if the operating system does not provide what the runtime needs.
@@ -50,7 +55,8 @@ fn polling(waiting: Arc<Mutex<Waiting>>) -> std::io::Result<Runtime> {
     Ok(runtime)
 }
 
-/// Waits to be woken, again and again, and does nothing else. Waking this task prevents the thread from sleeping.
+/// Waits to be woken, again and again, and does nothing else. Waking this task prevents the thread
+/// from sleeping.
 async fn keep_busy(woken: Arc<Notify>) {
     loop {
         woken.notified().await;
@@ -78,7 +84,8 @@ impl Waiting {
         }
     }
 
-    /// Decides what the thread does when it has no work: returns true if it should poll, and false if it should sleep.
+    /// Decides what the thread does when it has no work: returns true if it should poll, and false
+    /// if it should sleep.
     fn polls(&mut self, now: Instant) -> bool {
         let since = match (self.since, self.looked_at) {
             (Some(since), Some(looked_at)) if now.duration_since(looked_at) <= ROUND_MAX => since,
@@ -117,7 +124,8 @@ mod tests {
 
     const LONGEST: Duration = Duration::from_micros(200);
 
-    /// Simulates waits of these lengths, each followed by work. Returns the polling window after each wait, in microseconds.
+    /// Simulates waits of these lengths, each followed by work. Returns the polling window after
+    /// each wait, in microseconds.
     fn windows(waits_us: &[u64]) -> Vec<u128> {
         let mut waiting = Waiting::new(LONGEST);
         let mut now = Instant::now();

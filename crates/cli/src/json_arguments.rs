@@ -1,4 +1,5 @@
-//! Reads the arguments of commands that are run with the flag `--json`. An argument that is not JSON is plain text.
+//! Reads the arguments of commands that are run with the flag `--json`. An argument that is not
+//! JSON is plain text.
 
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -6,7 +7,8 @@ use serde_json::Value;
 /// Parses an argument as JSON. Returns `None` if it is plain text, such as `ada`.
 ///
 /// # Errors
-/// Fails with a human-readable message if the argument begins like JSON but is not valid, or if a number is too large.
+/// Fails with a human-readable message if the argument begins like JSON but is not valid, or if a
+/// number is too large.
 pub(crate) fn parse(argument: &[u8]) -> Result<Option<Value>, String> {
     let error = match serde_json::from_slice(argument) {
         Ok(value) => return Ok(Some(value)),
@@ -18,7 +20,8 @@ pub(crate) fn parse(argument: &[u8]) -> Result<Option<Value>, String> {
     ) {
         return Err(format!("it begins like JSON, but is none: {error}"));
     }
-    // A number that is too large for a double is still valid JSON. Report it instead of passing it on as text.
+    // A number that is too large for a double is still valid JSON. Report it instead of passing it
+    // on as text.
     match serde_json::from_slice::<IgnoredAny>(argument) {
         Ok(_) => Err(error.to_string()),
         Err(_) => Ok(None),

@@ -1,13 +1,15 @@
 //! `cirrus`, the only binary: starts nodes, and sends them requests.
 //!
-//! This crate owns the command line (`arguments`, `help`), the output (`output`, `failure`) and the commands (`commands`).
-//! `cirrus serve` runs a node with `cirrus_server::run`; all other commands are clients of nodes.
+//! This crate owns the command line (`arguments`, `help`), the output (`output`, `failure`) and the
+//! commands (`commands`). `cirrus serve` runs a node with `cirrus_server::run`; all other commands
+//! are clients of nodes.
 //!
 //! Invariants:
 //! - Standard output contains only the answer; errors go to standard error, with exit status 2.
-//! - Exit status 1 means a negative answer: for example, `get` found no value, or a condition did not hold.
-//! - With `-o json`, answers and errors are JSON. Bytes that are not UTF-8 are printed as base64, in a field whose name says so, such as
-//!   `key_base64`.
+//! - Exit status 1 means a negative answer: for example, `get` found no value, or a condition did
+//!   not hold.
+//! - With `-o json`, answers and errors are JSON. Bytes that are not UTF-8 are printed as base64,
+//!   in a field whose name says so, such as `key_base64`.
 //! - `get` and `proc call` print text without quotation marks, so that a shell can use it.
 
 mod arguments;

@@ -1,7 +1,8 @@
 //! A local directory with libraries and their tests.
 //!
-//! `stock.lua` or `stock.luau` is the library `stock`; `stock@4.lua` is its version 4, for libraries that require exactly this version.
-//! `stock_test.lua`, `stock_tests.lua`, `test.lua` and `tests.lua` are test files.
+//! `stock.lua` or `stock.luau` is the library `stock`; `stock@4.lua` is its version 4, for
+//! libraries that require exactly this version. `stock_test.lua`, `stock_tests.lua`, `test.lua` and
+//! `tests.lua` are test files.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -40,7 +41,8 @@ impl LibraryDirectory {
         &self.path
     }
 
-    /// Returns the libraries' names. Fails if a file's name is not allowed for a library, or if two files belong to the same library.
+    /// Returns the libraries' names. Fails if a file's name is not allowed for a library, or if two
+    /// files belong to the same library.
     pub(crate) fn libraries(&self) -> Result<Vec<String>, CommandError> {
         let mut found = BTreeMap::new();
         for (stem, file) in self.sources()? {
@@ -57,8 +59,8 @@ impl LibraryDirectory {
         Ok(found.into_keys().collect())
     }
 
-    /// Returns the files of the libraries and tests, sorted by name. Fails for the same reasons as [`libraries`](Self::libraries), or if
-    /// there is no library.
+    /// Returns the files of the libraries and tests, sorted by name. Fails for the same reasons as
+    /// [`libraries`](Self::libraries), or if there is no library.
     pub(crate) fn files(&self) -> Result<Vec<PathBuf>, CommandError> {
         if self.libraries()?.is_empty() {
             return Err(CommandError::local(at(

@@ -45,7 +45,8 @@ pub(crate) fn json(value: &Value) -> io::Result<()> {
     line(value.to_string())
 }
 
-/// Creates an empty table. It separates columns by spaces only, so that `awk` and `cut` can read it, too.
+/// Creates an empty table. It separates columns by spaces only, so that `awk` and `cut` can read
+/// it, too.
 pub(crate) fn table(header: impl IntoIterator<Item = &'static str>) -> Table {
     let mut table = Table::new();
     table
@@ -116,7 +117,8 @@ pub(crate) fn short(text: String, byte_count: usize) -> String {
     }
 }
 
-/// Formats bytes for a table. Plain text is printed as it is, and anything else as `$'\xff\n'`, which bash and zsh can read.
+/// Formats bytes for a table. Plain text is printed as it is, and anything else as `$'\xff\n'`,
+/// which bash and zsh can read.
 pub(crate) fn shell_cell(bytes: &[u8]) -> String {
     let plain = escaped(bytes, "");
     match plain.as_bytes() == bytes && !plain.starts_with("$'") {

@@ -1,10 +1,12 @@
-//! Repeats a step that fails until nodes have started, which takes longer than the client's own retries.
+//! Repeats a step that fails until nodes have started, which takes longer than the client's own
+//! retries.
 
 use std::time::Duration;
 
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Repeats `attempt` as long as its error `may_pass`. Reports each error that differs from the one before.
+/// Repeats `attempt` as long as its error `may_pass`. Reports each error that differs from the one
+/// before.
 pub(crate) async fn retry_while<T, E: std::fmt::Debug>(
     may_pass: impl Fn(&E) -> bool,
     report: impl Fn(&E),

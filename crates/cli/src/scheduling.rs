@@ -2,9 +2,9 @@
 
 use cirrus_server::Scheduling;
 
-/// Maximum number of processors for which a node has only one thread. On such a machine, one thread serves more requests than several
-/// would: it can poll for events, and never has to wake another thread. The log writer, flushes and procedure calls have their own threads
-/// anyway.
+/// Maximum number of processors for which a node has only one thread. On such a machine, one thread
+/// serves more requests than several would: it can poll for events, and never has to wake another
+/// thread. The log writer, flushes and procedure calls have their own threads anyway.
 const PROCESSORS_OF_ONE_THREAD: usize = 2;
 
 /// Returns the default number of threads for a node on a machine with that many processors.
@@ -23,10 +23,11 @@ pub(crate) fn processors() -> usize {
 
 /// Sets the scheduling policy of this thread, and of all threads that it starts later.
 ///
-/// With `SCHED_BATCH`, a woken thread does not interrupt a running one. If only Cirrus nodes use the machine's processors, more work
-/// gathers before the thread runs, and each message, fsync and reply serves more requests. But if another process keeps the processors
-/// busy, a node's thread that wakes up must wait until that process's time slice ends. The policy needs no privilege, and keeps the nice
-/// value.
+/// With `SCHED_BATCH`, a woken thread does not interrupt a running one. If only Cirrus nodes use
+/// the machine's processors, more work gathers before the thread runs, and each message, fsync and
+/// reply serves more requests. But if another process keeps the processors busy, a node's thread
+/// that wakes up must wait until that process's time slice ends. The policy needs no privilege, and
+/// keeps the nice value.
 #[cfg(target_os = "linux")]
 pub(crate) fn set_policy(scheduling: Scheduling) -> std::io::Result<()> {
     use nix::libc::{SCHED_BATCH, sched_param, sched_setscheduler};
@@ -34,7 +35,8 @@ pub(crate) fn set_policy(scheduling: Scheduling) -> std::io::Result<()> {
         return Ok(());
     }
     let parameter = sched_param { sched_priority: 0 };
-    // SAFETY: the call only reads through the pointer, which points to a value that is still alive. 0 means the calling thread.
+    // SAFETY: the call only reads through the pointer, which points to a value that is still alive.
+    // 0 means the calling thread.
     #[allow(unsafe_code)]
     let outcome = unsafe { sched_setscheduler(0, SCHED_BATCH, &raw const parameter) };
     if outcome == 0 {

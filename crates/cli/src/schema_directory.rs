@@ -1,8 +1,8 @@
 //! Reads the database schemas in a directory of Lua libraries.
 //!
-//! `schemas/orders.sql` contains the DDL of the dbname `orders`. `schemas/orders/3-split-names.sql` is its migration 3. If a migration's
-//! name ends in `.new.sql`, it also runs on new databases. Without `orders.sql`, the folder may also be one that Drizzle Kit or Prisma has
-//! generated.
+//! `schemas/orders.sql` contains the DDL of the dbname `orders`. `schemas/orders/3-split-names.sql`
+//! is its migration 3. If a migration's name ends in `.new.sql`, it also runs on new databases.
+//! Without `orders.sql`, the folder may also be one that Drizzle Kit or Prisma has generated.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -55,7 +55,8 @@ pub(crate) fn read(libraries: &Path) -> Result<Vec<SqlPutSchemaRequest>, Command
         .collect())
 }
 
-/// Reads a folder of migrations. Those of an ORM are numbered from 1 in its own order, and need foreign keys.
+/// Reads a folder of migrations. Those of an ORM are numbered from 1 in its own order, and need
+/// foreign keys.
 pub(crate) fn migrations_folder(folder: &Path) -> Result<SqlPutSchemaRequest, CommandError> {
     let (generated, mut request) = (generated_files(folder)?, SqlPutSchemaRequest::default());
     for (number, (name, generated_at_ms, path)) in (1..).zip(generated.clone()) {
@@ -83,7 +84,8 @@ pub(crate) fn migrations_folder(folder: &Path) -> Result<SqlPutSchemaRequest, Co
     Ok(request)
 }
 
-/// Returns names, times and files. Drizzle Kit lists them in a journal. Prisma, and Drizzle Kit from version 1 on, have a folder for each.
+/// Returns names, times and files. Drizzle Kit lists them in a journal. Prisma, and Drizzle Kit
+/// from version 1 on, have a folder for each.
 fn generated_files(folder: &Path) -> Result<Vec<(String, u64, PathBuf)>, CommandError> {
     #[derive(serde::Deserialize)]
     struct Journal {

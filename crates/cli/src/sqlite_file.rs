@@ -1,6 +1,8 @@
-//! Reads a SQLite file as SQLite does: with the transactions in its `-wal` file, and without the half of one that its `-journal` undoes.
+//! Reads a SQLite file as SQLite does: with the transactions in its `-wal` file, and without the
+//! half of one that its `-journal` undoes.
 //!
-//! None of these files is changed, and none is created beside them. A program may be using the database meanwhile.
+//! None of these files is changed, and none is created beside them. A program may be using the
+//! database meanwhile.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -24,17 +26,20 @@ const WAL_MODE: u8 = 2;
 /// The first bytes of a WAL file. The fourth tells the byte order of its checksums.
 const WAL_MAGIC: [u8; 3] = [0x37, 0x7f, 0x06];
 
-/// Maximum size of a log, as a multiple of the database's. A WAL file may contain many versions of each page.
+/// Maximum size of a log, as a multiple of the database's. A WAL file may contain many versions of
+/// each page.
 const LOG_FACTOR_MAX: u64 = 8;
 
-/// Returns the database as a single file of at most `bytes_max`. What is no database is returned as it is, for the cluster to refuse.
+/// Returns the database as a single file of at most `bytes_max`. What is no database is returned as
+/// it is, for the cluster to refuse.
 pub(crate) fn read(path: &Path, bytes_max: u64) -> Result<Bytes, String> {
     read_database(path, bytes_max)
         .map(Bytes::from)
         .map_err(|error| at(path, format!("{error:#}")))
 }
 
-/// Fails if a log lies beside this path. SQLite would apply it to a new file there, although it belongs to another database.
+/// Fails if a log lies beside this path. SQLite would apply it to a new file there, although it
+/// belongs to another database.
 pub(crate) fn check_no_log(path: &Path) -> Result<(), String> {
     let mut logs = SUFFIXES[1..].iter().map(|suffix| beside(path, suffix));
     match logs.find(|log| fs::metadata(log).is_ok_and(|log| log.len() > 0)) {
@@ -47,7 +52,8 @@ pub(crate) fn check_no_log(path: &Path) -> Result<(), String> {
 }
 
 fn read_database(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
-    // A dry run checks the file as a node does, which is possible only if this comes before any other use of SQLite.
+    // A dry run checks the file as a node does, which is possible only if this comes before any
+    // other use of SQLite.
     cirrus_sql::initialize()?;
     if !fs::metadata(path)?.is_file() {
         return contents(path, bytes_max)?.context("has vanished");
@@ -58,11 +64,13 @@ fn read_database(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
     fs::File::open(path)?
         .take(READ_VERSION_AT as u64 + 1)
         .read_to_end(&mut header)?;
-    // Even a reader creates the two files of WAL mode if they are missing. No program shares the database in that case.
+    // Even a reader creates the two files of WAL mode if they are missing. No program shares the
+    // database in that case.
     let is_shareable = header.get(READ_VERSION_AT) != Some(&WAL_MODE)
         && !beside(path, "-wal").try_exists()?
         || beside(path, "-wal").try_exists()? && beside(path, "-shm").try_exists()?;
-    // SQLite fills a last page that is cut short with zeros, and says nothing. Without its help, the cluster refuses such a file.
+    // SQLite fills a last page that is cut short with zeros, and says nothing. Without its help,
+    // the cluster refuses such a file.
     if header.len() > READ_VERSION_AT
         && is_shareable
         && (is_whole(path, &header)? || check_no_log(path).is_err())
@@ -128,7 +136,8 @@ fn read_copy(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
     if found[1..].iter().flatten().all(Vec::is_empty) {
         return found.swap_remove(0).context("has vanished");
     }
-    // SQLite would discard these logs without a word, and with them whatever they were meant to contain.
+    // SQLite would discard these logs without a word, and with them whatever they were meant to
+    // contain.
     ensure!(
         found[0].as_ref().is_some_and(|file| !file.is_empty()) || found[1].is_none(),
         "is empty, but has a -wal file"

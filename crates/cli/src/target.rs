@@ -1,4 +1,5 @@
-//! Chooses the cluster to which a command goes. Flags and variables come first, then a running `cirrus dev`, then the default address.
+//! Chooses the cluster to which a command goes. Flags and variables come first, then a running
+//! `cirrus dev`, then the default address.
 
 use std::net::TcpStream;
 use std::path::PathBuf;
@@ -86,7 +87,8 @@ impl Target {
     }
 }
 
-/// Returns the credentials that `serve --auto-tls` has created, if this command has that node's environment, as in its container.
+/// Returns the credentials that `serve --auto-tls` has created, if this command has that node's
+/// environment, as in its container.
 fn local_administrator() -> Option<PathBuf> {
     let directory = PathBuf::from(std::env::var_os("CIRRUS_DATA_DIR")?).join(ADMIN_DIRECTORY);
     Files::at(&directory).has_certificate().then_some(directory)

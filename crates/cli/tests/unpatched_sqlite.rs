@@ -1,7 +1,7 @@
 //! A node does not run on a SQLite that lacks our patches.
 //!
-//! Cargo builds a package's binary for its integration tests. So this file also makes plain `cargo test` build the binary that the tests in
-//! the repository's `tests/` run.
+//! Cargo builds a package's binary for its integration tests. So this file also makes plain
+//! `cargo test` build the binary that the tests in the repository's `tests/` run.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
@@ -12,7 +12,8 @@ use anyhow::{Context as _, Result};
 fn binary_without_the_option() -> Result<Vec<u8>> {
     let mut binary = std::fs::read(env!("CARGO_BIN_EXE_cirrus"))?;
 
-    // The node's own copy of the name must stay. Only SQLite's lies among C strings, which end with NUL.
+    // The node's own copy of the name must stay. Only SQLite's lies among C strings, which end with
+    // NUL.
     let c_string = format!("\0{}\0", cirrus_sqlite::PATCHES_OPTION);
     let places: Vec<usize> = memchr::memmem::find_iter(&binary, &c_string).collect();
     assert_eq!(

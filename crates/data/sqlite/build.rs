@@ -6,7 +6,8 @@ use std::{env, fs, io};
 
 const PATCHES: &str = "patches";
 
-/// SQLite's compile-time options. They decide which statements a node accepts, so docs/sql.md must follow a change.
+/// SQLite's compile-time options. They decide which statements a node accepts, so docs/sql.md must
+/// follow a change.
 const OPTIONS: &[&str] = &[
     // What `libsqlite3-sys` sets, and `rusqlite` may therefore rely on.
     "SQLITE_CORE",
@@ -74,12 +75,14 @@ fn patch_files() -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Returns the patched source. A hunk may have moved, but every line of its context must still match.
+/// Returns the patched source. A hunk may have moved, but every line of its context must still
+/// match.
 fn apply(patch_file: &Path, source: &str) -> Result<String, Box<dyn Error>> {
     let text = fs::read_to_string(patch_file)?;
     let patch = diffy::Patch::from_str(&text)?;
 
-    // The parser takes whatever it does not understand for a comment, and would leave the hunks behind it out.
+    // The parser takes whatever it does not understand for a comment, and would leave the hunks
+    // behind it out.
     let written_hunks = text.lines().filter(|line| line.starts_with("@@")).count();
     let parsed_hunks = patch.hunks().len();
     if parsed_hunks == 0 || parsed_hunks != written_hunks {

@@ -1,5 +1,5 @@
-//! The configuration of a node. It has four layers: the defaults, a TOML file, `CIRRUS_*` environment variables, and flags. Each layer
-//! overrides the previous ones.
+//! The configuration of a node. It has four layers: the defaults, a TOML file, `CIRRUS_*`
+//! environment variables, and flags. Each layer overrides the previous ones.
 //!
 //! | field | environment | TOML |
 //! | --- | --- | --- |
@@ -7,11 +7,12 @@
 //! | `join` | `CIRRUS_JOIN=a:7100,b:7100` | `join = ["a:7100", "b:7100"]` |
 //! | `replication.heartbeat_ms` | `CIRRUS_REPLICATION_HEARTBEAT_MS` | `[replication]` `heartbeat_ms = 100` |
 //!
-//! An unknown key in the file is an error that names the key. An unknown `CIRRUS_*` variable is ignored. It may come from a container
-//! platform (Kubernetes sets `CIRRUS_SERVICE_HOST`), or be meant for one of the client commands.
+//! An unknown key in the file is an error that names the key. An unknown `CIRRUS_*` variable is
+//! ignored. It may come from a container platform (Kubernetes sets `CIRRUS_SERVICE_HOST`), or be
+//! meant for one of the client commands.
 //!
-//! Each section of the file has its own module, which defines the fields and their defaults, and converts them for the crates that use
-//! them.
+//! Each section of the file has its own module, which defines the fields and their defaults, and
+//! converts them for the crates that use them.
 
 mod environment;
 mod explained;
@@ -64,57 +65,71 @@ pub use self::traces::TracesSection;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ServerConfig {
-    /// This node's id, at least 1. Never reuse an id in a cluster. With `join`, the default is the id in the node's certificate. Without
-    /// both, a node that has no data creates a one-node cluster, which no other node can join.
+    /// This node's id, at least 1. Never reuse an id in a cluster. With `join`, the default is the
+    /// id in the node's certificate. Without both, a node that has no data creates a one-node
+    /// cluster, which no other node can join.
     #[schemars(example = 1)]
     pub node_id: Option<u64>,
-    /// The address on which the node listens for gRPC requests, host:port. With port 0, the node chooses a free port.
+    /// The address on which the node listens for gRPC requests, host:port. With port 0, the node
+    /// chooses a free port.
     pub listen: String,
-    /// The address on which the node listens for HTTP requests (keys, procedures, metrics and probes), host:port.
+    /// The address on which the node listens for HTTP requests (keys, procedures, metrics and
+    /// probes), host:port.
     pub http_listen: String,
-    /// The gRPC address at which clients and other nodes reach this node. Default: the address on which it listens.
+    /// The gRPC address at which clients and other nodes reach this node. Default: the address on
+    /// which it listens.
     #[schemars(example = "node-1.example:7100")]
     pub advertise: Option<String>,
-    /// The HTTP address at which clients reach this node. Default: the host of `advertise` with the HTTP port.
+    /// The HTTP address at which clients reach this node. Default: the host of `advertise` with the
+    /// HTTP port.
     #[schemars(example = "node-1.example:7180")]
     pub http_advertise: Option<String>,
-    /// Further host names by which HTTP clients may address this node. "localhost", the hosts above and IP addresses are always allowed. A
-    /// web page that uses any other name cannot access the node.
+    /// Further host names by which HTTP clients may address this node. "localhost", the hosts above
+    /// and IP addresses are always allowed. A web page that uses any other name cannot access the
+    /// node.
     #[serde(deserialize_with = "list_or_commas")]
     pub http_hosts: Vec<String>,
-    /// The origins of web pages on other servers that may call this node, such as `https://app.example`.
+    /// The origins of web pages on other servers that may call this node, such as
+    /// `https://app.example`.
     #[serde(deserialize_with = "list_or_commas")]
     pub http_origins: Vec<String>,
     /// The directory for the Raft log, the shards' state and the node's identity.
     pub data_dir: PathBuf,
-    /// gRPC addresses of the cluster's nodes. This node's own address may be in the list. If this node has no data, it joins the cluster of
-    /// these nodes.
+    /// gRPC addresses of the cluster's nodes. This node's own address may be in the list. If this
+    /// node has no data, it joins the cluster of these nodes.
     #[serde(deserialize_with = "list_or_commas")]
     pub join: Vec<String>,
-    /// The number of nodes without data, including this one, that must reach each other through `join` before they create a cluster
-    /// together. They do so again if all of them lose their disks. 0: only `cirrus cluster init` creates a cluster, which is safe.
+    /// The number of nodes without data, including this one, that must reach each other through
+    /// `join` before they create a cluster together. They do so again if all of them lose their
+    /// disks. 0: only `cirrus cluster init` creates a cluster, which is safe.
     pub expect: u32,
-    /// What `cirrus node invite` has printed. A node without a certificate gets one with it, from the nodes in `join`.
+    /// What `cirrus node invite` has printed. A node without a certificate gets one with it, from
+    /// the nodes in `join`.
     pub invitation: String,
-    /// Lets anybody connect without TLS, even from other machines. Whoever reaches the node can then read and change everything.
+    /// Lets anybody connect without TLS, even from other machines. Whoever reaches the node can
+    /// then read and change everything.
     pub insecure: bool,
     /// Number of data shards in a cluster that this node creates. Ignored in an existing cluster.
     pub shards: u32,
-    /// The node's failure zone, such as its rack or availability zone. The replicas of a shard are spread over as many zones as possible.
+    /// The node's failure zone, such as its rack or availability zone. The replicas of a shard are
+    /// spread over as many zones as possible.
     #[serde(deserialize_with = "text_or_number")]
     pub zone: String,
-    /// Keeps the way back to the previous version open after an upgrade, until `cirrus upgrade finalize` is run.
+    /// Keeps the way back to the previous version open after an upgrade, until
+    /// `cirrus upgrade finalize` is run.
     pub preserve_downgrade: bool,
-    /// The memory that the node may use, in MiB. The defaults of its caches and buffers follow it. 0: the limit of its container or
-    /// service, if there is one.
+    /// The memory that the node may use, in MiB. The defaults of its caches and buffers follow it.
+    /// 0: the limit of its container or service, if there is one.
     pub memory_mib: u64,
-    /// Number of threads that serve requests and replicate data. 0: depends on the number of processors that the node may use.
+    /// Number of threads that serve requests and replicate data. 0: depends on the number of
+    /// processors that the node may use.
     pub worker_threads: usize,
     /// How the kernel schedules all threads of the node.
     pub scheduling: Scheduling,
-    /// Maximum time for which the worker thread polls for work before it sleeps, in microseconds. Applies only if the node has a single
-    /// worker thread. If work usually takes longer than this to arrive, the thread sleeps immediately. While it polls, it lets other
-    /// threads run. 0: it never polls, which is the default if the node's processor time is limited.
+    /// Maximum time for which the worker thread polls for work before it sleeps, in microseconds.
+    /// Applies only if the node has a single worker thread. If work usually takes longer than this
+    /// to arrive, the thread sleeps immediately. While it polls, it lets other threads run. 0: it
+    /// never polls, which is the default if the node's processor time is limited.
     pub idle_poll_us: u64,
     /// The node's certificate.
     pub tls: TlsSection,
@@ -122,7 +137,8 @@ pub struct ServerConfig {
     pub jwt: JwtSection,
     /// The decisions that the node keeps.
     pub audit: AuditSection,
-    /// Encrypts users' data at rest. All nodes of a cluster need it from their first start on, or none.
+    /// Encrypts users' data at rest. All nodes of a cluster need it from their first start on, or
+    /// none.
     pub encryption: EncryptionSection,
     /// Raft's timing, and how much of its log is kept.
     pub replication: ReplicationSection,
@@ -200,7 +216,8 @@ pub enum ConfigError {
 }
 
 impl ServerConfig {
-    /// Returns the names by which this node may be addressed over HTTP, and the other servers whose pages may call it.
+    /// Returns the names by which this node may be addressed over HTTP, and the other servers whose
+    /// pages may call it.
     pub(crate) fn accepted_hosts(&self) -> HttpHosts {
         let addresses = [
             Some(self.listen.as_str()),
@@ -215,7 +232,8 @@ impl ServerConfig {
         )
     }
 
-    /// Reads all layers, including the process's environment and its limits, and validates the result.
+    /// Reads all layers, including the process's environment and its limits, and validates the
+    /// result.
     pub fn load(file: Option<&Path>, flags: &Flags) -> Result<ServerConfig, ConfigError> {
         Self::from_layers(
             file,
@@ -234,8 +252,8 @@ impl ServerConfig {
     ) -> Result<ServerConfig, ConfigError> {
         let mut figment = Figment::new();
         if let Some(file) = file {
-            // Somebody has named this file explicitly, so it is an error if the file is missing. `Toml` would treat a missing file as an
-            // empty layer.
+            // Somebody has named this file explicitly, so it is an error if the file is missing.
+            // `Toml` would treat a missing file as an empty layer.
             #[allow(clippy::disallowed_methods)]
             std::fs::metadata(file).map_err(|error| {
                 Box::new(figment::Error::from(format!(

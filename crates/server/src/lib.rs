@@ -14,9 +14,11 @@
 //! | `redis`, `memcached` | turn the settings into those of a protocol |
 //! | `peers` | the requests between nodes |
 //!
-//! Invariant: no body is read before the gateway has found out who sends it, and every body has a deadline.
+//! Invariant: no body is read before the gateway has found out who sends it, and every body has a
+//! deadline.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
-// The future of a handler contains the futures of all layers below it. Such deeply nested types exceed the default limit.
+// The future of a handler contains the futures of all layers below it. Such deeply nested types
+// exceed the default limit.
 #![recursion_limit = "256"]
 
 pub mod config;

@@ -1,4 +1,5 @@
-//! Metrics and probes. They are open to all, take no permit, and are answered while the node starts.
+//! Metrics and probes. They are open to all, take no permit, and are answered while the node
+//! starts.
 //!
 //! | path | answer |
 //! | --- | --- |

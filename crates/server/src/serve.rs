@@ -28,15 +28,18 @@ use crate::telemetry::traces::Traces;
 use crate::telemetry::{logging, metrics};
 use crate::{memcached, peers, probes, redis};
 
-/// Maximum number of connections from probes, metrics scrapers and clients without gRPC, besides those of subscriptions.
+/// Maximum number of connections from probes, metrics scrapers and clients without gRPC, besides
+/// those of subscriptions.
 const HTTP_CONNECTIONS_MAX: usize = 1024;
-/// Maximum number of concurrent HTTP requests from clients. The remaining connections are reserved for probes and scrapers.
+/// Maximum number of concurrent HTTP requests from clients. The remaining connections are reserved
+/// for probes and scrapers.
 const HTTP_REQUESTS_MAX: usize = HTTP_CONNECTIONS_MAX - 64;
 /// Subscriptions leave this many open files to storage, even while all ports are full.
 const STORAGE_FILES_MIN: usize = 2048;
 
-/// Runs a node until `shutdown` completes. After that, hands over the node's leadership, finishes its requests, and stops it.
-/// If users' code crashes or stalls, the node stops in the same way, and the whole process then starts again.
+/// Runs a node until `shutdown` completes. After that, hands over the node's leadership, finishes
+/// its requests, and stops it. If users' code crashes or stalls, the node stops in the same way,
+/// and the whole process then starts again.
 ///
 /// # Errors
 /// Fails if the node cannot start. Only the probes report other problems.
@@ -245,7 +248,8 @@ pub async fn run(
     Ok(())
 }
 
-/// Returns the method and the path of every route of the HTTP listener, from the tables from which its router is built.
+/// Returns the method and the path of every route of the HTTP listener, from the tables from which
+/// its router is built.
 pub fn http_routes() -> Vec<(&'static str, &'static str)> {
     [
         probes::routes().list(),
@@ -268,7 +272,8 @@ async fn listen(address: &str) -> Result<(TcpListener, SocketAddr), ServeError> 
     Ok((listener, bound))
 }
 
-/// Returns the HTTP address to advertise: the configured one, or else a host that others can reach, with the listener's port.
+/// Returns the HTTP address to advertise: the configured one, or else a host that others can reach,
+/// with the listener's port.
 fn advertised_http(config: &ServerConfig, grpc_address: &str, http_address: SocketAddr) -> String {
     if let Some(address) = &config.http_advertise {
         return address.clone();
@@ -313,7 +318,8 @@ pub(crate) fn node_config(
     }
 }
 
-/// Returns how many subscriptions over HTTP fit into a limit on open files. Even a low limit allows some.
+/// Returns how many subscriptions over HTTP fit into a limit on open files. Even a low limit allows
+/// some.
 fn subscriptions_by_files(files: usize) -> usize {
     let left = (files / 2).saturating_sub(HTTP_CONNECTIONS_MAX + STORAGE_FILES_MIN);
     left.max(files / 8)

@@ -1,4 +1,5 @@
-//! Runs a node in a simulation. The node has no sockets: the simulator passes each accepted connection to it.
+//! Runs a node in a simulation. The node has no sockets: the simulator passes each accepted
+//! connection to it.
 
 use std::io;
 use std::pin::Pin;
@@ -32,7 +33,8 @@ pub struct SimulatedNode {
 }
 
 impl SimulatedNode {
-    /// Starts a node on a simulated machine. It is reached at `config.listen`. `adjust` changes settings that a real node does not offer.
+    /// Starts a node on a simulated machine. It is reached at `config.listen`. `adjust` changes
+    /// settings that a real node does not offer.
     ///
     /// # Errors
     /// If the node does not start.
@@ -60,7 +62,8 @@ impl SimulatedNode {
         })
     }
 
-    /// Serves connections from clients and other nodes until `shutdown` completes. Then stops in the same steps as a real node.
+    /// Serves connections from clients and other nodes until `shutdown` completes. Then stops in
+    /// the same steps as a real node.
     pub async fn serve(
         self,
         accepted: mpsc::UnboundedReceiver<Box<dyn Stream>>,

@@ -1,4 +1,5 @@
-//! Generates Rust code for the part of etcd's API that the bench uses. protox reads the definitions, so protoc need not be installed.
+//! Generates Rust code for the part of etcd's API that the bench uses. protox reads the
+//! definitions, so protoc need not be installed.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");

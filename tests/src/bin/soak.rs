@@ -1,5 +1,6 @@
-//! Implements `scripts/ci/soak`, which runs a cluster of real processes for hours while nodes fail, and checks that nothing is lost, that all
-//! replicas stay identical, and that memory, open files and disk space stay within bounds.
+//! Implements `scripts/ci/soak`, which runs a cluster of real processes for hours while nodes fail,
+//! and checks that nothing is lost, that all replicas stay identical, and that memory, open files
+//! and disk space stay within bounds.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -171,7 +172,8 @@ async fn round(
     }
 }
 
-/// Compares the usage at the end with the usage after a third of the time, when all caches are filled.
+/// Compares the usage at the end with the usage after a third of the time, when all caches are
+/// filled.
 fn check_growth(usages: &[Usage]) -> Result<()> {
     let third = usages.len() / 3;
     if third == 0 {

@@ -1,4 +1,5 @@
-//! Implements `scripts/ci/sqllogictest`, which runs folders of SQL logic tests on a cluster and on plain SQLite, and compares the answers.
+//! Implements `scripts/ci/sqllogictest`, which runs folders of SQL logic tests on a cluster and on
+//! plain SQLite, and compares the answers.
 
 use std::io;
 use std::path::PathBuf;
@@ -15,8 +16,8 @@ use cirrus_tests::sql_logic::{CirrusDatabase, Note, Report, find_files, run_file
 use clap::Parser;
 use tokio::runtime::Runtime;
 
-/// Configuration of the nodes. The limits are above the defaults, so that no file fails because of its size. A statement may use nearly all
-/// of a request's 60 s.
+/// Configuration of the nodes. The limits are above the defaults, so that no file fails because of
+/// its size. A statement may use nearly all of a request's 60 s.
 const CONFIG: &str = "
 [limits]
 deadline_default_ms = 60000
@@ -34,7 +35,8 @@ reply_bytes = 8388608
 /// Time between progress messages.
 const PROGRESS: Duration = Duration::from_secs(10);
 
-/// Runs SQL logic tests both on a Cirrus cluster, over gRPC, and on plain SQLite, and prints the differences.
+/// Runs SQL logic tests both on a Cirrus cluster, over gRPC, and on plain SQLite, and prints the
+/// differences.
 ///
 /// Exit status: 0 if no record differs, 1 if one does, 2 if something could not be run.
 #[derive(Debug, Parser)]
@@ -43,8 +45,8 @@ struct Arguments {
     /// Test files, or folders whose *.test files are run.
     #[arg(required = true, value_name = "DIR|FILE")]
     paths: Vec<PathBuf>,
-    /// gRPC addresses of the nodes of a running cluster, which keeps its own limits. By default the program starts a cluster of three nodes
-    /// with generous limits.
+    /// gRPC addresses of the nodes of a running cluster, which keeps its own limits. By default the
+    /// program starts a cluster of three nodes with generous limits.
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',')]
     endpoints: Vec<String>,
     /// Number of files to run at the same time.
@@ -77,8 +79,8 @@ fn main() -> ExitCode {
 }
 
 fn say(out: &mut impl io::Write, line: &str) {
-    // If the output is a pipe whose reader has exited, the write fails. Ignore this error, because the exit status still reports the
-    // result.
+    // If the output is a pipe whose reader has exited, the write fails. Ignore this error, because
+    // the exit status still reports the result.
     let _ = writeln!(out, "{line}");
 }
 
@@ -134,8 +136,8 @@ async fn start_cluster() -> Result<TestCluster> {
     TestCluster::start(options).await
 }
 
-/// Lists the files, smallest first. The workers take them from the end, and therefore begin with the largest. Names are relative to the
-/// given folder.
+/// Lists the files, smallest first. The workers take them from the end, and therefore begin with
+/// the largest. Names are relative to the given folder.
 fn jobs(paths: &[PathBuf]) -> Result<Vec<Job>> {
     let named = |path: PathBuf| {
         let below = paths
@@ -307,7 +309,8 @@ fn tell(arguments: &Arguments, done: Vec<Done>, took: Duration) -> ExitCode {
     }
 }
 
-/// Prints the first notes of every file, because one difference often leads to more in the same file.
+/// Prints the first notes of every file, because one difference often leads to more in the same
+/// file.
 fn show(out: &mut impl io::Write, title: &str, notes: &[Vec<Note>], shown: usize) {
     if notes.is_empty() || shown == 0 {
         return;
@@ -328,10 +331,12 @@ struct Totals {
     files: u64,
     failed: u64,
     records: u64,
-    /// The numbers of three kinds of records: those that Cirrus and SQLite answered differently, those that both answered alike but not as
-    /// the file expects, and those that were not compared.
+    /// The numbers of three kinds of records: those that Cirrus and SQLite answered differently,
+    /// those that both answered alike but not as the file expects, and those that were not
+    /// compared.
     counts: [u64; 3],
-    /// The notes on each of these three kinds of records. Each file with such notes has its own list.
+    /// The notes on each of these three kinds of records. Each file with such notes has its own
+    /// list.
     notes: [Vec<Vec<Note>>; 3],
 }
 

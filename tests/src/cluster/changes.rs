@@ -18,7 +18,8 @@ impl TestCluster {
         self.restart(node_id).await
     }
 
-    /// Runs `cirrus cluster …` until the cluster accepts it, and returns the output. A node that has just returned may cause a refusal.
+    /// Runs `cirrus cluster …` until the cluster accepts it, and returns the output. A node that
+    /// has just returned may cause a refusal.
     pub async fn change(&self, arguments: &[&str]) -> Result<String> {
         eventually_with_backoff("the change is made", async || {
             let run = self

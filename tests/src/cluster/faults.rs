@@ -1,4 +1,5 @@
-//! Faults of a node's machine. The nodes run the ordinary binary, with a preloaded library (`faults.c`) that changes some system calls.
+//! Faults of a node's machine. The nodes run the ordinary binary, with a preloaded library
+//! (`faults.c`) that changes some system calls.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

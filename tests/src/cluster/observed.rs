@@ -1,4 +1,5 @@
-//! Observes the nodes of a test cluster from outside: their health, memory, metrics, leadership and replicas.
+//! Observes the nodes of a test cluster from outside: their health, memory, metrics, leadership and
+//! replicas.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,8 @@ use crate::shards::{shard_of, shard_status};
 use crate::wait::{PATIENCE, eventually, eventually_with_backoff};
 
 impl TestCluster {
-    /// Checks that all nodes have identical replicas of these shards, or of all if the list is empty.
+    /// Checks that all nodes have identical replicas of these shards, or of all if the list is
+    /// empty.
     ///
     /// # Errors
     /// If replicas differ, or one could not be compared.
@@ -49,12 +51,14 @@ impl TestCluster {
         Ok(std::fs::read_dir(self.in_proc(node_id, "fd")?)?.count())
     }
 
-    /// Returns the processor time that all of a node's threads have used, in the kernel's clock ticks of 10 ms.
+    /// Returns the processor time that all of a node's threads have used, in the kernel's clock
+    /// ticks of 10 ms.
     pub fn cpu_time(&self, node_id: u64) -> Result<Duration> {
         let stat = std::fs::read_to_string(self.in_proc(node_id, "stat")?)?;
         let (_, after_name) = stat.rsplit_once(')').context("the process has no name")?;
 
-        // proc_pid_stat(5) numbers the fields from 1: the state after the name is 3, utime is 14, and stime is 15.
+        // proc_pid_stat(5) numbers the fields from 1: the state after the name is 3, utime is 14,
+        // and stime is 15.
         let mut ticks = 0;
         for field in after_name.split_whitespace().skip(14 - 3).take(2) {
             ticks += field.parse::<u64>()?;
@@ -103,14 +107,16 @@ impl TestCluster {
         curl(self.of(node_id)?.http, method, path, body).await
     }
 
-    /// Returns the sum of a node's metric over its labels, or 0 if the node does not report the metric.
+    /// Returns the sum of a node's metric over its labels, or 0 if the node does not report the
+    /// metric.
     pub async fn metric(&self, node_id: u64, name: &str) -> Result<f64> {
         let (code, text) = self.http_get(node_id, "/metrics").await?;
         ensure!(code == 200, "/metrics of node {node_id} answers {code}");
         Ok(metric_sum(&text, name))
     }
 
-    /// Waits until all nodes that are running and not paused are ready, agree on every shard's leader, and vote in every shard.
+    /// Waits until all nodes that are running and not paused are ready, agree on every shard's
+    /// leader, and vote in every shard.
     pub async fn wait_ready(&mut self) -> Result<()> {
         for node_id in self.awake() {
             self.wait_node_ready(node_id).await?;
@@ -197,7 +203,8 @@ impl TestCluster {
         self.leader_of_shard(self.shard_of(key).await?).await
     }
 
-    /// Returns the node whose own status says that it leads a shard. If two nodes say this, returns the node with the later term.
+    /// Returns the node whose own status says that it leads a shard. If two nodes say this, returns
+    /// the node with the later term.
     pub async fn leader_of_shard(&self, shard_id: u32) -> Result<u64> {
         eventually(&format!("shard {shard_id} has a leader"), async || {
             let mut leader = None;
@@ -230,7 +237,8 @@ impl TestCluster {
         .await
     }
 
-    /// Waits until each shard is led by its preferred node. From then on, the leaders do not change as long as all nodes keep running.
+    /// Waits until each shard is led by its preferred node. From then on, the leaders do not change
+    /// as long as all nodes keep running.
     pub async fn wait_spread(&self) -> Result<()> {
         let nodes = self.node_ids();
         for shard_id in 0..=self.options.shards {

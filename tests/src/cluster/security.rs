@@ -85,7 +85,8 @@ impl TestCluster {
         })
     }
 
-    /// Connects to a node's port for Redis, with TLS if the cluster needs it, and without credentials.
+    /// Connects to a node's port for Redis, with TLS if the cluster needs it, and without
+    /// credentials.
     pub async fn redis(&self, node_id: u64) -> Result<crate::redis::RedisClient> {
         let connector = self.config_as(&self.anonymous()?)?.connector;
         Ok(crate::redis::RedisClient::new(Box::new(
@@ -117,7 +118,8 @@ impl TestCluster {
         Ok(Client::connect(self.config_as(&credentials)?).await?)
     }
 
-    /// Returns the command line for somebody who has no certificate, but these environment variables.
+    /// Returns the command line for somebody who has no certificate, but these environment
+    /// variables.
     pub fn command_line_with(&self, variables: &[(&str, &str)]) -> Result<CommandLine> {
         let authorities = self.certificates("admin/ca.crt")?.display().to_string();
         let variables = [&[("CIRRUS_CREDENTIALS", authorities.as_str())], variables].concat();

@@ -13,10 +13,11 @@ const FAILOVER_GROUP: &str = "failover";
 /// The timeouts of a test cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timeouts {
-    /// Long enough that a node which waits for a processor does not count as failed. A leader that is killed is still replaced at once,
-    /// since its machine refuses connections.
+    /// Long enough that a node which waits for a processor does not count as failed. A leader that
+    /// is killed is still replaced at once, since its machine refuses connections.
     Patient,
-    /// The defaults of Cirrus, for tests of failover. Such a test must tolerate an election at any time.
+    /// The defaults of Cirrus, for tests of failover. Such a test must tolerate an election at any
+    /// time.
     Production,
 }
 
@@ -29,7 +30,8 @@ impl Timeouts {
                 ("CIRRUS_REPLICATION_ELECTION_MIN_MS", "1200"),
                 ("CIRRUS_REPLICATION_ELECTION_MAX_MS", "1600"),
             ];
-            // A node that polls for work takes processor time from other tests. Those with the timeouts of production still poll.
+            // A node that polls for work takes processor time from other tests. Those with the
+            // timeouts of production still poll.
             if !tier::is_full() {
                 variables.push(("CIRRUS_IDLE_POLL_US", "0"));
             }

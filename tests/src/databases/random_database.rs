@@ -1,4 +1,5 @@
-//! Makes up SQLite databases with everything that a copy can get wrong, and the questions that would show it.
+//! Makes up SQLite databases with everything that a copy can get wrong, and the questions that
+//! would show it.
 
 use rand::Rng as _;
 use rand::rngs::StdRng;

@@ -1,22 +1,29 @@
-//! Decides whether a history is linearizable. It is linearizable if every operation can be assigned a moment between its invocation and its
-//! return, such that a single-threaded register that executes the operations at these moments gives the same answers.
+//! Decides whether a history is linearizable. It is linearizable if every operation can be assigned
+//! a moment between its invocation and its return, such that a single-threaded register that
+//! executes the operations at these moments gives the same answers.
 //!
-//! The algorithm is Wing and Gong's search (1993) with Lowe's memoisation (2017). It tries every operation that may come next, and
-//! remembers each pair of (operations done, state) that it has reached. Keys are independent objects, so each key is checked separately
-//! (Herlihy and Wing's locality).
+//! The algorithm is Wing and Gong's search (1993) with Lowe's memoisation (2017). It tries every
+//! operation that may come next, and remembers each pair of (operations done, state) that it has
+//! reached. Keys are independent objects, so each key is checked separately (Herlihy and Wing's
+//! locality).
 //!
-//! We wrote our own checker because the existing crates do not suit our histories. `todc-utils` does not support operations of unknown
-//! outcome, copies a bit for each operation of the whole history on every step, and answers only yes or no. `porcupine-rs` cannot leave out
-//! an operation of unknown outcome, and tries it as early as any other operation. The faults in our tests leave dozens of operations of
-//! unknown outcome on one key, and each would double the time of the search. Our checker treats them as optional, and tries them last. Of
-//! two identical operations of unknown outcome, only the one sent first is tried, because it can stand for both.
+//! We wrote our own checker because the existing crates do not suit our histories. `todc-utils`
+//! does not support operations of unknown outcome, copies a bit for each operation of the whole
+//! history on every step, and answers only yes or no. `porcupine-rs` cannot leave out an operation
+//! of unknown outcome, and tries it as early as any other operation. The faults in our tests leave
+//! dozens of operations of unknown outcome on one key, and each would double the time of the
+//! search. Our checker treats them as optional, and tries them last. Of two identical operations of
+//! unknown outcome, only the one sent first is tried, because it can stand for both.
 //!
 //! Three more rules keep the search small without missing a legal order:
-//! - If an operation may come next, its answer fits, and it changed nothing (a read or a refused compare-and-swap), then the search puts it
-//!   next. Moving it forward cannot affect another operation.
-//! - An operation of unknown outcome is not tried where it would change nothing. It may still be tried later.
-//! - A branch is cut if the search has already reached the same state with the same answered operations and a subset of this branch's
-//!   unknown operations. Every continuation of this branch was already possible at that earlier point.
+//! - If an operation may come next, its answer fits, and it changed nothing (a read or a refused
+//!   compare-and-swap), then the search puts it next. Moving it forward cannot affect another
+//!   operation.
+//! - An operation of unknown outcome is not tried where it would change nothing. It may still be
+//!   tried later.
+//! - A branch is cut if the search has already reached the same state with the same answered
+//!   operations and a subset of this branch's unknown operations. Every continuation of this branch
+//!   was already possible at that earlier point.
 //!
 //! A search that exceeds its budget ends as [`Verdict::Undecided`], which fails a test.
 
@@ -41,7 +48,8 @@ pub enum Verdict {
     Linearizable,
     /// No legal order exists for this key.
     Violated(Violation),
-    /// The search on this key ran out of steps. The explanation describes the longest legal order that it found.
+    /// The search on this key ran out of steps. The explanation describes the longest legal order
+    /// that it found.
     Undecided(Violation),
 }
 
@@ -50,7 +58,8 @@ pub enum Verdict {
 pub struct Violation {
     /// The key.
     pub key: String,
-    /// A readable explanation, with the end of the longest legal order and the operations that cannot follow it.
+    /// A readable explanation, with the end of the longest legal order and the operations that
+    /// cannot follow it.
     pub explanation: String,
 }
 
@@ -113,8 +122,9 @@ fn step(state: Register, operation: Operation) -> (Outcome, Register) {
     }
 }
 
-/// Whether an operation with this answer leaves the state unchanged, wherever it is placed in the order. This is never true for a put, even
-/// if it stores the current value, because a put changes the state if it is placed after a delete.
+/// Whether an operation with this answer leaves the state unchanged, wherever it is placed in the
+/// order. This is never true for a put, even if it stores the current value, because a put changes
+/// the state if it is placed after a delete.
 fn changes_nothing(answer: Outcome) -> bool {
     matches!(
         answer,
@@ -128,7 +138,8 @@ enum KeyVerdict {
     Undecided(String),
 }
 
-/// A set of operations: all answered operations below index `low`, and the operations in the two lists.
+/// A set of operations: all answered operations below index `low`, and the operations in the two
+/// lists.
 #[derive(Clone)]
 struct Done {
     low: usize,
@@ -160,14 +171,15 @@ impl Done {
     }
 }
 
-/// The points that the search has reached. Each key of the map consists of a set of answered operations and a state. Its value lists the
-/// sets of unknown operations with which the search reached this point.
+/// The points that the search has reached. Each key of the map consists of a set of answered
+/// operations and a state. Its value lists the sets of unknown operations with which the search
+/// reached this point.
 #[derive(Default)]
 struct Seen(HashMap<(usize, Vec<usize>, Register), Vec<Vec<usize>>>);
 
 impl Seen {
-    /// Adds a point, unless the search has already reached one from which it could continue in the same ways. Also returns the number of
-    /// points with which it was compared.
+    /// Adds a point, unless the search has already reached one from which it could continue in the
+    /// same ways. Also returns the number of points with which it was compared.
     fn add(&mut self, done: &Done, state: Register) -> (bool, usize) {
         match self.0.entry((done.low, done.answered.clone(), state)) {
             Entry::Vacant(entry) => {
@@ -196,7 +208,8 @@ struct Operations<'h> {
     unknown: Vec<&'h Event>,
 }
 
-/// A point of the search: the operations done, the state after them, and the possible next points that have not been tried yet.
+/// A point of the search: the operations done, the state after them, and the possible next points
+/// that have not been tried yet.
 struct Branch {
     done: Done,
     state: Register,
@@ -219,8 +232,9 @@ fn check_key(events: &[Event]) -> KeyVerdict {
     operations.answered.sort_by_key(|(event, ..)| event.invoked);
     operations.unknown.sort_by_key(|event| event.invoked);
 
-    // In a dead end, the search would try all combinations of the unknown operations. Therefore first look for an order with only a few of
-    // them in a row. Only the full search can prove a violation.
+    // In a dead end, the search would try all combinations of the unknown operations. Therefore
+    // first look for an order with only a few of them in a row. Only the full search can prove a
+    // violation.
     match (1..=3)
         .any(|in_row_max| matches!(search(&operations, in_row_max), KeyVerdict::Linearizable))
     {
@@ -271,9 +285,10 @@ fn search(operations: &Operations<'_>, in_row_max: usize) -> KeyVerdict {
 }
 
 impl Operations<'_> {
-    /// Returns the answered operations that may come next: those that were invoked before any other open operation returned. An operation
-    /// is open if it is not in `done` yet. Also returns the tick at which the first open operation returned. An operation that was invoked
-    /// after this tick cannot come next.
+    /// Returns the answered operations that may come next: those that were invoked before any other
+    /// open operation returned. An operation is open if it is not in `done` yet. Also returns the
+    /// tick at which the first open operation returned. An operation that was invoked after this
+    /// tick cannot come next.
     fn next_answered(&self, done: &Done) -> (Vec<usize>, u64) {
         let mut open = Vec::new();
         let mut first_return = u64::MAX;
@@ -290,10 +305,12 @@ impl Operations<'_> {
         (open, first_return)
     }
 
-    /// Creates a point of the search, and lists every operation that may follow. The most likely operation is last.
+    /// Creates a point of the search, and lists every operation that may follow. The most likely
+    /// operation is last.
     fn branch(&self, done: Done, state: Register) -> Branch {
         let (mut open, first_return) = self.next_answered(&done);
-        // The operation that returned first most likely also took effect first. It is last in the list, because `untried` is a stack.
+        // The operation that returned first most likely also took effect first. It is last in the
+        // list, because `untried` is a stack.
         open.sort_by_key(|&index| std::cmp::Reverse(self.answered[index].1));
         let mut fitting = Vec::new();
         for index in open {

@@ -1,11 +1,13 @@
 //! Records the operations of concurrent clients, in an order that the checker can trust.
 //!
-//! The recorder takes a number, called a tick, from a shared counter before a client sends an operation, and another one after the answer
-//! has arrived. Therefore `a.returned < b.invoked` holds only if `a` had really ended before `b` began. Unlike a clock, the counter never
-//! gives two events the same number.
+//! The recorder takes a number, called a tick, from a shared counter before a client sends an
+//! operation, and another one after the answer has arrived. Therefore `a.returned < b.invoked`
+//! holds only if `a` had really ended before `b` began. Unlike a clock, the counter never gives two
+//! events the same number.
 //!
-//! An operation whose outcome is unknown, because the connection broke or the request timed out, has no return: it may take effect at any
-//! later moment, or never. An operation that was certainly refused is left out of the history.
+//! An operation whose outcome is unknown, because the connection broke or the request timed out,
+//! has no return: it may take effect at any later moment, or never. An operation that was certainly
+//! refused is left out of the history.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +17,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// An operation on one key. Values are decimal numbers, so that all kinds of operations can use the same key.
+/// An operation on one key. Values are decimal numbers, so that all kinds of operations can use the
+/// same key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Operation {
     /// Reads the value.
@@ -31,7 +34,8 @@ pub enum Operation {
         /// Value to store.
         new: i64,
     },
-    /// Adds a number to the value, with `Increment` or with a procedure that does the same. A missing value counts as 0.
+    /// Adds a number to the value, with `Increment` or with a procedure that does the same. A
+    /// missing value counts as 0.
     Add(i64),
 }
 
@@ -63,7 +67,8 @@ pub struct Event {
     pub invoked: u64,
     /// Tick after the answer arrived, and the answer. `None` if the outcome is unknown.
     pub returned: Option<(u64, Outcome)>,
-    /// Time from the recorder's start until the client sent the request. Tests use it to measure outages, but the checker ignores it.
+    /// Time from the recorder's start until the client sent the request. Tests use it to measure
+    /// outages, but the checker ignores it.
     pub at: Duration,
     /// Time from the recorder's start until the client's call ended.
     pub ended: Duration,
@@ -164,8 +169,8 @@ impl Recorder {
         }
     }
 
-    /// Records how an operation ended. Every path through a client must call this: dropping an [`Invocation`] instead would lose an
-    /// operation that may have taken effect.
+    /// Records how an operation ended. Every path through a client must call this: dropping an
+    /// [`Invocation`] instead would lose an operation that may have taken effect.
     pub fn finish(&self, invocation: Invocation, ending: Ending) {
         let tick = self.ticks.fetch_add(1, Ordering::SeqCst);
         let returned = match ending {
@@ -219,8 +224,9 @@ impl Recorder {
         )
     }
 
-    /// Returns the time from `from` to the first acknowledgement of a write that was sent after `from`. Ignores all keys that `on` does not
-    /// select. Returns `None` if there was no such write.
+    /// Returns the time from `from` to the first acknowledgement of a write that was sent after
+    /// `from`. Ignores all keys that `on` does not select. Returns `None` if there was no such
+    /// write.
     pub fn first_write_after(&self, from: Duration, on: impl Fn(&str) -> bool) -> Option<Duration> {
         let events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         let writes = events

@@ -1,4 +1,5 @@
-//! Timers and messages that count themselves (`tests/lua/post.lua`), and the check that each has taken effect once, and in order.
+//! Timers and messages that count themselves (`tests/lua/post.lua`), and the check that each has
+//! taken effect once, and in order.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +42,8 @@ pub async fn mail(client: &Client, (from, to): (&str, &str), count: u64, hops: u
     Ok(client.raw().send(request).await.map(drop)?)
 }
 
-/// Checks that nothing waits, and that everything has taken effect once. Returns the numbers of timers and of messages.
+/// Checks that nothing waits, and that everything has taken effect once. Returns the numbers of
+/// timers and of messages.
 pub async fn check(client: &Client) -> Result<(u64, u64)> {
     let waiting = client
         .admin()

@@ -1,4 +1,5 @@
-//! The load under which tests change a cluster: 64 clients with all kinds of operations, none of which may fail.
+//! The load under which tests change a cluster: 64 clients with all kinds of operations, none of
+//! which may fail.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,7 +34,8 @@ impl SteadyLoad {
         let keys: Vec<String> = (0..size(64, 256))
             .map(|number| format!("key-{number}"))
             .collect();
-        // The pause leaves the processors to other tests. `CIRRUS_TEST_PAUSE_MS` changes it, for measurements.
+        // The pause leaves the processors to other tests. `CIRRUS_TEST_PAUSE_MS` changes it, for
+        // measurements.
         let pause = Duration::from_millis(
             std::env::var("CIRRUS_TEST_PAUSE_MS").map_or(Ok(150), |text| text.parse())?,
         );
@@ -56,7 +58,8 @@ impl SteadyLoad {
         })
     }
 
-    /// Makes the clients learn of new nodes now. By themselves, they may take `ClientConfig::refresh_interval_max`.
+    /// Makes the clients learn of new nodes now. By themselves, they may take
+    /// `ClientConfig::refresh_interval_max`.
     pub async fn discover_nodes(&self) -> Result<()> {
         Ok(self.client.raw().refresh().await?)
     }
@@ -66,7 +69,8 @@ impl SteadyLoad {
         self.running.wait_for_operations(size(75, 300)).await
     }
 
-    /// Stops the clients. Checks that no request failed and that nothing was lost. Prints times, which no test depends on.
+    /// Stops the clients. Checks that no request failed and that nothing was lost. Prints times,
+    /// which no test depends on.
     pub async fn check(self, cluster: &TestCluster) -> Result<()> {
         let recorder = self
             .running

@@ -1,8 +1,9 @@
 //! Runs many concurrent clients, and records every operation.
 //!
-//! A client sends one request at a time. It chooses a key and an operation at random, sends the request, and records the outcome: answered,
-//! certainly refused, or unknown. After a failure it pauses for a moment, and tries another node. Each put of a run stores a different
-//! value, so that a read identifies the write that it saw.
+//! A client sends one request at a time. It chooses a key and an operation at random, sends the
+//! request, and records the outcome: answered, certainly refused, or unknown. After a failure it
+//! pauses for a moment, and tries another node. Each put of a run stores a different value, so that
+//! a read identifies the write that it saw.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,8 @@ use crate::history::{Ending, Operation, Outcome, Recorder};
 use crate::node_client::{NodeClient, certainly_refused};
 use crate::wait::eventually;
 
-/// A library with a Lua function that works like `Increment`, in the style of scripts for Tokyo Tyrant.
+/// A library with a Lua function that works like `Increment`, in the style of scripts for Tokyo
+/// Tyrant.
 pub const COUNTER_LIBRARY: &str = include_str!("../../lua/counter.lua");
 /// Name of the procedure in [`COUNTER_LIBRARY`] if the library is uploaded as "counter".
 pub const COUNTER_PROCEDURE: &str = "counter.incr";
@@ -33,7 +35,8 @@ pub const COUNTER_PROCEDURE: &str = "counter.incr";
 /// The way in which the clients reach the cluster.
 #[derive(Clone)]
 pub enum Access {
-    /// Directly. A client uses one node until a request fails, and then the next node. Each request is sent once.
+    /// Directly. A client uses one node until a request fails, and then the next node. Each request
+    /// is sent once.
     Nodes(Vec<NodeClient>),
     /// Through the Rust client.
     Client(Client),
@@ -102,7 +105,8 @@ pub struct Running {
 }
 
 impl Workload {
-    /// Starts the clients. If the mix contains calls, [`COUNTER_LIBRARY`] must already have been uploaded.
+    /// Starts the clients. If the mix contains calls, [`COUNTER_LIBRARY`] must already have been
+    /// uploaded.
     pub fn start(self, access: Access) -> Running {
         let recorder = Arc::new(Recorder::new());
         let (stop, stopped) = watch::channel(false);
@@ -176,8 +180,8 @@ impl Running {
         Ok(self.recorder)
     }
 
-    /// Lets every client finish its operation, and then reads every key once more through `reader`, so that the history reveals lost
-    /// writes.
+    /// Lets every client finish its operation, and then reads every key once more through `reader`,
+    /// so that the history reveals lost writes.
     pub async fn finish(self, keys: &[String], reader: &NodeClient) -> Result<Arc<Recorder>> {
         let recorder = self.stop().await?;
         for key in keys {
@@ -222,7 +226,8 @@ struct OneClient {
     recorder: Arc<Recorder>,
     next_node: usize,
     next_value: i64,
-    /// The last value that this client has read. Its next compare-and-swap expects this value, so that it can succeed.
+    /// The last value that this client has read. Its next compare-and-swap expects this value, so
+    /// that it can succeed.
     last_seen: Option<i64>,
 }
 
@@ -451,7 +456,8 @@ fn value_of(found: bool, value: &[u8]) -> Option<i64> {
     found.then(|| number(value))
 }
 
-/// Parses a value. Only these clients write these keys, so a value that is not a number proves a defect in the node.
+/// Parses a value. Only these clients write these keys, so a value that is not a number proves a
+/// defect in the node.
 ///
 /// # Panics
 /// If the bytes are not a decimal number.
@@ -461,7 +467,8 @@ fn number(bytes: &[u8]) -> i64 {
         .unwrap_or_else(|| panic!("{} is no number", bytes.escape_ascii()))
 }
 
-/// Creates a request that stores `new` if the value is `expected`, and otherwise reads the current value.
+/// Creates a request that stores `new` if the value is `expected`, and otherwise reads the current
+/// value.
 fn swap_request(key: &str, expected: Option<i64>, new: i64) -> TransactRequest {
     let target = match expected {
         None => Target::Version(0),

@@ -22,8 +22,8 @@ pub struct Writers {
 pub struct Made(Vec<usize>);
 
 impl Writers {
-    /// Starts clients that call `write(client, number)` repeatedly, one write at a time. The numbers are unique: client c's nth write,
-    /// counted from 0, has the number n × `clients` + c.
+    /// Starts clients that call `write(client, number)` repeatedly, one write at a time. The
+    /// numbers are unique: client c's nth write, counted from 0, has the number n × `clients` + c.
     pub fn start<W, F>(clients: usize, write: W) -> Writers
     where
         W: Fn(usize, usize) -> F + Clone + Send + 'static,
@@ -41,7 +41,8 @@ impl Writers {
                     write(client, made * clients + client).await?;
                     made += 1;
                     acknowledged.fetch_add(1, Ordering::Relaxed);
-                    // Without a pause, the writers would use all processors while a test waits for an election or a restart.
+                    // Without a pause, the writers would use all processors while a test waits for
+                    // an election or a restart.
                     if let Some(pause) = size(Some(Duration::from_millis(20)), None) {
                         tokio::time::sleep(pause).await;
                     }
@@ -68,8 +69,8 @@ impl Writers {
         .await
     }
 
-    /// Kills the leader of each shard in turn (SIGKILL), and starts it again. Waits for `writes` writes before each kill, and again before
-    /// each restart.
+    /// Kills the leader of each shard in turn (SIGKILL), and starts it again. Waits for `writes`
+    /// writes before each kill, and again before each restart.
     pub async fn kill_leaders(
         &self,
         cluster: &mut TestCluster,
@@ -86,7 +87,8 @@ impl Writers {
         Ok(())
     }
 
-    /// Stops the clients. Fails if a write failed: with request ids and a timeout of 30 seconds, every write must succeed.
+    /// Stops the clients. Fails if a write failed: with request ids and a timeout of 30 seconds,
+    /// every write must succeed.
     pub async fn end(self) -> Result<Made> {
         self.ends.store(true, Ordering::Relaxed);
         let mut made = Vec::with_capacity(self.running.len());
@@ -103,7 +105,8 @@ impl Made {
         self.0.iter().sum()
     }
 
-    /// Returns the numbers of the writes made by the clients for which `is_of` returns true, in ascending order.
+    /// Returns the numbers of the writes made by the clients for which `is_of` returns true, in
+    /// ascending order.
     pub fn numbers_of(&self, is_of: impl Fn(usize) -> bool) -> Vec<i64> {
         let clients = self.0.len();
         let of = self

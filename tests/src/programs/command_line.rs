@@ -115,7 +115,8 @@ impl CommandLine {
         Ok(lines)
     }
 
-    /// Waits until all nodes have the current key ring and have destroyed their old keys. Returns the sorted ids of their cluster keys.
+    /// Waits until all nodes have the current key ring and have destroyed their old keys. Returns
+    /// the sorted ids of their cluster keys.
     pub async fn current_keys(&self) -> Result<Vec<String>> {
         eventually_with_backoff("all key rings are current", async || {
             let run = self.run(&["key", "status", "-o", "json"]).await?;

@@ -1,4 +1,5 @@
-//! Runs other programs against a cluster: the binary, Python clients, and the commands in the documentation.
+//! Runs other programs against a cluster: the binary, Python clients, and the commands in the
+//! documentation.
 
 pub mod command_line;
 pub mod pages;

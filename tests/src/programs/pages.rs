@@ -1,7 +1,7 @@
 //! Runs the commands on a page of the documentation, as its reader would.
 //!
-//! A page shows commands in `console` blocks, with the output after each, or in `sh` blocks without output. If the first line of a Lua
-//! block names a file, the reader writes that file.
+//! A page shows commands in `console` blocks, with the output after each, or in `sh` blocks without
+//! output. If the first line of a Lua block names a file, the reader writes that file.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -49,7 +49,8 @@ pub fn steps(page: &str) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// Returns the file that a block's first line names: `-- shop/stock.lua`, or `-- limiter.lua: a description`.
+/// Returns the file that a block's first line names: `-- shop/stock.lua`, or
+/// `-- limiter.lua: a description`.
 fn named_file(text: &str) -> Option<PathBuf> {
     let words = text.lines().next()?.strip_prefix("-- ")?;
     let name = words.split([' ', ':']).next()?;
@@ -97,7 +98,8 @@ fn script(text: &str) -> impl Iterator<Item = Step> {
     })
 }
 
-/// Returns the words of each line, with "~" in place of words that depend on the machine or the date.
+/// Returns the words of each line, with "~" in place of words that depend on the machine or the
+/// date.
 pub fn comparable(text: &str) -> Vec<Vec<String>> {
     let is_number = |word: &str| {
         !word.is_empty()
@@ -144,7 +146,8 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Runs a command line in a shell. Returns whether it succeeded, and its output, including errors.
+    /// Runs a command line in a shell. Returns whether it succeeded, and its output, including
+    /// errors.
     pub async fn run(&self, command: &str) -> Result<(bool, String)> {
         let binaries = cirrus_binary()?
             .parent()
@@ -174,8 +177,9 @@ impl Reader {
         Ok((output.status.success(), String::from_utf8(output.stdout)?))
     }
 
-    /// Performs a step, and fails if a command does not print what the page shows. If a command begins with one of the strings in `varies`,
-    /// checks only that it succeeds, since its output depends on the cluster or the date.
+    /// Performs a step, and fails if a command does not print what the page shows. If a command
+    /// begins with one of the strings in `varies`, checks only that it succeeds, since its output
+    /// depends on the cluster or the date.
     pub async fn perform(&self, step: &Step, varies: &[&str]) -> Result<()> {
         let (command, prints) = match step {
             Step::Write { file, text } => return write(&self.directory.join(file), text),

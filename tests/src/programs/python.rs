@@ -28,7 +28,8 @@ const ORM_PACKAGES: [&str; 4] = [
     "alembic==1.20.1",
 ];
 
-/// `redis` parses replies with `hiredis` if it is there, which saves processor time. kombu needs `packaging` without saying so.
+/// `redis` parses replies with `hiredis` if it is there, which saves processor time. kombu needs
+/// `packaging` without saying so.
 const QUEUE_PACKAGES: [&str; 6] = [
     "packaging==25.0",
     "rq==3.1.0",
@@ -38,7 +39,8 @@ const QUEUE_PACKAGES: [&str; 6] = [
     "hiredis==3.5.0",
 ];
 
-/// Lets Python keep the modules that it compiles. Many containers forbid that, so that each process would compile its packages again.
+/// Lets Python keep the modules that it compiles. Many containers forbid that, so that each process
+/// would compile its packages again.
 pub fn keep_bytecode(command: &mut Command) {
     command.env_remove("PYTHONDONTWRITEBYTECODE");
 }
@@ -102,8 +104,8 @@ pub async fn with_job_queues() -> Result<PathBuf> {
     environment("python-queues", &QUEUE_PACKAGES, &QUEUE_PACKAGES.join(" ")).await
 }
 
-/// Returns a Python interpreter with the package `cirrus`: from the wheel that `CIRRUS_TEST_WHEEL` names, or else from the source and the
-/// library that cargo has built.
+/// Returns a Python interpreter with the package `cirrus`: from the wheel that `CIRRUS_TEST_WHEEL`
+/// names, or else from the source and the library that cargo has built.
 pub async fn with_cirrus() -> Result<PathBuf> {
     let _held = lock("python-package").await?;
     if let Ok(wheel) = std::env::var("CIRRUS_TEST_WHEEL") {
@@ -163,7 +165,8 @@ fn profile_directory() -> Result<PathBuf> {
         .to_owned())
 }
 
-/// Locks an environment until the returned file is dropped. Tests run in separate processes, and several may need the same environment.
+/// Locks an environment until the returned file is dropped. Tests run in separate processes, and
+/// several may need the same environment.
 async fn lock(name: &str) -> Result<File> {
     let file = File::create(profile_directory()?.join(name).with_extension("lock"))?;
     Ok(tokio::task::spawn_blocking(move || file.lock().map(|()| file)).await??)
@@ -179,7 +182,8 @@ async fn has_recent_pip() -> bool {
     run(&mut ask, PATIENCE).await.is_ok()
 }
 
-/// Creates a virtual environment, and returns its Python interpreter. An existing environment with the same `stamp` is reused.
+/// Creates a virtual environment, and returns its Python interpreter. An existing environment with
+/// the same `stamp` is reused.
 async fn environment(name: &str, install: &[&str], stamp: &str) -> Result<PathBuf> {
     let environment = profile_directory()?.join(name);
     let python = environment.join("bin/python");

@@ -1,7 +1,9 @@
-//! Transactions that append to lists and read their lengths, and a check that they are strictly serializable.
+//! Transactions that append to lists and read their lengths, and a check that they are strictly
+//! serializable.
 //!
-//! Each element is unique, so the final lists show what took effect, and each length names one state of its list. The check replays the
-//! transactions, and fails if none can come next. Each list is in another database, so many transactions span shards.
+//! Each element is unique, so the final lists show what took effect, and each length names one
+//! state of its list. The check replays the transactions, and fails if none can come next. Each
+//! list is in another database, so many transactions span shards.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +33,8 @@ struct Transaction {
 pub struct Appends(Mutex<Vec<Transaction>>);
 
 impl Appends {
-    /// Runs a transaction that `choice`, any random number, determines. Fails if the connection breaks.
+    /// Runs a transaction that `choice`, any random number, determines. Fails if the connection
+    /// breaks.
     pub async fn run_one(&self, client: &mut RedisClient, choice: u64) -> Result<()> {
         let steps = Vec::from_iter((0..=(choice >> 8 & 1) as usize).map(|step| {
             (

@@ -92,7 +92,8 @@ impl RedisClient {
         self.read().await
     }
 
-    /// Checks the last command's reply, or the next reply if there is no command. `…` at the end stands for any rest.
+    /// Checks the last command's reply, or the next reply if there is no command. `…` at the end
+    /// stands for any rest.
     pub async fn expect(&mut self, commands: &str, expected: &str) -> Result<()> {
         let found = show(&self.call(commands).await?);
         let fits = expected

@@ -1,4 +1,5 @@
-//! A call that uses other shards runs several times. Its author and its caller see only the last run.
+//! A call that uses other shards runs several times. Its author and its caller see only the last
+//! run.
 #![allow(clippy::unwrap_used)]
 
 use anyhow::ensure;

@@ -1,4 +1,5 @@
-//! A call that loses a lock in a later round begins again, and keeps nothing that it has read under its earlier locks.
+//! A call that loses a lock in a later round begins again, and keeps nothing that it has read under
+//! its earlier locks.
 
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::keys_of_shard;

@@ -1,4 +1,5 @@
-//! A batch, a transaction or a call changes keys and databases of any shards, all or none, and once.
+//! A batch, a transaction or a call changes keys and databases of any shards, all or none, and
+//! once.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Scripts that were written for one machine, in the style of Tokyo Tyrant's examples and LightCloud's, need not know about shards.
+//! Scripts that were written for one machine, in the style of Tokyo Tyrant's examples and
+//! LightCloud's, need not know about shards.
 
 use cirrus_tests::cluster::{ClusterOptions, TestCluster};
 use cirrus_tests::node_client::call_request;

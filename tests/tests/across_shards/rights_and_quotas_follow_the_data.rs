@@ -199,7 +199,8 @@ async fn a_full_user_gets_nothing_from_another_shard() -> TestResult {
                 .delete(format!("{{{bob}}}.0")),
         )
         .await?;
-    // A value that shrinks needs no room, even if the call finds its key only after it has locked the user.
+    // A value that shrinks needs no room, even if the call finds its key only after it has locked
+    // the user.
     let pointer = &format!("{{{bob}}}.pointer");
     client.put(pointer, format!("{{{bob}}}.1")).await?;
     cluster

@@ -9,7 +9,8 @@ use cirrus_tests::placement::check_replicated;
 use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::wait::eventually;
 
-/// Starts a cluster that has the library `app`. Returns it with a client, and with a user in each of the shards 1, 2 and 3.
+/// Starts a cluster that has the library `app`. Returns it with a client, and with a user in each
+/// of the shards 1, 2 and 3.
 pub(super) async fn start(
     options: ClusterOptions,
     library: &str,

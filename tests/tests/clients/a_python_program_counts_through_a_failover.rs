@@ -1,4 +1,5 @@
-//! A Python program without any error handling gets the correct count, even if the leader is killed.
+//! A Python program without any error handling gets the correct count, even if the leader is
+//! killed.
 #![allow(clippy::unwrap_used)]
 
 use std::process::Stdio;
@@ -21,8 +22,9 @@ async fn six_hundred_increments_end_at_six_hundred() -> TestResult {
     counts_through_a_failover(command).await
 }
 
-/// Runs a program that increments a key, and kills the key's leader while the program runs. The leader is also the program's first
-/// endpoint. The program gets the key and the number of increments as its last arguments.
+/// Runs a program that increments a key, and kills the key's leader while the program runs. The
+/// leader is also the program's first endpoint. The program gets the key and the number of
+/// increments as its last arguments.
 pub(crate) async fn counts_through_a_failover(mut command: Command) -> TestResult {
     let mut cluster = TestCluster::three_nodes().await?;
     let mut key = None;

@@ -1,4 +1,5 @@
-//! Procedures, splits, restores, exports, erasures and quotas treat a collection like any other key.
+//! Procedures, splits, restores, exports, erasures and quotas treat a collection like any other
+//! key.
 
 use anyhow::{Result, ensure};
 use cirrus_redis_commands::Reply;

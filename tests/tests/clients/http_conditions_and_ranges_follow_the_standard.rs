@@ -1,4 +1,5 @@
-//! Conditions and ranges over HTTP do what RFC 9110 says, and proxies are told to pass events on at once.
+//! Conditions and ranges over HTTP do what RFC 9110 says, and proxies are told to pass events on at
+//! once.
 
 use cirrus_tests::cluster::TestCluster;
 use cirrus_tests::http::exchange;
@@ -8,7 +9,8 @@ use tokio::net::TcpStream;
 
 type Headers = &'static [(&'static str, &'static str)];
 
-/// Headers in which V stands for the key's version, and the statuses of GET, PUT and DELETE if it has a value and if it has none.
+/// Headers in which V stands for the key's version, and the statuses of GET, PUT and DELETE if it
+/// has a value and if it has none.
 const CONDITIONS: &[(Headers, [u16; 3], [u16; 3])] = &[
     (&[("If-Match", "\"V\"")], [200, 200, 204], [404, 412, 404]),
     (&[("If-Match", "*")], [200, 200, 204], [404, 412, 404]),

@@ -1,10 +1,11 @@
-//! BullMQ, RQ and Celery, as unchanged packages, each work off many jobs while leaders are killed, and no job is lost
-//! whose enqueue was acknowledged.
+//! BullMQ, RQ and Celery, as unchanged packages, each work off many jobs while leaders are killed,
+//! and no job is lost whose enqueue was acknowledged.
 //!
-//! The clients' node is never the one that is killed. So this covers the commands that are under way when the leader
-//! dies, and all that the leader had acknowledged. It does not cover a broken connection or a worker that dies. What
-//! happens then depends on the library: with any server, Celery loses a job if the reply to its BRPOP does not arrive.
-//! Nor does it cover workers that wait at an empty queue. A job may run twice, as the libraries allow.
+//! The clients' node is never the one that is killed. So this covers the commands that are under
+//! way when the leader dies, and all that the leader had acknowledged. It does not cover a broken
+//! connection or a worker that dies. What happens then depends on the library: with any server,
+//! Celery loses a job if the reply to its BRPOP does not arrive. Nor does it cover workers that
+//! wait at an empty queue. A job may run twice, as the libraries allow.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -64,7 +65,8 @@ async fn install_node_modules() -> Result<()> {
             .and_then(|file| file.modified())
             .ok()
     };
-    // npm writes the first file last, so it is also missing after an installation that was interrupted.
+    // npm writes the first file last, so it is also missing after an installation that was
+    // interrupted.
     if modified("node_modules/.package-lock.json") < modified("package-lock.json") {
         let mut npm = Command::new("npm");
         npm.args(["ci", "--ignore-scripts", "--prefer-offline", "--no-audit"])
@@ -107,8 +109,9 @@ async fn runs_every_acknowledged_job(interpreter: &Path, program: &str, jobs: us
     Ok(())
 }
 
-/// Runs a program until it has printed the ids of all jobs, and returns them. Kills the leader whenever their number
-/// reaches one of `kills`. Each byte of the program's input permits one job (see `pacing.py`).
+/// Runs a program until it has printed the ids of all jobs, and returns them. Kills the leader
+/// whenever their number reaches one of `kills`. Each byte of the program's input permits one job
+/// (see `pacing.py`).
 async fn run_through_kills(
     cluster: &mut TestCluster,
     leader: u64,
@@ -124,7 +127,8 @@ async fn run_through_kills(
     let mut permits = program.stdin.take().context("its input")?;
     let mut lines = BufReader::new(program.stdout.take().context("its output")?).lines();
     let (mut ids, mut permitted) = (BTreeSet::new(), 0);
-    // A program may go this far beyond the point of a kill. So it is busy during each kill, but cannot finish before the next.
+    // A program may go this far beyond the point of a kill. So it is busy during each kill, but
+    // cannot finish before the next.
     let leeway = jobs / 5;
     for &kill_at in kills {
         cluster.wait_spread().await?;

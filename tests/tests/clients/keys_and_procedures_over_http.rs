@@ -1,4 +1,5 @@
-//! Clients without gRPC can use keys and procedures over HTTP, with the same conditions, errors and guarantees.
+//! Clients without gRPC can use keys and procedures over HTTP, with the same conditions, errors and
+//! guarantees.
 #![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! A live query gets a new result whenever what it has read changes, and only then, for as long as its client has the right to it.
+//! A live query gets a new result whenever what it has read changes, and only then, for as long as
+//! its client has the right to it.
 #![allow(clippy::unwrap_used)]
 
 use std::process::Stdio;

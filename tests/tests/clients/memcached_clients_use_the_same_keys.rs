@@ -1,4 +1,5 @@
-//! memcached's protocols reach the keys of gRPC, under the same roles, and a change of leader is invisible to their connections.
+//! memcached's protocols reach the keys of gRPC, under the same roles, and a change of leader is
+//! invisible to their connections.
 
 use std::time::{Duration, Instant};
 

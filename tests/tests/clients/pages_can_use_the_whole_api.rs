@@ -1,4 +1,5 @@
-//! A web page on a listed origin can use SQL, batches, gRPC-Web and streams of events, with its token. All other pages stay refused.
+//! A web page on a listed origin can use SQL, batches, gRPC-Web and streams of events, with its
+//! token. All other pages stay refused.
 #![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;

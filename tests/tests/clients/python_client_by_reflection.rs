@@ -1,4 +1,5 @@
-//! A Python client can use keys and procedures without generated code. It learns the services from gRPC's server reflection.
+//! A Python client can use keys and procedures without generated code. It learns the services from
+//! gRPC's server reflection.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

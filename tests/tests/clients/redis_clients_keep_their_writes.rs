@@ -179,7 +179,8 @@ async fn a_redis_cluster_has_the_keys_of_grpc_and_redirects_to_their_leaders() -
         "[8192 12287 [127.0.0.1 {} ",
         cluster.redis_address(leader)?.port()
     )));
-    // These nodes' ports are random, so this is where the leader would listen with the other node's distance between its ports.
+    // These nodes' ports are random, so this is where the leader would listen with the other node's
+    // distance between its ports.
     let grpc_port = |node_id| {
         anyhow::Ok(
             cluster

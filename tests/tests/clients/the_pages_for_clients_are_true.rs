@@ -1,5 +1,5 @@
-//! Runs the Python code in docs/python.md and docs/clients.md without changes. With the retries in docs/clients.md, every increment counts
-//! exactly once, even if the leader is killed.
+//! Runs the Python code in docs/python.md and docs/clients.md without changes. With the retries in
+//! docs/clients.md, every increment counts exactly once, even if the leader is killed.
 #![allow(clippy::unwrap_used)]
 
 use std::path::PathBuf;

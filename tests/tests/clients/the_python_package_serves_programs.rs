@@ -1,4 +1,5 @@
-//! Tests the Python package: keys, scans, procedure calls, databases, exceptions, threads, forks, asyncio and Ctrl-C.
+//! Tests the Python package: keys, scans, procedure calls, databases, exceptions, threads, forks,
+//! asyncio and Ctrl-C.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

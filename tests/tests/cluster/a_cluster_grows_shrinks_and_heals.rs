@@ -317,7 +317,8 @@ async fn the_printed_command_line_starts_a_node_that_gets_its_zones_share() -> T
     command.args(words).current_dir(spare.directory()?);
     let _node = LooseNode::start_command(spare.directory()?, "added", command)?;
 
-    // While the node joins, it is first expected, then registered, and then linked. It has the same id all the time.
+    // While the node joins, it is first expected, then registered, and then linked. It has the same
+    // id all the time.
     let client = cluster.client(true).await?;
     let again = AddNodeRequest {
         address: address.clone(),

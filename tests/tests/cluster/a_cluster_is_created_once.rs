@@ -1,4 +1,5 @@
-//! Nodes with a static configuration wait for `cirrus cluster init`, and never create a second cluster by themselves.
+//! Nodes with a static configuration wait for `cirrus cluster init`, and never create a second
+//! cluster by themselves.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;

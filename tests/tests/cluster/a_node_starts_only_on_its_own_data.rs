@@ -1,5 +1,5 @@
-//! A node refuses to start if part of its data is missing or is an older copy, since it would vote without knowing what it has
-//! acknowledged. The error says how to continue.
+//! A node refuses to start if part of its data is missing or is an older copy, since it would vote
+//! without knowing what it has acknowledged. The error says how to continue.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -83,11 +83,13 @@ async fn yesterdays_copy_is_refused_after_all_nodes_were_stopped() -> TestResult
     .await
 }
 
-/// Stops node 3 with `stop`, and starts it with an old copy of its directory that lacks acknowledged writes.
+/// Stops node 3 with `stop`, and starts it with an old copy of its directory that lacks
+/// acknowledged writes.
 async fn bring_back_yesterdays_copy(
     stop: impl AsyncFnOnce(&mut TestCluster) -> anyhow::Result<()>,
 ) -> TestResult {
-    // The test uses several shards, because the node may still open some of them after the other nodes have refused it.
+    // The test uses several shards, because the node may still open some of them after the other
+    // nodes have refused it.
     let mut cluster = TestCluster::start(ClusterOptions {
         shards: 4,
         ..ClusterOptions::default()
@@ -102,8 +104,8 @@ async fn bring_back_yesterdays_copy(
     for nth in 0..200 {
         writer.put(&format!("key{nth}"), "value").await?;
     }
-    // Waits until node 3 has reported the end of its log to the others, which happens once a second. Without this report, they could not
-    // notice the old copy.
+    // Waits until node 3 has reported the end of its log to the others, which happens once a
+    // second. Without this report, they could not notice the old copy.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     stop(&mut cluster).await?;
     std::fs::remove_dir_all(&data)?;

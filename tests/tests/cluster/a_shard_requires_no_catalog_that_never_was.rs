@@ -1,6 +1,6 @@
-//! A shard can require that its leader's replica of the catalog has reached a certain log index. The leader accepts such a requirement only
-//! if its replica has reached the index already. An index that the catalog never reaches would block the shard's calls and databases
-//! forever.
+//! A shard can require that its leader's replica of the catalog has reached a certain log index.
+//! The leader accepts such a requirement only if its replica has reached the index already. An
+//! index that the catalog never reaches would block the shard's calls and databases forever.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

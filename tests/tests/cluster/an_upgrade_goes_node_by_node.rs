@@ -1,4 +1,5 @@
-//! The last release and this version work in one cluster, so that nodes can be upgraded and downgraded one at a time.
+//! The last release and this version work in one cluster, so that nodes can be upgraded and
+//! downgraded one at a time.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -55,7 +56,8 @@ async fn roll(
     Ok(())
 }
 
-/// Moves money between two shards, in a batch and in a call. Returns the reasons for which they were refused.
+/// Moves money between two shards, in a batch and in a call. Returns the reasons for which they
+/// were refused.
 async fn transfer_across_shards(cluster: &TestCluster) -> Result<[Option<Reason>; 2]> {
     let client = cluster.client(true).await?;
     ensure!(cluster.shard_of("foo").await? != cluster.shard_of("bar").await?);

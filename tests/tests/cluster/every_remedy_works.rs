@@ -1,4 +1,5 @@
-//! Every remedy in docs/operations.md is tried on real processes. This file names the test for each, and has those that fit nowhere else.
+//! Every remedy in docs/operations.md is tried on real processes. This file names the test for
+//! each, and has those that fit nowhere else.
 
 use std::path::Path;
 
@@ -121,7 +122,8 @@ async fn check_whole(cluster: &mut TestCluster, value: &str) -> Result<()> {
     cluster.identical_replicas(vec![]).await.map(drop)
 }
 
-/// Breaks the leader's disk, writes, and waits until `probe` and the status report it. Kills the node, and returns it.
+/// Breaks the leader's disk, writes, and waits until `probe` and the status report it. Kills the
+/// node, and returns it.
 async fn break_disk(cluster: &mut TestCluster, fault: Fault, probe: &str) -> Result<u64> {
     let (client, node_id) = (
         cluster.client(true).await?,

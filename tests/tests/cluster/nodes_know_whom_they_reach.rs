@@ -1,5 +1,5 @@
-//! Nodes and clients check the identity of the node that they reach. Therefore no write goes to the wrong node after ids or addresses have
-//! been copied, moved or reused.
+//! Nodes and clients check the identity of the node that they reach. Therefore no write goes to the
+//! wrong node after ids or addresses have been copied, moved or reused.
 #![allow(clippy::unwrap_used)]
 
 use std::process::Command;
@@ -64,7 +64,8 @@ async fn a_copied_id_or_address_is_refused_and_named() -> TestResult {
     Ok(())
 }
 
-/// Starts a node on a copy of another node's directory while the original node runs, as in a restore drill.
+/// Starts a node on a copy of another node's directory while the original node runs, as in a
+/// restore drill.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_of_a_running_node_takes_nothing_from_it() -> TestResult {
     for writes_since in [0, 200] {
@@ -87,7 +88,8 @@ async fn a_copy_of_a_running_node_takes_nothing_from_it() -> TestResult {
         for nth in 0..writes_since {
             cluster.node(2)?.put(&format!("key{nth}"), "value").await?;
         }
-        // Waits until node 2 has reported the end of its log to the others, which happens once a second.
+        // Waits until node 2 has reported the end of its log to the others, which happens once a
+        // second.
         tokio::time::sleep(Duration::from_millis(2500)).await;
         let (join, address) = (cluster.endpoint(1)?, cluster.endpoint(2)?);
         let listen = ["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"];
@@ -98,7 +100,8 @@ async fn a_copy_of_a_running_node_takes_nothing_from_it() -> TestResult {
         .concat();
         let copy = LooseNode::start(&directory, "copy", &arguments)?;
         copy.until_it_logs(&format!("runs at {address}")).await?;
-        // If the cluster had registered the copy, the original node would stop being ready within this time.
+        // If the cluster had registered the copy, the original node would stop being ready within
+        // this time.
         for _ in 0..30 {
             tokio::time::sleep(Duration::from_millis(100)).await;
             let (code, reason) = cluster.http_get(2, "/readyz").await?;
@@ -124,8 +127,9 @@ async fn a_copy_of_a_running_node_takes_nothing_from_it() -> TestResult {
     Ok(())
 }
 
-/// Each node registers after a restart. The catalog's leader may do so through another node, which forwards the request back to the leader.
-/// The leader must not mistake itself for another node with the same id.
+/// Each node registers after a restart. The catalog's leader may do so through another node, which
+/// forwards the request back to the leader. The leader must not mistake itself for another node
+/// with the same id.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_node_is_taken_for_another_after_all_were_restarted() -> TestResult {
     let mut cluster = TestCluster::start(two_shards()).await?;

@@ -1,4 +1,5 @@
-//! The status, the metrics, the alerts and the log show what is wrong, and the remedies that they name work.
+//! The status, the metrics, the alerts and the log show what is wrong, and the remedies that they
+//! name work.
 
 use std::path::Path;
 use std::process::Stdio;

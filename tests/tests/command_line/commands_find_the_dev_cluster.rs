@@ -1,4 +1,5 @@
-//! After `cirrus dev`, commands need no variables, never guess between clusters, and can start a killed node again.
+//! After `cirrus dev`, commands need no variables, never guess between clusters, and can start a
+//! killed node again.
 
 use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt as _;
@@ -37,7 +38,8 @@ async fn run(home: &Path, line: &str) -> Result<Run> {
     finish(cirrus(home, line)?, "").await
 }
 
-/// Starts a cluster of one node. Returns its process, what it has printed, and the reservation of its ports.
+/// Starts a cluster of one node. Returns its process, what it has printed, and the reservation of
+/// its ports.
 async fn dev(home: &Path, flags: &str) -> Result<(Child, Value, Vec<UdpSocket>)> {
     let ((port, reserved), limit) = (reserve_dev_ports()?, PATIENCE.as_millis());
     let line = format!(

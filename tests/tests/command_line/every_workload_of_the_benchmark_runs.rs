@@ -1,4 +1,5 @@
-//! `cirrus bench kv` checks each answer, so a run without errors shows that its workload does what it says.
+//! `cirrus bench kv` checks each answer, so a run without errors shows that its workload does what
+//! it says.
 
 use anyhow::ensure;
 use cirrus_tests::cluster::TestCluster;

@@ -1,4 +1,5 @@
-//! `cirrus sql query` and the shell print results of any size row by row, and never present an incomplete result as complete.
+//! `cirrus sql query` and the shell print results of any size row by row, and never present an
+//! incomplete result as complete.
 #![allow(clippy::unwrap_used)]
 
 use std::process::Stdio;
@@ -139,7 +140,8 @@ async fn all_of_them_or_an_error() -> TestResult {
                 .all(|(row, n)| row[0] == n && row[1].to_string().len() == 1002)
     );
 
-    // If an error occurs after some printed rows, the exit code is 2, the reason is printed, and the JSON object is incomplete.
+    // If an error occurs after some printed rows, the exit code is 2, the reason is printed, and
+    // the JSON object is incomplete.
     let fails = numbered(rows()).replace(
         "SELECT n,",
         "SELECT CASE n WHEN 4000 THEN abs(-9223372036854775808) ELSE n END,",
@@ -172,8 +174,8 @@ async fn all_of_them_or_an_error() -> TestResult {
         );
     }
 
-    // The shell prints row by row, too. A statement that begins like a query but writes runs as a transaction, and the database need not
-    // exist.
+    // The shell prints row by row, too. A statement that begins like a query but writes runs as a
+    // transaction, and the database need not exist.
     let script = format!(
         "{};\n\
          WITH c(n) AS (VALUES (7)) INSERT INTO t SELECT n FROM c;\n\
@@ -239,7 +241,8 @@ async fn while_the_query_still_runs() -> TestResult {
         tokio::time::timeout(WITHIN, read)
             .await
             .context("no rows of a query that runs")??;
-        // When the reader closes the pipe, as `head` does, the command ends without an error message, and the query ends as well.
+        // When the reader closes the pipe, as `head` does, the command ends without an error
+        // message, and the query ends as well.
         drop(output);
         let ended = tokio::time::timeout(WITHIN, child.wait_with_output())
             .await

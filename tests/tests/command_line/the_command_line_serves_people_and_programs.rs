@@ -1,5 +1,5 @@
-//! The command line writes results to standard output and errors to standard error. It exits with a non-zero code after a failure, and
-//! prints JSON on request.
+//! The command line writes results to standard output and errors to standard error. It exits with a
+//! non-zero code after a failure, and prints JSON on request.
 #![allow(clippy::unwrap_used)]
 
 use anyhow::{Context as _, ensure};
@@ -452,7 +452,8 @@ function sell(key)
 end
 "#;
 
-/// A call prints the procedure's result, and keeps the procedure's writes, whatever type the result has.
+/// A call prints the procedure's result, and keeps the procedure's writes, whatever type the result
+/// has.
 async fn results(cirrus: &CommandLine, folder: &std::path::Path) -> TestResult {
     let source = folder.join("giver.lua");
     std::fs::write(&source, GIVER)?;
@@ -493,7 +494,8 @@ async fn results(cirrus: &CommandLine, folder: &std::path::Path) -> TestResult {
     );
     assert!(answer["memory_bytes"].as_u64() > Some(0), "{answer}");
 
-    // With --text-result, false, nil and a table without a first element count as failures, as in Tokyo Tyrant.
+    // With --text-result, false, nil and a table without a first element count as failures, as in
+    // Tokyo Tyrant.
     assert_eq!(
         cirrus
             .succeeds(&[&give[..], &["text", "--text-result"]].concat())
@@ -598,7 +600,8 @@ async fn failures(cirrus: &CommandLine) -> TestResult {
     Ok(())
 }
 
-/// Tests the warnings of an upload, a shipped library, and the commands `proc lint` and `proc types`, which need no server.
+/// Tests the warnings of an upload, a shipped library, and the commands `proc lint` and
+/// `proc types`, which need no server.
 async fn lint_types_and_shipped_libraries(
     cirrus: &CommandLine,
     folder: &std::path::Path,

@@ -1,4 +1,5 @@
-//! `cirrus sql shell` honours a script's transactions and settings, or refuses them and ends the script. It never ignores them.
+//! `cirrus sql shell` honours a script's transactions and settings, or refuses them and ends the
+//! script. It never ignores them.
 
 use anyhow::Result;
 use cirrus_tests::cluster::TestCluster;

@@ -1,5 +1,6 @@
-//! Tests the commands `cirrus sql …`: statements, databases, files, schemas, and the shell, which can run scripts. They print tables for
-//! people and JSON for programs, and their errors explain what is wrong.
+//! Tests the commands `cirrus sql …`: statements, databases, files, schemas, and the shell, which
+//! can run scripts. They print tables for people and JSON for programs, and their errors explain
+//! what is wrong.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -835,7 +836,8 @@ async fn shell(cirrus: &CommandLine) -> TestResult {
         "{help:?}"
     );
 
-    // With `-o json`, each statement prints its own JSON object. If it fails, this object goes to standard error.
+    // With `-o json`, each statement prints its own JSON object. If it fails, this object goes to
+    // standard error.
     let script = "SELECT 1 AS one; DELETE FROM t WHERE id = 99;\nSELECT x;\n";
     let run = cirrus
         .run_with_input(&[&shell[..], &["-o", "json"]].concat(), script)

@@ -1,4 +1,5 @@
-//! `cirrus doctor` finds damage in a stopped node's directory, and `cirrus recover` goes on with a minority.
+//! `cirrus doctor` finds damage in a stopped node's directory, and `cirrus recover` goes on with a
+//! minority.
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_tests::backups::{files_below, wait_archived};

@@ -1,4 +1,5 @@
-//! After a restore or a recovery, the positions, versions and request ids of the former history are not mistaken for new ones.
+//! After a restore or a recovery, the positions, versions and request ids of the former history are
+//! not mistaken for new ones.
 
 use std::path::Path;
 

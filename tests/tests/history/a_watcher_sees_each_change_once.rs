@@ -43,7 +43,8 @@ fn watch(client: &Client, position: String, batch_size: u32) -> Changes {
     })
 }
 
-/// Reads until there were `total` changes, each of which must raise its counter by one. Returns the position.
+/// Reads until there were `total` changes, each of which must raise its counter by one. Returns the
+/// position.
 async fn read(
     changes: &mut Changes,
     counters: &mut BTreeMap<Vec<u8>, usize>,

@@ -1,5 +1,6 @@
-//! A wrong clock does not move a change to another moment, a full disk does not stop a backup, and a restore waits for free space. A backup
-//! that was stopped is not called complete, and a damaged file does not stop the later ones.
+//! A wrong clock does not move a change to another moment, a full disk does not stop a backup, and
+//! a restore waits for free space. A backup that was stopped is not called complete, and a damaged
+//! file does not stop the later ones.
 
 use std::path::Path;
 

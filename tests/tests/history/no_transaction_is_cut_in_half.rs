@@ -1,4 +1,5 @@
-//! Restores and reads of the past have a transaction completely or not at all. Where that cannot be, the operator learns who is concerned.
+//! Restores and reads of the past have a transaction completely or not at all. Where that cannot
+//! be, the operator learns who is concerned.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +27,8 @@ use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
 use serde_json::Value;
 
-/// Every account begins with 0. One whose name begins with "db" is in a database, and any other is a key.
+/// Every account begins with 0. One whose name begins with "db" is in a database, and any other is
+/// a key.
 const ACCOUNTS: [&str; 12] = [
     "k0", "k1", "k2", "k3", "k4", "k5", "db0", "db1", "db2", "db3", "db4", "db5",
 ];

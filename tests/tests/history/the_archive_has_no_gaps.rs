@@ -23,7 +23,8 @@ fn write(client: &Client) -> Writers {
         let client = client.clone();
         async move {
             client.put(format!("key{number}"), "value").await?;
-            // The outages last for many seconds. A few writes in each interval of the archive are enough to show a gap.
+            // The outages last for many seconds. A few writes in each interval of the archive are
+            // enough to show a gap.
             if !tier::is_full() {
                 tokio::time::sleep(Duration::from_millis(60)).await;
             }
@@ -271,7 +272,8 @@ async fn the_time_before_a_pause_can_still_be_restored() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn yesterdays_directory_does_not_continue_todays_archive() -> TestResult {
-    // The second history is shorter than the first one, or longer by the time that the archive can be reached.
+    // The second history is shorter than the first one, or longer by the time that the archive can
+    // be reached.
     for writes in [3, 60] {
         let (mut cluster, client) = TestCluster::with_shape(1, 1).await?;
         let (url, directory) = (

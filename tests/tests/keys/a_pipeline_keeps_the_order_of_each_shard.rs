@@ -1,5 +1,5 @@
-//! On a pipeline, the requests to one shard take effect in the order in which they were sent, and a failed request does not stop the
-//! others.
+//! On a pipeline, the requests to one shard take effect in the order in which they were sent, and a
+//! failed request does not stop the others.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! A value with a time to live exists exactly until it expires, on every node and for every kind of request.
+//! A value with a time to live exists exactly until it expires, on every node and for every kind of
+//! request.
 #![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

@@ -1,4 +1,5 @@
-//! A segmentation fault in a call fails that call and its repetitions. Its node restarts once, and other users are served.
+//! A segmentation fault in a call fails that call and its repetitions. Its node restarts once, and
+//! other users are served.
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_proto::Reason;

@@ -72,8 +72,8 @@ async fn state(cluster: &TestCluster) -> Result<Vec<(String, u64, Vec<u64>)>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deployment_that_fails_midway_leaves_all_as_it_was() -> TestResult {
-    // The cluster's limit on the size of a library is lower than the one that `deploy` checks before it begins, so the deployment fails
-    // midway.
+    // The cluster's limit on the size of a library is lower than the one that `deploy` checks
+    // before it begins, so the deployment fails midway.
     let config = "[limits]\nlibrary_bytes = 2048\n".to_owned();
     let cluster = TestCluster::start(ClusterOptions {
         nodes: 1,
@@ -235,7 +235,8 @@ async fn tests_decide_and_libraries_of_the_cluster_are_found() -> TestResult {
         "{report}"
     );
 
-    // An unchanged library is deployed again if another version of a library that it requires has been activated.
+    // An unchanged library is deployed again if another version of a library that it requires has
+    // been activated.
     client
         .admin()
         .upload_library("money", "function cents(n) return n * 1000 end".as_bytes())
@@ -316,7 +317,8 @@ async fn schemas_are_tested_and_deployed_with_the_libraries_that_use_them() -> T
     let counted = cirrus(&cluster, &["proc", "call", "orders.count", "--key", "ada"]).await?;
     assert_eq!((counted.0, counted.1.trim()), (0, "1"));
 
-    // Deploying the same files again changes nothing. If only a schema has changed, the schema is deployed.
+    // Deploying the same files again changes nothing. If only a schema has changed, the schema is
+    // deployed.
     assert_eq!(
         deploy(&cluster, &directory, &[]).await?.1["outcome"],
         "unchanged"

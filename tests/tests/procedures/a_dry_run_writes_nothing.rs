@@ -1,4 +1,5 @@
-//! A dry run returns the steps and effects of a procedure call, but changes nothing. A traced call returns its steps, and takes effect.
+//! A dry run returns the steps and effects of a procedure call, but changes nothing. A traced call
+//! returns its steps, and takes effect.
 #![allow(clippy::unwrap_used)]
 
 use cirrus_proto::Reason;
@@ -159,7 +160,8 @@ async fn what_a_call_would_do_is_told_and_not_done() -> TestResult {
         );
         assert!(failed.cpu_us > 0 && failed.memory_bytes > 0, "{failed:?}");
         assert_eq!(node.value("{a}3").await?, None);
-        // The procedure's own error is remembered under the request id. Any other failure leaves the id unused.
+        // The procedure's own error is remembered under the request id. Any other failure leaves
+        // the id unused.
         match reason {
             Reason::ProcedureFailed => {
                 assert_eq!(

@@ -1,4 +1,5 @@
-//! A library with limits gets only its share of each node's resources, and other libraries are not affected.
+//! A library with limits gets only its share of each node's resources, and other libraries are not
+//! affected.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
@@ -49,7 +50,8 @@ struct Fixture {
 
 impl Fixture {
     async fn start() -> Result<Fixture> {
-        // A call may run for ten times its CPU limit, so this setting lets it sleep for half a minute.
+        // A call may run for ten times its CPU limit, so this setting lets it sleep for half a
+        // minute.
         let config = "[limits]\ncall_cpu_ms = 3000\n".to_owned();
         let cluster = TestCluster::start(ClusterOptions {
             config,
@@ -72,7 +74,8 @@ impl Fixture {
         })
     }
 
-    /// Calls `procedure` through all nodes while a call to `held.hold` is running on the node that leads both shards.
+    /// Calls `procedure` through all nodes while a call to `held.hold` is running on the node that
+    /// leads both shards.
     async fn beside_another(&self, procedure: &str) -> Result<Vec<Result<Vec<u8>, Status>>> {
         let holding = tokio::spawn({
             let (node, here) = (self.nodes[0].clone(), self.here.clone());
@@ -148,7 +151,8 @@ async fn beyond_its_number_of_calls_they_are_refused_at_once() -> TestResult {
     for outcome in fixture.beside_another("other.quick").await? {
         assert_eq!(outcome?, b"quick", "others are not limited");
     }
-    // The limit covers all versions of a library: the active one, and any other version that a caller names.
+    // The limit covers all versions of a library: the active one, and any other version that a
+    // caller names.
     nodes[0].upload("held", source).await?;
     all_busy(fixture.beside_another("held.quick").await?);
     all_busy(fixture.beside_another("held@1.quick").await?);
@@ -229,7 +233,8 @@ async fn beyond_its_number_of_calls_they_are_refused_at_once() -> TestResult {
     Ok(())
 }
 
-/// How many calls to the library `greedy` succeeded, how much CPU time they took, and how many calls were refused.
+/// How many calls to the library `greedy` succeeded, how much CPU time they took, and how many
+/// calls were refused.
 #[derive(Default)]
 struct Taken {
     succeeded: usize,
@@ -266,7 +271,8 @@ async fn be_greedy(node: NodeClient, key: String, stop: Arc<AtomicBool>) -> Resu
                     "{wait:?}"
                 );
                 taken.refused += 1;
-                // Wait for only a quarter of the delay that the node asked for, as a greedy client would.
+                // Wait for only a quarter of the delay that the node asked for, as a greedy client
+                // would.
                 tokio::time::sleep(wait / 4).await;
             }
         }
@@ -297,8 +303,8 @@ async fn be_modest(client: Client, stop: Arc<AtomicBool>) -> Result<usize> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn beyond_its_share_of_cpu_time_calls_are_refused_and_others_go_on() -> TestResult {
     const PERCENT: u32 = 10;
-    /// The library may exceed its budget by this much CPU time for each of the node's shards. The CPU time of a call is known only after
-    /// the call, and each shard may be running one.
+    /// The library may exceed its budget by this much CPU time for each of the node's shards. The
+    /// CPU time of a call is known only after the call, and each shard may be running one.
     const CALL_LIMIT: Duration = Duration::from_millis(100);
     const SHARDS: u32 = 4;
     let cluster = TestCluster::start(ClusterOptions {
@@ -327,7 +333,8 @@ async fn beyond_its_share_of_cpu_time_calls_are_refused_and_others_go_on() -> Te
         })
         .collect();
     let modest = tokio::spawn(be_modest(cluster.client(false).await?, stop.clone()));
-    // After this time the library's share matters more than the burst that it may use at the beginning.
+    // After this time the library's share matters more than the burst that it may use at the
+    // beginning.
     eventually("six seconds are over", async || {
         ensure!(began.elapsed() > Duration::from_secs(6));
         Ok(())

@@ -1,5 +1,5 @@
-//! A procedure that is declared read-only runs as a read: it adds nothing to the log, and any replica serves it with the consistency that
-//! the caller chose.
+//! A procedure that is declared read-only runs as a read: it adds nothing to the log, and any
+//! replica serves it with the consistency that the caller chose.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -192,7 +192,8 @@ async fn and_needs_no_majority_where_stale_will_do() -> TestResult {
     })
     .await?;
 
-    // The follower runs the call itself, so the list names the follower as the call's node. The call can be killed through any node.
+    // The follower runs the call itself, so the list names the follower as the call's node. The
+    // call can be killed through any node.
     let caller = node.clone();
     let endless = request("endless", &[], ReadConsistency::Stale);
     let called = tokio::spawn(async move { call(&caller, endless).await });
@@ -261,8 +262,9 @@ async fn and_only_once_if_it_is_stopped_after_it_found_an_expired_value() -> Tes
     };
     node.put_request(short_lived).await?;
     tokio::time::sleep(Duration::from_millis(60)).await;
-    // If a call's answer depends on an expired value, the node stores the shard's clock, so that later leaders agree that the value has
-    // expired, and then runs the call again. This call is stopped before it has an answer, so it must not run again.
+    // If a call's answer depends on an expired value, the node stores the shard's clock, so that
+    // later leaders agree that the value has expired, and then runs the call again. This call is
+    // stopped before it has an answer, so it must not run again.
     let stopped = call(
         &node,
         request("endless", &[], ReadConsistency::Linearizable),

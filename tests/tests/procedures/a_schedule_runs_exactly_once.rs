@@ -1,5 +1,5 @@
-//! Each tick of a schedule runs exactly once, even if leaders fail or are paused. A schedule exists until it is deleted, and reports its
-//! progress.
+//! Each tick of a schedule runs exactly once, even if leaders fail or are paused. A schedule exists
+//! until it is deleted, and reports its progress.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -20,8 +20,8 @@ use cirrus_tests::outcome::TestResult;
 use cirrus_tests::shards::keys_of_shard;
 use cirrus_tests::wait::eventually;
 
-/// The procedure `count` records the number of each tick, and counts its own runs. Like the periodic functions of Tokyo Tyrant, it returns
-/// nothing.
+/// The procedure `count` records the number of each tick, and counts its own runs. Like the
+/// periodic functions of Tokyo Tyrant, it returns nothing.
 const LIBRARY: &str = r#"
     ---@procedure count
     ---@param label string
@@ -65,7 +65,8 @@ fn schedule(
     }
 }
 
-/// Returns a schedule with its progress. Fails if the schedule's shard does not report the progress.
+/// Returns a schedule with its progress. Fails if the schedule's shard does not report the
+/// progress.
 async fn listed(client: &Client, name: &str) -> Result<ScheduleStatus> {
     let answer = client.admin().list_schedules().await?;
     let named = |status: &ScheduleStatus| {
@@ -129,7 +130,8 @@ async fn ask_for_turns(endpoints: Vec<String>, shard_id: u32, names: Vec<String>
                 let command = Command::own(command::Kind::RunSchedule(run));
                 let kind = Some(execute_request::Kind::Command(command));
                 let mut node = node.clone();
-                // The nodes refuse most of these requests. A request that they accept must not run a tick twice.
+                // The nodes refuse most of these requests. A request that they accept must not run
+                // a tick twice.
                 let asked = node.execute(ExecuteRequest { shard_id, kind });
                 let _ = tokio::time::timeout(Duration::from_millis(300), asked).await;
             }
@@ -170,7 +172,8 @@ async fn whatever_happens_to_leaders() -> TestResult {
             .unwrap();
         let leader = cluster.leader_of_shard(shard_id).await?;
         match round {
-            // The paused leader is deposed before it resumes, but may have been about to run a tick.
+            // The paused leader is deposed before it resumes, but may have been about to run a
+            // tick.
             1 => cluster.pause(leader)?,
             _ => cluster.kill9(leader).await?,
         }
@@ -241,7 +244,8 @@ async fn whatever_happens_to_leaders() -> TestResult {
     assert!(listed(&client, "all").await.is_err());
     assert!(!client.admin().delete_schedule("all").await?.deleted);
 
-    // This schedule runs only the newest tick that is due. It skips some ticks, and runs none twice.
+    // This schedule runs only the newest tick that is due. It skips some ticks, and runs none
+    // twice.
     let progress = client
         .admin()
         .delete_schedule("newest")
@@ -320,7 +324,8 @@ async fn schedules_outlive_their_nodes_and_a_name_may_come_back() -> TestResult 
         );
     }
 
-    // An identical request changes nothing, a different one is refused, and the scheduled library cannot be deleted.
+    // An identical request changes nothing, a different one is refused, and the scheduled library
+    // cannot be deleted.
     let again = client.admin().schedule_procedure(request.clone()).await?;
     assert_eq!(
         (again.created, again.schedule.as_ref()),

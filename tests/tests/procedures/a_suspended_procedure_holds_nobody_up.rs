@@ -1,4 +1,5 @@
-//! A procedure whose calls are killed repeatedly is suspended: further calls fail immediately, and all other requests still work.
+//! A procedure whose calls are killed repeatedly is suspended: further calls fail immediately, and
+//! all other requests still work.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -17,8 +18,8 @@ use cirrus_tests::tier::size;
 use cirrus_tests::wait::{eventually, eventually_with_backoff};
 use tonic::{Code, Status};
 
-/// The procedure `spin` never ends unless the key's value is "well". The procedure `hold` sleeps for 15 s, which needs a CPU limit
-/// (`call_cpu_ms`) of more than a tenth of that.
+/// The procedure `spin` never ends unless the key's value is "well". The procedure `hold` sleeps
+/// for 15 s, which needs a CPU limit (`call_cpu_ms`) of more than a tenth of that.
 const LIBRARY: &str = "
     function spin(key)
         if kv.get(key) == 'well' then return 'well' end
@@ -155,7 +156,8 @@ async fn until_it_is_well_again_or_another_version_is_active() -> TestResult {
         ("loops.spin", leader, 3)
     );
 
-    // The library's other procedures are not suspended. Each node counts only the calls that it has killed itself.
+    // The library's other procedures are not suspended. Each node counts only the calls that it has
+    // killed itself.
     assert_eq!(node.call("loops.quick", here, &[]).await?, b"quick");
     let elsewhere = node.call("loops.spin", there, &[]).await.unwrap_err();
     assert_eq!(

@@ -1,5 +1,6 @@
-//! Many clients upload, activate, roll back and call libraries while leaders are killed. Each call runs a version that was active during
-//! the call, acknowledged changes are not lost, and every acknowledged call counts once.
+//! Many clients upload, activate, roll back and call libraries while leaders are killed. Each call
+//! runs a version that was active during the call, acknowledged changes are not lost, and every
+//! acknowledged call counts once.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -167,8 +168,9 @@ async fn call(
     Ok(calls)
 }
 
-/// Whether the version that a call ran may have been active during the call. It may have been activated by the last change that was
-/// acknowledged before the call began, or by a change that ran at the same time as the call.
+/// Whether the version that a call ran may have been active during the call. It may have been
+/// activated by the last change that was acknowledged before the call began, or by a change that
+/// ran at the same time as the call.
 fn was_active(changes: &[Change], call: &Call) -> bool {
     let settled = changes
         .iter()

@@ -1,4 +1,5 @@
-//! Any procedure call can be killed, through any node and whatever it does. A killed call changes nothing.
+//! Any procedure call can be killed, through any node and whatever it does. A killed call changes
+//! nothing.
 #![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, Instant};
@@ -11,7 +12,8 @@ use cirrus_tests::node_client::{NodeClient, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
 
-/// Names and bodies of procedures. Each would run for a minute, which is the limit that this test sets.
+/// Names and bodies of procedures. Each would run for a minute, which is the limit that this test
+/// sets.
 const ENDLESS: &[(&str, &str)] = &[
     ("loop", "while true do end"),
     ("sleep", "_sleep(60)"),
@@ -57,8 +59,9 @@ const ENDLESS: &[(&str, &str)] = &[
 const ENDLESS_SELECT: &str =
     "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT max(x) FROM n";
 
-/// Maximum time until a killed call has ended. Without the kill, the call would run for a minute. On an idle machine, a killed call ends
-/// within a few milliseconds. The test prints the actual time.
+/// Maximum time until a killed call has ended. Without the kill, the call would run for a minute.
+/// On an idle machine, a killed call ends within a few milliseconds. The test prints the actual
+/// time.
 const KILLED_WITHIN: Duration = Duration::from_secs(15);
 
 /// Every procedure makes this change to a database before it runs its body.
@@ -158,7 +161,8 @@ async fn whatever_it_does() -> TestResult {
             "{procedure}: {killed:?}"
         );
         assert!(took < KILLED_WITHIN, "{procedure}: {took:?}");
-        // The shard serves the next request immediately, and contains none of the killed call's changes.
+        // The shard serves the next request immediately, and contains none of the killed call's
+        // changes.
         assert_eq!(
             patient.call("stuck.quick", "{key}", &[]).await?,
             b"nothing",

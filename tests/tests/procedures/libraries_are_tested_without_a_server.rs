@@ -1,4 +1,5 @@
-//! `cirrus proc new` and `cirrus proc test` need no cluster, and report success or failure with their exit status.
+//! `cirrus proc new` and `cirrus proc test` need no cluster, and report success or failure with
+//! their exit status.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;

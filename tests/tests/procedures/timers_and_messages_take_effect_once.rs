@@ -1,5 +1,5 @@
-//! Each timer and each message takes effect once, and messages keep their order, through failovers, splits and restores. Nobody can forge a
-//! sender.
+//! Each timer and each message takes effect once, and messages keep their order, through failovers,
+//! splits and restores. Nobody can forge a sender.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! One user's timers and messages neither hold up those of others, nor escape the user's quota or the operator.
+//! One user's timers and messages neither hold up those of others, nor escape the user's quota or
+//! the operator.
 
 use anyhow::{Context as _, Result, ensure};
 use cirrus_client::Client;

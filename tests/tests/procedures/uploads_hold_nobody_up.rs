@@ -1,4 +1,5 @@
-//! A library never delays other clients or uses up a node's memory, however slow its source is to compile.
+//! A library never delays other clients or uses up a node's memory, however slow its source is to
+//! compile.
 #![allow(clippy::unwrap_used)]
 
 use std::fmt::Write as _;
@@ -15,8 +16,9 @@ use cirrus_tests::outcome::TestResult;
 const WRITERS: usize = 16;
 const MIB: u64 = 1024 * 1024;
 
-/// Returns a source that concatenates constants into 64 MB of strings. In an earlier version, the compiler evaluated these expressions, and
-/// each upload of such a source stopped all writes for seconds.
+/// Returns a source that concatenates constants into 64 MB of strings. In an earlier version, the
+/// compiler evaluated these expressions, and each upload of such a source stopped all writes for
+/// seconds.
 fn joined_constants() -> String {
     let mut source = format!("local a = {:?}\nlocal t = {{", "x".repeat(4000));
     for number in 0..16_000 {
@@ -75,7 +77,8 @@ async fn of_sources_that_the_compiler_would_take_long_for() -> TestResult {
     let gap = longest_gap(&cluster, async {
         let began = Instant::now();
         while began.elapsed() < Duration::from_secs(10) {
-            // Loading the library takes about as much memory as a call may use, so the node may refuse it.
+            // Loading the library takes about as much memory as a call may use, so the node may
+            // refuse it.
             if let Err(refused) = node.upload("large", source.as_str()).await {
                 assert_eq!(
                     reason(&refused),

@@ -1,4 +1,5 @@
-//! A client can connect to any node and follow the log lines of procedure calls on all nodes. This never slows the calls down.
+//! A client can connect to any node and follow the log lines of procedure calls on all nodes. This
+//! never slows the calls down.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};

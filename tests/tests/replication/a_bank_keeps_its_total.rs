@@ -1,4 +1,5 @@
-//! Transfers between shards are atomic and strictly serializable through faults, splits and moves, and leave no lock behind.
+//! Transfers between shards are atomic and strictly serializable through faults, splits and moves,
+//! and leave no lock behind.
 
 use std::time::Duration;
 

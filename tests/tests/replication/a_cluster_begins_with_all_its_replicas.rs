@@ -1,4 +1,5 @@
-//! All nodes create a cluster together, and no shard accepts a write before a majority of the nodes is running.
+//! All nodes create a cluster together, and no shard accepts a write before a majority of the nodes
+//! is running.
 #![allow(clippy::unwrap_used)]
 
 use anyhow::ensure;

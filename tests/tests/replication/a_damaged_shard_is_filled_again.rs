@@ -1,5 +1,5 @@
-//! If one shard's files on a node are damaged or missing, the node still serves its other shards, and gets the damaged shard's data again
-//! from the shard's leader.
+//! If one shard's files on a node are damaged or missing, the node still serves its other shards,
+//! and gets the damaged shard's data again from the shard's leader.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -55,7 +55,8 @@ async fn its_node_serves_on_and_its_leader_fills_it() -> TestResult {
             "no files" => std::fs::remove_dir_all(&shard)?,
             _ => std::fs::write(manifest(&shard)?, "this is no manifest")?,
         }
-        // If the other nodes do not answer, the node reports the problem, and leaves its files unchanged.
+        // If the other nodes do not answer, the node reports the problem, and leaves its files
+        // unchanged.
         for other in [1, 2] {
             cluster.pause(other)?;
         }
@@ -87,8 +88,8 @@ async fn its_node_serves_on_and_its_leader_fills_it() -> TestResult {
     Ok(())
 }
 
-/// Operators may remove the data of one node after another, as long as `cluster verify` succeeds in between. Therefore the command must
-/// fail while a shard has only one copy.
+/// Operators may remove the data of one node after another, as long as `cluster verify` succeeds in
+/// between. Therefore the command must fail while a shard has only one copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_with_one_copy_left_is_not_called_whole() -> TestResult {
     let options = ClusterOptions {

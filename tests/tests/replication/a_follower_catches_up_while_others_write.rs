@@ -1,4 +1,5 @@
-//! A follower that needs a snapshot catches up, even if the log is purged while the snapshot is being sent.
+//! A follower that needs a snapshot catches up, even if the log is purged while the snapshot is
+//! being sent.
 #![allow(clippy::unwrap_used)]
 
 use anyhow::ensure;

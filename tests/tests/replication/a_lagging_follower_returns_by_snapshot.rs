@@ -100,7 +100,8 @@ async fn a_follower_that_was_down_past_the_purge_catches_up() -> TestResult {
         "a key that was deleted meanwhile came back on the follower"
     );
 
-    // The follower counts as a replica again: while the other follower is down, writes need this one.
+    // The follower counts as a replica again: while the other follower is down, writes need this
+    // one.
     let other = cluster
         .node_ids()
         .into_iter()

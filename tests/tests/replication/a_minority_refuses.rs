@@ -1,4 +1,5 @@
-//! Without a majority, a node refuses writes and linearizable reads. It serves only reads that accept stale data.
+//! Without a majority, a node refuses writes and linearizable reads. It serves only reads that
+//! accept stale data.
 #![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, Instant};
@@ -11,7 +12,8 @@ use cirrus_tests::node_client::{NodeClient, reason};
 use cirrus_tests::outcome::TestResult;
 use cirrus_tests::wait::eventually;
 
-/// Deadline for the requests that the node must refuse. That it answers by then is tested in the simulator.
+/// Deadline for the requests that the node must refuse. That it answers by then is tested in the
+/// simulator.
 const DEADLINE: Duration = Duration::from_secs(3);
 
 /// Whether a node without a majority may answer a request with this error.
@@ -59,7 +61,8 @@ async fn one_survivor_of_three_serves_stale_reads_only() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions::failover(1)).await?;
     let client = cluster.client(true).await?;
     client.put("kept", "value").await?;
-    // The survivor is a follower in the first round and the leader in the second, because the two refuse requests for different reasons.
+    // The survivor is a follower in the first round and the leader in the second, because the two
+    // refuse requests for different reasons.
     for leader_survives in [false, true] {
         let leader = cluster.leader_of_shard(1).await?;
         let survivor = match leader_survives {
@@ -86,7 +89,8 @@ async fn one_survivor_of_three_serves_stale_reads_only() -> TestResult {
             cluster.kill9(node_id).await?;
         }
         assert_refuses(&node, "kept").await?;
-        // By now, a surviving leader has noticed that it has lost its followers. It must still refuse.
+        // By now, a surviving leader has noticed that it has lost its followers. It must still
+        // refuse.
         assert_refuses(&node, "kept").await?;
         let stale = node.get("kept", ReadConsistency::Stale).await?;
         assert_eq!(stale.value, "value", "a stale read needs no majority");
@@ -94,7 +98,8 @@ async fn one_survivor_of_three_serves_stale_reads_only() -> TestResult {
             cluster.start_again(node_id)?;
         }
         cluster.wait_ready().await?;
-        // The refused put may have taken effect later. The key must have one of the two values, and accept writes.
+        // The refused put may have taken effect later. The key must have one of the two values, and
+        // accept writes.
         let value = eventually("the survivor reads again", async || {
             Ok(node.value("kept").await?)
         })

@@ -1,5 +1,5 @@
-//! A leader that was paused (SIGSTOP) while another one was elected causes no harm when it resumes: it answers no reads from its outdated
-//! data, and acknowledges no write that is then lost.
+//! A leader that was paused (SIGSTOP) while another one was elected causes no harm when it resumes:
+//! it answers no reads from its outdated data, and acknowledges no write that is then lost.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -19,7 +19,8 @@ async fn a_read_sent_to_it_while_it_slept_is_not_stale() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions::failover(1)).await?;
     for round in 1..=3 {
         let leader = cluster.leader_of_shard(1).await?;
-        // The client connects before the pause, so that the requests below are in the node's socket when the node resumes.
+        // The client connects before the pause, so that the requests below are in the node's socket
+        // when the node resumes.
         let sleeper = NodeClient::new(&cluster.endpoint(leader)?, Duration::from_secs(20))?;
         eventually("the leader takes a write, and a read", async || {
             sleeper.put("watched", format!("old {round}")).await?;
@@ -50,7 +51,8 @@ async fn a_read_sent_to_it_while_it_slept_is_not_stale() -> TestResult {
             let sleeper = sleeper.clone();
             tokio::spawn(async move { sleeper.put("written", "by a sleeper").await })
         };
-        // After this time, the requests should have reached the paused node's socket. The test is also valid if they have not.
+        // After this time, the requests should have reached the paused node's socket. The test is
+        // also valid if they have not.
         tokio::time::sleep(Duration::from_millis(300)).await;
         cluster.resume(leader)?;
 
@@ -91,7 +93,8 @@ async fn pauses_under_load_keep_the_history_linearizable() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions::failover(2)).await?;
     let status = cluster.status().await?;
     for round in 0..size(2, 3) {
-        // Each round has new clients. A client changes its node after a failure, so that earlier ones might all be at the paused node.
+        // Each round has new clients. A client changes its node after a failure, so that earlier
+        // ones might all be at the paused node.
         let keys = keys_of_shard(&status, 1, &format!("paused{round}"), 32);
         let mix = Mix {
             call: 0,

@@ -1,5 +1,6 @@
-//! A node that receives SIGTERM hands over the leadership of its shards, answers the requests that are still running, and exits. No
-//! request is lost, and none has an unknown outcome. How soon it exits is tested in the simulator (crates/tools/simulator/tests/timing.rs).
+//! A node that receives SIGTERM hands over the leadership of its shards, answers the requests that
+//! are still running, and exits. No request is lost, and none has an unknown outcome. How soon it
+//! exits is tested in the simulator (crates/tools/simulator/tests/timing.rs).
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -22,7 +23,8 @@ const PINNED: u64 = 4;
 /// Number of keys. They are spread over all shards.
 const KEYS: u64 = 16;
 
-/// The outcomes of a client's writes. The client uses only one node, without request ids or retries.
+/// The outcomes of a client's writes. The client uses only one node, without request ids or
+/// retries.
 #[derive(Default)]
 pub(crate) struct Found {
     pub(crate) acknowledged: BTreeMap<String, i64>,
@@ -123,7 +125,8 @@ async fn clients_of_that_node_alone_know_what_became_of_each_request() -> TestRe
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_restart_fails_no_request() -> TestResult {
     let mut cluster = TestCluster::three_nodes().await?;
-    // Without request ids, a client resends a request only if the first attempt certainly had no effect.
+    // Without request ids, a client resends a request only if the first attempt certainly had no
+    // effect.
     for request_ids in [false, true] {
         let client = cluster.client(request_ids).await?;
         let name = format!("rolling-{request_ids}");
@@ -231,7 +234,8 @@ async fn all_nodes_stop_together_and_lose_nothing() -> TestResult {
     cluster.wait_ready().await?;
     for client in clients {
         let found = client.await?;
-        // Each client has at most one running request when the nodes lose their majority, so at most one of its outcomes is unknown.
+        // Each client has at most one running request when the nodes lose their majority, so at
+        // most one of its outcomes is unknown.
         assert!(found.unknown.len() <= 1, "{:?}", found.unknown);
         let acknowledged: i64 = found.acknowledged.values().sum();
         let mut sum = 0;

@@ -1,5 +1,6 @@
-//! If two of three nodes are dead, the third reports this in its health checks, its status and its answers to clients. How soon it does is
-//! tested in the simulator (crates/tools/simulator/tests/timing.rs).
+//! If two of three nodes are dead, the third reports this in its health checks, its status and its
+//! answers to clients. How soon it does is tested in the simulator
+//! (crates/tools/simulator/tests/timing.rs).
 #![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, Instant};
@@ -29,7 +30,8 @@ async fn health(address: &str) -> Result<ServingStatus> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whether_it_followed_or_led() -> TestResult {
     let mut cluster = TestCluster::start(ClusterOptions::failover(3)).await?;
-    // Each node leads one of the shards 1 to 3, so the surviving node led one shard and followed in two.
+    // Each node leads one of the shards 1 to 3, so the surviving node led one shard and followed in
+    // two.
     cluster.wait_spread().await?;
     for survivor in [1, 2] {
         let dead: Vec<u64> = cluster

@@ -1,5 +1,6 @@
-//! A node that lost its data restarts with the same command line. It does not vote under its old identity. The others automatically send it
-//! the data again while clients write, and no acknowledged write is lost.
+//! A node that lost its data restarts with the same command line. It does not vote under its old
+//! identity. The others automatically send it the data again while clients write, and no
+//! acknowledged write is lost.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -13,7 +14,8 @@ use cirrus_tests::tier::size;
 use cirrus_tests::wait::eventually;
 use cirrus_tests::writers::Writers;
 
-/// Keeps the log so short that the lost data cannot be recovered from it. The node must receive a snapshot.
+/// Keeps the log so short that the lost data cannot be recovered from it. The node must receive a
+/// snapshot.
 const SHORT_LOG: &str = "[replication]\nsnapshot_log_entries = 200\nkeep_log_entries = 50\n";
 
 async fn put(client: &Client, number: usize) -> anyhow::Result<()> {
@@ -91,10 +93,12 @@ async fn two_wiped_nodes_never_make_a_quorum_that_has_forgotten() -> TestResult 
         Ok(())
     };
     cluster.client(true).await?.put("key", "kept").await?;
-    // A stop flushes the value to node 1's state. Otherwise, it could not serve the value after its restart, without a majority.
+    // A stop flushes the value to node 1's state. Otherwise, it could not serve the value after its
+    // restart, without a majority.
     eventually("node 1 has the value", async || is_kept(&cluster).await).await?;
     cluster.stop(1).await?;
-    // After two of three disks are lost, one node has the only copy of the data, but cannot know that.
+    // After two of three disks are lost, one node has the only copy of the data, but cannot know
+    // that.
     cluster.kill9_all().await?;
     cluster.wipe(2)?;
     cluster.wipe(3)?;

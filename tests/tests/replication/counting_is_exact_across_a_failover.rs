@@ -1,4 +1,5 @@
-//! An unchanged script for Tokyo Tyrant counts every acknowledged call once, even if the leader dies and clients retry.
+//! An unchanged script for Tokyo Tyrant counts every acknowledged call once, even if the leader
+//! dies and clients retry.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;

@@ -1,4 +1,5 @@
-//! A new cluster elects a leader for every shard. A node that receives SIGTERM hands over the leadership of its shards before it stops.
+//! A new cluster elects a leader for every shard. A node that receives SIGTERM hands over the
+//! leadership of its shards before it stops.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

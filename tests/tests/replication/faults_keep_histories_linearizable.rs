@@ -1,6 +1,7 @@
 //! Histories remain linearizable while random faults hit the nodes and the network between them.
 //!
-//! The same `CIRRUS_TEST_SEED` repeats the faults, but not the whole run, since the timing of processes and threads varies.
+//! The same `CIRRUS_TEST_SEED` repeats the faults, but not the whole run, since the timing of
+//! processes and threads varies.
 #![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, Instant};
@@ -82,8 +83,9 @@ async fn clients_see_one_order_through_all_faults() -> TestResult {
         mix: Mix::ALL,
         pause: Duration::from_millis(4),
     };
-    // Half of the history comes from clients that never retry. The other half comes from the Rust client, which retries with request ids.
-    // The two halves use different keys, since each half is checked separately.
+    // Half of the history comes from clients that never retry. The other half comes from the Rust
+    // client, which retries with request ids. The two halves use different keys, since each half is
+    // checked separately.
     let direct = workload.clone().start(Access::Nodes(cluster.all_nodes()?));
     let retried_keys: Vec<String> = keys.iter().map(|key| format!("retried-{key}")).collect();
     let retried = Workload {

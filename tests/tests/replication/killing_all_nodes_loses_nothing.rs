@@ -1,4 +1,5 @@
-//! If all nodes are killed at the same time and restarted, no acknowledged write is lost, and the cluster works again.
+//! If all nodes are killed at the same time and restarted, no acknowledged write is lost, and the
+//! cluster works again.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

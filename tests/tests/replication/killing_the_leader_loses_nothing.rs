@@ -1,5 +1,6 @@
-//! After a shard's leader is killed with `kill -9` under load, the shard accepts writes again, no acknowledged write is lost, and the
-//! history is linearizable. How soon it accepts them is tested in the simulator (crates/tools/simulator/tests/timing.rs).
+//! After a shard's leader is killed with `kill -9` under load, the shard accepts writes again, no
+//! acknowledged write is lost, and the history is linearizable. How soon it accepts them is tested
+//! in the simulator (crates/tools/simulator/tests/timing.rs).
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;

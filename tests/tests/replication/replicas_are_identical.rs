@@ -1,5 +1,5 @@
-//! All replicas of a shard have the same data, even after statements that use random numbers and the time. If a replica differs, `cirrus
-//! cluster verify` finds it.
+//! All replicas of a shard have the same data, even after statements that use random numbers and
+//! the time. If a replica differs, `cirrus cluster verify` finds it.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -18,7 +18,8 @@ use tokio::process::Command;
 
 const CLIENTS: usize = 8;
 
-/// Returns statements that would have a different result on each replica if each replica ran them itself.
+/// Returns statements that would have a different result on each replica if each replica ran them
+/// itself.
 fn nondeterministic(number: usize) -> Vec<SqlStatement> {
     let insert = "INSERT INTO drawn (number, at, dice, noise) VALUES (?, datetime('now'), \
                   random(), randomblob(40))";
@@ -123,7 +124,8 @@ async fn after_random_writes_and_a_leaders_death() -> TestResult {
         made.count(),
         3
     );
-    // The comparison proves something only if the databases contain random values. Check that they contain many different ones.
+    // The comparison proves something only if the databases contain random values. Check that they
+    // contain many different ones.
     for one in &databases {
         let drawn = "SELECT count(*) > 20 AND count(DISTINCT noise) >= count(number), \
                      count(DISTINCT dice) > 20 FROM drawn";

@@ -79,8 +79,8 @@ fn a_stale_read_is_caught() {
 
 #[test]
 fn reads_that_go_back_in_time_are_caught() {
-    // The put overlaps with both reads, so each may see the old or the new value. But the second read must not see the old value if the
-    // first saw the new one.
+    // The put overlaps with both reads, so each may see the old or the new value. But the second
+    // read must not see the old value if the first saw the new one.
     let put = done(1, 1, Put(1), 10, Outcome::Stored);
     let reads = |first, second| {
         [
@@ -179,7 +179,8 @@ fn an_unknown_outcome_may_happen_late_or_never_but_only_once_and_not_early() {
 
 #[test]
 fn a_put_of_the_same_value_is_not_taken_for_a_read() {
-    // The second put of 5 must be placed after the delete, although its answer would also fit before the delete.
+    // The second put of 5 must be placed after the delete, although its answer would also fit
+    // before the delete.
     accepts(&[
         done(1, 1, Put(5), 2, Outcome::Stored),
         done(2, 3, Put(5), 10, Outcome::Stored),
@@ -188,9 +189,10 @@ fn a_put_of_the_same_value_is_not_taken_for_a_read() {
     ]);
 }
 
-/// Returns the history of clients that use a real linearizable register. `choices` determine the order of their steps: each operation is
-/// invoked, takes effect at one moment, and returns, with steps of other clients in between. Some clients never learn the outcome of an
-/// operation. With fewer `values`, more operations are identical.
+/// Returns the history of clients that use a real linearizable register. `choices` determine the
+/// order of their steps: each operation is invoked, takes effect at one moment, and returns, with
+/// steps of other clients in between. Some clients never learn the outcome of an operation. With
+/// fewer `values`, more operations are identical.
 fn real_history(client_count: usize, values: i64, choices: &[(u8, u8, i8)]) -> Vec<Event> {
     enum Client {
         Idle,
@@ -279,8 +281,8 @@ fn perform(value: &mut Option<i64>, operation: Operation) -> Outcome {
     }
 }
 
-/// Decides directly by the definition whether a history is linearizable: tries all orders of the answered operations with any subset of the
-/// unknown ones. This is slow.
+/// Decides directly by the definition whether a history is linearizable: tries all orders of the
+/// answered operations with any subset of the unknown ones. This is slow.
 fn legal_order_exists(events: &[Event], used: u32, value: Option<i64>) -> bool {
     let waiting = |index: &usize| used & (1 << index) == 0;
     let must: Vec<usize> = (0..events.len())
@@ -336,7 +338,8 @@ proptest! {
         prop_assert!(matches!(verdict(&events), Verdict::Violated(_)), "accepted: {:#?}", events);
     }
 
-    /// The checker and the definition agree on small histories in which one answer was changed at random.
+    /// The checker and the definition agree on small histories in which one answer was changed at
+    /// random.
     #[test]
     fn the_checker_agrees_with_the_definition(
         client_count in 1usize..5,
@@ -376,7 +379,8 @@ fn ten_thousand_operations_on_one_key_are_checked_in_seconds() {
     let choices: Vec<(u8, u8, i8)> = (0..32_000)
         .map(|_| {
             let bits = next();
-            // A few operations end with an unknown outcome, about as many as several faults leave on one key.
+            // A few operations end with an unknown outcome, about as many as several faults leave
+            // on one key.
             let what = if bits.is_multiple_of(4000) {
                 1
             } else {
@@ -400,7 +404,8 @@ fn ten_thousand_operations_on_one_key_are_checked_in_seconds() {
     accepts(&events);
     let accepted_in = cpu_time() - started;
 
-    // The last read returns a value that was never written. To reject it, the checker must try every order of the operations before it.
+    // The last read returns a value that was never written. To reject it, the checker must try
+    // every order of the operations before it.
     let read = events
         .iter_mut()
         .rfind(|event| matches!(event.returned, Some((_, Outcome::Value(_)))))

@@ -1,4 +1,5 @@
-//! Runs every command in the README and in `docs/`, page by page, and compares its output with the page.
+//! Runs every command in the README and in `docs/`, page by page, and compares its output with the
+//! page.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -17,11 +18,13 @@ struct Page {
     shards: u32,
     /// The beginnings of commands that the test does not run.
     untyped: &'static [&'static str],
-    /// The beginnings of commands whose output depends on the cluster, the date or the reader's data.
+    /// The beginnings of commands whose output depends on the cluster, the date or the reader's
+    /// data.
     varying: &'static [&'static str],
 }
 
-/// The beginning of the commands that start a cluster. The test skips them, because it has already started one on free ports.
+/// The beginning of the commands that start a cluster. The test skips them, because it has already
+/// started one on free ports.
 const STARTS_CLUSTER: &str = "cirrus dev";
 
 const README: Page = Page {
@@ -126,7 +129,8 @@ const OPERATIONS: Page = Page {
     name: "docs/operations.md",
     nodes: 0,
     shards: 0,
-    // These commands need three machines, or systemd. Other tests start nodes with these flags, and run the service's command.
+    // These commands need three machines, or systemd. Other tests start nodes with these flags, and
+    // run the service's command.
     untyped: &[
         "cirrus serve --advertise a.example:7100",
         "cirrus cluster init",
@@ -173,7 +177,8 @@ const CONTAINERS: Page = Page {
     name: "docs/containers.md",
     nodes: 0,
     shards: 0,
-    // These need Docker or Kubernetes. scripts/ci/check-containers takes the same steps without them.
+    // These need Docker or Kubernetes. scripts/ci/check-containers takes the same steps without
+    // them.
     untyped: &[
         "docker",
         "export",
@@ -226,7 +231,8 @@ impl Page {
         Ok(steps)
     }
 
-    /// Runs the page's commands in a new directory, on a new cluster. Returns the reader, which can run more commands.
+    /// Runs the page's commands in a new directory, on a new cluster. Returns the reader, which can
+    /// run more commands.
     async fn type_all(&self) -> Result<(TestCluster, Reader)> {
         let secure = self.name == SECURITY.name;
         let options = ClusterOptions {
@@ -377,7 +383,8 @@ async fn about_moving_in() -> TestResult {
     Ok(())
 }
 
-/// Fails if a page has commands but is not in [`PAGES`], or if a command in its `untyped` or `varying` list is no longer on the page.
+/// Fails if a page has commands but is not in [`PAGES`], or if a command in its `untyped` or
+/// `varying` list is no longer on the page.
 #[test]
 fn no_page_is_left_out() -> TestResult {
     let mut found = vec!["README.md".to_owned()];

@@ -1,4 +1,5 @@
-//! Each package made by `scripts/release/package` installs a program that runs a node, stores a key, and reports its state to systemd.
+//! Each package made by `scripts/release/package` installs a program that runs a node, stores a
+//! key, and reports its state to systemd.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -55,7 +56,8 @@ async fn package(kind: &str, directory: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Sets environment variables that give the node free ports and a separate data directory. They override the configuration file.
+/// Sets environment variables that give the node free ports and a separate data directory. They
+/// override the configuration file.
 fn in_a_corner(command: &mut Command, directory: &Path) {
     command.envs([
         ("CIRRUS_LISTEN", "127.0.0.1:0"),
@@ -239,7 +241,8 @@ async fn the_wheel_puts_cirrus_on_the_path() -> TestResult {
     Ok(())
 }
 
-/// Waits until the node sends systemd a message with a line that begins with `what`. Returns this message.
+/// Waits until the node sends systemd a message with a line that begins with `what`. Returns this
+/// message.
 async fn told(socket: &UnixDatagram, what: &str) -> Result<String> {
     let mut earlier = Vec::new();
     let wait = async {
@@ -333,8 +336,9 @@ async fn the_debian_packages_service_runs_and_reports() -> TestResult {
     Ok(())
 }
 
-/// A node need not find the other nodes before it reports to systemd that it has started. Otherwise, `systemctl start` would block on the
-/// first nodes of a cluster until the last ones are installed.
+/// A node need not find the other nodes before it reports to systemd that it has started.
+/// Otherwise, `systemctl start` would block on the first nodes of a cluster until the last ones are
+/// installed.
 #[tokio::test]
 async fn a_node_that_waits_for_others_has_started() -> TestResult {
     let directory = TempDir::new()?;

@@ -23,7 +23,8 @@ const FOLDERS: [&str; 9] = [
 const GENERATED_FOLDERS: [&str; 2] = ["node_modules", "target"];
 /// Lua and SQL are left out, because the docs name many such files that the reader is to write.
 const SOURCE_EXTENSIONS: [&str; 8] = ["md", "patch", "proto", "py", "rs", "sh", "ts", "tsx"];
-/// Tests are named by sentences. Shorter names are mostly those of settings, or of other programs' functions.
+/// Tests are named by sentences. Shorter names are mostly those of settings, or of other programs'
+/// functions.
 const TEST_NAME_WORDS_MIN: usize = 4;
 /// Our metrics and crates, and SQLite's functions, have long names without being tests.
 const OTHER_PREFIXES: [&str; 2] = ["cirrus_", "sqlite3_"];
@@ -149,7 +150,8 @@ impl Repository {
     }
 }
 
-/// Returns the function or field that a line declares. Fields count, because some settings have names as long as a test's.
+/// Returns the function or field that a line declares. Fields count, because some settings have
+/// names as long as a test's.
 fn declared_name(line: &str) -> Option<&str> {
     let is_modifier = |word: &&str| {
         matches!(
@@ -166,7 +168,8 @@ fn declared_name(line: &str) -> Option<&str> {
     }
 }
 
-/// Whether the last parts of a path are the cited ones. Pages leave out the folders that their context gives.
+/// Whether the last parts of a path are the cited ones. Pages leave out the folders that their
+/// context gives.
 fn ends_like(path: &str, cited: &str) -> bool {
     let mut parts = path.rsplit('/');
     let mut patterns = cited.trim_end_matches('/').rsplit('/');
@@ -187,7 +190,8 @@ fn words_in_code(page: &str) -> Vec<&str> {
     let prose = page.split("```").step_by(2);
     let spans = prose.flat_map(|text| text.split('`').skip(1).step_by(2));
 
-    // Examples invent files and functions, so in a block only a path into our folders is a citation.
+    // Examples invent files and functions, so in a block only a path into our folders is a
+    // citation.
     let blocks = page.split("```").skip(1).step_by(2);
     let paths_in_blocks = blocks
         .flat_map(words)

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// Maximum width of a comment. A wider comment does not fit next to a second file on a screen.
-const COMMENT_CHARS_MAX: usize = 140;
+/// Maximum width of a comment. It is rustfmt's width for code; rustfmt leaves comments alone.
+const COMMENT_CHARS_MAX: usize = 100;
 /// Maximum number of words in the README, besides its code blocks. The rest belongs in `docs/`.
 const README_WORDS_MAX: usize = 800;
 
@@ -41,22 +41,24 @@ fn assert_none(problems: &[String]) {
 }
 
 #[test]
-fn comments_fit_a_screen() {
+fn comments_are_no_wider_than_code() {
     let mut problems = Vec::new();
     for (path, text) in files(&["crates", "tests"], "rs") {
+        let mut is_in_block = false;
         for (line, number) in text.lines().zip(1..) {
-            let comment = line
-                .trim_start()
-                .strip_prefix("//")
-                .unwrap_or_default()
-                .trim_start_matches(['/', '!', ' ']);
+            let Some(comment) = line.trim_start().strip_prefix("//") else {
+                continue;
+            };
+            let comment = comment.trim_start_matches(['/', '!', ' ']);
+            if comment.starts_with("```") {
+                is_in_block = !is_in_block;
+            }
+
             // Tables and drawings cannot be wrapped.
-            let is_text = !comment.starts_with('|') && !comment.contains(['─', '│']);
-            if is_text && !comment.is_empty() && line.chars().count() > COMMENT_CHARS_MAX {
-                problems.push(format!(
-                    "{}:{number}: a comment wider than {COMMENT_CHARS_MAX}",
-                    path.display()
-                ));
+            let is_prose = !is_in_block && !comment.starts_with('|');
+            if is_prose && line.chars().count() > COMMENT_CHARS_MAX {
+                let file = path.display();
+                problems.push(format!("{file}:{number}: wider than {COMMENT_CHARS_MAX}"));
             }
         }
     }
@@ -173,8 +175,8 @@ fn allowed_licences() -> Vec<String> {
         .collect()
 }
 
-/// Whether a licence expression is allowed. At least one side of each OR must be allowed, and both sides of each AND. Parentheses only ever
-/// enclose an OR.
+/// Whether a licence expression is allowed. At least one side of each OR must be allowed, and both
+/// sides of each AND. Parentheses only ever enclose an OR.
 fn is_allowed(expression: &str, allowed: &[String]) -> bool {
     let one = |name: &str| {
         let name = name.trim_matches(['(', ')', ' ']);
@@ -249,7 +251,8 @@ fn compiled(edges: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// If only tests switch a feature on, its crate and all that use it are compiled twice (docs/decisions/0054).
+/// If only tests switch a feature on, its crate and all that use it are compiled twice
+/// (docs/decisions/0054).
 #[test]
 fn tests_reuse_what_was_compiled_for_the_binary() {
     let (for_programs, for_tests) = (compiled("normal,build"), compiled("normal,build,dev"));

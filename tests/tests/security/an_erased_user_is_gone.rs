@@ -169,7 +169,8 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
         "{refused:?}"
     );
 
-    // The name can be used again, and the keys survive a rotation, a lost disk, lost cluster keys and a crash.
+    // The name can be used again, and the keys survive a rotation, a lost disk, lost cluster keys
+    // and a crash.
     cirrus.succeeds(&["put", "{ada}.new", "again"]).await?;
     cirrus.succeeds(&["key", "rotate"]).await?;
     cluster.kill9(2).await?;

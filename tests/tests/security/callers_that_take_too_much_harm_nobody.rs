@@ -1,5 +1,5 @@
-//! Clients that ask for too much, send incomplete requests or do not read their answers use little of a node's memory, and hardly delay
-//! other clients.
+//! Clients that ask for too much, send incomplete requests or do not read their answers use little
+//! of a node's memory, and hardly delay other clients.
 #![allow(clippy::unwrap_used)]
 
 use std::future::poll_fn;
@@ -33,15 +33,18 @@ use tonic::{Code, Request, Status};
 const MIB: u64 = 1024 * 1024;
 /// Maximum amount by which one kind of client may increase the node's memory.
 const GROWTH_MAX: u64 = 300 * MIB;
-/// Maximum time that another client may wait for a put and a get, on a machine that is busy with other tests.
+/// Maximum time that another client may wait for a put and a get, on a machine that is busy with
+/// other tests.
 const GAP_MAX: Duration = Duration::from_secs(5);
 /// Maximum time to wait until the node answers, or closes a connection.
 const WITHIN: Duration = Duration::from_secs(60);
-/// With fair shares, the node may refuse all gets of a second reader. No answer would then wait for it, and its connection would stay.
+/// With fair shares, the node may refuse all gets of a second reader. No answer would then wait for
+/// it, and its connection would stay.
 const UNREAD_ANSWERS: &str = "[limits]\nanswer_idle_ms = 4000\nfair_shares = false\n";
 
-/// Sends a request. If the node refuses it because too many others are waiting, sends it again after the delay that the node asks for, as
-/// clients should. This delay counts towards [`GAP_MAX`].
+/// Sends a request. If the node refuses it because too many others are waiting, sends it again
+/// after the delay that the node asks for, as clients should. This delay counts towards
+/// [`GAP_MAX`].
 async fn patiently<T, F>(request: impl Fn() -> F) -> Result<T, Status>
 where
     F: Future<Output = Result<T, Status>>,
@@ -134,7 +137,8 @@ fn assert_grew_little(cluster: &TestCluster, before: u64, by_what: &str) -> Resu
     Ok(())
 }
 
-/// A codec that sends encoded messages unchanged, so that the test need not build millions of elements in memory.
+/// A codec that sends encoded messages unchanged, so that the test need not build millions of
+/// elements in memory.
 #[derive(Default)]
 struct Raw;
 
@@ -486,7 +490,8 @@ async fn who_never_finishes_large_requests() -> TestResult {
         timeout(WITHIN, stream.write_all(&post)).await??;
         posts.push(stream);
     }
-    // The node may refuse any of these requests, not only the first, so wait for whichever answer comes first.
+    // The node may refuse any of these requests, not only the first, so wait for whichever answer
+    // comes first.
     let mut answers: FuturesUnordered<_> = posts.iter_mut().map(answer_of).collect();
     let refusal = timeout(WITHIN, answers.next())
         .await
@@ -550,7 +555,8 @@ async fn but_who_takes_its_answers_slowly_gets_them_all() -> TestResult {
     for _ in 0..400 {
         answers.push(reader.get("large").await?);
     }
-    // Reading all answers takes longer than a client may pause, and longer than a read's default deadline.
+    // Reading all answers takes longer than a client may pause, and longer than a read's default
+    // deadline.
     for (number, answer) in answers.into_iter().enumerate() {
         tokio::time::sleep(Duration::from_millis(20)).await;
         let body = timeout(WITHIN, answer)
@@ -584,7 +590,8 @@ async fn but_who_takes_its_answers_in_order_gets_them_all() -> TestResult {
         .put("large", vec![b'x'; MIB as usize])
         .await?;
     let mut reader = Reader::connect(&cluster).await?;
-    // The first request is complete only after the answers to the others have used up the connection's limit.
+    // The first request is complete only after the answers to the others have used up the
+    // connection's limit.
     let get = GetRequest {
         key: "large".into(),
         ..Default::default()

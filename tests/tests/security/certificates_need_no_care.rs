@@ -1,4 +1,5 @@
-//! A cluster makes, renews and rotates its certificates while it serves, and a node refuses to be careless.
+//! A cluster makes, renews and rotates its certificates while it serves, and a node refuses to be
+//! careless.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;

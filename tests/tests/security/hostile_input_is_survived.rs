@@ -1,4 +1,5 @@
-//! Hostile input gets a clear error, does not disturb other clients, and does not take much of the node's memory.
+//! Hostile input gets a clear error, does not disturb other clients, and does not take much of the
+//! node's memory.
 #![allow(clippy::unwrap_used)]
 
 use std::time::{Duration, Instant};
@@ -361,7 +362,8 @@ async fn bytes_that_are_no_http2_end_their_connection_only() -> TestResult {
         );
         eprintln!("{what}: closed after {} bytes of answer", answer.len());
     }
-    // The client opens and resets streams as fast as possible ("rapid reset"), without reading the answers.
+    // The client opens and resets streams as fast as possible ("rapid reset"), without reading the
+    // answers.
     let mut flood = with_preface(&[]);
     for number in 0..20_000u32 {
         let id = (2 * number + 1).to_be_bytes();

@@ -1,4 +1,5 @@
-//! A kill, a full disk, a lost disk or a wrong clock neither loses a key or a certificate, nor keeps one that should be gone.
+//! A kill, a full disk, a lost disk or a wrong clock neither loses a key or a certificate, nor
+//! keeps one that should be gone.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -35,7 +36,8 @@ fn keys_in(directory: &Path) -> Result<Vec<String>> {
     Ok(files_below(directory)?.iter().filter_map(name).collect())
 }
 
-/// Creates a key service in a directory. Returns the options of a cluster that uses it, and the directory with its keys.
+/// Creates a key service in a directory. Returns the options of a cluster that uses it, and the
+/// directory with its keys.
 fn with_key_service(directory: &Path) -> Result<(ClusterOptions, PathBuf)> {
     let (program, service) = (directory.join("keys"), directory.join("service"));
     std::fs::create_dir(&service)?;
@@ -99,7 +101,8 @@ async fn a_key_service_keeps_only_the_current_keys() -> TestResult {
     cirrus.succeeds(&["put", "{bob}.value", "kept"]).await?;
     let first = cirrus.current_keys().await?;
 
-    // The keys of a lost file and of a lost disk stay as long as a copy of the key ring may need them.
+    // The keys of a lost file and of a lost disk stay as long as a copy of the key ring may need
+    // them.
     cluster.kill9(1).await?;
     std::fs::remove_file(cluster.data_directory(1)?.join("KEYRING"))?;
     cluster.restart(1).await?;

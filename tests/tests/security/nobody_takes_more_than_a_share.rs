@@ -22,7 +22,8 @@ use futures::future::{join_all, try_join_all};
 const ENDLESS_SQL: &str =
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 
-/// Lets all clients put and get for a time. Returns their requests a second, and the 99th percentile of the latency.
+/// Lets all clients put and get for a time. Returns their requests a second, and the 99th
+/// percentile of the latency.
 async fn measure(clients: &[Client], time: Duration) -> Result<(f64, Duration)> {
     let began = Instant::now();
     let work = clients.iter().enumerate().map(async |(number, client)| {
@@ -87,8 +88,8 @@ async fn take(hog: &Client, kind: usize, large: &Bytes) -> Result<(), ClientErro
     }
 }
 
-/// Prints figures, on which the test does not depend. `CIRRUS_TEST_SECONDS` sets the time of each measurement, and `CIRRUS_TEST_PAIRS`
-/// their number.
+/// Prints figures, on which the test does not depend. `CIRRUS_TEST_SECONDS` sets the time of each
+/// measurement, and `CIRRUS_TEST_PAIRS` their number.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a flood"]
 async fn a_caller_who_takes_everything_waits_for_the_others() -> TestResult {

@@ -97,8 +97,8 @@ async fn not_even_on_the_grpc_port() -> TestResult {
     Ok(())
 }
 
-/// A page that tries to write to the node NODE in every way that a browser offers, and then asks its own server for `/done`. `reached`
-/// counts the requests that the browser did not block.
+/// A page that tries to write to the node NODE in every way that a browser offers, and then asks
+/// its own server for `/done`. `reached` counts the requests that the browser did not block.
 const PAGE: &str = r#"<iframe name="sink"></iframe>
 <form id="form" method="post" target="sink" enctype="text/plain" action="http://NODE/v1/keys/victim/increment"></form>
 <script>
@@ -122,7 +122,8 @@ const tries = [
 })();
 </script>"#;
 
-/// Serves [`PAGE`] until the page has finished. Returns the number of requests that the browser sent to the node.
+/// Serves [`PAGE`] until the page has finished. Returns the number of requests that the browser
+/// sent to the node.
 async fn serve_page(listener: TcpListener, page: String) -> Result<u32> {
     loop {
         let (mut stream, _) = listener.accept().await?;
@@ -192,7 +193,8 @@ async fn as_a_browser_shows() -> TestResult {
     let reached =
         tokio::time::timeout(Duration::from_secs(60), serve_page(listener, page)).await??;
 
-    // The browser stops only PUT and DELETE. The node itself must refuse the other four requests, and the form.
+    // The browser stops only PUT and DELETE. The node itself must refuse the other four requests,
+    // and the form.
     assert_eq!(reached, 4);
     assert_eq!(node.value("victim").await?, Some(b"7".to_vec()));
     let (_, metrics) = cluster.http_get(1, "/metrics").await?;

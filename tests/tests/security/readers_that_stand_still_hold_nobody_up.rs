@@ -1,4 +1,5 @@
-//! A stream whose client does not read ends with an error after some time. Until then it does not delay other requests.
+//! A stream whose client does not read ends with an error after some time. Until then it does not
+//! delay other requests.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -19,7 +20,8 @@ use tonic::{Status, Streaming};
 /// Maximum time to wait for a node's answer.
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// Number of streams. The default HTTP/2 window of a single connection is too small for so many unread streams.
+/// Number of streams. The default HTTP/2 window of a single connection is too small for so many
+/// unread streams.
 const STREAMS: usize = 8;
 
 /// Settings with which the node ends a stream whose client has read nothing for 8 s.
@@ -103,7 +105,8 @@ async fn and_are_told() -> TestResult {
         let node = cluster.node(node_id)?;
         let mut stalled = Vec::new();
         for _ in 0..STREAMS {
-            // Each stream has its own connection, so that this tests the node's limits, not those of a connection.
+            // Each stream has its own connection, so that this tests the node's limits, not those
+            // of a connection.
             let client = NodeClient::new(&cluster.endpoint(node_id)?, Duration::from_secs(60))?;
             let mut stream = open(&client, &book).await?;
             let first = next(&mut stream).await?.context("no part")?;

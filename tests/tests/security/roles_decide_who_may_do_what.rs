@@ -1,4 +1,5 @@
-//! Roles decide what callers and procedures may do, from the moment at which a change is acknowledged.
+//! Roles decide what callers and procedures may do, from the moment at which a change is
+//! acknowledged.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
@@ -35,7 +36,8 @@ async fn change(admin: &Client, change: Change) -> Result<()> {
     .await
 }
 
-/// The number of changes that a role has begun or finished. Modulo 4, it is 0 while the role allows, and 2 while it does not.
+/// The number of changes that a role has begun or finished. Modulo 4, it is 0 while the role
+/// allows, and 2 while it does not.
 #[derive(Default)]
 struct Phase(AtomicU64);
 

@@ -1,4 +1,5 @@
-//! Whoever has no rights changes nothing, whatever bytes they send to a method, to the link or to the HTTP port.
+//! Whoever has no rights changes nothing, whatever bytes they send to a method, to the link or to
+//! the HTTP port.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
@@ -139,7 +140,8 @@ fn framed(prefix: &[u8], message: &[u8]) -> Vec<u8> {
     [prefix, &(message.len() as u32).to_be_bytes(), message].concat()
 }
 
-/// Sends bytes on a new connection, and returns all that comes back. The node may close the connection at any point.
+/// Sends bytes on a new connection, and returns all that comes back. The node may close the
+/// connection at any point.
 async fn send(connector: &Connector, address: &str, packet: &[u8]) -> Result<Vec<u8>> {
     let (mut socket, mut answer): (Socket, _) = (connector.connect(address).await?, Vec::new());
     let exchange = async {
@@ -222,8 +224,9 @@ fn takeover(opening: &internal::LinkOpening) -> Vec<u8> {
     .concat()
 }
 
-/// Returns a mutated takeover that does not claim to come from node 3. One flipped bit turns node 2 into node 3, and with its certificate,
-/// that would be a member acting as itself, which may begin an election.
+/// Returns a mutated takeover that does not claim to come from node 3. One flipped bit turns node 2
+/// into node 3, and with its certificate, that would be a member acting as itself, which may begin
+/// an election.
 fn forged_takeover(opening: &internal::LinkOpening) -> Vec<u8> {
     let sender = |packet: &[u8]| {
         let (length, rest) = packet.get(8..)?.split_first_chunk()?;
@@ -338,7 +341,8 @@ async fn state(cirrus: &CommandLine, client: &Client) -> Result<String> {
     ))
 }
 
-/// Returns the opening of a link from one node to another. Nodes introduce themselves to the member whose connector this is.
+/// Returns the opening of a link from one node to another. Nodes introduce themselves to the member
+/// whose connector this is.
 async fn opening(
     member: &Connector,
     from_address: &str,
@@ -397,7 +401,8 @@ async fn mutated_packets_change_nothing_in_a_cluster_from_invitations() -> TestR
     attack(&SecureSetup::by_invitations().await?).await
 }
 
-/// `CIRRUS_TEST_PACKETS` sets how many packets each attacker sends to each method, to the link and to the HTTP port.
+/// `CIRRUS_TEST_PACKETS` sets how many packets each attacker sends to each method, to the link and
+/// to the HTTP port.
 async fn attack(setup: &SecureSetup) -> TestResult {
     let count: usize = std::env::var("CIRRUS_TEST_PACKETS").map_or(Ok(20), |text| text.parse())?;
     let (cirrus, [first, second, third]) = (setup.command_line(), &setup.nodes[..]) else {
@@ -497,7 +502,8 @@ async fn attack(setup: &SecureSetup) -> TestResult {
             attacker.name,
             api.methods.len()
         );
-        // An account may ask about the cluster and about itself. A stream reports a refusal after its headers.
+        // An account may ask about the cluster and about itself. A stream reports a refusal after
+        // its headers.
         let is_harmless = |path: &String| {
             ["/Status", "/CreateToken", "/TestAccess", "/Pipeline"]
                 .iter()
@@ -523,7 +529,8 @@ async fn attack(setup: &SecureSetup) -> TestResult {
         );
         let attack = async |_| {
             send(&attacker.connector, address, &forged_takeover(&opening)).await?;
-            // These connectors only speak HTTP/2 over TLS, so the HTTP port gets the credentials without it.
+            // These connectors only speak HTTP/2 over TLS, so the HTTP port gets the credentials
+            // without it.
             let request = mutate(put.clone().into());
             send(&Connector::default(), http, &request).await.map(drop)
         };

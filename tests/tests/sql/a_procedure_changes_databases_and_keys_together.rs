@@ -1,4 +1,5 @@
-//! Procedures and batches change databases and keys atomically and exactly once, even if leaders fail.
+//! Procedures and batches change databases and keys atomically and exactly once, even if leaders
+//! fail.
 #![allow(clippy::unwrap_used)]
 
 use anyhow::{Context as _, Result, ensure};
@@ -94,7 +95,8 @@ function note(key, body)
 end
 ";
 
-/// Returns the user's three balances: in the table "savings", in the table "checking", and in the key `{user}.cash`.
+/// Returns the user's three balances: in the table "savings", in the table "checking", and in the
+/// key `{user}.cash`.
 async fn accounts(node: &NodeClient, user: &str) -> Result<(i64, i64, i64)> {
     let of = database(user, "bank");
     let balance = async |table: &str| {
@@ -205,8 +207,8 @@ async fn or_leaves_both_as_they_were() -> TestResult {
         assert_eq!(accounts(node, &user).await?, (100 - 2 * made, made, made));
     }
 
-    // After some quick calls without SQL, the node runs the procedure on a thread of the runtime, on which SQL is not allowed. A later call
-    // with SQL must still succeed.
+    // After some quick calls without SQL, the node runs the procedure on a thread of the runtime,
+    // on which SQL is not allowed. A later call with SQL must still succeed.
     for _ in 0..3 {
         for _ in 0..40 {
             assert_eq!(
@@ -463,7 +465,8 @@ async fn with_the_schema_of_the_dbname() -> TestResult {
         .unwrap_err();
     assert_eq!(reason(&twice), Some(Reason::SqlConstraint), "{twice:?}");
 
-    // If a database cannot be upgraded, calls that use it fail, and operators find it in the list of failed upgrades.
+    // If a database cannot be upgraded, calls that use it fail, and operators find it in the list
+    // of failed upgrades.
     nodes[0].call("bank.note", "eve", &["same"]).await?;
     let migration = "CREATE TABLE notes (id INTEGER PRIMARY KEY, body TEXT); CREATE UNIQUE INDEX \
                      by_body ON notes (body); CREATE UNIQUE INDEX by_length ON notes \
@@ -616,7 +619,8 @@ async fn once_while_leaders_are_killed() -> TestResult {
     })
     .await?;
     cluster.node(1)?.upload("bank", LIBRARY).await?;
-    // With request ids, a transfer that is sent again after the loss of a leader takes effect only once.
+    // With request ids, a transfer that is sent again after the loss of a leader takes effect only
+    // once.
     let client = cluster.client(true).await?;
     for number in 0..DATABASES {
         client
@@ -653,7 +657,8 @@ async fn once_while_leaders_are_killed() -> TestResult {
     Ok(())
 }
 
-/// Checks on every replica that exactly these transfers were made, and that the balances match them.
+/// Checks on every replica that exactly these transfers were made, and that the balances match
+/// them.
 async fn sums_hold(cluster: &TestCluster, user: &str, numbers: &[i64]) -> Result<()> {
     let of: SqlDatabase = database(user, "bank");
     let count = numbers.len() as i64;

@@ -71,7 +71,8 @@ async fn fill(cluster: &TestCluster, one: &SqlDatabase, kind: &Kind) -> Result<u
     let tables = kind.tables.iter().map(|table| statement(table, []));
     node.execute_sql(one, tables.collect(), None).await?;
     loop {
-        // A change of about a thousand pages would replace the whole database, and the sweep of its old pages would be measured too.
+        // A change of about a thousand pages would replace the whole database, and the sweep of its
+        // old pages would be measured too.
         node.execute_sql(one, vec![statement(&insert(kind, 100), [])], None)
             .await?;
         let request = SqlDescribeRequest {
@@ -92,7 +93,8 @@ async fn fill(cluster: &TestCluster, one: &SqlDatabase, kind: &Kind) -> Result<u
     }
 }
 
-/// Waits until the logs of all replicas of the shard end with the same entry, and all replicas have applied it.
+/// Waits until the logs of all replicas of the shard end with the same entry, and all replicas have
+/// applied it.
 async fn settled(cluster: &TestCluster, shard_id: u32) -> Result<()> {
     eventually("all replicas have applied all entries", async || {
         let mut stands = Vec::new();
@@ -151,7 +153,8 @@ async fn in_a_database_of_ten_megabytes() -> TestResult {
             let node = cluster.node(number as u64 % 3 + 1)?;
             node.execute_sql(&one, vec![statement(&insert(kind, 1), [])], None)
                 .await?;
-            // As soon as a quorum has an entry on disk, a follower may apply it, even before writing it to its own log.
+            // As soon as a quorum has an entry on disk, a follower may apply it, even before
+            // writing it to its own log.
             let after = eventually("every node has appended the row", async || {
                 let after = appended(&cluster).await?;
                 let is_there = after

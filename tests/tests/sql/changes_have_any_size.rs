@@ -1,4 +1,5 @@
-//! A change may be far larger than a log entry. The entries here are small, so that the databases can be, too.
+//! A change may be far larger than a log entry. The entries here are small, so that the databases
+//! can be, too.
 
 use anyhow::Result;
 use cirrus_client::sql::{Database, Statement};

@@ -1,5 +1,5 @@
-//! `cirrus bench sql` completes and reports its measurements, both on a running cluster and on one that it starts itself. The test does not
-//! require a particular speed.
+//! `cirrus bench sql` completes and reports its measurements, both on a running cluster and on one
+//! that it starts itself. The test does not require a particular speed.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -23,7 +23,8 @@ const SMALL: [&str; 11] = [
     "10,300",
     "--clients",
     "8",
-    // The benchmark runs for several seconds, because one write to a busy machine's disk may take a second.
+    // The benchmark runs for several seconds, because one write to a busy machine's disk may take a
+    // second.
     "--seconds",
     "4",
     "--warmup-seconds=0.2",

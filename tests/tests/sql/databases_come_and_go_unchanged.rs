@@ -1,4 +1,5 @@
-//! A database that is imported, exported, dumped or loaded gives the same answers as the original does in plain SQLite.
+//! A database that is imported, exported, dumped or loaded gives the same answers as the original
+//! does in plain SQLite.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

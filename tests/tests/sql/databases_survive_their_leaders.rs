@@ -1,5 +1,5 @@
-//! After a shard's leader is killed with `kill -9`, every acknowledged SQL write has taken effect exactly once, and the databases of all
-//! replicas are intact.
+//! After a shard's leader is killed with `kill -9`, every acknowledged SQL write has taken effect
+//! exactly once, and the databases of all replicas are intact.
 #![allow(clippy::unwrap_used)]
 
 use anyhow::{Result, ensure};
@@ -45,8 +45,8 @@ async fn with_every_transfer_that_was_acknowledged_made_once() -> TestResult {
     let databases: Vec<SqlDatabase> = (0..DATABASES)
         .map(|number| database(&format!("user-{number}"), "bank"))
         .collect();
-    // With request ids, a transfer that is sent again after the loss of a leader takes effect only once. Therefore the column `number`
-    // needs no UNIQUE constraint.
+    // With request ids, a transfer that is sent again after the loss of a leader takes effect only
+    // once. Therefore the column `number` needs no UNIQUE constraint.
     let client = cluster.client(true).await?;
     for one in &databases {
         let statements = vec![
@@ -160,7 +160,8 @@ async fn with_a_follower_that_returns_by_snapshot() -> TestResult {
             .execute_sql(one, vec![statement(create, [])], None)
             .await?;
     }
-    // The follower must have an old copy of each database, so that the snapshot has something to replace.
+    // The follower must have an old copy of each database, so that the snapshot has something to
+    // replace.
     let node = cluster.node(follower)?;
     eventually("the follower has the databases", async || {
         for one in &users {

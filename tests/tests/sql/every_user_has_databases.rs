@@ -1,5 +1,5 @@
-//! Every user has SQLite databases, which are spread over all nodes. Tests transactions, queries on any replica, lists of databases, and
-//! the import and export of files.
+//! Every user has SQLite databases, which are spread over all nodes. Tests transactions, queries on
+//! any replica, lists of databases, and the import and export of files.
 #![allow(clippy::unwrap_used)]
 
 use anyhow::ensure;
@@ -72,7 +72,8 @@ async fn and_a_request_is_one_transaction() -> TestResult {
         assert_eq!(rows(&results[3]), expected);
     }
 
-    // Whichever node receives it, a request takes effect completely or not at all, and its error names the failed statement.
+    // Whichever node receives it, a request takes effect completely or not at all, and its error
+    // names the failed statement.
     let book = database(&users[0], "book");
     for node in &nodes {
         let statements = vec![
@@ -263,7 +264,8 @@ async fn and_databases_are_files_that_come_and_go() -> TestResult {
             expected
         );
 
-        // Imports the file as another user's database. The file is large enough to be stored in several parts.
+        // Imports the file as another user's database. The file is large enough to be stored in
+        // several parts.
         let copy = database(&format!("bob-{number}"), "notes");
         node.import(&copy, &file).await?;
         for node in &nodes {

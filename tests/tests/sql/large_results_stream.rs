@@ -1,4 +1,5 @@
-//! Query results that exceed the limit on replies are streamed completely, from one snapshot, through any node.
+//! Query results that exceed the limit on replies are streamed completely, from one snapshot,
+//! through any node.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -53,7 +54,8 @@ async fn streamed(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn through_every_node() -> TestResult {
-    // Each row is 1,000 bytes long. Together they must exceed the buffers on the way to a client, whose windows take 10 MiB.
+    // Each row is 1,000 bytes long. Together they must exceed the buffers on the way to a client,
+    // whose windows take 10 MiB.
     let row_count: i64 = size(20_000, 40_000);
     // One stream stays unread while all rows are deleted, however long that takes.
     let config = "[sql]\nstream_idle_ms = 300000\n".to_owned();
@@ -131,8 +133,8 @@ async fn through_every_node() -> TestResult {
         );
     }
 
-    // The stream reads from one snapshot, which does not contain later writes. The client reads the rest only after all rows have been
-    // deleted.
+    // The stream reads from one snapshot, which does not contain later writes. The client reads the
+    // rest only after all rows have been deleted.
     let node = &nodes[1];
     let read = request(&book, &[all], ReadConsistency::Linearizable);
     let mut stream = node.sql.clone().query_stream(read).await?.into_inner();
@@ -212,7 +214,8 @@ async fn and_what_ends_early_says_so() -> TestResult {
         );
     }
 
-    // A query ends when its client disconnects, whichever node runs it, and even if it would never end otherwise.
+    // A query ends when its client disconnects, whichever node runs it, and even if it would never
+    // end otherwise.
     let endless = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT \
                    printf('%.1000c', 'x') FROM c";
     let mut streams = Vec::new();

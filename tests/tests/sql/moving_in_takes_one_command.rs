@@ -1,4 +1,5 @@
-//! One command, `cirrus import`, imports data from other systems and clusters. It can be stopped, killed and repeated.
+//! One command, `cirrus import`, imports data from other systems and clusters. It can be stopped,
+//! killed and repeated.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -82,7 +83,8 @@ async fn text(cirrus: &CommandLine) -> TestResult {
     assert_eq!(cirrus.succeeds(&["get", "text:a"]).await?, "2\n");
     assert_eq!(cirrus.succeeds(&["get", "text:c"]).await?, "4\n");
 
-    // If an entry cannot be stored, the error names it. The import continues only with --keep-going.
+    // If an entry cannot be stored, the error names it. The import continues only with
+    // --keep-going.
     let large = "x".repeat(1024 * 1024 + 1);
     let input = format!("text:d\t1\ntext:large\t{large}\nalone\n\t5\ntext:e\t6\n");
     let stopped = import(&input, &[]).await?;
@@ -133,7 +135,8 @@ async fn text(cirrus: &CommandLine) -> TestResult {
     Ok(())
 }
 
-/// Imports the export of a cluster. To avoid starting a second cluster, the test deletes the keys and imports them into the same cluster.
+/// Imports the export of a cluster. To avoid starting a second cluster, the test deletes the keys
+/// and imports them into the same cluster.
 async fn another_cluster(cirrus: &CommandLine, folder: &Path) -> TestResult {
     cirrus
         .succeeds(&["put", "move:plain", "grüß\tdich", "--flags", "4294967295"])
@@ -201,7 +204,8 @@ async fn another_cluster(cirrus: &CommandLine, folder: &Path) -> TestResult {
     Ok(())
 }
 
-/// Imports a file from a LightCloud server, and reads its lists and counters with the shipped library `lightcloud`.
+/// Imports a file from a LightCloud server, and reads its lists and counters with the shipped
+/// library `lightcloud`.
 async fn lightcloud(cirrus: &CommandLine) -> TestResult {
     let file = format!("{FILES}/hash.tch");
     let import = [
@@ -298,7 +302,8 @@ async fn databases(cirrus: &CommandLine, folder: &Path) -> TestResult {
         .await?;
     assert_eq!(found["results"][0]["rows"], json!([["bob notes"]]));
 
-    // The import is refused, because SQLite would discard this log, and the changes that it was meant to contain.
+    // The import is refused, because SQLite would discard this log, and the changes that it was
+    // meant to contain.
     std::fs::write(folder.join("ada/notes.db-wal"), "changes")?;
     let refused = import(&[]).await?;
     assert!(
@@ -346,7 +351,8 @@ async fn sphivedb(cirrus: &CommandLine) -> TestResult {
     Ok(())
 }
 
-/// Number of lines in an import that the test interrupts. With so many lines, the import is still running at that time.
+/// Number of lines in an import that the test interrupts. With so many lines, the import is still
+/// running at that time.
 const LINES: usize = 20_000;
 
 fn lines(range: std::ops::Range<usize>) -> String {
@@ -355,7 +361,8 @@ fn lines(range: std::ops::Range<usize>) -> String {
         .collect()
 }
 
-/// Starts an import, and returns when some of its lines are stored. Its standard input stays open, so the import does not end by itself.
+/// Starts an import, and returns when some of its lines are stored. Its standard input stays open,
+/// so the import does not end by itself.
 async fn begin(cirrus: &CommandLine, first_key: &str) -> Result<Child> {
     let mut command = Command::new(cirrus_binary()?);
     command
@@ -385,8 +392,8 @@ async fn interrupted_and_repeated() -> TestResult {
     let cluster = TestCluster::three_nodes().await?;
     let cirrus = cluster.command_line();
 
-    // An import that was killed cannot say how far it got. If it is repeated, it writes the same values again. With --if-absent, it leaves
-    // existing keys unchanged.
+    // An import that was killed cannot say how far it got. If it is repeated, it writes the same
+    // values again. With --if-absent, it leaves existing keys unchanged.
     let mut killed = begin(&cirrus, "many:0").await?;
     killed.kill().await?;
     let repeat = ["import", "tsv", "-", "--if-absent", "-o", "json"];
@@ -399,7 +406,8 @@ async fn interrupted_and_repeated() -> TestResult {
     );
     assert!(existing > 0, "{repeated:?}");
 
-    // An import that was interrupted says how far it got. With --skip, the next run continues from there.
+    // An import that was interrupted says how far it got. With --skip, the next run continues from
+    // there.
     cirrus.succeeds(&["delete", "many:0"]).await?;
     let interrupted = begin(&cirrus, "many:0").await?;
     kill(
@@ -433,7 +441,8 @@ async fn interrupted_and_repeated() -> TestResult {
     Ok(())
 }
 
-/// A large database is stored in parts, and the client may be killed while it sends them. Even then, no incomplete database may remain.
+/// A large database is stored in parts, and the client may be killed while it sends them. Even
+/// then, no incomplete database may remain.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_half_database_stays_of_a_client_that_left() -> TestResult {
     let cluster = TestCluster::start(ClusterOptions {
@@ -532,8 +541,8 @@ async fn an_import_replaces_one_whose_node_was_killed() -> TestResult {
             .into_iter()
             .next())
     };
-    // The node that receives the file divides it into parts, and sends these to the shard's leader. Kill this node after it has sent the
-    // first parts. It must not be the leader itself.
+    // The node that receives the file divides it into parts, and sends these to the shard's leader.
+    // Kill this node after it has sent the first parts. It must not be the leader itself.
     let leader = cluster.status().await?.shards[1].leader_node_id;
     let sender = cluster
         .node_ids()
@@ -549,7 +558,8 @@ async fn an_import_replaces_one_whose_node_was_killed() -> TestResult {
         })
         .await?;
         cluster.kill9(sender).await?;
-        // The node may already have sent the last part. In this case, it was killed too late, and the test tries again.
+        // The node may already have sent the last part. In this case, it was killed too late, and
+        // the test tries again.
         let _ = sent.await;
         if listed(&watching).await?.is_some_and(|found| found.busy) {
             break;

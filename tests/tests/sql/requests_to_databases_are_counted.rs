@@ -1,4 +1,5 @@
-//! A node's metrics show the cost of each kind of database request. Its log shows slow requests with their sizes, but without values.
+//! A node's metrics show the cost of each kind of database request. Its log shows slow requests
+//! with their sizes, but without values.
 #![allow(clippy::unwrap_used)]
 
 use anyhow::{Result, ensure};
@@ -54,7 +55,8 @@ async fn by_kind() -> TestResult {
         .await
         .unwrap_err();
     assert_eq!(reason(&failed), Some(Reason::SqlInvalid));
-    // Bob's database gets the new column. Ada's database cannot get the unique index, because it contains the same name several times.
+    // Bob's database gets the new column. Ada's database cannot get the unique index, because it
+    // contains the same name several times.
     put("CREATE TABLE people (name TEXT, mail TEXT)").await?;
     node.execute_sql(&bob, insert("other"), None).await?;
     put("CREATE TABLE people (name TEXT, mail TEXT); CREATE UNIQUE INDEX by_name ON people (name)")
@@ -112,7 +114,8 @@ async fn by_kind() -> TestResult {
             1.0,
         ),
         (r#"cirrus_sql_seconds_count{request="execute"}"#, 9.0),
-        // Ada's and Bob's databases were upgraded to the first version, and Bob's also to the second.
+        // Ada's and Bob's databases were upgraded to the first version, and Bob's also to the
+        // second.
         (r#"cirrus_sql_upgrades_total{outcome="upgraded"}"#, 3.0),
         (r#"cirrus_sql_upgrades_total{outcome="failed"}"#, 1.0),
         // The removal has closed Eve's database.

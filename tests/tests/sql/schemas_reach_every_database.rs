@@ -1,5 +1,6 @@
-//! A schema applies to all databases with its dbname. New databases get it when they are first used, existing ones at their next request,
-//! and idle ones when `MigrateDatabases` walks through all databases. A failure in one database does not stop the others.
+//! A schema applies to all databases with its dbname. New databases get it when they are first
+//! used, existing ones at their next request, and idle ones when `MigrateDatabases` walks through
+//! all databases. A failure in one database does not stop the others.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -98,7 +99,8 @@ async fn with_the_next_request_or_the_walk() -> TestResult {
     };
     assert_eq!(put(&client, SECOND, vec![upper]).await?, (2, true));
 
-    // The next request through any node sees the new schema. Queries store the upgrade, too, since it has a migration.
+    // The next request through any node sees the new schema. Queries store the upgrade, too, since
+    // it has a migration.
     for (number, node) in nodes.iter().enumerate() {
         let one = database(&format!("user-{number}"), "book");
         for consistency in [ReadConsistency::Unspecified, ReadConsistency::Lease] {
@@ -130,7 +132,8 @@ async fn with_the_next_request_or_the_walk() -> TestResult {
         (2, vec![(1, 16), (2, 4)], 0)
     );
 
-    // If a database cannot be upgraded, requests to it fail with the reason. The database is listed as failed, and stays as it was.
+    // If a database cannot be upgraded, requests to it fail with the reason. The database is listed
+    // as failed, and stays as it was.
     for _ in 0..2 {
         let failed = nodes[2]
             .execute_sql(&double, insert(), None)

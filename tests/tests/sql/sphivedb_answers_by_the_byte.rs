@@ -1,5 +1,5 @@
-//! Sends SPHiveDB's JSON-RPC requests with `curl`, through each node of a three-node cluster in turn, and compares the complete bodies of
-//! the answers.
+//! Sends SPHiveDB's JSON-RPC requests with `curl`, through each node of a three-node cluster in
+//! turn, and compares the complete bodies of the answers.
 #![allow(clippy::unwrap_used)]
 
 use anyhow::{Context as _, Result, ensure};
@@ -49,7 +49,8 @@ async fn start() -> Result<TestCluster> {
     Ok(cluster)
 }
 
-/// Posts a body with `curl`, and returns the answer's body. Every request gets status 200 and JSON, even an invalid one.
+/// Posts a body with `curl`, and returns the answer's body. Every request gets status 200 and JSON,
+/// even an invalid one.
 async fn post(
     cluster: &TestCluster,
     node_id: u64,
@@ -103,7 +104,8 @@ fn error(code: i32, message: &str, id: &str) -> String {
     format!(r#"{{"error":{{"code":{code},"message":"{message}"}},"id":{id}}}"#)
 }
 
-/// Returns the answer for an internal error, with SQLite's code, or with -1 if the error is not SQLite's.
+/// Returns the answer for an internal error, with SQLite's code, or with -1 if the error is not
+/// SQLite's.
 fn failed(code: i32, message: &str) -> String {
     let data = format!(r#"{{"code":{code},"message":{}}}"#, json!(message));
     format!(r#"{{"error":{{"code":-32603,"message":"Internal error.","data":{data}}},"id":1}}"#)
@@ -273,7 +275,8 @@ async fn requests_that_are_none() -> TestResult {
     ] {
         cases.push((params(given), no(-32602, missing, "1")));
     }
-    // Requests with error -32603 and code -1: the dbfile or dbname is not configured, or the user is empty.
+    // Requests with error -32603 and code -1: the dbfile or dbname is not configured, or the user
+    // is empty.
     let call = |method: &str, dbfile: &str, user: &str, dbname: &str| {
         let params = format!(
             r#"{{"dbfile":{dbfile},"user":"{user}","dbname":"{dbname}","sql":["select 1"]}}"#
@@ -488,7 +491,8 @@ async fn statements() -> TestResult {
             vec!["delete from note where id > 3"],
             results(&[wrote(1, 0)]),
         ),
-        // A request can contain several strings, and each string several statements. Each string has one result.
+        // A request can contain several strings, and each string several statements. Each string
+        // has one result.
         (
             vec![
                 "insert into note(id, body) values (4, 'a'), (5, 'b')",
@@ -573,7 +577,8 @@ async fn statements() -> TestResult {
                  SAVEPOINT, or a connection",
             )
         }),
-        // A request that fails midway changes nothing. Not even the table that its first statement created is left.
+        // A request that fails midway changes nothing. Not even the table that its first statement
+        // created is left.
         (
             vec![
                 "create table lost(v)",
@@ -645,7 +650,8 @@ async fn batches_removals_and_http_itself() -> TestResult {
     let selected = results(&[rows(&["addr"], &["varchar(64)"], json!([["a@b.c"]]))]);
     let taken = failed(19, "UNIQUE constraint failed: addrbook.addr");
 
-    // The answers to a batch are in the order of its calls, and a failed call does not affect the next one.
+    // The answers to a batch are in the order of its calls, and a failed call does not affect the
+    // next one.
     let batch =
         format!(r#"[{insert},7,{insert},{{"method":"fly","params":[],"id":"f"}},{select}]"#);
     let no_method = error(-32600, "invalid json stream, not method property", "null");
@@ -663,7 +669,8 @@ async fn batches_removals_and_http_itself() -> TestResult {
     );
     assert_eq!(post(&cluster, 2, "/sphivedb", many).await?, expected);
 
-    // POST works on any path, even with a query string. Other methods do not, and the node's own paths keep their meaning.
+    // POST works on any path, even with a query string. Other methods do not, and the node's own
+    // paths keep their meaning.
     for path in ["/sphivedb", "/sphivedb/", "/", "/a/b?c=d", "/SPHiveDB"] {
         assert_eq!(post(&cluster, 3, path, &select).await?, selected, "{path}");
     }
@@ -682,7 +689,8 @@ async fn batches_removals_and_http_itself() -> TestResult {
             "{method} {path}"
         );
     }
-    // The node refuses a body that is longer than the limit, and accepts one of exactly that length.
+    // The node refuses a body that is longer than the limit, and accepts one of exactly that
+    // length.
     for (length, code) in [(BODY_BYTES_MAX + 1, 413), (BODY_BYTES_MAX, 200)] {
         for path in ["/sphivedb", "/other"] {
             let answer = cluster
@@ -696,7 +704,8 @@ async fn batches_removals_and_http_itself() -> TestResult {
         }
     }
 
-    // After a database is removed through one node, no node has it any more. Its next use creates a new one.
+    // After a database is removed through one node, no node has it any more. Its next use creates a
+    // new one.
     let remove =
         r#"{"method":"remove","params":[{"dbfile":0,"user":"u","dbname":"addrbook"}],"id":"x"}"#;
     assert_eq!(

@@ -1,5 +1,6 @@
-//! Tests SPHiveDB's JSON-RPC over HTTP on a three-node cluster that has SPHiveDB's configuration. The answers in the documented example
-//! must be the same byte for byte, except for white space. Also tests every error code, batches, and the limit on bodies.
+//! Tests SPHiveDB's JSON-RPC over HTTP on a three-node cluster that has SPHiveDB's configuration.
+//! The answers in the documented example must be the same byte for byte, except for white space.
+//! Also tests every error code, batches, and the limit on bodies.
 #![allow(clippy::unwrap_used)]
 
 use std::process::Stdio;
@@ -90,7 +91,8 @@ async fn and_get_the_documented_answers() -> TestResult {
         "addrbook version 1 says the same already\ndbfiles 0 to 9\n"
     );
 
-    // The requests and answers of the documentation's example. Consecutive requests go to different nodes.
+    // The requests and answers of the documentation's example. Consecutive requests go to different
+    // nodes.
     let exchange = [
         (
             r#"{"method":"execute","params":[{"dbfile":0,"user":"foobar","dbname":"addrbook",
@@ -107,7 +109,8 @@ async fn and_get_the_documented_answers() -> TestResult {
             r#"{"method":"remove","params":[{"dbfile":0,"user":"foobar","dbname":"addrbook"}],"id":"x"}"#,
             r#"{"result":0,"id":"x"}"#,
         ),
-        // If a SELECT finds no rows, its result still has its columns. SPHiveDB left them out by mistake.
+        // If a SELECT finds no rows, its result still has its columns. SPHiveDB left them out by
+        // mistake.
         (
             r#"{"method":"execute","params":[{"dbfile":0,"user":"foobar","dbname":"addrbook","sql":["select * from addrbook"]}],"id":7}"#,
             r#"{"result":[{"name":["id","addr"],"type":["int","varchar(64)"],"row":[]}],"id":7}"#,
@@ -121,7 +124,8 @@ async fn and_get_the_documented_answers() -> TestResult {
         );
     }
 
-    // There is at least one request for each error code. A request that fails midway changes nothing.
+    // There is at least one request for each error code. A request that fails midway changes
+    // nothing.
     let errors = [
         ("{", -32600),
         (r#"{"id":1}"#, -32600),

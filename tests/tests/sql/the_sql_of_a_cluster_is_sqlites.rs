@@ -1,5 +1,5 @@
-//! Runs SQL logic tests with the tool `sqllogictest`, on a cluster (over gRPC) and on plain SQLite. The answers must be the same. If
-//! answers differ, the tool must report it.
+//! Runs SQL logic tests with the tool `sqllogictest`, on a cluster (over gRPC) and on plain SQLite.
+//! The answers must be the same. If answers differ, the tool must report it.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! A transaction from BEGIN to COMMIT takes effect once or not at all, and only the writers of its own database wait for it.
+//! A transaction from BEGIN to COMMIT takes effect once or not at all, and only the writers of its
+//! own database wait for it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -8,7 +8,8 @@ use crate::supervision::safepoint;
 /// A global allocator that has a [`safepoint`] before each allocation.
 pub struct SafepointAllocator<A>(pub A);
 
-// SAFETY: each method passes its arguments on to the inner allocator, and a safepoint does not unwind.
+// SAFETY: each method passes its arguments on to the inner allocator, and a safepoint does not
+// unwind.
 unsafe impl<A: GlobalAlloc> GlobalAlloc for SafepointAllocator<A> {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {

@@ -1,8 +1,10 @@
-//! The large stack on which Lua and SQLite compile, run and free what users have written (docs/decisions/0089).
+//! The large stack on which Lua and SQLite compile, run and free what users have written
+//! (docs/decisions/0089).
 //!
-//! Both recurse as deeply as their input is nested, and an overflow ends the process. [`run`] therefore switches the calling thread to a
-//! second stack, so that it does not matter who has started the thread. The work stays on its thread, with its thread-local variables and
-//! its CPU clock.
+//! Both recurse as deeply as their input is nested, and an overflow ends the process. [`run`]
+//! therefore switches the calling thread to a second stack, so that it does not matter who has
+//! started the thread. The work stays on its thread, with its thread-local variables and its CPU
+//! clock.
 //!
 //! ```text
 //! base ─► │ kept for the next run │ canary │ given back if the canary was overwritten … │ guard page │
@@ -19,7 +21,8 @@ pub const STACK_BYTES: usize = 256 << 20;
 /// This much of the stack keeps its memory between runs. It is a multiple of every page size.
 const KEPT_BYTES: usize = 512 << 10;
 
-/// What lies beyond the kept part until work has been there. Each frame writes its return address, so only a larger frame can skip it.
+/// What lies beyond the kept part until work has been there. Each frame writes its return address,
+/// so only a larger frame can skip it.
 static CANARY: [u8; 512] = [0; 512];
 
 thread_local! {
@@ -29,7 +32,8 @@ thread_local! {
     static BASE: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Runs `work` on this thread's large stack. If the caller is there already, it stays. A panic reaches the caller as usual.
+/// Runs `work` on this thread's large stack. If the caller is there already, it stays. A panic
+/// reaches the caller as usual.
 pub fn run<R>(work: impl FnOnce() -> R) -> R {
     if is_entered() {
         return work();
@@ -74,7 +78,8 @@ impl Entered {
             .expect("only abandoning takes the stack")
     }
 
-    /// Leaves the stack as it is for good, since there may still be pointers into its frames. The next run maps another one.
+    /// Leaves the stack as it is for good, since there may still be pointers into its frames. The
+    /// next run maps another one.
     pub(crate) fn abandon(mut self) {
         std::mem::forget(self.stack.take());
     }
@@ -102,7 +107,7 @@ fn release_deep_pages(stack: &mut DefaultStack) {
     }
 
     let lowest = (base - STACK_BYTES) as *mut libc::c_void;
-    // SAFETY: so does this range. Its pages read as zeros afterwards, which renews the canary. The call only fails for memory that is
-    // locked, which is meant to stay.
+    // SAFETY: so does this range. Its pages read as zeros afterwards, which renews the canary. The
+    // call only fails for memory that is locked, which is meant to stay.
     unsafe { libc::madvise(lowest, STACK_BYTES - KEPT_BYTES, libc::MADV_DONTNEED) };
 }

@@ -1,4 +1,5 @@
-//! Where Lua and SQLite compile, run and free what users have written: on a large stack, which can be abandoned.
+//! Where Lua and SQLite compile, run and free what users have written: on a large stack, which can
+//! be abandoned.
 //!
 //! | file | does |
 //! | --- | --- |

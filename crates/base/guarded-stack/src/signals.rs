@@ -1,4 +1,5 @@
-//! The signal handlers that abort supervised work. A fault anywhere else ends the process, as it would without them.
+//! The signal handlers that abort supervised work. A fault anywhere else ends the process, as it
+//! would without them.
 #![allow(unsafe_code)]
 
 use std::ffi::{c_int, c_void};
@@ -35,8 +36,8 @@ pub(crate) fn install() -> nix::Result<()> {
 
 /// Returns the previous handler.
 fn set_handler(signal: Signal, handler: SigHandler) -> nix::Result<SigHandler> {
-    // The stack may have overflowed, so handlers use the alternate one that Rust gives each thread. And since they may never return, the
-    // signal must not be blocked while they run.
+    // The stack may have overflowed, so handlers use the alternate one that Rust gives each thread.
+    // And since they may never return, the signal must not be blocked while they run.
     let flags = SaFlags::SA_ONSTACK | SaFlags::SA_NODEFER | SaFlags::SA_RESTART;
     // SAFETY: the handlers take no locks, and allocate nothing.
     let previous = unsafe { sigaction(signal, &SigAction::new(handler, flags, SigSet::empty())) }?;

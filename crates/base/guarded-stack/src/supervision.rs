@@ -20,7 +20,8 @@ use crate::worker::{Cause, HAS_ANY_STALLED, Trap, Worker};
 
 /// Work has stalled once it has used this much processor time beyond its limit.
 const GRACE_MS: u64 = 2000;
-/// The same on a thread that also sends heartbeats. It must be free again before another node is elected, and gets the same request.
+/// The same on a thread that also sends heartbeats. It must be free again before another node is
+/// elected, and gets the same request.
 const BRIEF_GRACE_MS: u64 = 500;
 
 static ABORT_HOOKS: Mutex<Vec<fn()>> = Mutex::new(Vec::new());
@@ -38,11 +39,13 @@ struct Supervision<'a> {
     report: &'a (dyn Fn(Cause) + Sync),
 }
 
-/// Like [`run`](crate::run), but aborts `work` if it faults or stalls, provided that the [watchdog](crate::start_watchdog) runs. Before
-/// that, the watchdog calls `report`, which must return within a second. Work that is on the large stack already simply runs.
+/// Like [`run`](crate::run), but aborts `work` if it faults or stalls, provided that the
+/// [watchdog](crate::start_watchdog) runs. Before that, the watchdog calls `report`, which must
+/// return within a second. Work that is on the large stack already simply runs.
 ///
-/// An abort only buys the time for an orderly restart of the process. No destructor runs, so whatever `work` owns is leaked, and its locks
-/// stay locked. Whatever it has borrowed may be half changed: leak a virtual machine or a connection instead of using or dropping it.
+/// An abort only buys the time for an orderly restart of the process. No destructor runs, so
+/// whatever `work` owns is leaked, and its locks stay locked. Whatever it has borrowed may be half
+/// changed: leak a virtual machine or a connection instead of using or dropping it.
 ///
 /// # Errors
 /// The cause of the abort.
@@ -78,7 +81,8 @@ fn run_coroutine(report: &(dyn Fn(Cause) + Sync), work: &mut dyn FnMut()) -> Res
             work();
         });
     };
-    // SAFETY: the coroutine does not run after this function has returned, so it does not outlive what it borrows.
+    // SAFETY: the coroutine does not run after this function has returned, so it does not outlive
+    // what it borrows.
     let mut coroutine = unsafe { Coroutine::with_stack_unchecked(entered.stack(), body) };
     let CoroutineResult::Yield(cause) = coroutine.resume(()) else {
         return Ok(());
@@ -125,7 +129,8 @@ impl Drop for Supervision<'_> {
 
 /// Does nothing outside of supervised work.
 fn with_current(act: impl FnOnce(&Supervision<'_>)) {
-    // SAFETY: a supervision does not move after it has set the pointer, and clears it before it ends.
+    // SAFETY: a supervision does not move after it has set the pointer, and clears it before it
+    // ends.
     if let Some(supervision) = unsafe { CURRENT.get().cast::<Supervision<'_>>().as_ref() } {
         act(supervision);
     }
@@ -136,7 +141,8 @@ pub(crate) fn abort_if_supervised(cause: Cause) {
     with_current(|supervision| supervision.abort(cause));
 }
 
-/// Tells the watchdog that the supervised work may use this much processor time from now on. Limits can be nested, so the longest counts.
+/// Tells the watchdog that the supervised work may use this much processor time from now on. Limits
+/// can be nested, so the longest counts.
 pub fn start_time_limit(limit: Duration) {
     with_current(|Supervision { worker, .. }| {
         let limit_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
@@ -144,12 +150,14 @@ pub fn start_time_limit(limit: Duration) {
     });
 }
 
-/// Tells the watchdog that the supervised work is on one of the runtime's threads, which it should leave within milliseconds.
+/// Tells the watchdog that the supervised work is on one of the runtime's threads, which it should
+/// leave within milliseconds.
 pub fn expect_brief_run() {
     with_current(|supervision| supervision.worker.begin_epoch(BRIEF_GRACE_MS));
 }
 
-/// Aborts the supervised work if it has stalled. Allocators call this first, so that no signal has to interrupt them.
+/// Aborts the supervised work if it has stalled. Allocators call this first, so that no signal has
+/// to interrupt them.
 #[inline]
 pub fn safepoint() {
     if HAS_ANY_STALLED.load(Ordering::Relaxed) {
@@ -166,7 +174,8 @@ fn abort_if_stalled() {
     });
 }
 
-/// Registers a function that resets thread-local variables, as destructors would have. It runs on each thread whose work was aborted.
+/// Registers a function that resets thread-local variables, as destructors would have. It runs on
+/// each thread whose work was aborted.
 pub fn on_abort(hook: fn()) {
     ABORT_HOOKS.lock().push(hook);
 }

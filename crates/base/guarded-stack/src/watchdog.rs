@@ -12,9 +12,11 @@ use crate::signals;
 use crate::worker::{WATCHDOG, Worker};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// One sample counts for at most this much. A thread's clock can jump if its virtual machine is paused.
+/// One sample counts for at most this much. A thread's clock can jump if its virtual machine is
+/// paused.
 const SAMPLE_CPU_MAX: Duration = Duration::from_millis(200);
-/// Stalled work that reaches no safepoint in this much processor time is not inside an allocator, so a signal may interrupt it.
+/// Stalled work that reaches no safepoint in this much processor time is not inside an allocator,
+/// so a signal may interrupt it.
 const SAFEPOINT_PATIENCE: Duration = Duration::from_millis(20);
 
 /// What the watchdog last saw of a worker.

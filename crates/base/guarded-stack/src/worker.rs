@@ -1,4 +1,5 @@
-//! What a supervised thread shares with the watchdog. Signal handlers use it, so it consists of atomics.
+//! What a supervised thread shares with the watchdog. Signal handlers use it, so it consists of
+//! atomics.
 #![allow(unsafe_code)]
 
 use std::fmt;
@@ -16,7 +17,8 @@ use parking_lot::Mutex;
 /// Interrupts a thread that has stalled. Nothing else in a node uses this signal.
 pub(crate) const STALL_SIGNAL: Signal = Signal::SIGVTALRM;
 
-/// If a report takes longer, the watchdog probably needs a lock that the interrupted thread holds. The process then ends.
+/// If a report takes longer, the watchdog probably needs a lock that the interrupted thread holds.
+/// The process then ends.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// `EX_SOFTWARE` from sysexits.h.
@@ -129,7 +131,8 @@ impl Worker {
 
     /// Makes the thread run a safepoint, wherever it is.
     pub(crate) fn interrupt(&self) {
-        // SAFETY: the call takes only numbers. It fails if the thread has ended, and then there is nothing to interrupt.
+        // SAFETY: the call takes only numbers. It fails if the thread has ended, and then there is
+        // nothing to interrupt.
         unsafe {
             libc::syscall(
                 libc::SYS_tgkill,
@@ -140,7 +143,8 @@ impl Worker {
         };
     }
 
-    /// On the worker's thread: waits until the watchdog has made the report. Takes no lock, and allocates nothing.
+    /// On the worker's thread: waits until the watchdog has made the report. Takes no lock, and
+    /// allocates nothing.
     pub(crate) fn await_report(&self, trap: &Trap<'_>) {
         self.trap
             .store(ptr::from_ref(trap).cast_mut().cast(), Ordering::Release);
@@ -160,7 +164,8 @@ impl Worker {
     /// On the watchdog's thread: makes the report for which the worker waits, if there is one.
     pub(crate) fn report_if_trapped(&self) {
         let trap = self.trap.load(Ordering::Acquire).cast::<Trap<'_>>();
-        // SAFETY: the worker stays in `await_report`, which borrows the trap, until the pointer is null again.
+        // SAFETY: the worker stays in `await_report`, which borrows the trap, until the pointer is
+        // null again.
         let Some(trap) = (unsafe { trap.as_ref() }) else {
             return;
         };

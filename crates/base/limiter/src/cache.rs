@@ -43,7 +43,8 @@ struct Owner {
     sequences: BTreeSet<Sequence>,
 }
 
-/// Orders owners by weight. Their random ids must not break ties, since a simulation has to repeat itself.
+/// Orders owners by weight. Their random ids must not break ties, since a simulation has to repeat
+/// itself.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     weight: usize,

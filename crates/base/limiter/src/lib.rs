@@ -1,11 +1,13 @@
-//! Shares whatever a node has only so much of, such as streams, places in a queue, or bytes, among accounts and users.
+//! Shares whatever a node has only so much of, such as streams, places in a queue, or bytes, among
+//! accounts and users.
 //!
-//! A [`Limiter`] gives a [`Tenant`] a [`Permit`], or refuses at once. Shares follow what is free, so that nobody has to know how many
-//! tenants there are:
+//! A [`Limiter`] gives a [`Tenant`] a [`Permit`], or refuses at once. Shares follow what is free,
+//! so that nobody has to know how many tenants there are:
 //!
 //! - An account, or a user without one, gets about three quarters of what it finds free.
 //! - A user within an account gets about a quarter of what its account could still get.
-//! - The last eighth is a reserve for tenants who hold nothing. An account's users get at most half of it, since it can invent users.
+//! - The last eighth is a reserve for tenants who hold nothing. An account's users get at most half
+//!   of it, since it can invent users.
 //!
 //! If accounts come one after the other, and take all that they can of 64 permits:
 //!
@@ -15,8 +17,9 @@
 //! | second | 16 | 8 | the reserve |
 //! | third to tenth | 8 to 1 | 1 each | the reserve |
 //!
-//! What nobody gives back, such as a cursor, cannot have a permit. A [`FairCache`] keeps it, and evicts from the tenant who has most.
-//! Work that should wait instead of being refused takes its permit from a [`FairSemaphore`].
+//! What nobody gives back, such as a cursor, cannot have a permit. A [`FairCache`] keeps it, and
+//! evicts from the tenant who has most. Work that should wait instead of being refused takes its
+//! permit from a [`FairSemaphore`].
 
 mod cache;
 mod holdings;

@@ -12,7 +12,8 @@ use crate::holdings::Holdings;
 use crate::shares::{self, Exceeded};
 use crate::tenant::Tenant;
 
-/// How long clients should wait before they retry refused work: long enough for a queue to drain, but too short for people to notice.
+/// How long clients should wait before they retry refused work: long enough for a queue to drain,
+/// but too short for people to notice.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Limits one kind of thing, such as scans. All clones share one count.
@@ -37,7 +38,8 @@ pub struct Permit {
     weight: usize,
 }
 
-/// The permit for something that begins empty, and grows and shrinks in small steps, such as a buffer.
+/// The permit for something that begins empty, and grows and shrinks in small steps, such as a
+/// buffer.
 #[derive(Default)]
 pub struct Reservation {
     permit: Option<Permit>,
@@ -79,14 +81,16 @@ impl Limiter {
     /// Takes one permit.
     ///
     /// # Errors
-    /// TOO_MANY_REQUESTS if the capacity is used up; SHARE_EXCEEDED if the share of the user or of the account is.
+    /// TOO_MANY_REQUESTS if the capacity is used up; SHARE_EXCEEDED if the share of the user or of
+    /// the account is.
     #[inline]
     pub fn try_acquire(&self, tenant: Tenant) -> Result<Permit, Failure> {
         self.try_acquire_many(tenant, 1)
     }
 
-    /// Takes a permit that counts `weight` times, and at least once. It is granted if a single one would be, so nothing is too heavy ever
-    /// to be served, and a limit is exceeded by at most one weight.
+    /// Takes a permit that counts `weight` times, and at least once. It is granted if a single one
+    /// would be, so nothing is too heavy ever to be served, and a limit is exceeded by at most one
+    /// weight.
     ///
     /// # Errors
     /// Like [`Limiter::try_acquire`].
@@ -101,8 +105,8 @@ impl Limiter {
         })
     }
 
-    /// Frees the place of work that holds a permit, while it waits for its client. It still counts towards its tenant's share. Afterwards
-    /// it gets its place back, even beyond the limit.
+    /// Frees the place of work that holds a permit, while it waits for its client. It still counts
+    /// towards its tenant's share. Afterwards it gets its place back, even beyond the limit.
     pub fn step_aside(&self) -> SteppedAside {
         self.shared.in_use.fetch_sub(1, Ordering::Relaxed);
         SteppedAside {
@@ -128,11 +132,13 @@ impl Limiter {
 }
 
 impl Permit {
-    /// Changes the weight, to at least 1. The permit does not stand in its own way: it may take whatever is free, as long as the tenant's
-    /// other permits stay within its share of the rest. So use this only for things that have a limit of their own.
+    /// Changes the weight, to at least 1. The permit does not stand in its own way: it may take
+    /// whatever is free, as long as the tenant's other permits stay within its share of the rest.
+    /// So use this only for things that have a limit of their own.
     ///
     /// # Errors
-    /// Like [`Limiter::try_acquire`], but only if the weight grows. The permit then stays as it was.
+    /// Like [`Limiter::try_acquire`], but only if the weight grows. The permit then stays as it
+    /// was.
     pub fn try_resize(&mut self, weight: usize) -> Result<(), Failure> {
         if weight <= self.weight {
             self.shrink_to(weight.max(1));
@@ -167,7 +173,8 @@ impl Permit {
 }
 
 impl Reservation {
-    /// Sets the weight. Each growth is judged like a further permit. The limiter must always be the same, but the tenant may change.
+    /// Sets the weight. Each growth is judged like a further permit. The limiter must always be the
+    /// same, but the tenant may change.
     ///
     /// # Errors
     /// Like [`Limiter::try_acquire`]. The reservation then stays as it was.
@@ -209,7 +216,8 @@ impl Shared {
             return self.take_capacity(weight);
         }
 
-        // The share is checked first, so that a refused tenant takes nobody's room, even for a moment.
+        // The share is checked first, so that a refused tenant takes nobody's room, even for a
+        // moment.
         let mut holdings = self.holdings.lock();
         let in_use = self.in_use.load(Ordering::Relaxed);
         let free = self

@@ -1,4 +1,5 @@
-//! A semaphore for short work, such as a read on another thread, which should wait for its turn instead of being refused.
+//! A semaphore for short work, such as a read on another thread, which should wait for its turn
+//! instead of being refused.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -7,7 +8,8 @@ use cirrus_proto::Failure;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A pool's permits. Anybody may take the first half of them. Beyond that, each user gets one at a time, so that no user takes all.
+/// A pool's permits. Anybody may take the first half of them. Beyond that, each user gets one at a
+/// time, so that no user takes all.
 pub struct FairSemaphore {
     all: Arc<Semaphore>,
     reserved: usize,

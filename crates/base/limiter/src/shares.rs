@@ -2,7 +2,8 @@
 
 use crate::holdings::Held;
 
-/// A tenant may hold this many times what it leaves free, which is three quarters of what it has found.
+/// A tenant may hold this many times what it leaves free, which is three quarters of what it has
+/// found.
 const HELD_PER_FREE: usize = 3;
 /// The same for an account whose user asks for its first permit: fifteen sixteenths.
 const HELD_PER_FREE_FOR_NEW_USER: usize = 15;

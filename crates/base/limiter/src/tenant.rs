@@ -7,7 +7,8 @@ use std::sync::LazyLock;
 use cirrus_proto::internal::v1::Caller;
 use hashbrown::DefaultHashBuilder;
 
-/// The hash of an account's or a user's name. It is seeded randomly, so that nobody can choose a name that counts for somebody else.
+/// The hash of an account's or a user's name. It is seeded randomly, so that nobody can choose a
+/// name that counts for somebody else.
 pub(crate) type Id = NonZeroU64;
 
 /// The account and the user for whom a permit counts. It is valid only in this process.
@@ -29,7 +30,8 @@ impl Tenant {
         user: None,
     };
 
-    /// Returns the caller's account, and its user if the token reaches only one. Deriving more tokens gains no further share.
+    /// Returns the caller's account, and its user if the token reaches only one. Deriving more
+    /// tokens gains no further share.
     #[inline]
     pub fn of_caller(caller: &Caller) -> Tenant {
         let Some(account) = caller.share_id() else {
@@ -42,7 +44,8 @@ impl Tenant {
         }
     }
 
-    /// Returns the user whose data is worked on, whoever asks. The empty name gives [`Tenant::NONE`].
+    /// Returns the user whose data is worked on, whoever asks. The empty name gives
+    /// [`Tenant::NONE`].
     #[inline]
     pub fn of_user(name: &[u8]) -> Tenant {
         Tenant {
@@ -51,7 +54,8 @@ impl Tenant {
         }
     }
 
-    /// Returns the caller's account, with the user whose data it works on. Anonymous callers count as one account.
+    /// Returns the caller's account, with the user whose data it works on. Anonymous callers count
+    /// as one account.
     pub fn of_caller_for_user(caller: Option<&Caller>, user: &[u8]) -> Tenant {
         let account = caller
             .and_then(Caller::share_id)

@@ -12,7 +12,8 @@ use tower_service::Service;
 use crate::{Connector, Socket};
 
 impl Connector {
-    /// Returns a gRPC channel that connects when it is first used, and again after its connection breaks.
+    /// Returns a gRPC channel that connects when it is first used, and again after its connection
+    /// breaks.
     pub fn channel(&self, endpoint: &Endpoint) -> Channel {
         match self.is_plain_tcp() {
             true => endpoint.connect_lazy(),

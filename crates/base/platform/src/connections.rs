@@ -19,7 +19,8 @@ pub type DialFn = Arc<
     dyn Fn(String, Option<u64>) -> BoxFuture<'static, io::Result<Box<dyn Stream>>> + Send + Sync,
 >;
 
-/// Opens connections: over plain TCP by default, or with a function that adds TLS or simulates the network.
+/// Opens connections: over plain TCP by default, or with a function that adds TLS or simulates the
+/// network.
 #[derive(Clone, Default)]
 pub struct Connector {
     dial: Option<DialFn>,
@@ -59,7 +60,8 @@ impl Connector {
         self.dial.is_none()
     }
 
-    /// Connects to an address of the form host:port. Small messages are sent without delay. Flush after writing, since TLS has a buffer.
+    /// Connects to an address of the form host:port. Small messages are sent without delay. Flush
+    /// after writing, since TLS has a buffer.
     ///
     /// # Errors
     /// Those of the network.
@@ -108,8 +110,8 @@ impl AsyncWrite for Socket {
         }
     }
 
-    /// rustls calls this to send several records at once. `is_write_vectored` stays false, since h2 would otherwise write each large
-    /// payload separately.
+    /// rustls calls this to send several records at once. `is_write_vectored` stays false, since h2
+    /// would otherwise write each large payload separately.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

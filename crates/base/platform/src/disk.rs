@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A disk. Like on any POSIX system, written data survives a power cut only after the file was fsynced, and the name of a new, renamed or
-/// removed file only after its directory was fsynced.
+/// A disk. Like on any POSIX system, written data survives a power cut only after the file was
+/// fsynced, and the name of a new, renamed or removed file only after its directory was fsynced.
 pub trait Disk: Send + Sync {
     /// Opens a file for reading and writing.
     ///
@@ -75,13 +75,14 @@ pub trait Disk: Send + Sync {
     /// Those of the file system.
     fn usage(&self, path: &Path) -> io::Result<DiskUsage>;
 
-    /// Whether the disk is simulated. RocksDB cannot use such a disk, because it opens its files itself.
+    /// Whether the disk is simulated. RocksDB cannot use such a disk, because it opens its files
+    /// itself.
     fn is_simulated(&self) -> bool {
         false
     }
 
-    /// Returns how long the next fsync takes on a simulated disk. Operations on such a disk return at once, so the caller must wait for
-    /// this time itself.
+    /// Returns how long the next fsync takes on a simulated disk. Operations on such a disk return
+    /// at once, so the caller must wait for this time itself.
     fn simulated_sync_time(&self) -> Duration {
         Duration::ZERO
     }
@@ -120,7 +121,8 @@ pub trait DiskFile: Send + Sync {
     /// Makes the file's data durable, and its size if it has changed.
     ///
     /// # Errors
-    /// Those of the file system. After an error, the data may be lost, even if another fsync succeeds.
+    /// Those of the file system. After an error, the data may be lost, even if another fsync
+    /// succeeds.
     fn sync_data(&self) -> io::Result<()>;
 
     /// Like [`DiskFile::sync_data`], but also makes all other metadata durable.

@@ -10,14 +10,16 @@ use crate::system_disk::SystemDisk;
 
 type BeforeSync = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 
-/// The machine's file system, which calls a function before each fsync of a file. Only tests use it.
+/// The machine's file system, which calls a function before each fsync of a file. Only tests use
+/// it.
 #[derive(Clone)]
 pub struct FaultyDisk {
     before_sync: BeforeSync,
 }
 
 impl FaultyDisk {
-    /// Creates a disk. An fsync begins once `before_sync` has returned, and fails if it returns an error.
+    /// Creates a disk. An fsync begins once `before_sync` has returned, and fails if it returns an
+    /// error.
     pub fn new(before_sync: impl Fn() -> io::Result<()> + Send + Sync + 'static) -> Self {
         FaultyDisk {
             before_sync: Arc::new(before_sync),

@@ -1,7 +1,8 @@
-//! What a process gets from its machine: a disk, connections to other processes, a clock, and threads for blocking work.
+//! What a process gets from its machine: a disk, connections to other processes, a clock, and
+//! threads for blocking work.
 //!
-//! All other crates use these through [`Machine`] and [`threads`], so that the simulator can replace them. A real node uses
-//! [`Machine::system`].
+//! All other crates use these through [`Machine`] and [`threads`], so that the simulator can
+//! replace them. A real node uses [`Machine::system`].
 
 mod channels;
 mod clock;

@@ -1,7 +1,9 @@
-//! Reads the limits that a container or systemd has set for this process, from its control groups (cgroups v1 and v2).
+//! Reads the limits that a container or systemd has set for this process, from its control groups
+//! (cgroups v1 and v2).
 //!
-//! The standard library already counts processors by these limits. For memory, the libraries that we found either manage control groups,
-//! or miss the limit of a parent group, which is where Kubernetes and systemd often set it.
+//! The standard library already counts processors by these limits. For memory, the libraries that
+//! we found either manage control groups, or miss the limit of a parent group, which is where
+//! Kubernetes and systemd often set it.
 
 use std::path::Path;
 
@@ -18,7 +20,8 @@ pub struct ResourceLimits {
 }
 
 impl ResourceLimits {
-    /// Returns the limits of this process. A file that cannot be read sets none, since most systems have only some of them.
+    /// Returns the limits of this process. A file that cannot be read sets none, since most systems
+    /// have only some of them.
     #[allow(clippy::disallowed_methods)]
     pub fn of_this_process() -> ResourceLimits {
         Self::from_files(|path| std::fs::read_to_string(path).ok())
@@ -33,7 +36,8 @@ impl ResourceLimits {
                 .filter_map(|line| line.split_once(':')?.1.split_once(':'));
             let own = lines
                 .filter(|(controllers, _)| controllers.split(',').any(|name| name == controller));
-            // A container may see its own group at the root, and nothing at the path that the line names.
+            // A container may see its own group at the root, and nothing at the path that the line
+            // names.
             let ancestors =
                 own.flat_map(|(_, path)| Path::new(path.trim_start_matches('/')).ancestors());
             let texts = ancestors.filter_map(|path| {

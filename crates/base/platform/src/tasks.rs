@@ -1,4 +1,5 @@
-//! Runs a node's background tasks: starts, repeats, wakes and stops them, and reports their failures.
+//! Runs a node's background tasks: starts, repeats, wakes and stops them, and reports their
+//! failures.
 //!
 //! ```text
 //! start ─► wait ─► run ─► report ─┬─ Ok(Period), Ok(After) ─► wait: for the pause, or until the task is woken
@@ -78,13 +79,15 @@ pub trait Task: Send + 'static {
     /// Does one round of the work. The future is dropped if the node stops.
     fn run(&mut self) -> impl Future<Output = Result<Next, Failure>> + Send;
 
-    /// Waits until the next round is due. A task that something can wake returns earlier. Nothing wakes a task after a failure.
+    /// Waits until the next round is due. A task that something can wake returns earlier. Nothing
+    /// wakes a task after a failure.
     fn wait(&mut self, until: Instant) -> impl Future<Output = ()> + Send {
         tokio::time::sleep_until(until)
     }
 
-    /// Is told after each round whether it has failed, and whether the round before it ended differently. By default, logs a failure when
-    /// it first occurs: a fault as an error, and one that passes by itself, such as an election, only for debugging.
+    /// Is told after each round whether it has failed, and whether the round before it ended
+    /// differently. By default, logs a failure when it first occurs: a fault as an error, and one
+    /// that passes by itself, such as an election, only for debugging.
     fn report(&mut self, failure: Option<&Failure>, has_changed: bool) {
         let Some(failure) = failure.filter(|_| has_changed) else {
             return;
@@ -108,7 +111,8 @@ impl Tasks {
         self.spawn(T::NAME, repeat(task));
     }
 
-    /// Runs work that has no rounds, such as the consumer of a queue. A panic ends only this work, and is logged with its name.
+    /// Runs work that has no rounds, such as the consumer of a queue. A panic ends only this work,
+    /// and is logged with its name.
     pub fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         self.0
             .lock()
@@ -154,8 +158,8 @@ async fn repeat<T: Task>(mut task: T) {
     }
 }
 
-/// Logs a failure in one shard, after which a round goes on with the others. A fault is an error. Other failures are normal, for example
-/// if leadership has moved or the shard is busy.
+/// Logs a failure in one shard, after which a round goes on with the others. A fault is an error.
+/// Other failures are normal, for example if leadership has moved or the shard is busy.
 pub fn log_failure(shard_id: u32, work: impl Display, failure: &Failure) {
     match failure.advice() {
         Advice::Report => tracing::error!(shard = shard_id, %failure, "{work} failed"),
@@ -163,7 +167,8 @@ pub fn log_failure(shard_id: u32, work: impl Display, failure: &Failure) {
     }
 }
 
-/// Pauses between two steps of long work, so that clients get three quarters of the time. `began` is the start of the last step.
+/// Pauses between two steps of long work, so that clients get three quarters of the time. `began`
+/// is the start of the last step.
 pub async fn throttle(began: Instant, pause_max: Duration) {
     tokio::time::sleep((3 * began.elapsed()).min(pause_max)).await;
 }
@@ -176,7 +181,8 @@ mod tests {
 
     use super::*;
 
-    /// Ends its rounds as it is told, and notes when each ran, and whether its outcome was a change.
+    /// Ends its rounds as it is told, and notes when each ran, and whether its outcome was a
+    /// change.
     struct Scripted {
         outcomes: std::vec::IntoIter<Result<Next, Failure>>,
         wake: Arc<Notify>,

@@ -1,7 +1,8 @@
 //! Runs work that blocks a thread, for example because it reads files.
 //!
-//! A real process has threads for that. A simulated node has only the thread of the simulation, so that each run with the same seed is the
-//! same. There, blocking work is an ordinary task, which begins after a delay.
+//! A real process has threads for that. A simulated node has only the thread of the simulation, so
+//! that each run with the same seed is the same. There, blocking work is an ordinary task, which
+//! begins after a delay.
 
 use std::cell::Cell;
 use std::io;
@@ -15,8 +16,8 @@ thread_local! {
     static DELAY: Cell<Option<fn() -> Duration>> = const { Cell::new(None) };
 }
 
-/// Makes everything that this thread starts run on this thread. `delay` returns how long the next blocking work takes. Only the simulator
-/// calls this.
+/// Makes everything that this thread starts run on this thread. `delay` returns how long the next
+/// blocking work takes. Only the simulator calls this.
 pub fn simulate(delay: fn() -> Duration) {
     DELAY.set(Some(delay));
 }
@@ -26,7 +27,8 @@ pub fn are_simulated() -> bool {
     DELAY.get().is_some()
 }
 
-/// Waits as long as the work of another thread takes in a simulation. Returns at once in a real process, whose threads take their own time.
+/// Waits as long as the work of another thread takes in a simulation. Returns at once in a real
+/// process, whose threads take their own time.
 pub async fn simulated_delay() {
     if let Some(delay) = DELAY.get() {
         tokio::time::sleep(delay()).await;
@@ -40,7 +42,8 @@ pub fn spawn_blocking<T: Send + 'static>(
     spawn_boxed(Box::new(work))
 }
 
-/// Tokio's code for a task is compiled again for each type of `work`. With a box, all work with the same result has one type.
+/// Tokio's code for a task is compiled again for each type of `work`. With a box, all work with the
+/// same result has one type.
 fn spawn_boxed<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> JoinHandle<T> {
     if let Some(delay) = DELAY.get() {
         let delay = delay();

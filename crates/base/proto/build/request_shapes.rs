@@ -1,19 +1,21 @@
-//! Generates the tables with which `src/request_shape.rs` counts the elements of a request. They list each request message's repeated
-//! fields, at any depth, and how much memory one element takes.
+//! Generates the tables with which `src/request_shape.rs` counts the elements of a request. They
+//! list each request message's repeated fields, at any depth, and how much memory one element
+//! takes.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
-/// Messages in which all repeated fields are operations or comparisons. `limits.operations` limits their total number.
+/// Messages in which all repeated fields are operations or comparisons. `limits.operations` limits
+/// their total number.
 const OF_OPERATIONS: [&str; 2] = ["cirrus.v1.BatchRequest", "cirrus.v1.TransactRequest"];
 
 /// Nodes send this message to each other without gRPC, so no service has a method for it.
 const LINK_MESSAGE: &str = "cirrus.internal.v1.LinkMessage";
 
-/// Generates Rust code: a `static` for each message with repeated fields, and an implementation of `Shaped` for each message that an rpc
-/// takes or returns.
+/// Generates Rust code: a `static` for each message with repeated fields, and an implementation of
+/// `Shaped` for each message that an rpc takes or returns.
 pub(crate) fn generate(pool: &DescriptorPool) -> Result<String, Box<dyn std::error::Error>> {
     let methods = || {
         pool.services()
@@ -117,8 +119,8 @@ fn within(mut messages: Vec<MessageDescriptor>) -> BTreeSet<String> {
     found
 }
 
-/// Whether a field repeats or contains repeated fields. Ignores repeated numbers, since they take at most eight times as much space in
-/// memory as in the encoded message.
+/// Whether a field repeats or contains repeated fields. Ignores repeated numbers, since they take
+/// at most eight times as much space in memory as in the encoded message.
 fn leads_to_elements(field: &FieldDescriptor, found: &BTreeSet<String>) -> bool {
     match field.kind() {
         Kind::Message(inner) => {

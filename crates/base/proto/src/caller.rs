@@ -11,7 +11,8 @@ use crate::internal::v1::{Caller, CallerKind, Command, Query, command, query};
 /// On whose behalf a command or a query runs.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Principal<'a> {
-    /// The cluster's own work, such as a sweep or a split. It needs no rights, and counts towards no share or quota.
+    /// The cluster's own work, such as a sweep or a split. It needs no rights, and counts towards
+    /// no share or quota.
     Cluster,
     /// A client's request. The caller may be anonymous.
     Client(&'a Caller),
@@ -41,7 +42,8 @@ impl Caller {
         self.kind() == CallerKind::Unspecified
     }
 
-    /// Returns the name for people. No account's name has a colon, so different kinds of callers cannot be confused.
+    /// Returns the name for people. No account's name has a colon, so different kinds of callers
+    /// cannot be confused.
     pub fn label(&self) -> String {
         let name = self.name.escape_ascii();
         match self.kind() {
@@ -52,8 +54,9 @@ impl Caller {
         }
     }
 
-    /// Returns the number under which the caller's share of a node is counted; `None` if the caller is anonymous. All tokens of an account
-    /// have one share, so that nobody gets more by deriving tokens. The number is only valid in this process.
+    /// Returns the number under which the caller's share of a node is counted; `None` if the caller
+    /// is anonymous. All tokens of an account have one share, so that nobody gets more by deriving
+    /// tokens. The number is only valid in this process.
     pub fn share_id(&self) -> Option<u64> {
         static HASHER: LazyLock<DefaultHashBuilder> = LazyLock::new(DefaultHashBuilder::default);
         (!self.is_anonymous()).then(|| HASHER.hash_one((self.kind, &self.name)))
@@ -77,7 +80,8 @@ impl Command {
         }
     }
 
-    /// Returns on whose behalf the command runs. Between nodes, the cluster's own commands are those without a caller.
+    /// Returns on whose behalf the command runs. Between nodes, the cluster's own commands are
+    /// those without a caller.
     #[inline]
     pub fn principal(&self) -> Principal<'_> {
         self.caller
@@ -105,7 +109,8 @@ impl Query {
         }
     }
 
-    /// Returns on whose behalf the query runs. Between nodes, the cluster's own queries are those without a caller.
+    /// Returns on whose behalf the query runs. Between nodes, the cluster's own queries are those
+    /// without a caller.
     #[inline]
     pub fn principal(&self) -> Principal<'_> {
         self.caller

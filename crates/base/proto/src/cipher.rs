@@ -1,6 +1,8 @@
-//! All that storage and replication know about encryption at rest: how to tell a sealed value, and who opens and seals one.
+//! All that storage and replication know about encryption at rest: how to tell a sealed value, and
+//! who opens and seals one.
 //!
-//! `cirrus-encryption` implements the traits. A node that does not encrypt has no [`Cipher`], and pays nothing.
+//! `cirrus-encryption` implements the traits. A node that does not encrypt has no [`Cipher`], and
+//! pays nothing.
 
 use std::sync::Arc;
 
@@ -34,7 +36,8 @@ pub trait Cipher: Send + Sync {
     /// NOT_READY if the node still waits for its keys; others if the value is damaged.
     fn open(&self, table: Table, key: &[u8], sealed: &[u8]) -> Result<Option<Bytes>, Failure>;
 
-    /// Returns the keys that are in force; `None` while the node waits for them. The result is the same `Arc` until the keys change.
+    /// Returns the keys that are in force; `None` while the node waits for them. The result is the
+    /// same `Arc` until the keys change.
     fn sealer(&self) -> Option<Arc<dyn Sealer>>;
 }
 

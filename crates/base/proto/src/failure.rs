@@ -12,8 +12,9 @@ use crate::{Advice, PROCEDURE_CODES, Reason, code_name};
 /// The `domain` of every failure's ErrorInfo.
 pub const ERROR_DOMAIN: &str = "cirrus";
 
-/// The reason why a request failed, with details. It is created where the request fails, and reaches the client unchanged, as a gRPC status
-/// with `google.rpc` ErrorInfo, and with BadRequest or RetryInfo if they apply.
+/// The reason why a request failed, with details. It is created where the request fails, and
+/// reaches the client unchanged, as a gRPC status with `google.rpc` ErrorInfo, and with BadRequest
+/// or RetryInfo if they apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The reason. Programs can rely on it.
@@ -42,7 +43,8 @@ impl Failure {
         Failure::new(Reason::InvalidField, format!("{field}: {problem}")).with("field", field)
     }
 
-    /// Creates the failure for a size above its limit: "value is 2097152 bytes, above the limit of 1048576".
+    /// Creates the failure for a size above its limit: "value is 2097152 bytes, above the limit of
+    /// 1048576".
     pub fn too_large(reason: Reason, field: &str, actual: usize, limit: usize) -> Self {
         Failure::new(
             reason,
@@ -64,8 +66,8 @@ impl Failure {
         .with("limit", limit)
     }
 
-    /// Creates the failure for a write whose condition did not hold. `found_version` is the version of the key's value, or 0 if there is
-    /// none.
+    /// Creates the failure for a write whose condition did not hold. `found_version` is the version
+    /// of the key's value, or 0 if there is none.
     pub fn condition_failed(found_version: u64) -> Self {
         let found = match found_version {
             0 => "the key has no value".to_owned(),
@@ -90,7 +92,8 @@ impl Failure {
         Failure::new(Reason::CrossShard, text)
     }
 
-    /// Creates the failure of a new node, which cannot tell yet whether a request may use several shards.
+    /// Creates the failure of a new node, which cannot tell yet whether a request may use several
+    /// shards.
     pub fn unknown_feature_level() -> Self {
         Failure::new(
             Reason::NotReady,
@@ -112,8 +115,8 @@ impl Failure {
         self
     }
 
-    /// Returns the gRPC status code for the reason. A procedure may choose the code for its error. In that case, the metadata contains the
-    /// code's name as `code`.
+    /// Returns the gRPC status code for the reason. A procedure may choose the code for its error.
+    /// In that case, the metadata contains the code's name as `code`.
     pub fn code(&self) -> Code {
         let chosen = match (self.reason, self.metadata.get("code")) {
             (Reason::ProcedureFailed, Some(name)) => PROCEDURE_CODES
@@ -134,7 +137,8 @@ impl Failure {
         self.metadata.get("procedure_reason").map(String::as_str)
     }
 
-    /// If a shard refused a request because of the time in its request id, returns the shard's clock, in Unix milliseconds.
+    /// If a shard refused a request because of the time in its request id, returns the shard's
+    /// clock, in Unix milliseconds.
     pub fn refused_by_clock_ms(&self) -> Option<u64> {
         let clock_ms = self
             .metadata
@@ -143,7 +147,8 @@ impl Failure {
         clock_ms.parse().ok()
     }
 
-    /// Restores a [`Failure`] from a status. Returns `None` if the status does not come from Cirrus.
+    /// Restores a [`Failure`] from a status. Returns `None` if the status does not come from
+    /// Cirrus.
     pub fn from_status(status: &Status) -> Option<Failure> {
         let details = status.get_error_details();
         let info = details.error_info()?;
@@ -188,7 +193,8 @@ impl From<Failure> for Status {
     }
 }
 
-/// Converts a failure to the protobuf message that some responses contain, for example those of a pipeline.
+/// Converts a failure to the protobuf message that some responses contain, for example those of a
+/// pipeline.
 impl From<Failure> for crate::v1::Failure {
     fn from(failure: Failure) -> Self {
         crate::v1::Failure {

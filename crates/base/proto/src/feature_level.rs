@@ -2,8 +2,8 @@
 
 /// The level of version 0.1.
 pub const FIRST: u32 = 1;
-/// The level of version 0.2. The catalog has a layout, replicas move, followers replace a dead leader early, and the history
-/// can be archived, followed and restored.
+/// The level of version 0.2. The catalog has a layout, replicas move, followers replace a dead
+/// leader early, and the history can be archived, followed and restored.
 pub const LAYOUT: u32 = 2;
 /// The level of version 0.3. A request may use any shards, and there are timers and messages.
 pub const TRANSACTIONS: u32 = 3;

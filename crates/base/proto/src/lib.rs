@@ -1,8 +1,9 @@
 //! Defines what clients and nodes must agree on: messages, limits, and the reasons of failures.
 //!
-//! This crate owns the code generated from `proto/` ([`v1`] for clients, [`internal`] for messages between nodes and for files), the
-//! [`limits`] that every layer enforces, the [`routing`] rule that maps a key to its hash slot, and [`Failure`]. `Failure` is the only
-//! error type: each layer passes a request's failure on to the client unchanged.
+//! This crate owns the code generated from `proto/` ([`v1`] for clients, [`internal`] for messages
+//! between nodes and for files), the [`limits`] that every layer enforces, the [`routing`] rule
+//! that maps a key to its hash slot, and [`Failure`]. `Failure` is the only error type: each layer
+//! passes a request's failure on to the client unchanged.
 //!
 //! Invariants:
 //! - Fields are only ever added to messages, never changed or removed.
@@ -68,37 +69,44 @@ pub const PUBLIC_FILE_DESCRIPTOR_SET: &[u8] =
 /// Metadata key that marks a request as forwarded. Such a request is not forwarded again.
 pub const FORWARDED_METADATA: &str = "cirrus-forwarded";
 
-/// Metadata key of an answer to a forwarded request. Its value is the gRPC address of the shard's leader, so that the client can ask the
-/// leader directly.
+/// Metadata key of an answer to a forwarded request. Its value is the gRPC address of the shard's
+/// leader, so that the client can ask the leader directly.
 pub const LEADER_METADATA: &str = "cirrus-leader";
 
-/// Metadata key of a request. Its value is the id of the cluster for which the request is meant. Nodes of any other cluster refuse the
-/// request.
+/// Metadata key of a request. Its value is the id of the cluster for which the request is meant.
+/// Nodes of any other cluster refuse the request.
 pub const CLUSTER_METADATA: &str = "cirrus-cluster";
 
-/// Metadata key of a refusal. Its value is the number of shards that a current shard map has at least.
+/// Metadata key of a refusal. Its value is the number of shards that a current shard map has at
+/// least.
 pub const SHARD_COUNT_METADATA: &str = "shard_count";
 
 /// Metadata key of a node's own requests. Its value is the node's id.
 pub const NODE_METADATA: &str = "cirrus-node";
 
-/// Metadata key of a call between nodes. Its value is the id of the node for which the call is meant. Any other node refuses it.
+/// Metadata key of a call between nodes. Its value is the id of the node for which the call is
+/// meant. Any other node refuses it.
 pub const RECEIVER_METADATA: &str = "cirrus-receiver";
 
-/// Metadata key of a call that its receiver should pass on, because the sender's own link is broken. Its value is the next node's id.
+/// Metadata key of a call that its receiver should pass on, because the sender's own link is
+/// broken. Its value is the next node's id.
 pub const PASS_TO_METADATA: &str = "cirrus-pass-to";
 
-/// Metadata key of a request that a node forwards. Its value is the encoded `Caller`. It counts only if a member of the cluster sends it.
+/// Metadata key of a request that a node forwards. Its value is the encoded `Caller`. It counts
+/// only if a member of the cluster sends it.
 pub const CALLER_METADATA: &str = "cirrus-caller-bin";
 
-/// Metadata key that stands in for `authorization` if the value is one of the cluster's tokens. HTTP/2 libraries send `authorization` in
-/// full with every request, but other headers only once. Compression would help an attacker to guess a password, but not a token.
+/// Metadata key that stands in for `authorization` if the value is one of the cluster's tokens.
+/// HTTP/2 libraries send `authorization` in full with every request, but other headers only once.
+/// Compression would help an attacker to guess a password, but not a token.
 pub const TOKEN_METADATA: &str = "cirrus-authorization";
 
-/// Header of a refusal over gRPC-Web. It repeats the reason from the error's details, which a browser's tools and `curl` cannot show.
+/// Header of a refusal over gRPC-Web. It repeats the reason from the error's details, which a
+/// browser's tools and `curl` cannot show.
 pub const REASON_METADATA: &str = "cirrus-reason";
 
-/// First byte of a link, a connection on which another node sends Raft's messages. HTTP connections never begin with it.
+/// First byte of a link, a connection on which another node sends Raft's messages. HTTP connections
+/// never begin with it.
 pub const LINK_FIRST_BYTE: u8 = 0;
 
 /// Every token of a cluster begins with this, so that scanners for leaked secrets can find it.

@@ -6,23 +6,27 @@ use parking_lot::RwLock;
 
 use crate::{Failure, Reason};
 
-/// If an import of a database has stored nothing for this long, its node is assumed to have failed, and another import may replace it.
+/// If an import of a database has stored nothing for this long, its node is assumed to have failed,
+/// and another import may replace it.
 pub const IMPORT_ABANDONED_AFTER_MS: u64 = 10_000;
 
-/// The limits of one node. A request that exceeds a limit fails, and the [`Failure`] names the limit and the actual size.
+/// The limits of one node. A request that exceeds a limit fails, and the [`Failure`] names the
+/// limit and the actual size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum length of a key, in bytes.
     pub key_bytes: usize,
     /// Maximum length of a value, in bytes.
     pub value_bytes: usize,
-    /// Maximum size of a batch, and of one command's write set (all keys and values that the command writes), in bytes.
+    /// Maximum size of a batch, and of one command's write set (all keys and values that the
+    /// command writes), in bytes.
     pub write_set_bytes: usize,
     /// Maximum number of operations in one batch or transaction.
     pub operations: usize,
     /// Maximum number of shards that one request uses.
     pub transaction_shards: usize,
-    /// Maximum size of what one request reads from other shards than that of its first key, in bytes.
+    /// Maximum size of what one request reads from other shards than that of its first key, in
+    /// bytes.
     pub transaction_read_bytes: usize,
     /// Maximum number of times that a request runs with locks in other shards.
     pub transaction_runs: usize,
@@ -90,7 +94,8 @@ impl Default for Limits {
     }
 }
 
-/// A node's current limits, which the cluster's settings may change while it runs. Clones share them.
+/// A node's current limits, which the cluster's settings may change while it runs. Clones share
+/// them.
 #[derive(Clone, Debug)]
 pub struct CurrentLimits(Arc<RwLock<Limits>>);
 
@@ -112,8 +117,8 @@ impl From<Limits> for CurrentLimits {
     }
 }
 
-/// The limits of databases and of requests to them. A request that exceeds a limit fails, and the [`Failure`] names the
-/// limit and, if it is known, the actual size.
+/// The limits of databases and of requests to them. A request that exceeds a limit fails, and the
+/// [`Failure`] names the limit and, if it is known, the actual size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SqlLimits {
     /// Maximum total size of a database's pages, in bytes.
@@ -152,9 +157,11 @@ pub struct SqlLimits {
     pub transaction_idle_ms: u64,
     /// How long such a transaction may last, in milliseconds.
     pub transaction_ms: u64,
-    /// Maximum number of such transactions on a node, open or waiting. One user may have a sixteenth of them.
+    /// Maximum number of such transactions on a node, open or waiting. One user may have a
+    /// sixteenth of them.
     pub transactions: usize,
-    /// Maximum memory of all these transactions, in bytes. One user may have a quarter of it, or what the largest change needs.
+    /// Maximum memory of all these transactions, in bytes. One user may have a quarter of it, or
+    /// what the largest change needs.
     pub transaction_bytes: usize,
 }
 
@@ -186,8 +193,8 @@ impl SqlLimits {
     /// The highest value of `database_bytes`.
     pub const DATABASE_BYTES_MAX: usize = 1 << 30;
 
-    /// Returns the limits for work that may rewrite a whole database of this size: the time once more for each 4 MiB, and memory for a
-    /// journal, a sorter and a copy.
+    /// Returns the limits for work that may rewrite a whole database of this size: the time once
+    /// more for each 4 MiB, and memory for a journal, a sorter and a copy.
     #[must_use]
     pub fn scaled_to(&self, size_bytes: usize) -> SqlLimits {
         let factor = 1 + (size_bytes >> 22) as u64;

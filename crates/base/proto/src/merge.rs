@@ -2,11 +2,12 @@
 
 use std::ops::ControlFlow;
 
-/// The callback that a scan calls for each pair: `&mut |key, value| …`. If it returns `Break`, the scan ends.
+/// The callback that a scan calls for each pair: `&mut |key, value| …`. If it returns `Break`, the
+/// scan ends.
 pub type Visit<'a> = &'a mut (dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a);
 
-/// Runs the scan `base` with `changes` on top. `changes` must be inside its range, in key order, with at most one for each key. A change
-/// without a value hides the key.
+/// Runs the scan `base` with `changes` on top. `changes` must be inside its range, in key order,
+/// with at most one for each key. A change without a value hides the key.
 ///
 /// # Errors
 /// Those of `base`.

@@ -5,7 +5,8 @@ use crate::Failure;
 /// Maximum length of a name, in characters.
 pub const NAME_CHARACTERS_MAX: usize = 64;
 
-/// Whether a library or a schedule may have this name, which can contain letters, digits, `_` and `-`.
+/// Whether a library or a schedule may have this name, which can contain letters, digits, `_` and
+/// `-`.
 pub fn is_name(name: &str) -> bool {
     let allowed =
         |character: char| character.is_ascii_alphanumeric() || character == '_' || character == '-';

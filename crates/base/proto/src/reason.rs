@@ -11,7 +11,8 @@ pub enum Advice {
     Retry,
     /// Nothing happened; another node may accept the request now.
     RetryElsewhere,
-    /// The request may have taken effect, or may still do so. Only a request with a request id can safely be sent again.
+    /// The request may have taken effect, or may still do so. Only a request with a request id can
+    /// safely be sent again.
     OutcomeUnknown,
     /// There is an error in the node itself: report it to the operator.
     Report,
@@ -19,8 +20,8 @@ pub enum Advice {
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $variant:ident = $name:literal, $code:ident, $advice:ident;)*) => {
-        /// The reason in a failure's `google.rpc.ErrorInfo` (domain "cirrus"). Programs can rely on its name; messages are for people and
-        /// may change.
+        /// The reason in a failure's `google.rpc.ErrorInfo` (domain "cirrus"). Programs can rely on
+        /// its name; messages are for people and may change.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Reason { $($(#[$doc])* $variant,)* }
 
@@ -70,7 +71,8 @@ reasons! {
     PathNotFound = "PATH_NOT_FOUND", NotFound, FixRequest;
     /// The path in the HTTP API does not support this method.
     MethodNotAllowed = "METHOD_NOT_ALLOWED", Unimplemented, FixRequest;
-    /// The request comes from a web page of another site, or names a host that does not belong to the node.
+    /// The request comes from a web page of another site, or names a host that does not belong to
+    /// the node.
     OriginNotAllowed = "ORIGIN_NOT_ALLOWED", PermissionDenied, FixRequest;
     /// The request has no credentials, or they are wrong, expired or revoked.
     Unauthenticated = "UNAUTHENTICATED", Unauthenticated, FixRequest;
@@ -82,7 +84,8 @@ reasons! {
     QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted, Retry;
     /// The write would take the user's data above its quota.
     StorageQuotaExceeded = "STORAGE_QUOTA_EXCEEDED", ResourceExhausted, FixRequest;
-    /// An atomic request needs several shards, and the cluster's feature level does not allow that yet.
+    /// An atomic request needs several shards, and the cluster's feature level does not allow that
+    /// yet.
     CrossShard = "CROSS_SHARD", InvalidArgument, FixRequest;
     /// A transaction needs too many shards, too much of their data, or too many runs.
     TransactionTooLarge = "TRANSACTION_TOO_LARGE", InvalidArgument, FixRequest;
@@ -96,7 +99,8 @@ reasons! {
     ConditionFailed = "CONDITION_FAILED", FailedPrecondition, FixRequest;
     /// The request id was already used for a request with other contents.
     RequestIdReused = "REQUEST_ID_REUSED", InvalidArgument, FixRequest;
-    /// The reply for this request id was acknowledged and removed, or the time in the id is too far from the shard's clock.
+    /// The reply for this request id was acknowledged and removed, or the time in the id is too far
+    /// from the shard's clock.
     RequestIdExpired = "REQUEST_ID_EXPIRED", FailedPrecondition, FixRequest;
     /// The client session has too many unacknowledged replies.
     SessionFull = "SESSION_FULL", ResourceExhausted, FixRequest;
@@ -106,7 +110,8 @@ reasons! {
     LibraryInvalid = "LIBRARY_INVALID", InvalidArgument, FixRequest;
     /// The library does not exist.
     LibraryNotFound = "LIBRARY_NOT_FOUND", NotFound, FixRequest;
-    /// The version or library cannot be deleted: it is active or a canary, another library requires it, or a schedule calls it.
+    /// The version or library cannot be deleted: it is active or a canary, another library requires
+    /// it, or a schedule calls it.
     LibraryInUse = "LIBRARY_IN_USE", FailedPrecondition, FixRequest;
     /// The library already has the maximum number of versions.
     LibraryVersionsFull = "LIBRARY_VERSIONS_FULL", FailedPrecondition, FixRequest;
@@ -116,7 +121,8 @@ reasons! {
     ScheduleExists = "SCHEDULE_EXISTS", AlreadyExists, FixRequest;
     /// The cluster already has the maximum number of schedules.
     SchedulesFull = "SCHEDULES_FULL", FailedPrecondition, FixRequest;
-    /// The user would have more timers and undelivered messages than the limit, or more bytes in them.
+    /// The user would have more timers and undelivered messages than the limit, or more bytes in
+    /// them.
     TimersFull = "TIMERS_FULL", ResourceExhausted, FixRequest;
     /// The library has no such function.
     FunctionNotFound = "FUNCTION_NOT_FOUND", NotFound, FixRequest;
@@ -136,15 +142,18 @@ reasons! {
     CallMemory = "CALL_MEMORY", Aborted, FixRequest;
     /// The procedure's result is longer than the limit.
     ResultTooLarge = "RESULT_TOO_LARGE", Aborted, FixRequest;
-    /// Calls to the procedure were killed repeatedly on this node, so the node refuses them for a while.
+    /// Calls to the procedure were killed repeatedly on this node, so the node refuses them for a
+    /// while.
     ProcedureSuspended = "PROCEDURE_SUSPENDED", ResourceExhausted, Retry;
     /// The library already has the maximum number of running calls on the node.
     LibraryBusy = "LIBRARY_BUSY", ResourceExhausted, Retry;
     /// The library's calls have used up their share of the node's CPU time.
     LibraryBudgetExceeded = "LIBRARY_BUDGET_EXCEEDED", ResourceExhausted, Retry;
-    /// The request's Lua or SQL has crashed or ignored its time limit, now or earlier. Only an operator can allow it again.
+    /// The request's Lua or SQL has crashed or ignored its time limit, now or earlier. Only an
+    /// operator can allow it again.
     Quarantined = "QUARANTINED", FailedPrecondition, FixRequest;
-    /// SQLite refuses the statement, for example because of its syntax, an unknown name, or a value of the wrong type.
+    /// SQLite refuses the statement, for example because of its syntax, an unknown name, or a value
+    /// of the wrong type.
     SqlInvalid = "SQL_INVALID", InvalidArgument, FixRequest;
     /// The statement would violate a constraint of the database.
     SqlConstraint = "SQL_CONSTRAINT", FailedPrecondition, FixRequest;
@@ -192,7 +201,8 @@ reasons! {
     TooManyRequests = "TOO_MANY_REQUESTS", ResourceExhausted, Retry;
     /// This node knows no leader for the shard, or the leader has no quorum.
     NoLeader = "NO_LEADER", Unavailable, Retry;
-    /// This node does not lead the shard and may not forward the request. If the leader is known, the `leader` metadata names it.
+    /// This node does not lead the shard and may not forward the request. If the leader is known,
+    /// the `leader` metadata names it.
     NotLeader = "NOT_LEADER", Unavailable, RetryElsewhere;
     /// The node is stopping.
     ShuttingDown = "SHUTTING_DOWN", Unavailable, RetryElsewhere;
@@ -206,9 +216,11 @@ reasons! {
     WrongCluster = "WRONG_CLUSTER", FailedPrecondition, RetryElsewhere;
     /// A call between nodes has reached another node than the one that it names.
     WrongNode = "WRONG_NODE", FailedPrecondition, RetryElsewhere;
-    /// Another node with that id is running, the node belongs to another cluster, or its data was lost or replaced.
+    /// Another node with that id is running, the node belongs to another cluster, or its data was
+    /// lost or replaced.
     NodeConflict = "NODE_CONFLICT", AlreadyExists, FixRequest;
-    /// A change to the cluster's nodes, settings or feature level is not safe or not possible in the cluster's present state.
+    /// A change to the cluster's nodes, settings or feature level is not safe or not possible in
+    /// the cluster's present state.
     ChangeRefused = "CHANGE_REFUSED", FailedPrecondition, FixRequest;
     /// The history no longer reaches back to that moment or position, or never did.
     HistoryPurged = "HISTORY_PURGED", OutOfRange, FixRequest;
@@ -220,7 +232,8 @@ reasons! {
     Internal = "INTERNAL", Internal, Report;
 }
 
-/// The status codes that a procedure may choose for its errors. They describe the request, not the state of the service.
+/// The status codes that a procedure may choose for its errors. They describe the request, not the
+/// state of the service.
 pub const PROCEDURE_CODES: &[Code] = &[
     Code::InvalidArgument,
     Code::NotFound,

@@ -1,8 +1,10 @@
 //! Counts the elements of a request before it is decoded.
 //!
-//! An element of a repeated field may take only two bytes in a message, but several hundred in memory. Decoding a message that is within
-//! its size limit could therefore take seconds, and a hundred times as much memory, before its elements could be counted. This module
-//! counts them first, in a single pass over the message, which skips irrelevant fields and takes a few nanoseconds per element.
+//! An element of a repeated field may take only two bytes in a message, but several hundred in
+//! memory. Decoding a message that is within its size limit could therefore take seconds, and a
+//! hundred times as much memory, before its elements could be counted. This module counts them
+//! first, in a single pass over the message, which skips irrelevant fields and takes a few
+//! nanoseconds per element.
 //!
 //! The build script generates the tables of repeated fields that this module uses.
 
@@ -13,10 +15,12 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use crate::Failure;
 use crate::limits::Limits;
 
-/// Shorter messages are decoded without counting, since they cannot take more than a few hundred kibibytes of memory.
+/// Shorter messages are decoded without counting, since they cannot take more than a few hundred
+/// kibibytes of memory.
 const COUNTED_FROM_BYTES: usize = 4096;
 
-/// Maximum memory for one message's elements, in bytes. This is enough for a million SQL parameters.
+/// Maximum memory for one message's elements, in bytes. This is enough for a million SQL
+/// parameters.
 const ELEMENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Operations are counted up to this many times their limit.
@@ -27,8 +31,9 @@ const DEPTH_MAX: u32 = 100;
 
 static OPERATIONS_MAX: AtomicUsize = AtomicUsize::new(Limits::DEFAULT.operations);
 
-/// Raises the number of operations above which a batch or transaction is refused before it is decoded. The whole process shares this limit,
-/// since codecs do not know to which node they belong. After decoding, each node checks its own limit.
+/// Raises the number of operations above which a batch or transaction is refused before it is
+/// decoded. The whole process shares this limit, since codecs do not know to which node they
+/// belong. After decoding, each node checks its own limit.
 pub fn expect_operations(most: usize) {
     OPERATIONS_MAX.fetch_max(most, Ordering::Relaxed);
 }
@@ -54,7 +59,8 @@ struct Field {
     inner: Option<&'static Shape>,
 }
 
-/// Refuses messages that would take too much memory, and batches and transactions with too many operations.
+/// Refuses messages that would take too much memory, and batches and transactions with too many
+/// operations.
 pub(crate) fn check(shape: &'static Shape, message: &[u8]) -> Result<(), Failure> {
     if message.len() < COUNTED_FROM_BYTES {
         return Ok(());
@@ -124,8 +130,8 @@ impl Tally {
     }
 
     fn count(&mut self, field: &'static Field, depth: u32) {
-        // Only count the operations of the message itself. Those in a pipeline's requests are checked later, since the pipeline continues
-        // after one of them is refused.
+        // Only count the operations of the message itself. Those in a pipeline's requests are
+        // checked later, since the pipeline continues after one of them is refused.
         if field.operations && depth == 0 {
             self.operations += 1;
         }
@@ -135,7 +141,8 @@ impl Tally {
         }
     }
 
-    /// Whether the message exceeds a limit. Once it does, only its direct elements are still counted, to report their number.
+    /// Whether the message exceeds a limit. Once it does, only its direct elements are still
+    /// counted, to report their number.
     fn is_refused(&self) -> bool {
         self.operations > self.operations_max || self.crossed_by.is_some()
     }
@@ -171,8 +178,8 @@ fn next_element<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, &'a [u8])>, M
     loop {
         let (number, length) = match **message {
             [] => return Ok(None),
-            // This is a fast path for the smallest elements, of which there may be millions: their field number and length take one byte
-            // each.
+            // This is a fast path for the smallest elements, of which there may be millions: their
+            // field number and length take one byte each.
             [key @ ..0x80, length @ ..0x80, ..] if key & 7 == WireType::LengthDelimited as u8 => {
                 *message = &message[2..];
                 (u32::from(key >> 3), usize::from(length))

@@ -5,8 +5,8 @@
 /// Number of hash slots. Shards own ranges of slots, and a key's slot never changes.
 pub const SLOT_COUNT: u16 = 16384;
 
-/// Returns the part of the key that determines its slot: the text inside the first `{…}`, or the whole key if there are no braces or
-/// nothing is inside them.
+/// Returns the part of the key that determines its slot: the text inside the first `{…}`, or the
+/// whole key if there are no braces or nothing is inside them.
 pub fn routing_key(key: &[u8]) -> &[u8] {
     let Some(open) = key.iter().position(|&byte| byte == b'{') else {
         return key;
@@ -28,13 +28,14 @@ pub fn slot(key: &[u8]) -> u16 {
     crc16(routing_key(key)) % SLOT_COUNT
 }
 
-/// Returns the shard that holds a slot, if the slots are distributed evenly over `shard_count` data shards. Data shards are numbered from
-/// 1; shard 0 is the catalog.
+/// Returns the shard that holds a slot, if the slots are distributed evenly over `shard_count` data
+/// shards. Data shards are numbered from 1; shard 0 is the catalog.
 pub fn shard_of_slot(slot: u16, shard_count: u32) -> u32 {
     u32::from(slot) * shard_count / u32::from(SLOT_COUNT) + 1
 }
 
-/// Returns the shard that holds a key in a new cluster. After a split, only a [`ShardMap`](crate::ShardMap) knows.
+/// Returns the shard that holds a key in a new cluster. After a split, only a
+/// [`ShardMap`](crate::ShardMap) knows.
 pub fn shard_of_key(key: &[u8], shard_count: u32) -> u32 {
     shard_of_slot(slot(key), shard_count)
 }

@@ -50,7 +50,8 @@ pub const TRANSFER_MIB_PER_SECOND: Definition = Definition {
     default: Some(64),
     meaning: "rate at which each node copies data to new replicas",
 };
-/// More data shards than this for each node make a cluster slower: each has its own Raft messages, and gets smaller batches.
+/// More data shards than this for each node make a cluster slower: each has its own Raft messages,
+/// and gets smaller batches.
 pub const SHARDS_PER_NODE: usize = 8;
 
 /// Returns a warning for somebody who asks for more shards than [`SHARDS_PER_NODE`].
@@ -172,7 +173,8 @@ impl StoredLayout {
             .unwrap_or(*setting.range.start())
     }
 
-    /// Returns the number of nodes that are not leaving. Dead nodes count, since only an operator may accept fewer replicas.
+    /// Returns the number of nodes that are not leaving. Dead nodes count, since only an operator
+    /// may accept fewer replicas.
     pub fn staying_nodes(&self) -> usize {
         self.nodes
             .values()
@@ -180,14 +182,16 @@ impl StoredLayout {
             .count()
     }
 
-    /// Returns the number of replicas that each data shard should have. It is 0 at the first feature level, which has no layout.
+    /// Returns the number of replicas that each data shard should have. It is 0 at the first
+    /// feature level, which has no layout.
     pub fn replicas_wanted(&self) -> usize {
         self.staying_nodes()
             .min(self.setting(&REPLICATION_FACTOR) as usize)
     }
 
-    /// Returns the size above which a shard splits, in MiB; 0 if none does. It grows by `split_mib` with every [`SHARDS_PER_NODE`] data
-    /// shards for each node, so that more data makes larger shards rather than many.
+    /// Returns the size above which a shard splits, in MiB; 0 if none does. It grows by `split_mib`
+    /// with every [`SHARDS_PER_NODE`] data shards for each node, so that more data makes larger
+    /// shards rather than many.
     pub fn split_mib(&self) -> u64 {
         let (data_shards, nodes) = (
             self.shards.len().saturating_sub(1),

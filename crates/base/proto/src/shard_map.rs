@@ -1,7 +1,8 @@
 //! The shard map, which says which shard has which slots.
 //!
-//! A cluster begins with evenly spread slots. Each split halves one shard, and the new shard gets the next id. Splits run one at a time, so
-//! of two maps of a cluster, the one with more shards is the newer one.
+//! A cluster begins with evenly spread slots. Each split halves one shard, and the new shard gets
+//! the next id. Splits run one at a time, so of two maps of a cluster, the one with more shards is
+//! the newer one.
 
 use crate::Failure;
 use crate::internal::v1::StoredLayout;
@@ -33,7 +34,8 @@ impl ShardMap {
         )
     }
 
-    /// Returns the map in which shard 1, 2, and so on have these slots; `None` unless each slot occurs once.
+    /// Returns the map in which shard 1, 2, and so on have these slots; `None` unless each slot
+    /// occurs once.
     pub fn of_ranges(ranges: Vec<SlotRange>) -> Option<ShardMap> {
         let map = ShardMap::indexed(ranges);
         let follows = |next, (_, shard_id): &(u32, u32)| {
@@ -66,7 +68,8 @@ impl ShardMap {
         self.ranges.get(shard_id.checked_sub(1)? as usize).copied()
     }
 
-    /// Returns the shard that has a slot, and all its slots. Numbers beyond the last slot count as that one.
+    /// Returns the shard that has a slot, and all its slots. Numbers beyond the last slot count as
+    /// that one.
     pub fn find(&self, slot: u32) -> (u32, SlotRange) {
         let (_, shard_id) = self.ends[self
             .ends
@@ -113,7 +116,8 @@ impl ShardMap {
 }
 
 impl StoredLayout {
-    /// Returns the map of a cluster that began with `first_shard_count` shards, after the complete splits and up to `planned` further ones.
+    /// Returns the map of a cluster that began with `first_shard_count` shards, after the complete
+    /// splits and up to `planned` further ones.
     ///
     /// # Errors
     /// INVALID_FIELD if a split is impossible. The catalog stores no such layout.
@@ -134,7 +138,8 @@ impl StoredLayout {
         Ok(map)
     }
 
-    /// Returns the shards whose splits have begun or are complete, in the order of the new shards' ids.
+    /// Returns the shards whose splits have begun or are complete, in the order of the new shards'
+    /// ids.
     pub fn begun_splits(&self) -> impl Iterator<Item = u32> {
         self.splits
             .iter()

@@ -83,7 +83,8 @@ impl OwnSlots {
     /// Checks that the shard has all `needed` slots.
     ///
     /// # Errors
-    /// NO_LEADER with [`Failure::shard_count_after_split`]. Clients of every version retry after this reason.
+    /// NO_LEADER with [`Failure::shard_count_after_split`]. Clients of every version retry after
+    /// this reason.
     pub fn check(self, needed: impl IntoIterator<Item = SlotRange>) -> Result<(), Failure> {
         if needed.into_iter().all(|needed| self.range().covers(needed)) {
             return Ok(());
@@ -97,7 +98,8 @@ impl OwnSlots {
 }
 
 impl Failure {
-    /// If a shard refused a request because it was split, returns the number of shards that a current shard map has at least.
+    /// If a shard refused a request because it was split, returns the number of shards that a
+    /// current shard map has at least.
     pub fn shard_count_after_split(&self) -> Option<u32> {
         self.metadata
             .get(SHARD_COUNT_METADATA)

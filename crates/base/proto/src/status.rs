@@ -39,7 +39,8 @@ impl StatusResponse {
         self.nodes.iter().find(|node| node.node_id == node_id)
     }
 
-    /// Returns the details of the answering node. Version 0.1 reports none, so they are then taken from other fields.
+    /// Returns the details of the answering node. Version 0.1 reports none, so they are then taken
+    /// from other fields.
     pub fn own_details(&self) -> NodeDetails {
         self.node(self.answering_node_id)
             .and_then(|node| node.details.clone())

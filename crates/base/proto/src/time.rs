@@ -12,8 +12,8 @@ pub fn time_with_ms(unix_ms: u64) -> String {
     humantime::format_rfc3339_millis(formattable(unix_ms)).to_string()
 }
 
-/// Converts a Unix time for formatting. Times after the year 9999, which a very large `ttl_ms` can cause, become that year's last moment,
-/// since the format has only four digits for the year.
+/// Converts a Unix time for formatting. Times after the year 9999, which a very large `ttl_ms` can
+/// cause, become that year's last moment, since the format has only four digits for the year.
 fn formattable(unix_ms: u64) -> SystemTime {
     const LAST_MS: u64 = 253_402_300_799_999;
     UNIX_EPOCH + Duration::from_millis(unix_ms.min(LAST_MS))

@@ -5,14 +5,15 @@ use std::io;
 
 use tonic::Status;
 
-/// Whether the request was certainly not processed: no connection was made, the connection was closing, or the peer reported that it
-/// ignored the request. Such a request is safe to send again. Returns false for statuses that the peer sent.
+/// Whether the request was certainly not processed: no connection was made, the connection was
+/// closing, or the peer reported that it ignored the request. Such a request is safe to send again.
+/// Returns false for statuses that the peer sent.
 pub fn was_never_sent(status: &Status) -> bool {
     let mut cause = status.source();
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<h2::Error>() {
-            // RFC 9113, sections 6.8 and 8.7: a GOAWAY from the peer only fails streams that were not processed. A GOAWAY that this side
-            // has sent fails all streams.
+            // RFC 9113, sections 6.8 and 8.7: a GOAWAY from the peer only fails streams that were
+            // not processed. A GOAWAY that this side has sent fails all streams.
             let was_going_away = error.is_go_away() && error.is_remote();
             return was_going_away || error.reason() == Some(h2::Reason::REFUSED_STREAM);
         }
@@ -55,7 +56,8 @@ mod tests {
 
     #[tokio::test]
     async fn without_a_connection_nothing_was_sent() {
-        // Nothing listens at the first address. The second one is reserved for documentation, so packets never arrive there.
+        // Nothing listens at the first address. The second one is reserved for documentation, so
+        // packets never arrive there.
         for address in ["http://127.0.0.1:1", "http://192.0.2.1:7100"] {
             let endpoint = tonic::transport::Endpoint::from_static(address)
                 .connect_timeout(Duration::from_millis(50));

@@ -1,8 +1,10 @@
-//! Checks that the names in `proto/` follow buf's standard rules, so that the generated code is readable in every language.
+//! Checks that the names in `proto/` follow buf's standard rules, so that the generated code is
+//! readable in every language.
 //!
-//! Source: <https://buf.build/docs/lint/rules>, category STANDARD. Two of its rules are not checked: that a service's name ends in
-//! "Service" (users call `KeyValue`, not `KeyValueService`), and, for the internal package, that an rpc's messages are named after the rpc
-//! (`InstallSnapshot` takes a stream of `SnapshotChunk`).
+//! Source: <https://buf.build/docs/lint/rules>, category STANDARD. Two of its rules are not
+//! checked: that a service's name ends in "Service" (users call `KeyValue`, not `KeyValueService`),
+//! and, for the internal package, that an rpc's messages are named after the rpc (`InstallSnapshot`
+//! takes a stream of `SnapshotChunk`).
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -158,7 +160,8 @@ fn check_service(service: &ServiceDescriptor, complaints: &mut Vec<String>) {
                 (rpc.input(), format!("{name}Request")),
                 (rpc.output(), format!("{name}Response")),
             ] {
-                // buf allows both forms: the request of `List` in `Sql` may be `ListRequest` or `SqlListRequest`.
+                // buf allows both forms: the request of `List` in `Sql` may be `ListRequest` or
+                // `SqlListRequest`.
                 let with_service = format!("{}{expected}", service.name());
                 require(
                     message.name() == expected || message.name() == with_service,
@@ -246,7 +249,8 @@ fn is_upper_snake_case(name: &str) -> bool {
     is_snake_case(name, |char| char.is_ascii_uppercase())
 }
 
-/// Whether the name consists of words of letters and digits, separated by single underscores. It must begin with a letter.
+/// Whether the name consists of words of letters and digits, separated by single underscores. It
+/// must begin with a letter.
 fn is_snake_case(name: &str, is_letter: impl Fn(char) -> bool) -> bool {
     name.starts_with(&is_letter)
         && name.split('_').all(|word| {

@@ -6,16 +6,19 @@ use clap::{ArgGroup, Args, Subcommand};
 pub(crate) enum ClusterCommand {
     /// Create a cluster from nodes that were started with --join, and wait until they are ready.
     ///
-    /// If one of the nodes belongs to a cluster, this changes nothing. Do not run it for nodes that have only lost their disks.
+    /// If one of the nodes belongs to a cluster, this changes nothing. Do not run it for nodes that
+    /// have only lost their disks.
     Init {
-        /// The nodes that hold the first replicas, besides the one that gets the request. [default: those in that node's --join]
+        /// The nodes that hold the first replicas, besides the one that gets the request.
+        /// [default: those in that node's --join]
         #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,…")]
         founders: Vec<String>,
         /// How long to wait for the nodes.
         #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = crate::moments::parse_duration)]
         wait: u64,
     },
-    /// Print the command line for a new node, and wait until it has joined and received its share of the data.
+    /// Print the command line for a new node, and wait until it has joined and received its share
+    /// of the data.
     Add(AddArgs),
     /// Move all leaders and replicas off a node, and say when it is safe to stop.
     Drain {
@@ -47,13 +50,15 @@ pub(crate) enum ClusterCommand {
     Replace {
         /// The id of the node that goes.
         node: u64,
-        /// The id of the node that takes its place. It must have joined the cluster. Shards that it already holds go to other nodes.
+        /// The id of the node that takes its place. It must have joined the cluster. Shards that it
+        /// already holds go to other nodes.
         #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
         with: u64,
         #[command(flatten)]
         options: ChangeOptions,
     },
-    /// Split a shard in two, or split shards until there are as many as --to says. Shards cannot be merged again.
+    /// Split a shard in two, or split shards until there are as many as --to says. Shards cannot be
+    /// merged again.
     Split(SplitArgs),
     /// Show the running and the coming moves and splits, with their reasons.
     Plan {
@@ -86,8 +91,8 @@ pub(crate) enum ClusterCommand {
         #[command(subcommand)]
         command: Option<SettingsCommand>,
     },
-    /// Compare all replicas of each shard; exit 1 if any differ, 2 if any could not be compared. This reads all data, but the shards keep
-    /// serving requests.
+    /// Compare all replicas of each shard; exit 1 if any differ, 2 if any could not be compared.
+    /// This reads all data, but the shards keep serving requests.
     Verify(VerifyArgs),
 }
 
@@ -109,7 +114,8 @@ pub(crate) struct SplitArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
-    /// Compare only the replicas of this shard. To compare more shards, repeat this option. [default: all shards]
+    /// Compare only the replicas of this shard. To compare more shards, repeat this option.
+    /// [default: all shards]
     #[arg(long, value_name = "ID")]
     pub(crate) shard: Vec<u32>,
     /// Maximum amount of data that each replica reads per second, in MiB. [default: 64]
@@ -164,10 +170,12 @@ pub(crate) enum SettingsCommand {
 
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
-    /// Check that a node can be restarted with this program now; exit 1 if not. Run it with the new version, before each restart.
+    /// Check that a node can be restarted with this program now; exit 1 if not. Run it with the new
+    /// version, before each restart.
     Check,
     /// Show each node's version, and the next step.
     Status,
-    /// Switch on the new version's features after an upgrade with --preserve-downgrade. The old version cannot return afterwards.
+    /// Switch on the new version's features after an upgrade with --preserve-downgrade. The old
+    /// version cannot return afterwards.
     Finalize,
 }

@@ -10,9 +10,11 @@ use crate::moments;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Back the cluster up while it serves. The first URL becomes the cluster's archive: from then on, all changes are written there too.
+    /// Back the cluster up while it serves. The first URL becomes the cluster's archive: from then
+    /// on, all changes are written there too.
     Create {
-        /// A directory that all nodes share, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. [default: the cluster's archive]
+        /// A directory that all nodes share, s3://BUCKET/PATH, gs://BUCKET/PATH or
+        /// az://CONTAINER/PATH. [default: the cluster's archive]
         #[arg(value_parser = url)]
         url: Option<String>,
         /// Copy all data, even if an earlier copy and the log since then would do.
@@ -27,13 +29,15 @@ pub(crate) enum BackupCommand {
     },
     /// Show where the cluster writes, how far behind that is, and the running backup.
     Status,
-    /// List the backups at a URL, and the times that can be restored. With a URL, this needs no cluster.
+    /// List the backups at a URL, and the times that can be restored. With a URL, this needs no
+    /// cluster.
     List {
         /// [default: the cluster's archive]
         #[arg(value_parser = url)]
         url: Option<String>,
     },
-    /// Read and check every file; exit 1 if one is damaged or missing. With a URL, this needs no cluster.
+    /// Read and check every file; exit 1 if one is damaged or missing. With a URL, this needs no
+    /// cluster.
     Verify {
         /// [default: the cluster's archive]
         #[arg(value_parser = url)]
@@ -57,7 +61,8 @@ pub(crate) enum BackupCommand {
         /// The time between two backups, such as 6h or 1d.
         #[arg(long, value_name = "DURATION", group = "when", value_parser = moments::parse_duration)]
         every: Option<u64>,
-        /// Prune after each backup: a number of backups, such as 7, a time, such as 30d, or `all`. [default: as before; at first, all]
+        /// Prune after each backup: a number of backups, such as 7, a time, such as 30d, or `all`.
+        /// [default: as before; at first, all]
         #[arg(long, value_name = "N|DURATION", value_parser = retention, conflicts_with = "off")]
         keep: Option<Retention>,
         /// End the schedule. The changes are still archived.
@@ -77,7 +82,8 @@ pub(crate) struct RestoreArgs {
     /// Where the backups are. The nodes read them, so they must be able to reach it.
     #[arg(value_parser = url)]
     pub(crate) url: String,
-    /// Restore the changes up to this time, such as '10 minutes ago' or 2026-03-01T14:30:00Z. [default: all changes]
+    /// Restore the changes up to this time, such as '10 minutes ago' or 2026-03-01T14:30:00Z.
+    /// [default: all changes]
     #[arg(long, value_name = "TIME", value_parser = moments::parse)]
     pub(crate) at: Option<u64>,
     /// Restore the changes before this request, as `cirrus history` shows it.
@@ -93,7 +99,8 @@ pub(crate) struct RestoreArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct HistoryArgs {
-    /// Show only changes of this user's databases, and of keys with this hash tag. For a key without a hash tag, name the key.
+    /// Show only changes of this user's databases, and of keys with this hash tag. For a key
+    /// without a hash tag, name the key.
     pub(crate) user: Option<OsString>,
     /// Show only changes that these procedures made.
     #[arg(long, value_name = "LIBRARY[@VERSION][.FUNCTION]")]
@@ -109,7 +116,8 @@ pub(crate) struct HistoryArgs {
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("moment").required(true)))]
 pub(crate) struct RestoreUserArgs {
-    /// A user's data consists of the user's databases, and of the keys with the user's name as their hash tag.
+    /// A user's data consists of the user's databases, and of the keys with the user's name as
+    /// their hash tag.
     #[arg(value_name = "USER", required_unless_present = "changed_by")]
     pub(crate) users: Vec<OsString>,
     /// Return to this time, such as '10 minutes ago' or 2026-03-01T14:30:00Z.
@@ -118,16 +126,19 @@ pub(crate) struct RestoreUserArgs {
     /// Return to just before this request, as `cirrus history` shows it.
     #[arg(long, value_name = "REQUEST", group = "moment", value_parser = request_id)]
     pub(crate) before: Option<RequestId>,
-    /// Return each user to just before these procedures first changed that user. Without USER: all users whom they changed.
+    /// Return each user to just before these procedures first changed that user. Without USER: all
+    /// users whom they changed.
     #[arg(long, value_name = "LIBRARY[@VERSION][.FUNCTION]", group = "moment", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) changed_by: Option<String>,
-    /// How far back --before and --changed-by search. [default: the upload of the version, or else 1 day ago]
+    /// How far back --before and --changed-by search. [default: the upload of the version, or else
+    /// 1 day ago]
     #[arg(long, value_name = "TIME", value_parser = moments::parse, conflicts_with = "at")]
     pub(crate) since: Option<u64>,
     /// Leave the user as it is, and store the old data under this name.
     #[arg(long = "as", value_name = "USER")]
     pub(crate) as_user: Option<OsString>,
-    /// Also restore the users who shared transactions with the changes that are undone, their partners, and so on.
+    /// Also restore the users who shared transactions with the changes that are undone, their
+    /// partners, and so on.
     #[arg(long, conflicts_with = "as_user")]
     pub(crate) with_partners: bool,
     #[command(flatten)]
@@ -161,7 +172,8 @@ pub(crate) struct CopyOptions {
 pub(crate) struct WatchArgs {
     /// Watch the keys that begin with this. [default: all keys]
     pub(crate) prefix: Option<OsString>,
-    /// Go on after this position. `-o json` prints one with each change, and Ctrl-C prints the last one.
+    /// Go on after this position. `-o json` prints one with each change, and Ctrl-C prints the last
+    /// one.
     #[arg(long)]
     pub(crate) position: Option<String>,
     /// Begin with the changes at this time, such as '10 minutes ago'. [default: now]

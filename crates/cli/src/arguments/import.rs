@@ -6,14 +6,16 @@ use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImportCommand {
-    /// Keys and values from lines of text, each with a key, a tab and a value, as `tchmgr list -pv` prints them.
+    /// Keys and values from lines of text, each with a key, a tab and a value, as `tchmgr list -pv`
+    /// prints them.
     Tsv {
         /// `-` reads standard input.
         file: PathBuf,
         /// How the file represents the bytes of keys and values.
         #[arg(long, value_enum, default_value_t = Notation::Plain)]
         notation: Notation,
-        /// Convert LightCloud's lists and counters for the library `lightcloud`, which comes with Cirrus.
+        /// Convert LightCloud's lists and counters for the library `lightcloud`, which comes with
+        /// Cirrus.
         #[arg(long)]
         lightcloud: bool,
         #[command(flatten)]
@@ -26,19 +28,23 @@ pub(crate) enum ImportCommand {
         #[command(flatten)]
         keys: KeyOptions,
     },
-    /// Keys and values from a file of Tokyo Cabinet or Tokyo Tyrant: a hash database (.tch) or a B+ tree (.tcb).
+    /// Keys and values from a file of Tokyo Cabinet or Tokyo Tyrant: a hash database (.tch) or a B+
+    /// tree (.tcb).
     TokyoCabinet {
         /// A file that no server has open, or a copy made by `tcrmgr copy`.
         file: PathBuf,
-        /// Convert LightCloud's lists and counters for the library `lightcloud`, which comes with Cirrus.
+        /// Convert LightCloud's lists and counters for the library `lightcloud`, which comes with
+        /// Cirrus.
         #[arg(long)]
         lightcloud: bool,
         #[command(flatten)]
         keys: KeyOptions,
     },
-    /// Keys of all types from a running Redis, with their expiries. Each numbered database goes into the same one here.
+    /// Keys of all types from a running Redis, with their expiries. Each numbered database goes
+    /// into the same one here.
     Redis {
-        /// `redis://USER:PASSWORD@HOST:PORT/DATABASE`, or `rediss://` for TLS. Only the host is needed. REDISCLI_AUTH holds a password.
+        /// `redis://USER:PASSWORD@HOST:PORT/DATABASE`, or `rediss://` for TLS. Only the host is
+        /// needed. REDISCLI_AUTH holds a password.
         url: String,
         /// Give the keys to this user instead.
         #[arg(long)]
@@ -46,11 +52,13 @@ pub(crate) enum ImportCommand {
         #[command(flatten)]
         keys: KeyOptions,
     },
-    /// SQLite databases from the files in a directory. Databases that the cluster already has stay as they are.
+    /// SQLite databases from the files in a directory. Databases that the cluster already has stay
+    /// as they are.
     Databases {
         directory: PathBuf,
-        /// A pattern for the files' paths below the directory, with {user}, {dbname}, {dbfile}, and * for any text except slashes. For
-        /// SPHiveDB's files, which end with .tch, leave out {user}, since the files contain the users' names.
+        /// A pattern for the files' paths below the directory, with {user}, {dbname}, {dbfile},
+        /// and * for any text except slashes. For SPHiveDB's files, which end with .tch, leave out
+        /// {user}, since the files contain the users' names.
         #[arg(long, default_value = "{user}/{dbname}.db")]
         pattern: String,
         /// The dbname, if the pattern has none.
@@ -84,7 +92,8 @@ pub(crate) struct ImportOptions {
 /// Flags of the commands that import keys.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct KeyOptions {
-    /// Do not change keys that already have a value, nor libraries, schemas and schedules that exist.
+    /// Do not change keys that already have a value, nor libraries, schemas and schedules that
+    /// exist.
     #[arg(long)]
     pub(crate) if_absent: bool,
     #[command(flatten)]

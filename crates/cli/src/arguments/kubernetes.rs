@@ -10,12 +10,14 @@ use crate::moments::parse_duration;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KubernetesCommand {
-    /// Print the Secret NAME-admin with a new certificate, and the ConfigMap NAME-ca, for `kubectl replace --force -f -`.
+    /// Print the Secret NAME-admin with a new certificate, and the ConfigMap NAME-ca, for
+    /// `kubectl replace --force -f -`.
     Credentials {
         /// The StatefulSet.
         name: String,
     },
-    /// Create the cluster and its credentials, unless that was done before, and set up its backups. A Job runs this.
+    /// Create the cluster and its credentials, unless that was done before, and set up its backups.
+    /// A Job runs this.
     Setup {
         /// The StatefulSet.
         name: String,
@@ -30,7 +32,8 @@ pub(crate) enum KubernetesCommand {
         #[command(flatten)]
         backups: BackupOptions,
     },
-    /// Give a pod's volume a node id and a certificate, unless it has them. An init container runs this.
+    /// Give a pod's volume a node id and a certificate, unless it has them. An init container runs
+    /// this.
     Enroll {
         /// The pod's name, which ends with its ordinal.
         #[arg(env = "POD_NAME")]
@@ -39,16 +42,19 @@ pub(crate) enum KubernetesCommand {
         #[arg(long, env = "CIRRUS_DATA_DIR", value_name = "DIR")]
         data_dir: PathBuf,
     },
-    /// Wait until this pod's node can stop without harm. If the StatefulSet shrinks, first remove it from the cluster.
+    /// Wait until this pod's node can stop without harm. If the StatefulSet shrinks, first remove
+    /// it from the cluster.
     PreStop {
         /// The pod's name, which ends with its ordinal.
         #[arg(env = "POD_NAME")]
         pod: String,
-        /// Append to this file what the command waits for. Kubernetes does not show a hook's output.
+        /// Append to this file what the command waits for. Kubernetes does not show a hook's
+        /// output.
         #[arg(long, value_name = "FILE", default_value = "/dev/stderr")]
         log: PathBuf,
     },
-    /// Check the new version and its settings, and drain the nodes of the pods that will end. A hook of Helm runs this.
+    /// Check the new version and its settings, and drain the nodes of the pods that will end. A
+    /// hook of Helm runs this.
     PreUpgrade {
         /// The StatefulSet.
         name: String,

@@ -24,9 +24,11 @@ pub(crate) enum ProcedureCommand {
     },
     /// Run libraries' tests without a server; exit 1 if any fail.
     Test(TestArguments),
-    /// Test the libraries in a directory, then deploy those that changed, and any changed database schemas.
+    /// Test the libraries in a directory, then deploy those that changed, and any changed database
+    /// schemas.
     Deploy(DeployArguments),
-    /// Upload a version of a library and activate it. The library is named after the file, without its extension.
+    /// Upload a version of a library and activate it. The library is named after the file, without
+    /// its extension.
     Upload {
         /// Luau or Lua 5.1 source.
         #[arg(required_unless_present = "shipped", conflicts_with = "shipped")]
@@ -63,13 +65,15 @@ pub(crate) enum ProcedureCommand {
     Activate {
         #[arg(value_name = "LIB@VERSION")]
         library: PinnedLibrary,
-        /// Run this version for only this percentage of the keys, and the active version for the others.
+        /// Run this version for only this percentage of the keys, and the active version for the
+        /// others.
         #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=99))]
         canary: Option<u32>,
         #[command(flatten)]
         author: Author,
     },
-    /// Undo the last activation: end the canary if there is one, otherwise return to the previously active version.
+    /// Undo the last activation: end the canary if there is one, otherwise return to the previously
+    /// active version.
     Rollback {
         /// The library's name.
         library: String,
@@ -83,7 +87,8 @@ pub(crate) enum ProcedureCommand {
         /// Maximum number of the library's calls that run at once on one node; 0: no limit.
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(..=1024))]
         concurrency: Option<u32>,
-        /// Maximum CPU time of the library's calls on one node, in percent of one core; 0: no limit.
+        /// Maximum CPU time of the library's calls on one node, in percent of one core; 0: no
+        /// limit.
         #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(..=10_000))]
         cpu_percent: Option<u32>,
         /// Remove both limits.
@@ -111,7 +116,8 @@ pub(crate) enum ProcedureCommand {
         #[arg(value_name = "LIB[@VERSION]")]
         library: LibraryName,
     },
-    /// Print what procedures have logged on all nodes or, with --follow, new lines as they are written.
+    /// Print what procedures have logged on all nodes or, with --follow, new lines as they are
+    /// written.
     Logs(LogsArgs),
     /// List the calls that are running now on all nodes, longest-running first.
     Running,
@@ -129,7 +135,8 @@ pub(crate) enum ProcedureCommand {
         /// The schedule's name, as shown by `proc schedules`.
         name: String,
     },
-    /// List, retry or drop the timers that have not run yet, and the messages that have not been delivered.
+    /// List, retry or drop the timers that have not run yet, and the messages that have not been
+    /// delivered.
     Timers(TimerArguments),
     /// Call a function and print its result: a string as it is, anything else as JSON.
     Call(CallArguments),
@@ -137,8 +144,9 @@ pub(crate) enum ProcedureCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct TestArguments {
-    /// Test files, such as stock_test.lua, or directories with such files. In a directory, test files are named *_test.lua, *_test.luau,
-    /// tests.lua or tests.luau. The libraries must be in the same directory as their tests.
+    /// Test files, such as stock_test.lua, or directories with such files. In a directory, test
+    /// files are named *_test.lua, *_test.luau, tests.lua or tests.luau. The libraries must be in
+    /// the same directory as their tests.
     #[arg(value_name = "FILE|DIR", default_value = ".")]
     pub(crate) paths: Vec<PathBuf>,
     /// Run only the tests whose names contain this text.
@@ -171,16 +179,17 @@ pub(crate) struct CallArguments {
     /// library.function, or library@version.function
     #[arg(value_name = "LIB[@VERSION].FUNCTION")]
     pub(crate) procedure: String,
-    /// The function's first argument, a key whose shard runs the call. To pass more keys, repeat this option; they become the next
-    /// arguments. They may be in any shards.
+    /// The function's first argument, a key whose shard runs the call. To pass more keys, repeat
+    /// this option; they become the next arguments. They may be in any shards.
     #[arg(long = "key", value_name = "KEY", required = true)]
     pub(crate) keys: Vec<OsString>,
-    /// Read the arguments as JSON, so that they keep their types. 64-bit integers stay exact. An argument that is not JSON, such as ada, is
-    /// text. Write bytes that are not UTF-8 as {"base64": "…"}.
+    /// Read the arguments as JSON, so that they keep their types. 64-bit integers stay exact. An
+    /// argument that is not JSON, such as ada, is text. Write bytes that are not UTF-8 as
+    /// {"base64": "…"}.
     #[arg(long)]
     pub(crate) json: bool,
-    /// Convert the result to a string, like Tokyo Tyrant. Of a list, only the first element is returned. A call that returns nil or false
-    /// fails, and writes nothing.
+    /// Convert the result to a string, like Tokyo Tyrant. Of a list, only the first element is
+    /// returned. A call that returns nil or false fails, and writes nothing.
     #[arg(long)]
     pub(crate) text_result: bool,
     /// How fresh the data must be, if the procedure is declared read-only.
@@ -205,8 +214,8 @@ pub(crate) struct ScheduleArguments {
     /// The time from one call to the next, such as 5s or "1h 30min"; from 100ms to 366days.
     #[arg(long, value_name = "DURATION", value_parser = interval)]
     pub(crate) every: Duration,
-    /// The function's first argument, a key whose shard runs the calls. To pass more keys, repeat this option; they become the next
-    /// arguments. They may be in any shards.
+    /// The function's first argument, a key whose shard runs the calls. To pass more keys, repeat
+    /// this option; they become the next arguments. They may be in any shards.
     #[arg(long = "key", value_name = "KEY", required = true)]
     pub(crate) keys: Vec<OsString>,
     /// Read the arguments as JSON, like `proc call --json`.
@@ -215,13 +224,15 @@ pub(crate) struct ScheduleArguments {
     /// The schedule's name. [default: made from the procedure and the key]
     #[arg(long)]
     pub(crate) name: Option<String>,
-    /// What to do about missed calls, which could not run in time, for example because of a failover.
+    /// What to do about missed calls, which could not run in time, for example because of a
+    /// failover.
     #[arg(long, value_enum, default_value_t = Missed::Skip)]
     pub(crate) missed: Missed,
     #[command(flatten)]
     pub(crate) author: Author,
-    /// The function's other arguments. After `--`, they may begin with a dash. If the function declares the further parameters `tick` and
-    /// `due_ms`, it also gets the number of the call and the time when it was due.
+    /// The function's other arguments. After `--`, they may begin with a dash. If the function
+    /// declares the further parameters `tick` and `due_ms`, it also gets the number of the call and
+    /// the time when it was due.
     #[arg(value_name = "ARG", allow_negative_numbers = true)]
     pub(crate) args: Vec<OsString>,
 }
@@ -314,7 +325,8 @@ pub(crate) struct LogsArgs {
     /// Show lines of this level and above. [default: debug]
     #[arg(long)]
     pub(crate) level: Option<Level>,
-    /// Begin with only the last N lines that the nodes have kept. [default: all; with --follow, none]
+    /// Begin with only the last N lines that the nodes have kept.
+    /// [default: all; with --follow, none]
     #[arg(long, value_name = "N")]
     pub(crate) last: Option<u32>,
 }

@@ -42,7 +42,8 @@ pub(crate) enum SecurityCommand {
     /// Show and rotate the keys that encrypt the data at rest.
     #[command(subcommand)]
     Key(KeyCommand),
-    /// Destroy users' keys, and with them their data in every log, snapshot and backup. This cannot be undone.
+    /// Destroy users' keys, and with them their data in every log, snapshot and backup. This cannot
+    /// be undone.
     EraseUser {
         /// The users, without braces.
         #[arg(required = true)]
@@ -55,7 +56,8 @@ pub(crate) enum SecurityCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertCommand {
-    /// Create a new cluster's authority, with certificates for its first nodes and for the account `admin`.
+    /// Create a new cluster's authority, with certificates for its first nodes and for the account
+    /// `admin`.
     Init {
         /// Gets a directory for each node, and one for `admin`.
         #[arg(default_value = "cirrus-certs")]
@@ -78,7 +80,8 @@ pub(crate) enum CertCommand {
     },
     /// Show the nodes' certificates.
     Status,
-    /// Change to a new authority. Earlier certificates and tokens stay valid until you run this with --finish.
+    /// Change to a new authority. Earlier certificates and tokens stay valid until you run this
+    /// with --finish.
     Rotate {
         /// Stop trusting the previous authority. Give all clients new certificates or tokens first.
         #[arg(long)]
@@ -88,7 +91,8 @@ pub(crate) enum CertCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// Print an invitation, with which one `cirrus serve --join … --invitation …` gets its certificate.
+    /// Print an invitation, with which one `cirrus serve --join … --invitation …` gets its
+    /// certificate.
     Invite {
         /// The id of the new node, or of one that has lost its certificate.
         #[arg(long)]
@@ -113,7 +117,8 @@ pub(crate) enum RoleCommand {
     List,
     /// Delete a role that nobody has.
     Delete { name: String },
-    /// Set the roles with which a library's procedures run. Without roles, it returns to the built-in role `procedure`.
+    /// Set the roles with which a library's procedures run. Without roles, it returns to the
+    /// built-in role `procedure`.
     Library { library: String, roles: Vec<String> },
 }
 
@@ -180,7 +185,8 @@ pub(crate) enum AuthCommand {
     Test {
         /// A token, or the name of an account.
         who: String,
-        /// get|put|delete|incr KEY, scan|watch PREFIX, query|exec|ddl USER/DBNAME, call PROCEDURE KEY, or an action such as backup.
+        /// get|put|delete|incr KEY, scan|watch PREFIX, query|exec|ddl USER/DBNAME, call PROCEDURE
+        /// KEY, or an action such as backup.
         #[arg(required = true, num_args = 1..=3)]
         request: Vec<OsString>,
     },

@@ -6,67 +6,78 @@ use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
-    /// This node's id: 1 or higher, and never reused in a cluster. With --join, the default is the id in the node's certificate. Without
-    /// both, a node that has no data creates a one-node cluster, which no other node can join.
+    /// This node's id: 1 or higher, and never reused in a cluster. With --join, the default is the
+    /// id in the node's certificate. Without both, a node that has no data creates a one-node
+    /// cluster, which no other node can join.
     #[arg(long)]
     pub(crate) node_id: Option<u64>,
     /// The address on which the node listens for gRPC requests. [default: 127.0.0.1:7100]
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) listen: Option<String>,
-    /// The address on which the node listens for HTTP requests, including metrics and probes. [default: 127.0.0.1:7180]
+    /// The address on which the node listens for HTTP requests, including metrics and probes.
+    /// [default: 127.0.0.1:7180]
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) http_listen: Option<String>,
-    /// The gRPC address at which clients and other nodes reach this node. [default: the address on which it listens]
+    /// The gRPC address at which clients and other nodes reach this node.
+    /// [default: the address on which it listens]
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) advertise: Option<String>,
     /// The node's data directory. [default: ./cirrus-data]
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// gRPC addresses of the cluster's nodes, which may include this node's own. If this node has no data, it joins their cluster, or
-    /// waits for `cirrus cluster init`.
+    /// gRPC addresses of the cluster's nodes, which may include this node's own. If this node has
+    /// no data, it joins their cluster, or waits for `cirrus cluster init`.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,…")]
     pub(crate) join: Option<Vec<String>>,
-    /// For clusters that are thrown away: create one without `cirrus cluster init`, whenever this many nodes without data have found each
-    /// other through --join.
+    /// For clusters that are thrown away: create one without `cirrus cluster init`, whenever this
+    /// many nodes without data have found each other through --join.
     #[arg(long, value_name = "N")]
     pub(crate) expect: Option<u32>,
-    /// The directory with the node's certificate, from `cirrus cert init` or from your own authority. [default: tls in the data directory]
+    /// The directory with the node's certificate, from `cirrus cert init` or from your own
+    /// authority. [default: tls in the data directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) tls_dir: Option<PathBuf>,
-    /// What `cirrus node invite` has printed, or CIRRUS_INVITATION. With it, the node gets a certificate from those of --join.
+    /// What `cirrus node invite` has printed, or CIRRUS_INVITATION. With it, the node gets a
+    /// certificate from those of --join.
     #[arg(long, value_name = "TEXT")]
     pub(crate) invitation: Option<String>,
-    /// For a cluster of one node: at its first start, create its certificate and, in `admin` in the data directory, that of the
-    /// administrator. Prints how to connect. Does nothing with --insecure.
+    /// For a cluster of one node: at its first start, create its certificate and, in `admin` in the
+    /// data directory, that of the administrator. Prints how to connect. Does nothing with
+    /// --insecure.
     #[arg(long, conflicts_with_all = ["join", "tls_dir", "invitation"])]
     pub(crate) auto_tls: bool,
-    /// Let anybody connect without TLS, even from other machines. Whoever reaches the node can then read and change everything.
+    /// Let anybody connect without TLS, even from other machines. Whoever reaches the node can then
+    /// read and change everything.
     #[arg(long)]
     pub(crate) insecure: bool,
-    /// Encrypt the data at rest, and keep the cluster key in this directory. All nodes of a cluster need this from their first start on.
+    /// Encrypt the data at rest, and keep the cluster key in this directory. All nodes of a cluster
+    /// need this from their first start on.
     #[arg(long, value_name = "DIR")]
     pub(crate) key_dir: Option<PathBuf>,
     /// Number of data shards, if this node creates a cluster. [default: 8]
     #[arg(long)]
     pub(crate) shards: Option<u32>,
-    /// The node's failure zone, such as its rack. The replicas of a shard are spread over as many zones as possible.
+    /// The node's failure zone, such as its rack. The replicas of a shard are spread over as many
+    /// zones as possible.
     #[arg(long, value_name = "NAME")]
     pub(crate) zone: Option<String>,
     /// Keep the way back to the previous version open, until `cirrus upgrade finalize` is run.
     #[arg(long)]
     pub(crate) preserve_downgrade: bool,
-    /// The memory that the node may use. The defaults of its caches follow it. [default: the limit of its container or service]
+    /// The memory that the node may use. The defaults of its caches follow it. [default: the limit
+    /// of its container or service]
     #[arg(long, value_name = "MIB")]
     pub(crate) memory_mib: Option<u64>,
-    /// Number of threads that serve requests and replicate data. 0: one thread per processor, but only one if there are two processors.
-    /// [default: 0]
+    /// Number of threads that serve requests and replicate data. 0: one thread per processor, but
+    /// only one if there are two processors. [default: 0]
     #[arg(long, value_name = "N")]
     pub(crate) worker_threads: Option<usize>,
-    /// How the kernel schedules the node's threads. Use batch only if no other program needs the processors.
-    /// [default: normal]
+    /// How the kernel schedules the node's threads. Use batch only if no other program needs the
+    /// processors. [default: normal]
     #[arg(long, value_enum, value_name = "POLICY")]
     pub(crate) scheduling: Option<SchedulingPolicy>,
-    /// A TOML file with settings. CIRRUS_* environment variables override it, and flags override both.
+    /// A TOML file with settings. CIRRUS_* environment variables override it, and flags override
+    /// both.
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Stop when standard input ends, which happens when the parent process dies.
@@ -84,7 +95,8 @@ pub(crate) struct DevArgs {
     /// The directory for the nodes' data and logs. To resume a cluster, use its directory again.
     #[arg(long, value_name = "DIR", default_value = ".cirrus-dev")]
     pub(crate) data_dir: PathBuf,
-    /// The port from which the nodes' ports are counted: node 1 uses this port + 1 for gRPC and + 81 for HTTP, node 2 uses + 2 and + 82.
+    /// The port from which the nodes' ports are counted: node 1 uses this port + 1 for gRPC and +
+    /// 81 for HTTP, node 2 uses + 2 and + 82.
     #[arg(long, default_value_t = 7100, value_parser = clap::value_parser!(u16).range(1..=65_300))]
     pub(crate) base_port: u16,
     /// Number of data shards of a new cluster. [default: 8]
@@ -99,7 +111,8 @@ pub(crate) struct DevArgs {
     /// How long to wait until the cluster is ready.
     #[arg(long, value_name = "MS", default_value_t = 60_000)]
     pub(crate) ready_timeout_ms: u64,
-    /// Do not let other commands find this cluster by themselves. Scripts and tests should use this.
+    /// Do not let other commands find this cluster by themselves. Scripts and tests should use
+    /// this.
     #[arg(long)]
     pub(crate) unlisted: bool,
 }

@@ -63,11 +63,13 @@ pub(crate) enum SqlCommand {
         #[command(flatten)]
         database: DatabaseArguments,
         file: PathBuf,
-        /// The number of the last migration that the database has had, as `cirrus sql export` prints it. Only the later ones run.
+        /// The number of the last migration that the database has had, as `cirrus sql export`
+        /// prints it. Only the later ones run.
         #[arg(long, value_name = "N", default_value_t = 0)]
         last_migration: u64,
     },
-    /// Open an interactive SQL shell with a history. Commands: .tables, .schema, .dump, .bail, .help, .quit.
+    /// Open an interactive SQL shell with a history. Commands: .tables, .schema, .dump, .bail,
+    /// .help, .quit.
     Shell {
         #[command(flatten)]
         database: DatabaseArguments,
@@ -102,8 +104,8 @@ pub(crate) struct QueryArguments {
     /// Print the result again whenever it changes, until Ctrl-C.
     #[arg(long, conflicts_with_all = ["consistency", "at"])]
     pub(crate) live: bool,
-    /// Run the statement on every user's database, and print the rows with their user. A second statement sums them up, from the table
-    /// `results`.
+    /// Run the statement on every user's database, and print the rows with their user. A second
+    /// statement sums them up, from the table `results`.
     #[arg(long, conflicts_with_all = ["live", "at"])]
     pub(crate) all_users: bool,
     /// Name the databases in which the statement fails, and go on. The exit status is then 1.
@@ -157,31 +159,34 @@ pub(crate) enum SchemaCommand {
 #[derive(Debug, Args)]
 pub(crate) struct SetSchemaArguments {
     pub(crate) dbname: String,
-    /// CREATE TABLE, INDEX, VIEW and TRIGGER statements, separated by semicolons, or a file that contains them. Or a folder of
-    /// migrations, such as one from Drizzle Kit or Prisma.
+    /// CREATE TABLE, INDEX, VIEW and TRIGGER statements, separated by semicolons, or a file that
+    /// contains them. Or a folder of migrations, such as one from Drizzle Kit or Prisma.
     #[arg(value_name = "SQL|FILE|FOLDER")]
     pub(crate) ddl: OsString,
-    /// A file with a migration, for changes that DDL cannot express. The file's name begins with the migration's number, as in
-    /// 3-split-names.sql. To add more migrations, repeat this option.
+    /// A file with a migration, for changes that DDL cannot express. The file's name begins with
+    /// the migration's number, as in 3-split-names.sql. To add more migrations, repeat this option.
     #[arg(long = "migration", value_name = "FILE")]
     pub(crate) migrations: Vec<PathBuf>,
     /// Like --migration, but the migration also runs on new databases.
     #[arg(long = "migration-on-new", value_name = "FILE")]
     pub(crate) migrations_on_new: Vec<PathBuf>,
-    /// Whether all databases enforce foreign keys. Default: on for the folder of an ORM, and otherwise as before.
+    /// Whether all databases enforce foreign keys. Default: on for the folder of an ORM, and
+    /// otherwise as before.
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
     pub(crate) foreign_keys: Option<bool>,
     /// Allow changes to earlier migrations, for the databases on which they have failed.
     #[arg(long)]
     pub(crate) amend: bool,
-    /// Store nothing, but try the upgrade on copies of real databases. The exit status is 1 if one fails.
+    /// Store nothing, but try the upgrade on copies of real databases. The exit status is 1 if one
+    /// fails.
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// Number of databases for the dry run.
     #[arg(long, value_name = "N", default_value_t = 100, requires = "dry_run")]
     pub(crate) sample: u32,
-    /// Upgrade the databases in the background, and stop if upgrades fail. The options below imply this.
+    /// Upgrade the databases in the background, and stop if upgrades fail. The options below imply
+    /// this.
     #[arg(long)]
     pub(crate) rollout: bool,
     #[command(flatten)]
@@ -221,11 +226,13 @@ pub(crate) enum RolloutAction {
 /// The parameters of a statement.
 #[derive(Debug, Args)]
 pub(crate) struct ParameterArguments {
-    /// The value of the statement's next `?`, as text. SQLite converts it to a number if the column requires that. Repeat this option for
-    /// each `?`. Parameters are allowed only if there is a single statement.
+    /// The value of the statement's next `?`, as text. SQLite converts it to a number if the column
+    /// requires that. Repeat this option for each `?`. Parameters are allowed only if there is a
+    /// single statement.
     #[arg(long = "param", value_name = "VALUE", allow_hyphen_values = true)]
     pub(crate) parameters: Vec<String>,
-    /// Read the parameters as JSON: 7, 0.5, null, "7", or {"base64": "…"} for a blob. A parameter that is not JSON, such as ada, is text.
+    /// Read the parameters as JSON: 7, 0.5, null, "7", or {"base64": "…"} for a blob. A parameter
+    /// that is not JSON, such as ada, is text.
     #[arg(long, requires = "parameters")]
     pub(crate) json: bool,
 }

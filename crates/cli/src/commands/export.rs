@@ -262,7 +262,8 @@ async fn last_migration(client: &Client, database: &SqlDatabase) -> Result<u64, 
         Err(error) => return Err(error),
     };
 
-    // A list opens no database, so it also works in quarantine. But older nodes cannot list a single user.
+    // A list opens no database, so it also works in quarantine. But older nodes cannot list a
+    // single user.
     let SqlDatabase {
         dbfile,
         user,
@@ -281,7 +282,8 @@ async fn last_migration(client: &Client, database: &SqlDatabase) -> Result<u64, 
     info.map(|info| info.migration).ok_or(refusal)
 }
 
-/// Returns a database's file, and the number of the last migration that this file has had. `earlier` is that number at an earlier time.
+/// Returns a database's file, and the number of the last migration that this file has had.
+/// `earlier` is that number at an earlier time.
 pub(super) async fn file_and_migration(
     client: &Client,
     database: &SqlDatabase,
@@ -297,7 +299,8 @@ pub(super) async fn file_and_migration(
             ..Default::default()
         };
         let file = client.admin().export_database(request).await?;
-        // If the database was upgraded meanwhile, the number may not belong to the file, and an import would repeat a migration.
+        // If the database was upgraded meanwhile, the number may not belong to the file, and an
+        // import would repeat a migration.
         let now = last_migration(client, database).await?;
         if std::mem::replace(&mut migration, now) == now {
             return Ok((file, migration));

@@ -1,4 +1,5 @@
-//! `cirrus config`, `cirrus completions` and `cirrus man-pages`, whose output is generated from the definitions of settings and commands.
+//! `cirrus config`, `cirrus completions` and `cirrus man-pages`, whose output is generated from the
+//! definitions of settings and commands.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -19,7 +20,8 @@ pub(super) fn config() -> Outcome {
 
 /// Prints the script that enables completion in a shell.
 pub(super) fn completions(shell: Shell) -> Outcome {
-    // Do not generate directly to standard output: this would panic if the reader closed the pipe early.
+    // Do not generate directly to standard output: this would panic if the reader closed the pipe
+    // early.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "cirrus", &mut script);
     output::bytes(&script, false)?;

@@ -26,7 +26,8 @@ pub(crate) fn run(args: &ServeArgs) -> Outcome {
     runtime(&config)?.block_on(serve(config, args.exit_with_parent))
 }
 
-/// Returns the node's configuration, from the configuration file, the environment variables and the flags.
+/// Returns the node's configuration, from the configuration file, the environment variables and the
+/// flags.
 fn config(args: &ServeArgs) -> Result<ServerConfig, CommandError> {
     let flags = Flags {
         node_id: args.node_id,
@@ -51,7 +52,8 @@ fn config(args: &ServeArgs) -> Result<ServerConfig, CommandError> {
         .map_err(|error| CommandError::local(error.to_string()))
 }
 
-/// Gives a new cluster of one node its certificates, and says how to connect. Prints no secret, since logs are kept in other places.
+/// Gives a new cluster of one node its certificates, and says how to connect. Prints no secret,
+/// since logs are kept in other places.
 fn create_certificates(config: &ServerConfig) -> Result<(), CommandError> {
     let files = config.tls_files();
     if files.has_certificate() || cirrus_server::directory_owner(&config.data_dir)?.is_some() {
@@ -88,8 +90,8 @@ fn create_certificates(config: &ServerConfig) -> Result<(), CommandError> {
     ))?)
 }
 
-/// Creates the runtime for a node. For a single thread, there is a simpler runtime, which never has to wake other threads or steal their
-/// work.
+/// Creates the runtime for a node. For a single thread, there is a simpler runtime, which never has
+/// to wake other threads or steal their work.
 fn runtime(config: &ServerConfig) -> std::io::Result<Runtime> {
     let threads = match config.worker_threads {
         0 => worker_threads(processors()),
@@ -123,9 +125,10 @@ async fn serve(config: ServerConfig, exit_with_parent: bool) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns a receiver that is ready once standard input has ended. Standard input is a pipe from the parent process, which never writes to
-/// it. It therefore ends when the parent does, however that happens. The reader has its own thread outside the runtime, since a read that
-/// never returns would keep the runtime from shutting down.
+/// Returns a receiver that is ready once standard input has ended. Standard input is a pipe from
+/// the parent process, which never writes to it. It therefore ends when the parent does, however
+/// that happens. The reader has its own thread outside the runtime, since a read that never returns
+/// would keep the runtime from shutting down.
 fn parent_end() -> std::io::Result<oneshot::Receiver<()>> {
     let (gone, parent) = oneshot::channel();
     std::thread::Builder::new()

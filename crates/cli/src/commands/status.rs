@@ -49,7 +49,8 @@ pub(crate) async fn run(global: &Global, watch: bool, check: bool) -> Outcome {
     }
 }
 
-/// Asks the given nodes in order, and returns the first answer. People name a node to learn how that node sees the cluster.
+/// Asks the given nodes in order, and returns the first answer. People name a node to learn how
+/// that node sees the cluster.
 async fn ask(global: &Global, client: &Client) -> Result<StatusResponse, ClientError> {
     for endpoint in global
         .target()?

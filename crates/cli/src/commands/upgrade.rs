@@ -1,4 +1,5 @@
-//! `cirrus upgrade`: checks, shows and finalizes an upgrade. It asks each node itself, since the nodes may all run the previous version.
+//! `cirrus upgrade`: checks, shows and finalizes an upgrade. It asks each node itself, since the
+//! nodes may all run the previous version.
 
 use std::process::ExitCode;
 
@@ -91,7 +92,8 @@ pub(super) fn unsupported_level(level: u32) -> Option<String> {
     })
 }
 
-/// Returns what `cirrus upgrade check` has against a restart of this node, as far as waiting can change it.
+/// Returns what `cirrus upgrade check` has against a restart of this node, as far as waiting can
+/// change it.
 pub(super) async fn obstacles_to_stopping(
     client: &Client,
     node_id: u64,
@@ -185,7 +187,8 @@ impl Nodes {
         problems
     }
 
-    /// Returns a running node to which the answering one has no link. Without a third node, these two could not form a majority.
+    /// Returns a running node to which the answering one has no link. Without a third node, these
+    /// two could not form a majority.
     fn unreached_by(&self, answer: &StatusResponse) -> Option<u64> {
         let mut running = self.answers().map(|other| other.answering_node_id);
         running.find(|id| {
@@ -295,7 +298,8 @@ impl Nodes {
 mod tests {
     use super::*;
 
-    /// If node 1 leads all shards, as it may during a rolling restart, the others are ready without a link between them.
+    /// If node 1 leads all shards, as it may during a rolling restart, the others are ready without
+    /// a link between them.
     #[test]
     fn no_restart_is_allowed_while_two_nodes_do_not_reach_each_other() {
         let node = |from, node_id| NodeStatus {

@@ -55,7 +55,8 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("This program", &["config", "completions", "version"]),
 ];
 
-/// One example in each line, without the word `cirrus`. It belongs to the command that its first words name.
+/// One example in each line, without the word `cirrus`. It belongs to the command that its first
+/// words name.
 const EXAMPLES: &str = include_str!("examples.txt");
 
 /// The commands whose examples are the first that a newcomer sees.
@@ -63,7 +64,8 @@ const FIRST_STEPS: [&str; 3] = ["dev", "put", "get"];
 
 /// Parses the process's arguments, or prints the help or an error and exits.
 pub(crate) fn parse() -> Cli {
-    // The groups and examples are only added when they are shown, so that other commands start faster.
+    // The groups and examples are only added when they are shown, so that other commands start
+    // faster.
     Cli::try_parse().unwrap_or_else(|error| match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             Cli::from_arg_matches(&with_groups(with_examples()).get_matches())
@@ -78,7 +80,8 @@ pub(crate) fn with_examples() -> Command {
     add_examples(Cli::command(), &EXAMPLES.lines().collect::<Vec<_>>(), 0)
 }
 
-/// Gives a command its own examples, and one for each of its first subcommands. `depth` is the number of words in its name.
+/// Gives a command its own examples, and one for each of its first subcommands. `depth` is the
+/// number of words in its name.
 fn add_examples(mut command: Command, examples: &[&str], depth: usize) -> Command {
     let names: Vec<String> = command
         .get_subcommands()
@@ -129,7 +132,8 @@ fn add_examples(mut command: Command, examples: &[&str], depth: usize) -> Comman
     command.after_help(format!("{earlier}{}{lines}", heading("Examples")))
 }
 
-/// Replaces the flat list of commands. Clap has no groups of commands, so it lays each group out as a list of its own.
+/// Replaces the flat list of commands. Clap has no groups of commands, so it lays each group out as
+/// a list of its own.
 fn with_groups(command: Command) -> Command {
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
     let width = command
@@ -141,7 +145,8 @@ fn with_groups(command: Command) -> Command {
         let entries = names
             .iter()
             .filter_map(|name| Some((*name, command.find_subcommand(name)?.get_about()?)));
-        // An entry without a text and with the longest name aligns all groups alike. Its line is removed again.
+        // An entry without a text and with the longest name aligns all groups alike. Its line is
+        // removed again.
         let ruler = &"________________________________"[..width];
         let list = Command::new("group")
             .disable_help_subcommand(true)

@@ -1,4 +1,5 @@
-//! The child process in which a node runs a test file for `Procedures.TestLibrary`. `test_worker.proto` has the messages.
+//! The child process in which a node runs a test file for `Procedures.TestLibrary`.
+//! `test_worker.proto` has the messages.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
@@ -38,10 +39,11 @@ fn end(outcome: anyhow::Result<()>) -> ! {
     std::process::exit(0)
 }
 
-/// Fails once the process uses too much memory, or its node is gone. A limit of the kernel would count the gigabyte that the allocator
-/// only reserves.
+/// Fails once the process uses too much memory, or its node is gone. A limit of the kernel would
+/// count the gigabyte that the allocator only reserves.
 fn watch() -> anyhow::Result<()> {
-    // If the container runs out of memory first, the kernel should kill this process, and not the node. Some sandboxes have no such file.
+    // If the container runs out of memory first, the kernel should kill this process, and not the
+    // node. Some sandboxes have no such file.
     drop(std::fs::write("/proc/self/oom_score_adj", "1000"));
     let node = parent_id();
     while parent_id() == node {

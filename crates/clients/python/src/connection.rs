@@ -1,4 +1,5 @@
-//! Makes the Rust client's requests available to Python. Each method checks its arguments, and returns the request without sending it.
+//! Makes the Rust client's requests available to Python. Each method checks its arguments, and
+//! returns the request without sending it.
 
 use cirrus_client::v1::live_query::Query;
 use cirrus_client::v1::write_condition::Kind;
@@ -26,7 +27,8 @@ pub(crate) struct Connection {
     client: OfProcess<Client>,
 }
 
-/// Connects to a cluster, and reads the number of its shards from one of the endpoints. Returns a `Connection`.
+/// Connects to a cluster, and reads the number of its shards from one of the endpoints. Returns a
+/// `Connection`.
 #[pyfunction]
 pub(crate) fn connect(
     endpoints: Vec<String>,
@@ -77,7 +79,8 @@ impl Connection {
     }
 }
 
-/// Returns the condition of a write, if there is one. Fails if the arguments set more than one condition.
+/// Returns the condition of a write, if there is one. Fails if the arguments set more than one
+/// condition.
 fn condition(
     if_absent: bool,
     if_present: bool,
@@ -112,7 +115,8 @@ impl Connection {
             .map_err(|error| pyo3::exceptions::PyValueError::new_err(error.message))
     }
 
-    /// Returns None if the key has no value. Otherwise returns a tuple: value, version, expiry in Unix seconds or None, and flags.
+    /// Returns None if the key has no value. Otherwise returns a tuple: value, version, expiry in
+    /// Unix seconds or None, and flags.
     fn get(&self, key: Raw, consistency_name: Option<&str>) -> PyResult<Request> {
         let client = self.client()?;
         let request = GetRequest {
@@ -312,7 +316,8 @@ impl Connection {
         }))
     }
 
-    /// Runs statements as one transaction. Returns the arguments of `cirrus.Rows` for each statement.
+    /// Runs statements as one transaction. Returns the arguments of `cirrus.Rows` for each
+    /// statement.
     fn execute(
         &self,
         user: Raw,

@@ -1,7 +1,8 @@
 //! The native part of the Python package `cirrus`, which makes the Rust client available to Python.
 //!
-//! This crate converts values and errors, waits for answers without holding Python's interpreter lock, and protects clients from `fork`.
-//! The package's public classes are in `python/cirrus`. Each of their methods creates a `Request` here, and waits for it.
+//! This crate converts values and errors, waits for answers without holding Python's interpreter
+//! lock, and protects clients from `fork`. The package's public classes are in `python/cirrus`.
+//! Each of their methods creates a `Request` here, and waits for it.
 //!
 //! ```text
 //! db.get(key) ───────► Connection::get ─► Request ─► wait()            the calling thread runs it; Ctrl-C ends it
@@ -9,9 +10,11 @@
 //! ```
 //!
 //! Invariants:
-//! - No thread of this crate ever takes the interpreter's lock, since it could hang when the interpreter exits (docs/decisions/0037).
+//! - No thread of this crate ever takes the interpreter's lock, since it could hang when the
+//!   interpreter exits (docs/decisions/0037).
 //! - Nobody holds the interpreter's lock while waiting for the network.
-//! - A forked process neither uses nor drops its parent's objects, since both processes share the sockets.
+//! - A forked process neither uses nor drops its parent's objects, since both processes share the
+//!   sockets.
 //!
 //! Next stop on a request's path: `cirrus-client`.
 

@@ -1,5 +1,5 @@
-//! Objects that only one process may use. After a `fork`, the new process has a copy of the memory, but only one thread, and it shares its
-//! parent's sockets.
+//! Objects that only one process may use. After a `fork`, the new process has a copy of the memory,
+//! but only one thread, and it shares its parent's sockets.
 
 use parking_lot::Mutex;
 use pyo3::exceptions::PyRuntimeError;
@@ -9,8 +9,9 @@ use tokio::runtime::{Builder, Runtime};
 /// The runtime, and the id of the process in which its thread runs.
 static RUNTIME: Mutex<Option<(u32, &'static Runtime)>> = Mutex::new(None);
 
-/// Returns this process's runtime. The caller holds the interpreter's lock, and so does a thread that forks. Therefore `RUNTIME` is never
-/// locked during a `fork`, and the new process can lock it.
+/// Returns this process's runtime. The caller holds the interpreter's lock, and so does a thread
+/// that forks. Therefore `RUNTIME` is never locked during a `fork`, and the new process can lock
+/// it.
 pub(crate) fn runtime(_attached: Python<'_>) -> PyResult<&'static Runtime> {
     let process = std::process::id();
     let mut kept = RUNTIME.lock();
@@ -19,8 +20,8 @@ pub(crate) fn runtime(_attached: Python<'_>) -> PyResult<&'static Runtime> {
     {
         return Ok(runtime);
     }
-    // One thread is enough for the sockets, since Python itself runs on one. The runtime is leaked, so that a forked process never drops
-    // its parent's.
+    // One thread is enough for the sockets, since Python itself runs on one. The runtime is leaked,
+    // so that a forked process never drops its parent's.
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("cirrus")
@@ -31,8 +32,8 @@ pub(crate) fn runtime(_attached: Python<'_>) -> PyResult<&'static Runtime> {
     Ok(runtime)
 }
 
-/// A value that only the process that created it may use. A forked process does not drop it, since that would close the parent's
-/// connections.
+/// A value that only the process that created it may use. A forked process does not drop it, since
+/// that would close the parent's connections.
 pub(crate) struct OfProcess<T> {
     owner: u32,
     value: Option<T>,

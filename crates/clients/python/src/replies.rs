@@ -17,7 +17,8 @@ type Ended = Result<Answer, ClientError>;
 /// A request's number, and its result or exception.
 type Settled = (u64, Option<Py<PyAny>>, Option<PyErr>);
 
-/// The answers for one event loop. The loop watches the socket `fileno()`, which is readable while answers are waiting.
+/// The answers for one event loop. The loop watches the socket `fileno()`, which is readable while
+/// answers are waiting.
 #[pyclass(frozen, module = "cirrus._native")]
 pub(crate) struct Replies {
     inbox: Arc<Inbox>,
@@ -37,7 +38,8 @@ impl Inbox {
             all.len() == 1
         };
         if was_empty {
-            // This can fail for two reasons, and both are harmless: the loop is gone, or the socket is full, which wakes the loop anyway.
+            // This can fail for two reasons, and both are harmless: the loop is gone, or the socket
+            // is full, which wakes the loop anyway.
             let _ = (&self.wake).write(&[1]);
         }
     }
@@ -84,8 +86,8 @@ impl Replies {
 
     /// Returns the answers that have arrived.
     fn take(&self, py: Python<'_>) -> PyResult<Vec<Settled>> {
-        // Empty the socket before the inbox. In the other order, this could remove the byte of an answer that arrives in between, and
-        // nothing would wake the loop for that answer.
+        // Empty the socket before the inbox. In the other order, this could remove the byte of an
+        // answer that arrives in between, and nothing would wake the loop for that answer.
         self.empty_socket()?;
         let ended = std::mem::take(&mut *self.inbox.ended.lock());
         let convert = |(number, ended): (u64, Ended)| match ended

@@ -22,7 +22,8 @@ pub(crate) type Answer = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Sen
 
 type Work = BoxFuture<'static, Result<Answer, ClientError>>;
 
-/// A request that a method of `Connection` has created. To send it, Python calls `wait` or, for an event loop, `start`.
+/// A request that a method of `Connection` has created. To send it, Python calls `wait` or, for an
+/// event loop, `start`.
 #[pyclass(frozen, module = "cirrus._native")]
 pub(crate) struct Request {
     work: Mutex<Option<OfProcess<Work>>>,

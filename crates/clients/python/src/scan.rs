@@ -17,7 +17,8 @@ use crate::request::Request;
 /// Maximum number of pairs in a page. A node sends up to this many in one message.
 const PAGE: usize = 1000;
 
-/// The pages of a scan. Each page is a list of pairs, or a list of keys if only keys were requested.
+/// The pages of a scan. Each page is a list of pairs, or a list of keys if only keys were
+/// requested.
 #[pyclass(frozen, module = "cirrus._native")]
 pub(crate) struct Pages {
     scan: OfProcess<Arc<Mutex<Progress>>>,
@@ -26,7 +27,8 @@ pub(crate) struct Pages {
 
 struct Progress {
     pairs: ReadyChunks<Pairs>,
-    /// An error that ended the scan. It is raised only after the pairs that arrived before it have been returned.
+    /// An error that ended the scan. It is raised only after the pairs that arrived before it have
+    /// been returned.
     failed: Option<ClientError>,
 }
 

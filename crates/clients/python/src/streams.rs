@@ -26,7 +26,8 @@ impl Changes {
 
 #[pymethods]
 impl Changes {
-    /// Requests the next changes, each as its key, its value or None, and its version. They come with the position after them.
+    /// Requests the next changes, each as its key, its value or None, and its version. They come
+    /// with the position after them.
     fn next(&self) -> PyResult<Request> {
         let watch = Arc::clone(self.0.get()?);
         let work = async move {

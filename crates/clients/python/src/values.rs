@@ -135,7 +135,8 @@ pub(crate) fn to_lua(value: &Bound<'_, PyAny>, name: &str, depth: usize) -> PyRe
     )))
 }
 
-/// Converts a procedure's string to str if it is UTF-8 and `as_bytes` is false, and otherwise to bytes.
+/// Converts a procedure's string to str if it is UTF-8 and `as_bytes` is false, and otherwise to
+/// bytes.
 fn text(py: Python<'_>, bytes: &[u8], as_bytes: bool) -> PyResult<Py<PyAny>> {
     match std::str::from_utf8(bytes) {
         Ok(text) if !as_bytes => text.into_py_any(py),

@@ -10,7 +10,8 @@ use crate::raw::RawClient;
 use crate::sql::{Database, Statement, StatementResult};
 use crate::{ClientError, Condition, PutOptions, Result};
 
-/// The writes of [`Client::batch`](crate::Client::batch). They run in order, and each sees the changes of the earlier ones.
+/// The writes of [`Client::batch`](crate::Client::batch). They run in order, and each sees the
+/// changes of the earlier ones.
 #[derive(Clone, Debug, Default)]
 #[must_use = "a batch does nothing until it is passed to `Client::batch`"]
 pub struct Batch {
@@ -87,7 +88,8 @@ impl Batch {
         }))
     }
 
-    /// Adds a statement. The databases of the user `ada` are in the same shard as the keys with the hash tag `{ada}`.
+    /// Adds a statement. The databases of the user `ada` are in the same shard as the keys with the
+    /// hash tag `{ada}`.
     pub fn sql(self, database: &Database, statement: Statement) -> Self {
         self.push(Operation::Sql(
             database.execute_request(vec![statement.into_message()]),

@@ -26,7 +26,8 @@ impl CallOptions {
         self
     }
 
-    /// Sets how recent the data of a read-only procedure must be. Other procedures then fail with `NOT_READ_ONLY`.
+    /// Sets how recent the data of a read-only procedure must be. Other procedures then fail with
+    /// `NOT_READ_ONLY`.
     pub fn consistency(self, consistency: Consistency) -> Self {
         CallOptions {
             consistency: Some(consistency),
@@ -57,8 +58,9 @@ impl CallOptions {
 }
 
 impl Client {
-    /// Runs a procedure ("library.function" or "library@version.function") atomically in the key's shard, and returns its result. The
-    /// procedure gets the key, and then the arguments. If it raises an error, nothing is written.
+    /// Runs a procedure ("library.function" or "library@version.function") atomically in the key's
+    /// shard, and returns its result. The procedure gets the key, and then the arguments. If it
+    /// raises an error, nothing is written.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {

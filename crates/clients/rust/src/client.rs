@@ -7,9 +7,11 @@ use crate::admin::Admin;
 use crate::raw::RawClient;
 use crate::{Authorization, ClientConfig, Consistency, Result};
 
-/// A client of one cluster. Clones are cheap and share connections, the shard map and the request ids.
+/// A client of one cluster. Clones are cheap and share connections, the shard map and the request
+/// ids.
 ///
-/// It sends each request to the leader of the key's shard, and repeats it if a node fails. A write still takes effect only once.
+/// It sends each request to the leader of the key's shard, and repeats it if a node fails. A write
+/// still takes effect only once.
 #[derive(Clone)]
 pub struct Client {
     raw: RawClient,
@@ -17,8 +19,9 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client, and asks the endpoints for the shard map, which contains the leader of each shard. Fails if none of them answers
-    /// within [`ClientConfig::timeout`], and at once if all of them refuse. Nodes answer even before they have joined a cluster.
+    /// Creates a client, and asks the endpoints for the shard map, which contains the leader of
+    /// each shard. Fails if none of them answers within [`ClientConfig::timeout`], and at once if
+    /// all of them refuse. Nodes answer even before they have joined a cluster.
     ///
     /// ```no_run
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {

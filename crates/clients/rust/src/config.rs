@@ -9,23 +9,26 @@ use crate::Authorization;
 /// Settings that determine how a [`Client`](crate::Client) finds a cluster and talks to it.
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
-    /// gRPC addresses, host:port, of some nodes of the cluster. One reachable node is enough, since it reports the addresses of all
-    /// others.
+    /// gRPC addresses, host:port, of some nodes of the cluster. One reachable node is enough, since
+    /// it reports the addresses of all others.
     pub endpoints: Vec<String>,
     /// Maximum time that a request may take, including all its attempts.
     pub timeout: Duration,
-    /// The id of the expected cluster. Nodes of any other cluster refuse every request. `None`: use the cluster of the first node that
-    /// answers.
+    /// The id of the expected cluster. Nodes of any other cluster refuse every request. `None`: use
+    /// the cluster of the first node that answers.
     pub cluster_id: Option<String>,
-    /// Time limit for one attempt, if the request may be sent again: for reads, and for writes with a request id.
+    /// Time limit for one attempt, if the request may be sent again: for reads, and for writes with
+    /// a request id.
     pub attempt_timeout: Duration,
     /// Maximum time for connecting to a node, including the answer to the first ping.
     pub connect_timeout: Duration,
     /// Time between pings on an open connection.
     pub keepalive_interval: Duration,
-    /// Maximum time for the answer to a ping. After that the connection is closed, since the node has stopped or is unreachable.
+    /// Maximum time for the answer to a ping. After that the connection is closed, since the node
+    /// has stopped or is unreachable.
     pub keepalive_timeout: Duration,
-    /// Whether to add a request id to every mutating request without one, so that it can be sent again safely.
+    /// Whether to add a request id to every mutating request without one, so that it can be sent
+    /// again safely.
     pub request_ids: bool,
     /// Number of HTTP/2 connections to each node.
     pub connections_per_node: usize,
@@ -35,12 +38,13 @@ pub struct ClientConfig {
     pub backoff_max: Duration,
     /// Minimum time between requests for the shard map.
     pub refresh_interval_min: Duration,
-    /// A request that finds the shard map older than this refreshes it in the background. So the client learns of new nodes while
-    /// those that it knows still answer.
+    /// A request that finds the shard map older than this refreshes it in the background. So the
+    /// client learns of new nodes while those that it knows still answer.
     pub refresh_interval_max: Duration,
     /// The token or the password. [`ClientConfig::with_credentials`] sets it.
     pub authorization: Authorization,
-    /// Opens the connections. The default uses plain TCP, and [`ClientConfig::with_credentials`] adds TLS.
+    /// Opens the connections. The default uses plain TCP, and [`ClientConfig::with_credentials`]
+    /// adds TLS.
     pub connector: Connector,
     /// The clock for the time that request ids state. It may be wrong.
     pub clock: SystemClock,

@@ -18,7 +18,8 @@ use crate::{ClientConfig, ClientError};
 /// A client's credentials. A token counts before a password, and both count before a certificate.
 #[derive(Clone, Default)]
 pub struct Credentials {
-    /// Turns TLS on: a directory with `ca.crt`, and perhaps with the client's `tls.crt` and `tls.key`. It may also be `ca.crt` itself.
+    /// Turns TLS on: a directory with `ca.crt`, and perhaps with the client's `tls.crt` and
+    /// `tls.key`. It may also be `ca.crt` itself.
     pub directory: Option<PathBuf>,
     /// One of the cluster's tokens, or a JWT.
     pub token: Option<String>,
@@ -40,7 +41,8 @@ impl Credentials {
         let set = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         Credentials {
             directory: set("CIRRUS_CREDENTIALS").map(PathBuf::from),
-            // If a script has failed to get a token, it must not go on with the rights of a certificate.
+            // If a script has failed to get a token, it must not go on with the rights of a
+            // certificate.
             token: std::env::var("CIRRUS_TOKEN").ok(),
             password: set("CIRRUS_ACCOUNT")
                 .map(|account| (account, set("CIRRUS_PASSWORD").unwrap_or_default())),
@@ -48,7 +50,8 @@ impl Credentials {
     }
 }
 
-/// The header with the token or the password of all requests. Clones share it, so a program can replace a token before it expires.
+/// The header with the token or the password of all requests. Clones share it, so a program can
+/// replace a token before it expires.
 #[derive(Clone, Default)]
 pub struct Authorization(Arc<RwLock<Option<(HeaderName, HeaderValue)>>>);
 

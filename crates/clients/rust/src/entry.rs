@@ -13,7 +13,8 @@ pub struct Entry {
     pub key: Bytes,
     /// The value. Empty in a scan with [`Scan::keys_only`](crate::Scan::keys_only).
     pub value: Bytes,
-    /// Identifies this state of the key, for [`Condition::Version`](crate::Condition::Version). It grows with every write, and is never 0.
+    /// Identifies this state of the key, for [`Condition::Version`](crate::Condition::Version). It
+    /// grows with every write, and is never 0.
     pub version: u64,
     /// When the value expires, by the cluster's clock. `None`: never.
     pub expires_at: Option<SystemTime>,

@@ -11,7 +11,8 @@ pub type Result<T, E = ClientError> = std::result::Result<T, E>;
 /// The reason why a request failed, after all its attempts. docs/errors.md lists the reasons.
 #[derive(Clone, Debug)]
 pub struct ClientError {
-    /// The failure that a node reported. `None` if no node answered, or if the answer came from something else, such as a proxy.
+    /// The failure that a node reported. `None` if no node answered, or if the answer came from
+    /// something else, such as a proxy.
     pub failure: Option<Failure>,
     /// The human-readable message.
     pub message: String,
@@ -48,7 +49,8 @@ impl ClientError {
         self.code == Code::Unavailable
     }
 
-    /// Returns the name of the error's class, which is that of a gRPC status code: `INVALID_ARGUMENT`, `UNAVAILABLE`.
+    /// Returns the name of the error's class, which is that of a gRPC status code:
+    /// `INVALID_ARGUMENT`, `UNAVAILABLE`.
     pub fn code_name(&self) -> &'static str {
         cirrus_proto::code_name(self.code)
     }
@@ -58,7 +60,8 @@ impl ClientError {
         self.failure.as_ref().map(|failure| failure.reason)
     }
 
-    /// Returns the name of the reason, or of the status code if there is no reason: `KEY_TOO_LARGE`, `UNAVAILABLE`.
+    /// Returns the name of the reason, or of the status code if there is no reason:
+    /// `KEY_TOO_LARGE`, `UNAVAILABLE`.
     pub fn reason_name(&self) -> &'static str {
         match &self.failure {
             Some(failure) => failure.reason.as_str(),

@@ -1,4 +1,5 @@
-//! The everyday requests for keys. Keys take 1 byte to 4 KiB and values up to 1 MiB, unless the cluster has other limits.
+//! The everyday requests for keys. Keys take 1 byte to 4 KiB and values up to 1 MiB, unless the
+//! cluster has other limits.
 
 use std::ops::RangeBounds;
 use std::time::Duration;
@@ -71,7 +72,8 @@ impl Client {
         self.put_with(key, value, PutOptions::new()).await
     }
 
-    /// Stores a value with an expiry, flags or a condition, and returns its version. A condition that does not hold is an error.
+    /// Stores a value with an expiry, flags or a condition, and returns its version. A condition
+    /// that does not hold is an error.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
@@ -122,7 +124,8 @@ impl Client {
             .deleted)
     }
 
-    /// Removes a key if the condition holds. A condition that does not hold is an error. [`Condition::Absent`] fails with `INVALID_FIELD`.
+    /// Removes a key if the condition holds. A condition that does not hold is an error.
+    /// [`Condition::Absent`] fails with `INVALID_FIELD`.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
@@ -151,8 +154,9 @@ impl Client {
         Err(Failure::condition_failed(answer.version).into())
     }
 
-    /// Adds to the number that a key stores as decimal text, and returns the sum. A key without a value counts as 0. Fails with
-    /// `NOT_A_NUMBER` or `INTEGER_OVERFLOW` if the value or the sum is no `i64`.
+    /// Adds to the number that a key stores as decimal text, and returns the sum. A key without a
+    /// value counts as 0. Fails with `NOT_A_NUMBER` or `INTEGER_OVERFLOW` if the value or the sum
+    /// is no `i64`.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
@@ -172,7 +176,8 @@ impl Client {
             .value)
     }
 
-    /// Like [`Client::increment`]. If this creates the key, it expires after `ttl`. A key that exists keeps its expiry.
+    /// Like [`Client::increment`]. If this creates the key, it expires after `ttl`. A key that
+    /// exists keeps its expiry.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
@@ -197,8 +202,9 @@ impl Client {
         Ok(self.raw().send(request).await?.value)
     }
 
-    /// Applies several writes, either all or none, and returns a result for each. The keys may be in any shards; a common hash tag
-    /// makes the batch faster. A condition that does not hold is an error.
+    /// Applies several writes, either all or none, and returns a result for each. The keys may be
+    /// in any shards; a common hash tag makes the batch faster. A condition that does not hold is
+    /// an error.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
@@ -218,7 +224,8 @@ impl Client {
         batch.send(self.raw()).await
     }
 
-    /// Makes comparisons, and then runs one of two lists of operations, as one atomic step. The keys may be in any shards.
+    /// Makes comparisons, and then runs one of two lists of operations, as one atomic step. The
+    /// keys may be in any shards.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
@@ -258,7 +265,8 @@ impl Client {
         Scan::of_range(self.raw().clone(), start, end, self.consistency())
     }
 
-    /// Reads the keys that begin with a prefix, from all shards, in byte order. The empty prefix selects all keys.
+    /// Reads the keys that begin with a prefix, from all shards, in byte order. The empty prefix
+    /// selects all keys.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
@@ -273,7 +281,8 @@ impl Client {
         Scan::of_prefix(self.raw().clone(), owned(prefix), self.consistency())
     }
 
-    /// Watches the keys that begin with a prefix. The watch sees every change that is made after this method has returned.
+    /// Watches the keys that begin with a prefix. The watch sees every change that is made after
+    /// this method has returned.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
@@ -288,8 +297,9 @@ impl Client {
         Watch::open(self.raw(), owned(prefix), String::new()).await
     }
 
-    /// Continues an earlier watch with the same prefix at its [`Watch::position`]. Fails with `HISTORY_PURGED`, here or in
-    /// [`Watch::next`], if the cluster no longer has the changes since then.
+    /// Continues an earlier watch with the same prefix at its [`Watch::position`]. Fails with
+    /// `HISTORY_PURGED`, here or in [`Watch::next`], if the cluster no longer has the changes since
+    /// then.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {

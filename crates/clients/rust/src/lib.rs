@@ -1,10 +1,12 @@
 //! The Rust client of Cirrus: the first stop on a request's path.
 //!
-//! [`Client`] has the everyday API: keys, transactions, scans, watches, procedures and SQL. docs/rust.md is its guide. [`Client::admin`]
-//! manages the cluster, and [`Client::raw`] sends the protocol's own messages.
+//! [`Client`] has the everyday API: keys, transactions, scans, watches, procedures and SQL.
+//! docs/rust.md is its guide. [`Client::admin`] manages the cluster, and [`Client::raw`] sends the
+//! protocol's own messages.
 //!
-//! This crate chooses the node for each request, keeps the connections to the nodes, decides whether to send a failed request again, and
-//! creates the request ids that make that safe. It depends only on the public protocol (`cirrus_proto::v1`), not on the server's crates.
+//! This crate chooses the node for each request, keeps the connections to the nodes, decides
+//! whether to send a failed request again, and creates the request ids that make that safe. It
+//! depends only on the public protocol (`cirrus_proto::v1`), not on the server's crates.
 //!
 //! ```text
 //! Client::put ─► request id ─► Router: key → shard → leader's node ─► Connection (HTTP/2) ─► node
@@ -13,18 +15,24 @@
 //! ```
 //!
 //! Invariants:
-//! - A mutating request without a request id is sent only once, unless its failure proves that nothing happened. If it is unknown whether
-//!   it took effect, [`ClientError::outcome_unknown`] says so.
-//! - A request that is sent again keeps its request id and its contents. There is one exception: if a shard refuses the time in the id, and
-//!   no attempt can have taken effect, the request gets a new id. Therefore this machine's clock may be wrong.
-//! - `acknowledged_below`, which lets shards forget old replies, never passes a request that is still waiting for its reply.
-//! - No lock is held while waiting for the network, except the one that lets a single caller dial a node.
-//! - Every request with a single answer ends within the caller's timeout. The methods that return or read a stream document what the
-//!   timeout means for them.
+//! - A mutating request without a request id is sent only once, unless its failure proves that
+//!   nothing happened. If it is unknown whether it took effect, [`ClientError::outcome_unknown`]
+//!   says so.
+//! - A request that is sent again keeps its request id and its contents. There is one exception: if
+//!   a shard refuses the time in the id, and no attempt can have taken effect, the request gets a
+//!   new id. Therefore this machine's clock may be wrong.
+//! - `acknowledged_below`, which lets shards forget old replies, never passes a request that is
+//!   still waiting for its reply.
+//! - No lock is held while waiting for the network, except the one that lets a single caller dial a
+//!   node.
+//! - Every request with a single answer ends within the caller's timeout. The methods that return
+//!   or read a stream document what the timeout means for them.
 //!
-//! Modules: the files next to this one turn Rust's types into messages. `raw` contains the loop that retries them. In `transport`, `policy`
-//! decides whether and where to retry, `router` chooses nodes, `request_ids` makes writes take effect exactly once, and `connection` talks
-//! to a node. The examples in the doc comments are run against a node by the test `the_rust_client_serves_programs`.
+//! Modules: the files next to this one turn Rust's types into messages. `raw` contains the loop
+//! that retries them. In `transport`, `policy` decides whether and where to retry, `router` chooses
+//! nodes, `request_ids` makes writes take effect exactly once, and `connection` talks to a node.
+//! The examples in the doc comments are run against a node by the test
+//! `the_rust_client_serves_programs`.
 //!
 //! Next stop on a request's path: `cirrus-server` receives it.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]

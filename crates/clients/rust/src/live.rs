@@ -7,8 +7,9 @@ use crate::sql::Row;
 use crate::sql::statement::StatementResult;
 use crate::{CallOptions, Client, ClientError, LuaValue, Params, Result};
 
-/// The results of [`Database::live`](crate::sql::Database::live) or [`Client::live_call`]. None is older than an earlier one, or has a part
-/// of a transaction only, even if nodes fail. Results in between may be left out.
+/// The results of [`Database::live`](crate::sql::Database::live) or [`Client::live_call`]. None is
+/// older than an earlier one, or has a part of a transaction only, even if nodes fail. Results in
+/// between may be left out.
 #[must_use = "a live query does nothing until it is read, and dropping it ends it"]
 pub struct Live<T> {
     results: LiveResults,
@@ -16,17 +17,19 @@ pub struct Live<T> {
 }
 
 impl<T> Live<T> {
-    /// Returns the current result at first, and then waits until it differs. Dropping the future loses nothing.
+    /// Returns the current result at first, and then waits until it differs. Dropping the future
+    /// loses nothing.
     ///
     /// # Errors
-    /// The query's failure, such as a missing table, or that no node has served it for as long as the client's timeout. Unless
-    /// [`Self::has_ended`], a later call waits for the next outcome.
+    /// The query's failure, such as a missing table, or that no node has served it for as long as
+    /// the client's timeout. Unless [`Self::has_ended`], a later call waits for the next outcome.
     pub async fn next(&mut self) -> Result<T> {
         (self.convert)(self.results.next().await?)
             .ok_or_else(|| ClientError::malformed_answer("does not fit the query"))?
     }
 
-    /// Whether no further result can come, for example since the query is invalid, or the right to it is gone.
+    /// Whether no further result can come, for example since the query is invalid, or the right to
+    /// it is gone.
     pub fn has_ended(&self) -> bool {
         self.results.has_ended()
     }
@@ -45,7 +48,8 @@ impl Live<Vec<Row>> {
 }
 
 impl Client {
-    /// Subscribes to a read-only procedure, which runs again whenever something that it has read changes.
+    /// Subscribes to a read-only procedure, which runs again whenever something that it has read
+    /// changes.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {

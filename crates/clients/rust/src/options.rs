@@ -12,7 +12,8 @@ pub enum Consistency {
     /// The read sees every write that was acknowledged before it began.
     #[default]
     Linearizable,
-    /// The leader answers without asking other nodes. The read may miss recent writes if the nodes' clocks run at different rates.
+    /// The leader answers without asking other nodes. The read may miss recent writes if the nodes'
+    /// clocks run at different rates.
     Lease,
     /// Any replica answers at once, even without a leader. The data may be arbitrarily old.
     Stale,
@@ -37,7 +38,8 @@ pub enum Condition {
     Absent,
     /// The key has a value.
     Present,
-    /// The key's value has this version. 0 is the same as `Absent`, so a compare-and-swap loop can start from a missing key.
+    /// The key's value has this version. 0 is the same as `Absent`, so a compare-and-swap loop can
+    /// start from a missing key.
     Version(u64),
 }
 
@@ -76,7 +78,8 @@ impl PutOptions {
         PutOptions::default()
     }
 
-    /// Lets the value expire after this time, which is rounded up to whole milliseconds, and to at least one.
+    /// Lets the value expire after this time, which is rounded up to whole milliseconds, and to at
+    /// least one.
     pub fn ttl(self, ttl: Duration) -> Self {
         PutOptions {
             ttl: Some(ttl),

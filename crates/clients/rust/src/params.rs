@@ -1,7 +1,7 @@
 //! Lists of values of mixed types.
 
-/// The arguments of a procedure or the parameters of a statement: `()` for none, a tuple of up to twelve values of any types that convert
-/// to `V`, or an array or a vector of one such type.
+/// The arguments of a procedure or the parameters of a statement: `()` for none, a tuple of up to
+/// twelve values of any types that convert to `V`, or an array or a vector of one such type.
 pub trait Params<V> {
     /// Returns the values, in order.
     fn into_values(self) -> Vec<V>;

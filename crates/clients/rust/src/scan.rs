@@ -10,10 +10,11 @@ use crate::entry::owned;
 use crate::raw::{Pairs, RawClient};
 use crate::{Consistency, Entry, Result};
 
-/// The entries of [`Client::scan`](crate::Client::scan) and [`Client::scan_prefix`](crate::Client::scan_prefix), in key order.
+/// The entries of [`Client::scan`](crate::Client::scan) and
+/// [`Client::scan_prefix`](crate::Client::scan_prefix), in key order.
 ///
-/// A scan is no snapshot: it reads the shards page by page, and the client's timeout applies to each page. If a node is lost, another one
-/// continues after the last entry.
+/// A scan is no snapshot: it reads the shards page by page, and the client's timeout applies to
+/// each page. If a node is lost, another one continues after the last entry.
 #[must_use = "a scan reads nothing until it is asked for entries"]
 pub struct Scan {
     client: RawClient,
@@ -89,7 +90,8 @@ impl Scan {
         self
     }
 
-    /// Returns the next entry, or `None` after the last one. After an error, a later call tries again at the same key.
+    /// Returns the next entry, or `None` after the last one. After an error, a later call tries
+    /// again at the same key.
     pub async fn next(&mut self) -> Result<Option<Entry>> {
         let limit = match self.remaining {
             Some(0) => return Ok(None),

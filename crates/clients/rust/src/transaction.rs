@@ -94,7 +94,8 @@ impl Transaction {
     }
 }
 
-/// A comparison of a [`Transaction`]. Values are compared byte by byte. For a key without a value, only `value_differs` holds among them.
+/// A comparison of a [`Transaction`]. Values are compared byte by byte. For a key without a value,
+/// only `value_differs` holds among them.
 #[derive(Clone, Debug)]
 pub struct Compare(v1::Compare);
 
@@ -143,7 +144,8 @@ impl Compare {
     }
 }
 
-/// An operation of a [`Transaction`]. It has no condition of its own: the transaction's comparisons decide.
+/// An operation of a [`Transaction`]. It has no condition of its own: the transaction's comparisons
+/// decide.
 #[derive(Clone, Debug)]
 pub struct Operation(Kind);
 

@@ -25,8 +25,8 @@ impl Event {
     }
 }
 
-/// The changes that [`Client::watch`](crate::Client::watch) reports. Each comes once, even if nodes fail, and those of one key come in the
-/// order in which they happened.
+/// The changes that [`Client::watch`](crate::Client::watch) reports. Each comes once, even if nodes
+/// fail, and those of one key come in the order in which they happened.
 #[must_use = "dropping a watch ends it"]
 pub struct Watch {
     changes: Changes,
@@ -46,8 +46,9 @@ impl Watch {
         Ok(watch)
     }
 
-    /// Waits for the next events, and returns at least one. The events of one atomic write are returned together. Fails if no node serves
-    /// the watch for as long as the client's timeout; a later call tries again, and misses nothing. Nor does dropping the future.
+    /// Waits for the next events, and returns at least one. The events of one atomic write are
+    /// returned together. Fails if no node serves the watch for as long as the client's timeout; a
+    /// later call tries again, and misses nothing. Nor does dropping the future.
     pub async fn next(&mut self) -> Result<Vec<Event>> {
         loop {
             let events = self.receive().await?;
@@ -57,7 +58,8 @@ impl Watch {
         }
     }
 
-    /// Returns the position after the events that [`Watch::next`] has returned, for [`Client::watch_from`](crate::Client::watch_from).
+    /// Returns the position after the events that [`Watch::next`] has returned, for
+    /// [`Client::watch_from`](crate::Client::watch_from).
     pub fn position(&self) -> &str {
         &self.position
     }

@@ -192,7 +192,8 @@ async fn a_last_attempt_that_runs_out_of_time_does_not_hide_why_the_others_faile
         client.get("k").await.unwrap_err().reason(),
         Some(Reason::DatabaseBusy)
     );
-    // A write may have taken effect in that attempt, so its caller must not be told that it was refused.
+    // A write may have taken effect in that attempt, so its caller must not be told that it was
+    // refused.
     let (client, _node) = refusing().await;
     let error = client.put("k", "v").await.unwrap_err();
     assert!(
@@ -261,7 +262,8 @@ async fn an_unknown_outcome_is_not_forgotten_when_a_later_attempt_fails_plainly(
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Returns the failure of a shard that refuses the time in a request's id, since its own clock shows `clock_ms`.
+/// Returns the failure of a shard that refuses the time in a request's id, since its own clock
+/// shows `clock_ms`.
 fn refused_by_clock(clock_ms: u64) -> Step {
     Step::Fail(Failure::new(Reason::RequestIdExpired, "too old").with("clock_ms", clock_ms))
 }
@@ -435,7 +437,8 @@ async fn a_node_that_freezes_is_noticed_by_its_pings_and_gone_round() {
     let (first, second) = (FakeNode::start(), FakeNode::start());
     form_cluster(&[&first, &second], 0);
     let client = Client::connect(ClientConfig {
-        // Only pings can detect that the node is frozen, before an attempt times out after ten seconds.
+        // Only pings can detect that the node is frozen, before an attempt times out after ten
+        // seconds.
         keepalive_interval: Duration::from_millis(50),
         keepalive_timeout: Duration::from_millis(200),
         connect_timeout: Duration::from_secs(1),
@@ -451,7 +454,8 @@ async fn a_node_that_freezes_is_noticed_by_its_pings_and_gone_round() {
         "took {:?}",
         started.elapsed()
     );
-    // The kernel still accepts connections for the frozen node, but requests no longer wait for it. That would take 20 s.
+    // The kernel still accepts connections for the frozen node, but requests no longer wait for it.
+    // That would take 20 s.
     let started = Instant::now();
     for _ in 0..20 {
         assert!(client.get("k").await.unwrap().is_some());

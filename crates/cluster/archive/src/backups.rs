@@ -38,13 +38,15 @@ pub fn end_of(shard: &ShardBackup) -> LogCursor {
     shard.log.and_then(|log| log.end).unwrap_or_default()
 }
 
-/// Returns the place in a shard's log up to which a backup includes everything. All changes after the backup's time come after it.
+/// Returns the place in a shard's log up to which a backup includes everything. All changes after
+/// the backup's time come after it.
 pub fn included_by(shard: &ShardBackup) -> LogCursor {
     shard.included.unwrap_or_else(|| end_of(shard))
 }
 
-/// Returns the earliest moment for which a restore may begin at a backup. That is the backup's own time, unless a clock has gone back
-/// before it was made, so that it includes changes with later times.
+/// Returns the earliest moment for which a restore may begin at a backup. That is the backup's own
+/// time, unless a clock has gone back before it was made, so that it includes changes with later
+/// times.
 pub fn usable_from_ms(manifest: &Manifest) -> u64 {
     manifest
         .shards
@@ -53,7 +55,8 @@ pub fn usable_from_ms(manifest: &Manifest) -> u64 {
         .fold(manifest.at_ms, u64::max)
 }
 
-/// Returns a shard's base, and the cursor from which the log completes it. The cursor has the slots that the shard had in the backup.
+/// Returns a shard's base, and the cursor from which the log completes it. The cursor has the slots
+/// that the shard had in the backup.
 pub fn base_of(shard: &ShardBackup) -> (Base, LogCursor) {
     let base = shard.base.clone().unwrap_or_default();
     let start = LogCursor {
@@ -80,7 +83,8 @@ impl Archive {
         self.read(&manifest_name(number)).await
     }
 
-    /// Returns the intact manifests from the oldest to the newest, and the numbers of the damaged ones.
+    /// Returns the intact manifests from the oldest to the newest, and the numbers of the damaged
+    /// ones.
     pub async fn manifests(&self) -> Result<(Vec<Manifest>, Vec<u64>), Failure> {
         let (mut intact, mut damaged) = (Vec::new(), Vec::new());
         for number in self.backup_numbers().await? {
@@ -93,7 +97,8 @@ impl Archive {
         Ok((intact, damaged))
     }
 
-    /// Returns the newest intact backup up to a time. If all are later, returns the oldest one, and if there is none, `None`.
+    /// Returns the newest intact backup up to a time. If all are later, returns the oldest one, and
+    /// if there is none, `None`.
     pub async fn nearest_manifest(&self, at_ms: u64) -> Result<Option<Manifest>, Failure> {
         let (mut oldest, mut damage) = (None, None);
         for number in self.backup_numbers().await?.into_iter().rev() {
@@ -131,10 +136,12 @@ impl Archive {
         Err(Failure::new(Reason::HistoryPurged, text))
     }
 
-    /// Completes a backup. Fails with ARCHIVE_DAMAGED if a file that it needs is missing. Fills in the manifest's `bytes`.
+    /// Completes a backup. Fails with ARCHIVE_DAMAGED if a file that it needs is missing. Fills in
+    /// the manifest's `bytes`.
     ///
-    /// An intact manifest never changes, since its moment has been offered for restores. If an earlier attempt has written one,
-    /// `manifest` becomes that one. Fails with NOT_LEADER if another leader writes it at the same time.
+    /// An intact manifest never changes, since its moment has been offered for restores. If an
+    /// earlier attempt has written one, `manifest` becomes that one. Fails with NOT_LEADER if
+    /// another leader writes it at the same time.
     pub async fn write_manifest(&self, manifest: &mut Manifest) -> Result<(), Failure> {
         let name = manifest_name(manifest.number);
         let (written, precondition) = self.read_for_swap(&name).await?;
@@ -156,7 +163,8 @@ impl Archive {
         }
     }
 
-    /// Writes consecutive pairs of one table as a chunk of a base, and returns the chunk's description.
+    /// Writes consecutive pairs of one table as a chunk of a base, and returns the chunk's
+    /// description.
     pub async fn write_chunk(
         &self,
         base: &Base,
@@ -169,7 +177,8 @@ impl Archive {
             })
         };
         let (first_key, last_key) = (beginning(page.pairs.first()), beginning(page.pairs.last()));
-        // A deposed leader may still be writing. With random names, it cannot replace its successor's files.
+        // A deposed leader may still be writing. With random names, it cannot replace its
+        // successor's files.
         let chunk = Chunk {
             id: rand::random(),
             table: table.into(),

@@ -1,7 +1,8 @@
 //! Writes files into an archive that is a directory, and never anywhere else.
 //!
-//! `object_store` creates missing parents. If a share is unmounted just after the archive was checked, such a write fills the node's own
-//! disk, and the file counts as archived. So a write opens the directory, checks that it is an archive, and goes through this descriptor.
+//! `object_store` creates missing parents. If a share is unmounted just after the archive was
+//! checked, such a write fills the node's own disk, and the file counts as archived. So a write
+//! opens the directory, checks that it is an archive, and goes through this descriptor.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -14,7 +15,8 @@ use nix::unistd::{UnlinkatFlags, unlinkat};
 
 use crate::store::{MARKER, Precondition, Swap};
 
-/// Creates or replaces the file `name` below `directory`, durably and in one step. Fails unless the directory has the file [`MARKER`].
+/// Creates or replaces the file `name` below `directory`, durably and in one step. Fails unless the
+/// directory has the file [`MARKER`].
 pub(crate) fn write(directory: &str, name: &str, bytes: &[u8]) -> Result<(), String> {
     let problem = |error: io::Error| format!("{directory}/{name}: {error}");
     let (folder, file_name) = open_parent(open_archive(directory)?, name).map_err(problem)?;
@@ -25,9 +27,10 @@ pub(crate) fn write(directory: &str, name: &str, bytes: &[u8]) -> Result<(), Str
 
 /// Like [`write()`], but only if the file meets the precondition.
 ///
-/// This takes no lock, since a writer that hangs would hold it. Instead, each writer stages its file, deletes what others have staged,
-/// compares, and renames. Of two writers, the one that stages later sees the other's file, either staged or renamed. So no rename can
-/// succeed after another one has outdated its comparison.
+/// This takes no lock, since a writer that hangs would hold it. Instead, each writer stages its
+/// file, deletes what others have staged, compares, and renames. Of two writers, the one that
+/// stages later sees the other's file, either staged or renamed. So no rename can succeed after
+/// another one has outdated its comparison.
 pub(crate) fn compare_and_swap(
     directory: &str,
     name: &str,
@@ -91,7 +94,8 @@ fn open(folder: &File, name: &str, flags: OFlag) -> io::Result<File> {
     .into())
 }
 
-/// Opens the folder of a file below `root`, and creates it durably if it is missing. Also returns the file's name in that folder.
+/// Opens the folder of a file below `root`, and creates it durably if it is missing. Also returns
+/// the file's name in that folder.
 fn open_parent(root: File, name: &str) -> io::Result<(File, &str)> {
     let Some((first, rest)) = name.split_once('/') else {
         return Ok((root, name));

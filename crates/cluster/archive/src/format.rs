@@ -3,7 +3,8 @@
 //! ```text
 //! "CIRRUS" │ version │ the message's size, 4 bytes │ the message, compressed with LZ4 │ CRC-32C of the file's name and all before, 4 bytes
 //! ```
-//! Numbers are little-endian. Since the checksum includes the name, a file that was copied to the wrong place is damaged, too.
+//! Numbers are little-endian. Since the checksum includes the name, a file that was copied to the
+//! wrong place is damaged, too.
 
 use bytes::Bytes;
 use prost::Message;

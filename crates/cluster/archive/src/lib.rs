@@ -1,6 +1,7 @@
 //! The files of backups and of the archived log, in a directory or an object store.
 //!
-//! This crate owns their names and their format. It needs no cluster, so `cirrus backup list`, `verify` and `prune` use it directly.
+//! This crate owns their names and their format. It needs no cluster, so `cirrus backup list`,
+//! `verify` and `prune` use it directly.
 //!
 //! ```text
 //! ARCHIVE                          whose archive this is
@@ -12,9 +13,12 @@
 //!
 //! Invariants:
 //! - A file appears completely or not at all. Its checksum covers its name and all its bytes.
-//! - A backup exists once its manifest does, which is written after all files that it needs, and is deleted before them.
-//! - What is offered to people comes from one walk through the files (`restorable`), which takes the way that a restore takes.
-//! - Segments hold only committed entries. Two segments may overlap, and then agree. Readers take each entry once.
+//! - A backup exists once its manifest does, which is written after all files that it needs, and is
+//!   deleted before them.
+//! - What is offered to people comes from one walk through the files (`restorable`), which takes
+//!   the way that a restore takes.
+//! - Segments hold only committed entries. Two segments may overlap, and then agree. Readers take
+//!   each entry once.
 //!
 //! `cirrus-history` decides what to write (`backup/`), and restores from these files (`restore/`).
 

@@ -1,4 +1,5 @@
-//! Finds the store that a URL names. Credentials come from the environment, so that a URL never contains a secret.
+//! Finds the store that a URL names. Credentials come from the environment, so that a URL never
+//! contains a secret.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,7 +65,8 @@ pub fn normal_url(url: &str) -> Result<String, Failure> {
     }
 }
 
-/// Returns the store of a normal URL, and the path in it. This may read files with certificates and credentials.
+/// Returns the store of a normal URL, and the path in it. This may read files with certificates and
+/// credentials.
 pub(crate) fn open(url: &str) -> Result<(Arc<dyn ObjectStore>, Path), Failure> {
     let unusable =
         |error: &dyn std::error::Error| invalid(url, &format!("cannot be used: {error}"));

@@ -17,7 +17,8 @@ const READ_AT_ONCE: usize = 16;
 /// Small files are merged once this many follow each other.
 const MERGED_AT_ONCE: usize = 64;
 
-/// What a segment's name says. The last index comes first, so that names sort in the order of the log.
+/// What a segment's name says. The last index comes first, so that names sort in the order of the
+/// log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentName {
     /// The shard.
@@ -72,8 +73,8 @@ impl SegmentName {
     }
 }
 
-/// Returns the segments that continue the log after an index without a gap. Of overlapping ones, it prefers the one that reaches
-/// furthest. `segments` must be sorted.
+/// Returns the segments that continue the log after an index without a gap. Of overlapping ones, it
+/// prefers the one that reaches furthest. `segments` must be sorted.
 pub(crate) fn continuation(
     segments: &[SegmentName],
     after_index: u64,
@@ -156,8 +157,9 @@ impl Archive {
         })
     }
 
-    /// Adds a new segment to `small`, the small files at the end of a shard's log. If there are many, replaces them with one file.
-    /// Otherwise, a shard with few writes would leave thousands of tiny files a day, and every restore would have to read them.
+    /// Adds a new segment to `small`, the small files at the end of a shard's log. If there are
+    /// many, replaces them with one file. Otherwise, a shard with few writes would leave thousands
+    /// of tiny files a day, and every restore would have to read them.
     pub async fn merge_small(
         &self,
         small: &mut Vec<SegmentName>,
@@ -201,7 +203,8 @@ impl Archive {
     }
 }
 
-/// Reads the archived log. It lists a shard's files when it first needs them, and again when it has reached their end.
+/// Reads the archived log. It lists a shard's files when it first needs them, and again when it has
+/// reached their end.
 pub struct ArchivedLog {
     archive: Archive,
     listed: HashMap<u32, Vec<SegmentName>>,
@@ -216,14 +219,16 @@ impl ArchivedLog {
         }
     }
 
-    /// Returns the next entries after a cursor; `None` at the end of the archive. May leave out changes before `since_ms`. Fails with
-    /// HISTORY_PURGED if the archive has later entries, but not the next one.
+    /// Returns the next entries after a cursor; `None` at the end of the archive. May leave out
+    /// changes before `since_ms`. Fails with HISTORY_PURGED if the archive has later entries, but
+    /// not the next one.
     pub async fn read(
         &mut self,
         cursor: &LogCursor,
         since_ms: u64,
     ) -> Result<Option<LogSegment>, Failure> {
-        // Files vanish when they are merged, so a missing one is only lost if a new listing has no other.
+        // Files vanish when they are merged, so a missing one is only lost if a new listing has no
+        // other.
         for is_fresh in [false, true, true] {
             if is_fresh {
                 self.listed.insert(

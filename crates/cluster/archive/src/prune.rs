@@ -47,15 +47,17 @@ fn oldest_kept(manifests: &[Manifest], keep: Retention, end_ms: u64) -> usize {
 }
 
 impl Archive {
-    /// Deletes the backups that `keep` does not name or whose manifests are damaged, and all files that no other backup needs.
-    /// A cluster may write in the meantime. If this is interrupted, every backup that is still listed is complete.
+    /// Deletes the backups that `keep` does not name or whose manifests are damaged, and all files
+    /// that no other backup needs. A cluster may write in the meantime. If this is interrupted,
+    /// every backup that is still listed is complete.
     pub async fn prune(&self, keep: Retention, dry_run: bool) -> Result<Pruned, Failure> {
         self.required_marker().await?;
         let (manifests, damaged) = self.manifests().await?;
         let Some(newest) = manifests.last() else {
             return Ok(Pruned::default());
         };
-        // The archive's own time counts, so that a wrong clock here, or a cluster that has been gone for long, costs no backup.
+        // The archive's own time counts, so that a wrong clock here, or a cluster that has been
+        // gone for long, costs no backup.
         let end_ms = self.required_end().await?.reached_ms();
         let (old, kept) = manifests.split_at(oldest_kept(&manifests, keep, end_ms));
         if let Some(number) = damaged.last().filter(|number| **number > newest.number) {

@@ -1,7 +1,8 @@
 //! Finds the moments that an archive can restore.
 //!
-//! A restore begins at the newest backup before its moment, and follows each shard's log, also into the shards that were split off. This
-//! walk takes the same way, but reads only the files' names, and the segments with splits.
+//! A restore begins at the newest backup before its moment, and follows each shard's log, also into
+//! the shards that were split off. This walk takes the same way, but reads only the files' names,
+//! and the segments with splits.
 //!
 //! ```text
 //! backup 1            gap            backup 2               the archive's end
@@ -54,10 +55,12 @@ struct Walk<'a> {
 }
 
 impl Archive {
-    /// Returns what can be restored from these backups, which must be the newest ones, in ascending order. A cluster may write meanwhile.
+    /// Returns what can be restored from these backups, which must be the newest ones, in ascending
+    /// order. A cluster may write meanwhile.
     pub async fn restorable(&self, manifests: &[Manifest]) -> Result<Restorable, Failure> {
         let first = self.walk(manifests).await?;
-        // While small segments are merged, a listing may show neither them nor the file that replaces them.
+        // While small segments are merged, a listing may show neither them nor the file that
+        // replaces them.
         if first.damage.is_empty() {
             Ok(first)
         } else {
@@ -148,8 +151,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Moves a cursor as far as the segments lead, and adds the shards that are split off to `open`. Returns true as soon as it has passed
-    /// a change after `next_ms`.
+    /// Moves a cursor as far as the segments lead, and adds the shards that are split off to
+    /// `open`. Returns true as soon as it has passed a change after `next_ms`.
     async fn follow(
         &mut self,
         cursor: &mut LogCursor,

@@ -24,8 +24,8 @@ const OPERATIONS_MAX: usize = 128;
 
 /// The files at one URL. Clones share their connections.
 ///
-/// All methods fail with ARCHIVE_UNAVAILABLE if the store cannot be used, and with ARCHIVE_DAMAGED if a file is damaged, or is missing
-/// although it is needed.
+/// All methods fail with ARCHIVE_UNAVAILABLE if the store cannot be used, and with ARCHIVE_DAMAGED
+/// if a file is damaged, or is missing although it is needed.
 #[derive(Clone)]
 pub struct Archive {
     url: Arc<str>,
@@ -44,7 +44,8 @@ impl Stores {
         Stores(Some(store))
     }
 
-    /// Prepares access to a URL, which need not exist yet. Fails with INVALID_FIELD if it is malformed.
+    /// Prepares access to a URL, which need not exist yet. Fails with INVALID_FIELD if it is
+    /// malformed.
     pub async fn open(&self, url: &str) -> Result<Archive, Failure> {
         let url: Arc<str> = location::normal_url(url)?.into();
         if let Some(store) = self.0.clone() {
@@ -145,7 +146,8 @@ impl Archive {
         self.write(MARKER, marker.clone()).await.map(drop)
     }
 
-    /// Checks that this process sees the archive with this id. Otherwise, a node whose share is not mounted would fill its own disk.
+    /// Checks that this process sees the archive with this id. Otherwise, a node whose share is not
+    /// mounted would fill its own disk.
     pub async fn check_is(&self, archive_id: u64) -> Result<(), Failure> {
         if self
             .marker()
@@ -186,8 +188,9 @@ impl Archive {
         })
     }
 
-    /// Records how far the log is archived, unless the file has changed since `expected` was read. A deposed leader may still be at
-    /// work for a while, and its late write must not replace what it has never seen.
+    /// Records how far the log is archived, unless the file has changed since `expected` was read.
+    /// A deposed leader may still be at work for a while, and its late write must not replace what
+    /// it has never seen.
     pub async fn replace_end(
         &self,
         expected: VersionedEnd,
@@ -208,7 +211,8 @@ impl Archive {
         self.root.parts().chain(Path::from(name).parts()).collect()
     }
 
-    /// An operation on a mount that hangs blocks a thread, even after its caller has given up. So it runs in a task that keeps its turn.
+    /// An operation on a mount that hangs blocks a thread, even after its caller has given up. So
+    /// it runs in a task that keeps its turn.
     async fn bounded<T: Send + 'static>(
         &self,
         operation: impl Future<Output = object_store::Result<T>> + Send + 'static,
@@ -223,7 +227,8 @@ impl Archive {
             Ok(Err(error)) => format!("{:.400}", error.to_string().replace(char::is_control, " ")),
             Err(_) => format!("no answer in {} s", OPERATION_BOUND.as_secs()),
         };
-        // Without credentials in the environment, the library asks a cloud's instance for them, at this address.
+        // Without credentials in the environment, the library asks a cloud's instance for them, at
+        // this address.
         let problem = match problem.contains("169.254.169.254") {
             true => format!(
                 "found no credentials: set AWS_ACCESS_KEY_ID or the like (docs/backups.md). \
@@ -260,7 +265,8 @@ impl Archive {
         Ok(bytes)
     }
 
-    /// Returns a file's message, unless it is missing or damaged, and the precondition for replacing just this version.
+    /// Returns a file's message, unless it is missing or damaged, and the precondition for
+    /// replacing just this version.
     pub(crate) async fn read_for_swap<M: Message + Default + 'static>(
         &self,
         name: &str,

@@ -24,7 +24,8 @@ pub struct Verified {
     pub damage: Vec<String>,
     /// The times for which the cluster could not archive its log.
     pub gaps: Vec<String>,
-    /// Why the newest backup does not lead to the archive's end. A restore of everything would fail.
+    /// Why the newest backup does not lead to the archive's end. A restore of everything would
+    /// fail.
     pub interruption: Option<String>,
 }
 
@@ -44,7 +45,8 @@ impl Verified {
 }
 
 impl Archive {
-    /// Checks the whole archive, while a cluster may write to it. Calls `progress` with the bytes read and their total.
+    /// Checks the whole archive, while a cluster may write to it. Calls `progress` with the bytes
+    /// read and their total.
     pub async fn verify(&self, mut progress: impl FnMut(u64, u64)) -> Result<Verified, Failure> {
         let verified = self.verify_once(&mut progress).await?;
         let left = self.backup_numbers().await?;

@@ -1,4 +1,5 @@
-//! Follows the layout, the rights and the feature level in this node's replica of the catalog, and puts them into force.
+//! Follows the layout, the rights and the feature level in this node's replica of the catalog, and
+//! puts them into force.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +53,8 @@ impl CatalogWatcher {
     /// Reads the catalog now, if it has changed.
     ///
     /// # Errors
-    /// INTERNAL if the catalog is unreadable, or the data directory cannot be marked with a new feature level.
+    /// INTERNAL if the catalog is unreadable, or the data directory cannot be marked with a new
+    /// feature level.
     pub async fn refresh(&self) -> Result<(), Failure> {
         let Some(catalog) = self.replication.shard(CATALOG_SHARD) else {
             return Ok(());
@@ -79,7 +81,8 @@ impl CatalogWatcher {
         self.evaluators.rights().refresh(0, Duration::ZERO)?;
         let (level, history_id) = (cluster.feature_level, cluster.history_id);
         if level > self.replication.feature_level() {
-            // Mark the data directory first, so that no older program opens it after the node has used the new level.
+            // Mark the data directory first, so that no older program opens it after the node has
+            // used the new level.
             self.identity.store_feature_level(level).await?;
             self.replication.raise_feature_level(level);
             tracing::info!(

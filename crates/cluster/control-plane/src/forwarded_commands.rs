@@ -24,8 +24,8 @@ impl ForwardedCommands {
         })
     }
 
-    /// Checks that another node may send this command. Some commands are only for the catalog, some only for data shards, and some may only
-    /// be proposed by the shard's own leader.
+    /// Checks that another node may send this command. Some commands are only for the catalog, some
+    /// only for data shards, and some may only be proposed by the shard's own leader.
     ///
     /// # Errors
     /// INVALID_FIELD; NODE_CONFLICT for a registration that is not true.

@@ -2,7 +2,8 @@
 
 use cirrus_proto::v1::NodeDetails;
 
-/// A part of the node that has something to report. Parts above this crate, such as backups and security, report through it as well.
+/// A part of the node that has something to report. Parts above this crate, such as backups and
+/// security, report through it as well.
 pub trait HealthSource: Send + Sync {
     /// Fills in this part's fields of the node's details.
     fn describe(&self, details: &mut NodeDetails);

@@ -11,7 +11,8 @@ use tokio::sync::{Mutex, MutexGuard};
 
 /// The newest version of the data directory's format.
 pub const FORMAT_VERSION: u32 = 3;
-/// The version of a directory whose cluster is at the first feature level. Cirrus 0.1 refuses all others.
+/// The version of a directory whose cluster is at the first feature level. Cirrus 0.1 refuses all
+/// others.
 const FIRST_FORMAT_VERSION: u32 = 2;
 const FILE_NAME: &str = "IDENTITY";
 
@@ -22,17 +23,20 @@ pub struct IdentityFile {
     lock: Mutex<()>,
 }
 
-/// The right to change the file. While one task joins or creates a cluster, no other can, so the node cannot end up in two clusters.
+/// The right to change the file. While one task joins or creates a cluster, no other can, so the
+/// node cannot end up in two clusters.
 pub(crate) struct LockedIdentity<'f> {
     file: &'f IdentityFile,
     _guard: MutexGuard<'f, ()>,
 }
 
 impl IdentityFile {
-    /// Opens a data directory, and creates it if necessary. Also returns the identity; `None` for an unused directory.
+    /// Opens a data directory, and creates it if necessary. Also returns the identity; `None` for
+    /// an unused directory.
     ///
     /// # Errors
-    /// NODE_CONFLICT if the directory is incomplete or needs a newer program; INTERNAL if it is unreadable.
+    /// NODE_CONFLICT if the directory is incomplete or needs a newer program; INTERNAL if it is
+    /// unreadable.
     pub fn open(
         disk: Arc<dyn Disk>,
         data_dir: PathBuf,
@@ -113,7 +117,8 @@ impl LockedIdentity<'_> {
     }
 }
 
-/// Returns the ids of the cluster and the node to which a data directory belongs; `None` if it belongs to no cluster yet.
+/// Returns the ids of the cluster and the node to which a data directory belongs; `None` if it
+/// belongs to no cluster yet.
 ///
 /// # Errors
 /// Like [`IdentityFile::open`].

@@ -1,8 +1,10 @@
-//! Keeps the cluster in shape: admits nodes, decides where replicas belong, runs timers and schedules, and reports the status.
+//! Keeps the cluster in shape: admits nodes, decides where replicas belong, runs timers and
+//! schedules, and reports the status.
 //!
-//! Each part is a type that owns its fields, and gets the parts that it uses when it is created. `cirrus-node` puts them together
-//! ([decision 63](../../../../docs/decisions/0063-a-node-is-made-of-parts.md)). All of them reach shards and nodes through
-//! `cirrus-routing`. No part uses one in a row above it:
+//! Each part is a type that owns its fields, and gets the parts that it uses when it is created.
+//! `cirrus-node` puts them together
+//! ([decision 63](../../../../docs/decisions/0063-a-node-is-made-of-parts.md)). All of them reach
+//! shards and nodes through `cirrus-routing`. No part uses one in a row above it:
 //!
 //! | module | parts | what they do |
 //! | --- | --- | --- |
@@ -16,11 +18,13 @@
 //! | `replicas`, `catalog_watcher` | the sweeps, [`CatalogWatcher`] | create, clean and remove this node's replicas |
 //! | `planning` | | pure functions that choose moves and splits |
 //!
-//! Where a part needs something from `cirrus-history` or `cirrus-security-admin`, which are above this crate, it declares a small trait:
-//! [`HealthSource`], [`CertifiedCluster`], [`ArchiveProbe`], [`SecurityRecovery`].
+//! Where a part needs something from `cirrus-history` or `cirrus-security-admin`, which are above
+//! this crate, it declares a small trait: [`HealthSource`], [`CertifiedCluster`], [`ArchiveProbe`],
+//! [`SecurityRecovery`].
 //!
 //! Invariants:
-//! - After the upload of a procedure library is acknowledged, no call through any node runs an older version (`definitions/libraries.rs`).
+//! - After the upload of a procedure library is acknowledged, no call through any node runs an
+//!   older version (`definitions/libraries.rs`).
 //! - A data directory always belongs to the same node of the same cluster.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 

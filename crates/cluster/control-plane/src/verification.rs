@@ -1,8 +1,9 @@
 //! Compares the replicas of a shard by hashing each at the same log index.
 //!
-//! This needs an index that no replica has passed yet. On a busy shard, the log grows while the replicas are being asked, so an index
-//! beyond the end of the log is chosen. On an idle shard, the index of the last entry is used. If a replica has already passed the index,
-//! or does not reach it in time, another index is tried.
+//! This needs an index that no replica has passed yet. On a busy shard, the log grows while the
+//! replicas are being asked, so an index beyond the end of the log is chosen. On an idle shard, the
+//! index of the last entry is used. If a replica has already passed the index, or does not reach it
+//! in time, another index is tried.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +32,8 @@ const APPLY_WAIT: Duration = Duration::from_secs(3);
 const HASH_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The pause before the next attempt. It is multiplied by the number of attempts so far.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Maximum time for which [`Verifier::hash_replica`] waits for the requested entry, even if the request allows more.
+/// Maximum time for which [`Verifier::hash_replica`] waits for the requested entry, even if the
+/// request allows more.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The status of a shard's replicas.
@@ -93,11 +95,12 @@ impl Verifier {
         }
     }
 
-    /// Hashes this node's replica of a shard. A node hashes only one replica at a time. Dropping the future stops the hashing.
+    /// Hashes this node's replica of a shard. A node hashes only one replica at a time. Dropping
+    /// the future stops the hashing.
     ///
     /// # Errors
-    /// NO_LEADER if there is no replica, TOO_MANY_REQUESTS while another replica is being hashed, DEADLINE_EXCEEDED if the entry is not
-    /// applied in time.
+    /// NO_LEADER if there is no replica, TOO_MANY_REQUESTS while another replica is being hashed,
+    /// DEADLINE_EXCEEDED if the entry is not applied in time.
     pub async fn hash_replica(
         &self,
         request: HashReplicaRequest,
@@ -125,9 +128,10 @@ impl Verifier {
         })
     }
 
-    /// Compares the replicas of a shard. Each node reads its whole replica, at the given rate. Dropping the future stops this. Nodes that
-    /// do not answer are added to `silent`, and nodes in `silent` are not asked. A caller that verifies all shards with the same map
-    /// therefore waits only once for each of these nodes.
+    /// Compares the replicas of a shard. Each node reads its whole replica, at the given rate.
+    /// Dropping the future stops this. Nodes that do not answer are added to `silent`, and nodes in
+    /// `silent` are not asked. A caller that verifies all shards with the same map therefore waits
+    /// only once for each of these nodes.
     pub async fn verify_shard(
         &self,
         shard_id: u32,
@@ -242,7 +246,8 @@ impl Verifier {
         let newest = known().max_by_key(|status| (status.applied_index, status.role == "leader"));
         let mut members: BTreeSet<u64> = newest.into_iter().flat_map(members_of).collect();
         if shard_id == CATALOG_SHARD {
-            // No shard depends on a dead or drained node. It remains a learner of the catalog only so that it can return.
+            // No shard depends on a dead or drained node. It remains a learner of the catalog only
+            // so that it can return.
             let layout = self.cluster.layout();
             let is_spare = |id: &u64| {
                 layout

@@ -1,7 +1,8 @@
-//! The cluster's history: backups and the archive, the stream of changes, reads of the past, and restores.
+//! The cluster's history: backups and the archive, the stream of changes, reads of the past, and
+//! restores.
 //!
-//! The log is the history. This crate reads it through the `ReplicaReader` of `cirrus-routing`, and writes through its `Router`.
-//! `cirrus-archive` owns the files.
+//! The log is the history. This crate reads it through the `ReplicaReader` of `cirrus-routing`, and
+//! writes through its `Router`. `cirrus-archive` owns the files.
 //!
 //! ```text
 //! replicas' logs and states ─► backup/ ─► the archive ─► restore/ ─► an empty cluster
@@ -13,7 +14,8 @@
 //!
 //! `transactions/` has what all of them must know about transactions across shards.
 //!
-//! It does not depend on `cirrus-security-admin`: a restore says what it needs from there in [`SecurityRestore`].
+//! It does not depend on `cirrus-security-admin`: a restore says what it needs from there in
+//! [`SecurityRestore`].
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod backup;

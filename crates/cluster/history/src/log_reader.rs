@@ -33,7 +33,8 @@ impl LogReader {
         }
     }
 
-    /// Returns the next entries after a cursor; none if there are none yet. May leave out changes before `since_ms`.
+    /// Returns the next entries after a cursor; none if there are none yet. May leave out changes
+    /// before `since_ms`.
     pub(crate) async fn read(
         &mut self,
         cursor: &LogCursor,
@@ -60,8 +61,8 @@ impl LogReader {
         archived.read(cursor, since_ms).await?.ok_or(purged)
     }
 
-    /// Shows the commands after these cursors, through splits, up to all that are acknowledged. May leave out those before `since_ms`.
-    /// Follows only the shards whose cursors are wanted.
+    /// Shows the commands after these cursors, through splits, up to all that are acknowledged. May
+    /// leave out those before `since_ms`. Follows only the shards whose cursors are wanted.
     pub(crate) async fn visit(
         &mut self,
         mut cursors: Vec<LogCursor>,

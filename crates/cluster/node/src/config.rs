@@ -29,17 +29,18 @@ pub struct NodeConfig {
     pub http_address: String,
     /// gRPC addresses of nodes whose cluster this node joins, or with which it creates one.
     pub join: Vec<String>,
-    /// Number of nodes that create a cluster together, including this one. 0 means that this node does not create a cluster with other
-    /// nodes.
+    /// Number of nodes that create a cluster together, including this one. 0 means that this node
+    /// does not create a cluster with other nodes.
     pub expected_nodes: u32,
-    /// Whether to create a one-node cluster that no other node can join. If a node has already used the data directory, that node's id
-    /// replaces `node_id`.
+    /// Whether to create a one-node cluster that no other node can join. If a node has already used
+    /// the data directory, that node's id replaces `node_id`.
     pub closed: bool,
     /// Number of data shards, if this node creates a cluster.
     pub shard_count: u32,
     /// The node's failure zone, such as its rack. May be empty.
     pub zone: String,
-    /// Whether to keep the cluster's feature level from rising until an operator finalizes the upgrade.
+    /// Whether to keep the cluster's feature level from rising until an operator finalizes the
+    /// upgrade.
     pub preserve_downgrade: bool,
     /// The configured values of the settings that should be the same on all nodes, by name.
     pub shared_settings: BTreeMap<String, u64>,

@@ -1,4 +1,5 @@
-//! Puts a node together from the parts in `cirrus-control-plane`, `cirrus-history` and `cirrus-security-admin`, and starts and stops them.
+//! Puts a node together from the parts in `cirrus-control-plane`, `cirrus-history` and
+//! `cirrus-security-admin`, and starts and stops them.
 //!
 //! ```text
 //!                 cirrus-node
@@ -8,8 +9,9 @@
 //!                cirrus-control-plane
 //! ```
 //!
-//! [`ClusterNode::start`] is the one place that shows which part uses which, and lists all background tasks. The node has no logic of its
-//! own: a caller takes the part that it needs, as in `node.router().command(…)`
+//! [`ClusterNode::start`] is the one place that shows which part uses which, and lists all
+//! background tasks. The node has no logic of its own: a caller takes the part that it needs, as in
+//! `node.router().command(…)`
 //! ([decision 63](../../../../docs/decisions/0063-a-node-is-made-of-parts.md)).
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 

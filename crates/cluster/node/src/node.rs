@@ -61,12 +61,13 @@ pub struct ClusterNode {
 }
 
 impl ClusterNode {
-    /// Opens the node's storage and starts its replicas. A new node then creates or joins a cluster in the background. Until that is done,
-    /// [`LocalStatus::not_ready`] returns what the node is waiting for.
+    /// Opens the node's storage and starts its replicas. A new node then creates or joins a cluster
+    /// in the background. Until that is done, [`LocalStatus::not_ready`] returns what the node is
+    /// waiting for.
     ///
     /// # Errors
-    /// INVALID_FIELD for an invalid setting, NODE_CONFLICT for a data directory that is incomplete or belongs to another node, INTERNAL if
-    /// storage cannot be opened.
+    /// INVALID_FIELD for an invalid setting, NODE_CONFLICT for a data directory that is incomplete
+    /// or belongs to another node, INTERNAL if storage cannot be opened.
     pub async fn start(mut config: NodeConfig) -> Result<Arc<ClusterNode>, Failure> {
         let Opened {
             replication,
@@ -264,15 +265,16 @@ impl ClusterNode {
         }))
     }
 
-    /// The first of three steps that stop the node: ends its tasks, and hands over the leadership of every shard that has another reachable
-    /// voter. The node continues as a follower, and forwards requests to the new leaders.
+    /// The first of three steps that stop the node: ends its tasks, and hands over the leadership
+    /// of every shard that has another reachable voter. The node continues as a follower, and
+    /// forwards requests to the new leaders.
     pub async fn hand_over(&self, bound: Duration) {
         self.tasks.stop();
         self.placement.hand_over(bound).await;
     }
 
-    /// From now on, immediately refuses requests to shards without a leader. Also ends requests whose commit is waiting for a quorum that
-    /// cannot be reached.
+    /// From now on, immediately refuses requests to shards without a leader. Also ends requests
+    /// whose commit is waiting for a quorum that cannot be reached.
     pub async fn turn_away_leaderless(&self) {
         self.router.stop_waiting_for_leaders();
         self.replication.stop_stranded().await;

@@ -40,7 +40,8 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
     let (file, identity) = IdentityFile::open(disk.clone(), config.data_dir.clone())?;
     match &identity {
         Some(identity) if config.closed => config.node_id = identity.node_id,
-        // The node's id may be corrected until the node belongs to a cluster. The new id is written to the file IDENTITY below.
+        // The node's id may be corrected until the node belongs to a cluster. The new id is written
+        // to the file IDENTITY below.
         Some(identity) if identity.node_id != config.node_id && !file.is_unused(identity) => {
             let (directory, owner) = (config.data_dir.display(), identity.node_id);
             let text = format!(
@@ -120,8 +121,9 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
         },
         Arc::new(move |shard_id| of_shards.for_shard(shard_id)),
     )?;
-    // The log has already recorded the owner: the node's incarnation, and how many times it has started. If the node crashes before it
-    // writes the file IDENTITY, the log has counted one more start than the file, which the next start accepts.
+    // The log has already recorded the owner: the node's incarnation, and how many times it has
+    // started. If the node crashes before it writes the file IDENTITY, the log has counted one more
+    // start than the file, which the next start accepts.
     let owner = replication.owner();
     let identity = NodeIdentity {
         node_id: config.node_id,

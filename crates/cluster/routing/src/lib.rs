@@ -1,4 +1,5 @@
-//! Brings a request to the node that can serve it: finds its shard and the shard's leader, and forwards it there.
+//! Brings a request to the node that can serve it: finds its shard and the shard's leader, and
+//! forwards it there.
 //!
 //! | module | part | what it does |
 //! | --- | --- | --- |
@@ -8,9 +9,11 @@
 //! | `view` | [`ClusterView`] | what this node has read from the catalog |
 //! | `peers` | [`PeerClient`] | calls to other nodes |
 //!
-//! No part uses one in a row above it. `cirrus-control-plane` decides where shards belong, and keeps the view current.
+//! No part uses one in a row above it. `cirrus-control-plane` decides where shards belong, and
+//! keeps the view current.
 //!
-//! Invariant: a command is retried only if its failure proves that nothing happened, or if its request id prevents a second effect.
+//! Invariant: a command is retried only if its failure proves that nothing happened, or if its
+//! request id prevents a second effect.
 //!
 //! Next stop on a request's path: `cirrus-replication`, whose executor calls `cirrus-evaluator`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]

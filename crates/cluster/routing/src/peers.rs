@@ -63,7 +63,8 @@ impl PeerClient {
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Returns a client for whichever node has the address now. Its connection is not kept, since the address may soon lead elsewhere.
+    /// Returns a client for whichever node has the address now. Its connection is not kept, since
+    /// the address may soon lead elsewhere.
     fn client_at(&self, address: &str) -> Result<NodeClient<Channel>, Failure> {
         let unusable = |error| Failure::invalid_field("address", format!("{address:?}: {error}"));
         Ok(NodeClient::new(
@@ -101,8 +102,8 @@ impl PeerClient {
     /// Runs a command or query on a node, which must lead the shard.
     ///
     /// # Errors
-    /// That node's failure; NO_LEADER if it could not be reached, so nothing happened; OUTCOME_UNKNOWN if the connection broke or the
-    /// deadline passed during the request.
+    /// That node's failure; NO_LEADER if it could not be reached, so nothing happened;
+    /// OUTCOME_UNKNOWN if the connection broke or the deadline passed during the request.
     pub async fn execute(
         &self,
         to: &Recipient,
@@ -205,8 +206,8 @@ impl PeerClient {
             .map_err(|status| failure_of(to, &status))
     }
 
-    /// Sends this node's identity to the node at `address`, and returns that node's identity. The other node may belong to any cluster, or
-    /// to none yet.
+    /// Sends this node's identity to the node at `address`, and returns that node's identity. The
+    /// other node may belong to any cluster, or to none yet.
     pub async fn greet(
         &self,
         address: &str,
@@ -244,7 +245,8 @@ impl PeerClient {
     }
 }
 
-/// Makes a call, and tells the node its deadline. tonic's own timer would not cover the time that it takes to connect.
+/// Makes a call, and tells the node its deadline. tonic's own timer would not cover the time that
+/// it takes to connect.
 async fn by_deadline<T, U, F: Future<Output = Result<tonic::Response<U>, Status>>>(
     node: &(impl Display + Sync),
     mut request: tonic::Request<T>,
@@ -266,7 +268,8 @@ async fn by_deadline<T, U, F: Future<Output = Result<tonic::Response<U>, Status>
 fn failure_of(node: &impl Display, status: &Status) -> Failure {
     if let Some(failure) = Failure::from_status(status) {
         return match failure.reason {
-            // It is not the client's node that stops, so the request can wait there for the next leader.
+            // It is not the client's node that stops, so the request can wait there for the next
+            // leader.
             Reason::ShuttingDown => Failure::new(Reason::NoLeader, format!("{node} is stopping")),
             _ => failure,
         };

@@ -29,13 +29,15 @@ use crate::view::ClusterView;
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a replica waits for new entries before it answers that there are none.
 const AWAIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A page ends once this many bytes were looked at. Each pair counts as a little more than its size.
+/// A page ends once this many bytes were looked at. Each pair counts as a little more than its
+/// size.
 const PAGE_BYTES: usize = 4 << 20;
 const PAIR_BYTES: usize = 64;
 const READS_MAX: usize = 8;
 const MAP_POLL: Duration = Duration::from_millis(20);
 
-/// Reads the shards' logs and states from whichever replica can answer. The history and erasures are built on it.
+/// Reads the shards' logs and states from whichever replica can answer. The history and erasures
+/// are built on it.
 pub struct ReplicaReader {
     cluster: Arc<ClusterView>,
     router: Arc<Router>,
@@ -117,8 +119,8 @@ impl ReplicaReader {
         Ok(answer)
     }
 
-    /// Limits the number of concurrent reads. Each runs in a task of its own: a watcher's future is not polled while its client does not
-    /// read, and would keep its permit.
+    /// Limits the number of concurrent reads. Each runs in a task of its own: a watcher's future is
+    /// not polled while its client does not read, and would keep its permit.
     async fn with_permit<T: Send + 'static>(
         &self,
         reading: impl Future<Output = Result<T, Failure>> + Send + 'static,
@@ -134,7 +136,8 @@ impl ReplicaReader {
             .map_err(Failure::internal)?
     }
 
-    /// A replica that is cut off, or is still being filled, must not make a reader believe that nothing changes.
+    /// A replica that is cut off, or is still being filled, must not make a reader believe that
+    /// nothing changes.
     fn check_follows_leader(&self, shard: &Shard) -> Result<(), Failure> {
         let follows = shard.leader().borrow().leader.is_some() && shard.is_established();
         if follows {
@@ -284,7 +287,8 @@ impl ReplicaReader {
             .unwrap_or_default())
     }
 
-    /// Waits for a moment until a replica has applied an entry, which is a cursor's last one or the next. Returns that replica's position.
+    /// Waits for a moment until a replica has applied an entry, which is a cursor's last one or the
+    /// next. Returns that replica's position.
     pub async fn await_log(&self, cursor: &LogCursor, index: u64) -> Result<LogCursor, Failure> {
         let answer = self
             .ask_replicas(cursor.shard_id, Kind::AwaitLog(index.saturating_sub(1)))
@@ -299,7 +303,8 @@ impl ReplicaReader {
         Ok(applied)
     }
 
-    /// Returns the entries that this node's replica applies from now on, if it has one that follows its leader.
+    /// Returns the entries that this node's replica applies from now on, if it has one that follows
+    /// its leader.
     pub fn tail_log(&self, shard_id: u32) -> Option<LogTail> {
         let shard = self
             .replication
@@ -308,19 +313,22 @@ impl ReplicaReader {
         Some(shard.tail_log())
     }
 
-    /// Returns the index of [`Self::log_end`]. Refuses a cursor beyond the shard's log, whose reader would miss the entries in between.
+    /// Returns the index of [`Self::log_end`]. Refuses a cursor beyond the shard's log, whose
+    /// reader would miss the entries in between.
     pub async fn log_end_after(&self, cursor: &LogCursor) -> Result<u64, Failure> {
         let answer = self
             .ask_leader(cursor.shard_id, Kind::LogEnd(Blank {}))
             .await?;
-        // The position itself proves nothing, since a follower may apply entries before its leader does.
+        // The position itself proves nothing, since a follower may apply entries before its leader
+        // does.
         match answer.last_log_index {
             Some(last_index) if last_index < cursor.index => Err(cursor.misfit()),
             _ => Ok(answer.position.unwrap_or_default().index),
         }
     }
 
-    /// Checks that a cursor from the archive belongs to its shard's present log, as far as that still shows it.
+    /// Checks that a cursor from the archive belongs to its shard's present log, as far as that
+    /// still shows it.
     pub async fn check_fits_log(&self, cursor: &LogCursor) -> Result<(), Failure> {
         self.log_end_after(cursor).await?;
         match self
@@ -341,7 +349,8 @@ impl ReplicaReader {
             .unwrap_or_default())
     }
 
-    /// Returns such positions for the data shards whose slots are wanted. Each of these slots is in exactly one of them.
+    /// Returns such positions for the data shards whose slots are wanted. Each of these slots is in
+    /// exactly one of them.
     pub async fn log_ends(
         &self,
         is_wanted: impl Fn(SlotRange) -> bool,
@@ -375,7 +384,8 @@ impl ReplicaReader {
     }
 }
 
-/// Reads one page from a snapshot of a replica's state. Also returns the number of bytes that were looked at.
+/// Reads one page from a snapshot of a replica's state. Also returns the number of bytes that were
+/// looked at.
 pub async fn read_page(
     shard: Arc<Shard>,
     request: ReadState,

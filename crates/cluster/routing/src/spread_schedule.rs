@@ -1,5 +1,5 @@
-//! Finds the schedules that a split would break, or has broken, because their keys have no common hash tag. That only matters until the
-//! feature level allows transactions across shards.
+//! Finds the schedules that a split would break, or has broken, because their keys have no common
+//! hash tag. That only matters until the feature level allows transactions across shards.
 
 use cirrus_proto::ShardMap;
 use cirrus_proto::routing::slot;

@@ -1,4 +1,5 @@
-//! What this node knows about its cluster: the id, the nodes, the layout, the limits and the time. Reading it never asks another node.
+//! What this node knows about its cluster: the id, the nodes, the layout, the limits and the time.
+//! Reading it never asks another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -111,7 +112,8 @@ impl ClusterView {
             first_shard_count: shard_count,
             since: Instant::now(),
         };
-        // A node never changes its cluster, so if this fails, the same values have already been set.
+        // A node never changes its cluster, so if this fails, the same values have already been
+        // set.
         let _ = self.info.set(info);
     }
 
@@ -206,7 +208,8 @@ impl ClusterView {
         &self.sql
     }
 
-    /// Returns the cluster's nodes, from this node's copy of the catalog, with their latest known addresses.
+    /// Returns the cluster's nodes, from this node's copy of the catalog, with their latest known
+    /// addresses.
     pub fn members(&self) -> BTreeMap<u64, Node> {
         let latest = |node: Node| Node {
             address: self.replication.latest_address(&node),
@@ -245,7 +248,8 @@ impl ClusterView {
         })
     }
 
-    /// Passes the nodes in this node's copy of the catalog to the replication layer, and returns them.
+    /// Passes the nodes in this node's copy of the catalog to the replication layer, and returns
+    /// them.
     pub fn learn_members(&self) -> BTreeMap<u64, Node> {
         let known = self.known_nodes().into_iter();
         known
@@ -267,12 +271,14 @@ impl ClusterView {
         self.snapshot.read().backups.clone()
     }
 
-    /// Whether the node has put a catalog into force that lists it: its feature level, its rights and its layout.
+    /// Whether the node has put a catalog into force that lists it: its feature level, its rights
+    /// and its layout.
     pub fn has_read_catalog(&self) -> bool {
         self.snapshot.read().member_ids.contains(&self.node_id())
     }
 
-    /// Returns the id of the cluster's history, and the number of its recoveries. Log indexes only have a meaning together with these.
+    /// Returns the id of the cluster's history, and the number of its recoveries. Log indexes only
+    /// have a meaning together with these.
     pub fn history_id_and_recoveries(&self) -> Result<(u64, u64), Failure> {
         if !self.has_read_catalog() {
             return Err(Failure::new(
@@ -294,7 +300,8 @@ impl ClusterView {
         self.snapshot.read().read_at
     }
 
-    /// Puts a snapshot into force, unless it is older than the present one. A replica that is filled again passes through earlier layouts.
+    /// Puts a snapshot into force, unless it is older than the present one. A replica that is
+    /// filled again passes through earlier layouts.
     pub fn advance(&self, snapshot: CatalogSnapshot) {
         let (mut known, layout) = (self.snapshot.write(), &snapshot.layout);
         if snapshot.read_at > known.read_at {
@@ -311,14 +318,16 @@ impl ClusterView {
         }
     }
 
-    /// Returns the index of the next entry that this node's replica of the catalog will apply; 0 without a replica.
+    /// Returns the index of the next entry that this node's replica of the catalog will apply; 0
+    /// without a replica.
     pub fn catalog_next(&self) -> u64 {
         self.replication
             .shard(CATALOG_SHARD)
             .map_or(0, |catalog| catalog.applied_next())
     }
 
-    /// Waits until this node's replica of the catalog has applied an entry, and returns true. Returns false at `until`, and not before.
+    /// Waits until this node's replica of the catalog has applied an entry, and returns true.
+    /// Returns false at `until`, and not before.
     pub async fn await_catalog(&self, index: u64, until: Instant) -> bool {
         if let Some(catalog) = self.replication.shard(CATALOG_SHARD)
             && catalog.wait_applied(index, until).await.is_ok()
@@ -337,8 +346,8 @@ impl ClusterView {
             && self.members().contains_key(&self.node_id())
     }
 
-    /// Whether the holder of a node's certificate belongs to the cluster. A node whose catalog has no leader may have missed new members,
-    /// and must accept them to catch up.
+    /// Whether the holder of a node's certificate belongs to the cluster. A node whose catalog has
+    /// no leader may have missed new members, and must accept them to catch up.
     pub fn is_member(&self, node_id: u64) -> bool {
         let is_led =
             |catalog: Arc<cirrus_replication::Shard>| catalog.leader().borrow().leader.is_some();
@@ -373,8 +382,8 @@ impl ClusterView {
     /// Checks that this node may report on the cluster.
     ///
     /// # Errors
-    /// NOT_READY, with the reason, if another node has found that this one runs on an older copy of its data. In that case, this node's
-    /// knowledge about the cluster may be outdated, too.
+    /// NOT_READY, with the reason, if another node has found that this one runs on an older copy of
+    /// its data. In that case, this node's knowledge about the cluster may be outdated, too.
     #[inline]
     pub fn check_speaks_for_cluster(&self) -> Result<(), Failure> {
         self.replication
@@ -412,7 +421,8 @@ impl ClusterView {
         Ok(())
     }
 
-    /// Refuses a command or, with `None`, a read while the cluster is being restored. Refuses the commands of any other restore.
+    /// Refuses a command or, with `None`, a read while the cluster is being restored. Refuses the
+    /// commands of any other restore.
     #[inline]
     pub fn check_not_restoring(&self, command: Option<&Command>) -> Result<(), Failure> {
         let token = self.restore_token.load(Ordering::Relaxed);

@@ -18,21 +18,24 @@ use tokio::time::Instant;
 use crate::completion::{Decision, Unfinished, send};
 use crate::progress::{Progress, call_of};
 
-/// The discarded runs of a call may together take this many times its limit on processor time, since others wait for its locks meanwhile.
+/// The discarded runs of a call may together take this many times its limit on processor time,
+/// since others wait for its locks meanwhile.
 const CPU_LIMITS_MAX: u64 = 20;
 /// A command may need a few records of other shards to note that its procedure has failed.
 const RUNS_AFTER_REFUSAL: usize = 10;
-/// A transaction that has waited this long for one round gives up its locks, so that a failed shard does not keep other shards' users
-/// locked.
+/// A transaction that has waited this long for one round gives up its locks, so that a failed shard
+/// does not keep other shards' users locked.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
-/// The size at which the answers of one round are cut short, in bytes. Each shard gets its part of it, but at least the minimum.
+/// The size at which the answers of one round are cut short, in bytes. Each shard gets its part of
+/// it, but at least the minimum.
 const ROUND_READ_BYTES: usize = 8 << 20;
 const SHARD_READ_BYTES_MIN: usize = 64 << 10;
 
 /// How an attempt has ended.
 pub(crate) enum Ending {
     Answered(Box<CommandResult>),
-    /// It has lost against another transaction. If that was in another shard, the next attempt first waits for this lock there.
+    /// It has lost against another transaction. If that was in another shard, the next attempt
+    /// first waits for this lock there.
     Conflict(Option<Box<(u32, Lock)>>),
     /// A shard has not answered.
     Unavailable(Failure),
@@ -149,7 +152,8 @@ impl<'a> Attempt<'a> {
         ))))
     }
 
-    /// Checks whether the run with this number may begin, after the earlier ones have taken this much processor time.
+    /// Checks whether the run with this number may begin, after the earlier ones have taken this
+    /// much processor time.
     fn check_runs(&mut self, number: usize, cpu: Duration) -> Result<(), Ending> {
         const ADVICE: &str = "a loop needs fewer if it reads all keys before it uses a value";
         let limit = self.limits.transaction_runs;
@@ -175,8 +179,9 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    /// Ends a client's request that has exceeded a limit. The cluster's own commands, such as a schedule's, would only be sent again. They
-    /// go on instead, and their procedure fails. So does a call that wants its trace even if it fails.
+    /// Ends a client's request that has exceeded a limit. The cluster's own commands, such as a
+    /// schedule's, would only be sent again. They go on instead, and their procedure fails. So does
+    /// a call that wants its trace even if it fails.
     fn refuse(
         &mut self,
         text: String,
@@ -219,7 +224,8 @@ impl<'a> Attempt<'a> {
         self.handover.deadline().min(Instant::now() + ROUND_TIMEOUT)
     }
 
-    /// Sends one round of Locks, and waits for all their answers, so that none arrives after its Release.
+    /// Sends one round of Locks, and waits for all their answers, so that none arrives after its
+    /// Release.
     async fn lock(
         &mut self,
         mut locks: BTreeMap<u32, Lock>,

@@ -1,4 +1,5 @@
-//! Brings a transaction's decision to the shards that it has locked. Every step may be repeated, by any node.
+//! Brings a transaction's decision to the shards that it has locked. Every step may be repeated, by
+//! any node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,9 +21,11 @@ use tokio::time::Instant;
 /// A command is sent again after this time, since its connection may have been lost in silence.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// After this time, the rest is left to the [`Resolver`](crate::Resolver)s, so that a failed shard does not pile up tasks here.
+/// After this time, the rest is left to the [`Resolver`](crate::Resolver)s, so that a failed shard
+/// does not pile up tasks here.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Nobody waits for the deletion of commit records. So they are deleted together at the multiples of this time, and share a log entry.
+/// Nobody waits for the deletion of commit records. So they are deleted together at the multiples
+/// of this time, and share a log entry.
 const FORGET_TICK_MS: u64 = 100;
 
 /// How a transaction has ended.
@@ -87,7 +90,8 @@ impl Completion {
         }
     }
 
-    /// On the home shard's leader: releases all of a transaction's locks, and then deletes its commit record.
+    /// On the home shard's leader: releases all of a transaction's locks, and then deletes its
+    /// commit record.
     pub(crate) async fn finish(&self, home: &Shard, unfinished: &Unfinished) {
         let (mut unfinished, gives_up) = (unfinished.clone(), Instant::now() + FINISH_TIMEOUT);
         while !self
@@ -123,7 +127,8 @@ impl Completion {
         }
     }
 
-    /// Finds out the decision if necessary, and sends each shard its Release once. Returns whether no lock is left.
+    /// Finds out the decision if necessary, and sends each shard its Release once. Returns whether
+    /// no lock is left.
     pub(crate) async fn try_release(&self, unfinished: &mut Unfinished, deadline: Instant) -> bool {
         if unfinished.receipts.is_empty() {
             return true;

@@ -1,4 +1,5 @@
-//! Takes the commands that need other shards from this node's executors, and tries each until it has an answer.
+//! Takes the commands that need other shards from this node's executors, and tries each until it
+//! has an answer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,8 +36,8 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// Starts it. It should run for as long as any shard does. Each command keeps its place in its shard's scheduler, which bounds
-    /// their number.
+    /// Starts it. It should run for as long as any shard does. Each command keeps its place in its
+    /// shard's scheduler, which bounds their number.
     pub fn start(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,
@@ -141,7 +142,8 @@ impl Coordinator {
                 }
                 Ending::Conflict(lost) => {
                     progress.restart("conflict", None);
-                    // The next attempt first waits where this one has lost, while it holds nothing that others need.
+                    // The next attempt first waits where this one has lost, while it holds nothing
+                    // that others need.
                     first_locks = BTreeMap::new();
                     if let Some((shard_id, lock)) = lost.map(|lost| *lost) {
                         first_locks.insert(shard_id, contested.retry(lock));

@@ -1,4 +1,5 @@
-//! Lets the transactions of one home user take turns. They would conflict anyway, and each conflict costs rounds through the log.
+//! Lets the transactions of one home user take turns. They would conflict anyway, and each conflict
+//! costs rounds through the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-/// A transaction that takes longer probably waits for a shard without a leader, which the user's next ones may not need.
+/// A transaction that takes longer probably waits for a shard without a leader, which the user's
+/// next ones may not need.
 const TURN_MAX: Duration = Duration::from_millis(250);
 
 type Turns = Arc<tokio::sync::Mutex<()>>;
@@ -63,7 +65,8 @@ impl Ticket<'_> {
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         let mut users = self.queue.0.lock();
-        // Take the ticket's references while the map is locked, so that the last ticket sees that it is the last.
+        // Take the ticket's references while the map is locked, so that the last ticket sees that
+        // it is the last.
         drop((self.turn.take(), std::mem::take(&mut self.turns)));
         if users
             .get(&self.user)

@@ -7,12 +7,15 @@
 //! stored locks and commit records ─► resolver ───────────────► completion: Resolve, Release, ForgetCommit
 //! ```
 //!
-//! `cirrus-kv` owns what the shards store, and `cirrus-replication` decides who waits for a lock. This crate only sends commands.
+//! `cirrus-kv` owns what the shards store, and `cirrus-replication` decides who waits for a lock.
+//! This crate only sends commands.
 //!
 //! Invariants:
 //! - Locks are released without their writes only once their transaction cannot commit any more.
-//! - A commit record is deleted only after every shard with one of its locks has answered a Release.
-//! - Another shard's errors about leaders never reach the client, whose next attempt must still go to the home shard.
+//! - A commit record is deleted only after every shard with one of its locks has answered a
+//!   Release.
+//! - Another shard's errors about leaders never reach the client, whose next attempt must still go
+//!   to the home shard.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod attempt;

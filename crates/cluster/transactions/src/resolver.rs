@@ -1,4 +1,5 @@
-//! Finds the locks and commit records that no coordinator seems to care about, and finishes their transactions.
+//! Finds the locks and commit records that no coordinator seems to care about, and finishes their
+//! transactions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,7 +34,8 @@ pub struct Resolver {
     scanned: BTreeMap<u32, (u64, Instant)>,
     /// The shards whose gauges are above 0.
     reported: BTreeSet<u32>,
-    /// The transactions that are being finished, each with its shard here. A shard that does not answer thus holds up no others.
+    /// The transactions that are being finished, each with its shard here. A shard that does not
+    /// answer thus holds up no others.
     running: BTreeMap<tokio::task::Id, (u32, u64)>,
     tasks: JoinSet<()>,
 }

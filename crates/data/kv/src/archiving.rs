@@ -1,4 +1,5 @@
-//! Records in `TABLE_META` how far a shard has been archived, so that any leader can go on, and every replica keeps the log until then.
+//! Records in `TABLE_META` how far a shard has been archived, so that any leader can go on, and
+//! every replica keeps the log until then.
 //!
 //! | key | value |
 //! | --- | --- |
@@ -6,7 +7,8 @@
 //! | `archives/` + the archive's id, big-endian | `Base`: the newest copy of the state, which may be incomplete |
 //! | `erased` | the time of the last erasure that concerned the shard, big-endian |
 //!
-//! A shard that is split off inherits its parent's records. Their shard id shows that they are not its own.
+//! A shard that is split off inherits its parent's records. Their shard id shows that they are not
+//! its own.
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
@@ -50,7 +52,8 @@ pub fn base(view: &dyn View, archive_id: u64) -> Result<Option<Base>, Failure> {
     )))
 }
 
-/// If a copy began before an erasure, marks it, and forgets the keys at which its chunks begin and end, since they may be the user's.
+/// If a copy began before an erasure, marks it, and forgets the keys at which its chunks begin and
+/// end, since they may be the user's.
 fn after_erasure(mut base: Base, erased_at: Option<Bytes>) -> Base {
     let began_at = base.start.unwrap_or_default().clock_ms.to_be_bytes();
     base.precedes_erasure = erased_at.is_some_and(|erased_at| began_at[..] <= erased_at[..]);

@@ -1,7 +1,8 @@
 //! The life of collections' pages. `cirrus-redis-commands` knows what is in them.
 //!
-//! Whatever replaces or removes a collection only leaves a record for its [`PageSet`], which takes constant time. The writer cannot always
-//! know whether another key has taken the set over, as in a rename from another shard. A [`sweep`] therefore asks the key in page 0.
+//! Whatever replaces or removes a collection only leaves a record for its [`PageSet`], which takes
+//! constant time. The writer cannot always know whether another key has taken the set over, as in a
+//! rename from another shard. A [`sweep`] therefore asks the key in page 0.
 
 use std::ops::ControlFlow;
 
@@ -52,7 +53,8 @@ fn check_staged(set: &PageSet<'_>, reason: Reason, tx: &Transaction<'_>) -> Resu
         .ok_or_else(|| Failure::new(reason, "the pages of a collection are not staged"))
 }
 
-/// Stores pages for the restore of a user, which no key has yet. Each set must begin with its page 0.
+/// Stores pages for the restore of a user, which no key has yet. Each set must begin with its
+/// page 0.
 pub fn stage(user: &[u8], pages: &[Effect], tx: &mut Transaction<'_>) -> Result<(), Failure> {
     for page in pages {
         let Some((set, Some(number))) =
@@ -76,7 +78,8 @@ pub fn stage(user: &[u8], pages: &[Effect], tx: &mut Transaction<'_>) -> Result<
     Ok(())
 }
 
-/// Switches a restored value to its staged pages, if it has pages. Fails with `CONDITION_FAILED` if they are not staged.
+/// Switches a restored value to its staged pages, if it has pages. Fails with `CONDITION_FAILED` if
+/// they are not staged.
 pub(crate) fn adopt_staged(
     user: &[u8],
     token: u64,
@@ -104,7 +107,8 @@ pub fn sweep(tx: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
         &[RECORDS],
         Some(&[RECORDS + 1]),
         &mut |key, record| {
-            // A transaction that holds the user's lock may yet renew a collection that has expired meanwhile.
+            // A transaction that holds the user's lock may yet renew a collection that has expired
+            // meanwhile.
             let is_free = PageSet::parse(key)
                 .is_some_and(|(set, _)| !may_be_locked(&set.user, tx.head().lock_buckets));
             due.extend((is_free && due_at_ms(record) <= tx.now_ms()).then(|| key.to_vec()));

@@ -1,4 +1,5 @@
-//! Records in each data shard which users' keys were destroyed. The catalog decides that, but a recovery may lose its entry.
+//! Records in each data shard which users' keys were destroyed. The catalog decides that, but a
+//! recovery may lose its entry.
 //!
 //! | key in `TABLE_META` | value |
 //! | --- | --- |

@@ -10,9 +10,10 @@ use crate::commands::{item, single_key, transact};
 use crate::transactions::commits;
 use crate::{Transaction, archiving, split, sweep, timers};
 
-/// Runs a key-value command, or a sweep, which removes expired data. Adds the command's writes to the transaction, and returns its reply.
-/// If the command fails, the transaction stays as it was. Procedure calls, SQL, batches with SQL and catalog commands are evaluated
-/// elsewhere; passing one of them is a bug in the caller, and fails with `INTERNAL`.
+/// Runs a key-value command, or a sweep, which removes expired data. Adds the command's writes to
+/// the transaction, and returns its reply. If the command fails, the transaction stays as it was.
+/// Procedure calls, SQL, batches with SQL and catalog commands are evaluated elsewhere; passing one
+/// of them is a bug in the caller, and fails with `INTERNAL`.
 ///
 /// The command must have passed [`crate::validate`].
 pub fn evaluate(command: &Command, tx: &mut Transaction<'_>) -> Result<Reply, Failure> {

@@ -6,7 +6,8 @@ use cirrus_proto::v1::SqlDatabase;
 
 use crate::transactions::Reach;
 
-/// Decides which keys a call may access. It is asked before a key is read, so a key that it refuses is never locked.
+/// Decides which keys a call may access. It is asked before a key is read, so a key that it refuses
+/// is never locked.
 pub trait KeyScope {
     /// Fails if the call may not read the key.
     fn check(&self, key: &[u8]) -> Result<(), Failure>;
@@ -21,7 +22,8 @@ pub trait KeyScope {
         Reach::Cluster
     }
 
-    /// Fails if a scan asks for other users' keys, and could not show any of them. Its result would look complete.
+    /// Fails if a scan asks for other users' keys, and could not show any of them. Its result would
+    /// look complete.
     fn check_scan(&self, _start: &[u8], _end: Option<&[u8]>) -> Result<(), Failure> {
         Ok(())
     }

@@ -1,8 +1,9 @@
 //! Evaluates commands: reads a shard's state, and returns the changes.
 //!
-//! This crate owns the key-value commands, expiry, conditions, the sessions that make a request with an id take effect exactly once, and
-//! the [`Transaction`] through which all commands (and procedures) read and change a shard. A command is *evaluated* once, on the shard's
-//! leader, and produces *effects*. Replicas only apply the effects, and never evaluate the command again.
+//! This crate owns the key-value commands, expiry, conditions, the sessions that make a request
+//! with an id take effect exactly once, and the [`Transaction`] through which all commands (and
+//! procedures) read and change a shard. A command is *evaluated* once, on the shard's leader, and
+//! produces *effects*. Replicas only apply the effects, and never evaluate the command again.
 //!
 //! ```text
 //!   command ──► validate ──► mailbox ──► sessions::admit ──► evaluate ──► sessions::remember ──► finish
@@ -12,24 +13,30 @@
 //! ```
 //!
 //! Invariants:
-//! - The crate is pure: no clock, no randomness, no async, and no I/O except reads through [`View`]. The time is a parameter, and a shard's
-//!   clock never goes backwards ([`ShardHead::advance_to`]).
+//! - The crate is pure: no clock, no randomness, no async, and no I/O except reads through
+//!   [`View`]. The time is a parameter, and a shard's clock never goes backwards
+//!   ([`ShardHead::advance_to`]).
 //! - A command that fails leaves its transaction as it found it.
-//! - An expired value is treated as missing everywhere: in reads, conditions, comparisons and increments.
-//! - `TABLE_EXPIRY` has exactly one key for each value with an expiry, and [`ShardHead::expiring_values`] counts them. If the count is 0,
-//!   an unconditional put reads nothing, unless the shard has [`collections`] with pages.
-//! - Every written value gets the shard's next revision as its version, so no two writes to a key have the same version. That also holds
-//!   for writes that a restore or a recovery has lost ([`revisions`]), and for those of other shards' [`transactions`].
-//! - A request with an id takes effect at most once while the client's session is kept ([`sessions`]).
-//! - Each scheduled call runs at most once ([`schedules`]), and so does each timer and each message ([`timers`]).
-//! - The effects from [`Transaction::finish`] do not store the head, which is the shard's clock and counters. The proposer adds
-//!   [`ShardHead::effect`] once to each proposal.
+//! - An expired value is treated as missing everywhere: in reads, conditions, comparisons and
+//!   increments.
+//! - `TABLE_EXPIRY` has exactly one key for each value with an expiry, and
+//!   [`ShardHead::expiring_values`] counts them. If the count is 0, an unconditional put reads
+//!   nothing, unless the shard has [`collections`] with pages.
+//! - Every written value gets the shard's next revision as its version, so no two writes to a key
+//!   have the same version. That also holds for writes that a restore or a recovery has lost
+//!   ([`revisions`]), and for those of other shards' [`transactions`].
+//! - A request with an id takes effect at most once while the client's session is kept
+//!   ([`sessions`]).
+//! - Each scheduled call runs at most once ([`schedules`]), and so does each timer and each message
+//!   ([`timers`]).
+//! - The effects from [`Transaction::finish`] do not store the head, which is the shard's clock and
+//!   counters. The proposer adds [`ShardHead::effect`] once to each proposal.
 //!
-//! What the rest of a node must know about a command, a query or a table is written down once: see [`describe`], [`describe_query`] and
-//! [`tables`].
+//! What the rest of a node must know about a command, a query or a table is written down once: see
+//! [`describe`], [`describe_query`] and [`tables`].
 //!
-//! Read in this order: [`View`], [`Overlay`], [`Transaction`], [`evaluate`], [`sessions`], and then the reads that do not go through the
-//! executor, [`get`] and [`shard_scan`].
+//! Read in this order: [`View`], [`Overlay`], [`Transaction`], [`evaluate`], [`sessions`], and then
+//! the reads that do not go through the executor, [`get`] and [`shard_scan`].
 //!
 //! Next, read the shard executor in `cirrus-replication`, which proposes the effects.
 

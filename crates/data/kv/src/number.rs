@@ -1,8 +1,9 @@
 //! Parses numbers the way procedures and memcached do.
 
-/// Parses a signed 64-bit decimal number: an optional sign and digits. White space around it is allowed, since Lua's `tonumber` accepts it
-/// (C's `isspace`) and memcached's `decr` pads numbers with it. Returns `None` for everything else, for example fractions, exponents,
-/// hexadecimal numbers and numbers out of range: an increment must be exact.
+/// Parses a signed 64-bit decimal number: an optional sign and digits. White space around it is
+/// allowed, since Lua's `tonumber` accepts it (C's `isspace`) and memcached's `decr` pads numbers
+/// with it. Returns `None` for everything else, for example fractions, exponents, hexadecimal
+/// numbers and numbers out of range: an increment must be exact.
 ///
 /// Source: Lua 5.1 reference manual, `tonumber`; memcached `doc/protocol.txt`, "incr/decr".
 pub fn parse_integer(text: &[u8]) -> Option<i64> {
@@ -18,7 +19,8 @@ pub fn parse_integer(text: &[u8]) -> Option<i64> {
     }
     digits.iter().try_fold(0i64, |number, byte| {
         let digit = byte.is_ascii_digit().then(|| i64::from(byte - b'0'))?;
-        // Subtract the digits of negative numbers, since the lowest i64 has no positive counterpart.
+        // Subtract the digits of negative numbers, since the lowest i64 has no positive
+        // counterpart.
         let shifted = number.checked_mul(10)?;
         if negative {
             shifted.checked_sub(digit)

@@ -123,7 +123,8 @@ pub fn slots_of_query(query: &Query) -> Option<SlotRange> {
     describe_query(query).scope.slots().next()
 }
 
-/// Returns what must not be locked when the query reads; `None` if it reads no user's data, or notices locks by itself, as a call does.
+/// Returns what must not be locked when the query reads; `None` if it reads no user's data, or
+/// notices locks by itself, as a call does.
 pub fn footprint_of_query(query: &Query) -> Option<Footprint> {
     let description = describe_query(query);
     match (&query.kind, description.source, description.scope) {

@@ -1,7 +1,8 @@
 //! Reads that bypass the executor and use the applied state directly.
 //!
-//! They run concurrently, and use the clock of the node that serves them. They also compare expiries with the shard's stored clock: once a
-//! command has found that a value is expired, the value must not reappear on a node whose clock is behind.
+//! They run concurrently, and use the clock of the node that serves them. They also compare
+//! expiries with the shard's stored clock: once a command has found that a value is expired, the
+//! value must not reappear on a node whose clock is behind.
 
 use std::ops::ControlFlow;
 
@@ -53,11 +54,14 @@ pub fn get(
     ))
 }
 
-/// Returns one page of a shard's live (not expired) pairs in `[start, end)`. If `end` is empty, the range extends to the last key.
+/// Returns one page of a shard's live (not expired) pairs in `[start, end)`. If `end` is empty, the
+/// range extends to the last key.
 ///
-/// The page ends before the pair that would exceed `max_pairs`, or `max_bytes` of keys and values. If one of these limits is 0 or above the
-/// node's own limit, the node's limit applies. `next_start` is then the page's last key followed by a zero byte. A page also ends after it
-/// has skipped many keys or looked at many bytes, and only then can it be empty although it has a `next_start`.
+/// The page ends before the pair that would exceed `max_pairs`, or `max_bytes` of keys and values.
+/// If one of these limits is 0 or above the node's own limit, the node's limit applies.
+/// `next_start` is then the page's last key followed by a zero byte. A page also ends after it has
+/// skipped many keys or looked at many bytes, and only then can it be empty although it has a
+/// `next_start`.
 ///
 /// `view` must be a snapshot, so that the clock and the pairs match.
 pub fn shard_scan(

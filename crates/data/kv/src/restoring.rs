@@ -1,4 +1,5 @@
-//! Writes restored values: those of a whole cluster with their old versions, and those of one user with new ones.
+//! Writes restored values: those of a whole cluster with their old versions, and those of one user
+//! with new ones.
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Effect, Table};
@@ -10,7 +11,8 @@ use crate::state::head::Guard;
 use crate::state::revisions::VERSIONS_END;
 use crate::{Transaction, Value, effect, split, tables};
 
-/// Maximum size of the keys and values that the restore of one user changes. They must fit into one log entry.
+/// Maximum size of the keys and values that the restore of one user changes. They must fit into one
+/// log entry.
 pub const USER_KEY_BYTES_MAX: usize = 16 << 20;
 
 /// Returns the value that an effect stores in `TABLE_DATA`; `None` if it removes the key.
@@ -21,10 +23,12 @@ pub fn value_of(effect: &Effect) -> Result<Option<Value>, Failure> {
         .transpose()
 }
 
-/// Repeats an effect of another cluster. No limit applies, since that cluster may have had higher ones.
+/// Repeats an effect of another cluster. No limit applies, since that cluster may have had higher
+/// ones.
 pub fn load(effect: &Effect, tx: &mut Transaction<'_>) -> Result<(), Failure> {
     let (key, stored) = (effect.key.clone(), effect::value_after(effect).cloned());
-    // The values of erased users arrive as deletions, whose keys must not enter this cluster's history.
+    // The values of erased users arrive as deletions, whose keys must not enter this cluster's
+    // history.
     if stored.is_none() && tx.read(effect.table(), &key)?.is_none() {
         return Ok(());
     }
@@ -47,8 +51,8 @@ pub fn load(effect: &Effect, tx: &mut Transaction<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Deletes an entry whose data key was destroyed, or such a value's entry in the expiry index. Leaves what was written since. Returns
-/// whether it has deleted an entry outside the index.
+/// Deletes an entry whose data key was destroyed, or such a value's entry in the expiry index.
+/// Leaves what was written since. Returns whether it has deleted an entry outside the index.
 pub fn remove_erased(table: Table, key: &Bytes, tx: &mut Transaction<'_>) -> Result<bool, Failure> {
     split::forget_position_at(key, tx)?;
     if table == Table::Expiry {
@@ -80,7 +84,8 @@ pub fn continue_above(version: u64, tx: &mut Transaction<'_>) -> Result<(), Fail
     Ok(())
 }
 
-/// Makes the leader notice changes in a user's slot, until [`publish`] is called with the same token. Replaces an earlier guard.
+/// Makes the leader notice changes in a user's slot, until [`publish`] is called with the same
+/// token. Replaces an earlier guard.
 pub fn guard(user_key: &[u8], token: u64, creations_only: bool, tx: &mut Transaction<'_>) {
     tx.head_mut().guard = Some(Guard {
         token,
@@ -89,8 +94,9 @@ pub fn guard(user_key: &[u8], token: u64, creations_only: bool, tx: &mut Transac
     });
 }
 
-/// Gives a user's keys the contents of these effects, and leaves those that have them already. Fails with `CONDITION_FAILED` if the guard
-/// is gone: the caller's list of keys may then be incomplete.
+/// Gives a user's keys the contents of these effects, and leaves those that have them already.
+/// Fails with `CONDITION_FAILED` if the guard is gone: the caller's list of keys may then be
+/// incomplete.
 pub fn publish(
     user: &[u8],
     token: u64,

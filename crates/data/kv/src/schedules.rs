@@ -1,7 +1,9 @@
-//! Finds the next tick of a schedule, and records the ticks that ran. A tick is one run of the scheduled procedure.
+//! Finds the next tick of a schedule, and records the ticks that ran. A tick is one run of the
+//! scheduled procedure.
 //!
-//! According to the shard's clock, tick n of a schedule (counted from 1) is due n intervals after the schedule was created. The shard keeps
-//! one record for each schedule whose key belongs to it, in `TABLE_META`:
+//! According to the shard's clock, tick n of a schedule (counted from 1) is due n intervals after
+//! the schedule was created. The shard keeps one record for each schedule whose key belongs to it,
+//! in `TABLE_META`:
 //!
 //! | key | value |
 //! | --- | --- |
@@ -10,12 +12,15 @@
 //! The life of a tick, in one transaction:
 //! 1. [`next`] finds that the tick is due, and that neither it nor a later tick has run.
 //! 2. The procedure is called.
-//! 3. [`record`] stores its outcome. The writes of a failed call are undone first, so that only the record remains.
+//! 3. [`record`] stores its outcome. The writes of a failed call are undone first, so that only the
+//!    record remains.
 //!
-//! The call's writes and the record are effects of one proposal, so a leader sees either both or neither. It runs the tick only if it sees
-//! neither, so the tick runs only once, however often a leader tries.
+//! The call's writes and the record are effects of one proposal, so a leader sees either both or
+//! neither. It runs the tick only if it sees neither, so the tick runs only once, however often a
+//! leader tries.
 //!
-//! Each record contains the id of its schedule, so that the record of an earlier schedule with the same name can be ignored.
+//! Each record contains the id of its schedule, so that the record of an earlier schedule with the
+//! same name can be ignored.
 
 use std::ops::ControlFlow;
 
@@ -71,7 +76,8 @@ impl Next {
     }
 }
 
-/// Returns the name of the schedule whose progress has this key in `TABLE_META`; `None` for other keys.
+/// Returns the name of the schedule whose progress has this key in `TABLE_META`; `None` for other
+/// keys.
 pub fn name_of_progress(key: &[u8]) -> Option<&[u8]> {
     key.strip_prefix(PREFIX)
 }
@@ -101,7 +107,8 @@ pub fn next(schedule: &Schedule, progress: Option<&ScheduleProgress>, now_ms: u6
     }))
 }
 
-/// Returns the call that a schedule makes, without the arguments that [`call_at`] may add at each tick.
+/// Returns the call that a schedule makes, without the arguments that [`call_at`] may add at each
+/// tick.
 pub fn call(request: &ScheduleProcedureRequest) -> CallRequest {
     CallRequest {
         procedure: request.procedure.clone(),
@@ -113,9 +120,11 @@ pub fn call(request: &ScheduleProcedureRequest) -> CallRequest {
     }
 }
 
-/// Returns the call for a tick. If the function declares parameters named `tick` or `due_ms` directly after the schedule's arguments, they
-/// get the tick's number and due time. Other functions do not get these values, since they could mistake them for their own optional
-/// arguments. The call requests a typed result. If it requested text, nil and false would count as failures.
+/// Returns the call for a tick. If the function declares parameters named `tick` or `due_ms`
+/// directly after the schedule's arguments, they get the tick's number and due time. Other
+/// functions do not get these values, since they could mistake them for their own optional
+/// arguments. The call requests a typed result. If it requested text, nil and false would count as
+/// failures.
 pub fn call_at(
     schedule: &Schedule,
     tick: Tick,
@@ -178,7 +187,8 @@ pub fn progress_in(
     Ok(of_schedule(stored, schedule))
 }
 
-/// Returns the record's progress, unless the record belongs to an earlier schedule with the same name.
+/// Returns the record's progress, unless the record belongs to an earlier schedule with the same
+/// name.
 pub fn of_schedule(
     stored: Option<StoredScheduleProgress>,
     schedule: &Schedule,
@@ -211,8 +221,8 @@ pub fn recorded(view: &dyn View) -> Result<Vec<(String, u64)>, Failure> {
     failed.map_or(Ok(found), Err)
 }
 
-/// Stores the outcome of a tick. The record does not count towards the write-set limit, so that a scheduled call can write as much as any
-/// other call.
+/// Stores the outcome of a tick. The record does not count towards the write-set limit, so that a
+/// scheduled call can write as much as any other call.
 pub fn record(
     tx: &mut Transaction<'_>,
     schedule: &Schedule,

@@ -1,8 +1,9 @@
 //! Splits a shard's slots, and deletes the leftovers.
 //!
-//! Both shards begin with all the data, and differ only in their heads. The data of the other shard's slots are the *leftovers*. They are
-//! hidden at once, and sweeps delete them through the log, so that the replicas stay equal. Both shards keep the sessions, the revision and
-//! the clock, so request ids, versions and expiry go on as before.
+//! Both shards begin with all the data, and differ only in their heads. The data of the other
+//! shard's slots are the *leftovers*. They are hidden at once, and sweeps delete them through the
+//! log, so that the replicas stay equal. Both shards keep the sessions, the revision and the clock,
+//! so request ids, versions and expiry go on as before.
 
 use std::ops::ControlFlow;
 
@@ -21,7 +22,8 @@ use crate::{ShardHead, Transaction, slots_of_command};
 
 /// The key in `TABLE_META` of the position at which the next sweep begins.
 const SWEPT_KEY: Bytes = Bytes::from_static(b"leftovers");
-/// One step of a walk ends after this many entries or bytes, so that it never blocks a shard for long.
+/// One step of a walk ends after this many entries or bytes, so that it never blocks a shard for
+/// long.
 const STEP_ENTRIES: usize = 1000;
 const STEP_BYTES: usize = 1 << 20;
 
@@ -69,7 +71,8 @@ fn halves(request: &SplitShard) -> Result<[OwnSlots; 2], Failure> {
         .map(own))
 }
 
-/// Gives up the upper half of the slots. If this changes the head, the proposer must create the new shard in the same log entry.
+/// Gives up the upper half of the slots. If this changes the head, the proposer must create the new
+/// shard in the same log entry.
 pub(crate) fn split(request: &SplitShard, tx: &mut Transaction<'_>) -> Result<Done, Failure> {
     match tx.head().own_slots {
         Some(own) if own.shard_count >= request.new_shard_id => {}
@@ -95,14 +98,15 @@ pub fn new_head(request: &SplitShard, head: ShardHead) -> Result<ShardHead, Fail
     })
 }
 
-/// Checks that the shard is still the command's home. Fails with `NO_LEADER` if a split has given its first key to another shard.
+/// Checks that the shard is still the command's home. Fails with `NO_LEADER` if a split has given
+/// its first key to another shard.
 pub fn check_slots(command: &Command, head: &ShardHead) -> Result<(), Failure> {
     head.own_slots
         .map_or(Ok(()), |own| own.check(slots_of_command(command).next()))
 }
 
-/// Takes one step of a walk through all keys and databases, including those of erased users. Returns the items, and the next position
-/// unless the walk has ended.
+/// Takes one step of a walk through all keys and databases, including those of erased users.
+/// Returns the items, and the next position unless the walk has ended.
 pub fn walk(
     tx: &Transaction<'_>,
     from: &StatePosition,
@@ -214,7 +218,8 @@ fn sweep_items(
     ))
 }
 
-/// An erased value no longer says when it expires, so its entry in the index, which has its name, must be found there.
+/// An erased value no longer says when it expires, so its entry in the index, which has its name,
+/// must be found there.
 fn sweep_expiry_index(
     tx: &mut Transaction<'_>,
     own: SlotRange,

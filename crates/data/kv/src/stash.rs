@@ -1,7 +1,7 @@
 //! Tokyo Tyrant's stash in a cluster with several shards, whose leaders share no memory.
 //!
-//! It is stored like the timers of the user [`USER`]. So a call in any shard locks it and reads it like any user's data, and clients never
-//! see it.
+//! It is stored like the timers of the user [`USER`]. So a call in any shard locks it and reads it
+//! like any user's data, and clients never see it.
 
 use std::ops::ControlFlow;
 
@@ -18,7 +18,8 @@ pub use crate::tables::stash_keys::USER;
 /// Number of bytes that each entry adds to the size of a stash, in addition to its key and value.
 const ENTRY_BYTES: usize = 64;
 
-/// Returns the bytes that an entry adds to the size of a stash, whether that is stored or in memory.
+/// Returns the bytes that an entry adds to the size of a stash, whether that is stored or in
+/// memory.
 pub fn cost(key: &[u8], value: &[u8]) -> usize {
     key.len() + value.len() + ENTRY_BYTES
 }
@@ -38,8 +39,8 @@ pub fn get(tx: &Transaction<'_>, key: &[u8]) -> Result<Option<Bytes>, Failure> {
 /// Stores a value, or removes the key. Returns whether it had a value.
 ///
 /// # Errors
-/// KEY_TOO_LARGE; WRITE_SET_TOO_LARGE, also if the stash would be larger than a write set, so that one call can always empty it. Nothing
-/// has changed then.
+/// KEY_TOO_LARGE; WRITE_SET_TOO_LARGE, also if the stash would be larger than a write set, so that
+/// one call can always empty it. Nothing has changed then.
 pub fn set(tx: &mut Transaction<'_>, key: &[u8], value: Option<Bytes>) -> Result<bool, Failure> {
     let old = get(tx, key)?;
     let [removed, added] =

@@ -1,8 +1,9 @@
 //! Removes expired values and idle sessions.
 //!
-//! Reads hide expired values immediately; a sweep frees their space. The shard's leader proposes a sweep from time to time, and another one
-//! immediately if the previous one left something to remove. A sweep removes expired values first, and then idle sessions. It removes at
-//! most `limit` entries, and no more bytes than fit into one write set.
+//! Reads hide expired values immediately; a sweep frees their space. The shard's leader proposes a
+//! sweep from time to time, and another one immediately if the previous one left something to
+//! remove. A sweep removes expired values first, and then idle sessions. It removes at most `limit`
+//! entries, and no more bytes than fit into one write set.
 
 use std::ops::ControlFlow;
 
@@ -29,7 +30,8 @@ impl Budget {
         self.removed += 1;
     }
 
-    /// Returns how many entries to look up: one more than may be removed, to see whether any are left.
+    /// Returns how many entries to look up: one more than may be removed, to see whether any are
+    /// left.
     pub(crate) fn candidates(&self) -> usize {
         self.limit - self.removed + 1
     }

@@ -90,7 +90,8 @@ fn compare(key: &str, operator: Operator, target: Target) -> Compare {
     }
 }
 
-/// Returns the effects of the last command: the table, the key, and whether the key was stored (true) or removed.
+/// Returns the effects of the last command: the table, the key, and whether the key was stored
+/// (true) or removed.
 fn changes(shard: &Shard) -> Vec<(Table, String, bool)> {
     let stored = |change: &Option<Change>| matches!(change, Some(Change::Put(_)));
     let key = |effect: &Effect| match effect.table() {
@@ -140,7 +141,8 @@ fn a_put_stores_value_and_flags_under_the_next_revision() {
 #[test]
 fn a_put_happens_only_where_its_condition_holds() {
     let cases = [
-        // Each row contains a condition, and whether it holds without a value, with a value of version 1, and with an expired value.
+        // Each row contains a condition, and whether it holds without a value, with a value of
+        // version 1, and with an expired value.
         (Condition::IfAbsent(true), true, false, true),
         (Condition::IfPresent(true), false, true, false),
         (Condition::IfVersion(1), false, true, false),

@@ -112,8 +112,8 @@ fn overlay_step() -> impl Strategy<Value = OverlayStep> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
-    /// Reads through the overlay always see the state as if all in-flight effects had been applied in order, while proposals are pushed,
-    /// settled and lost.
+    /// Reads through the overlay always see the state as if all in-flight effects had been applied
+    /// in order, while proposals are pushed, settled and lost.
     #[test]
     fn an_overlay_reads_as_if_its_effects_were_applied(steps in vec(overlay_step(), 1..60)) {
         let mut base = MemoryView::new();
@@ -164,8 +164,9 @@ proptest! {
         }
     }
 
-    /// Reads in a transaction see its own writes, on top of an overlay and a state, with savepoints and rollbacks in any order. The writes
-    /// may be few enough to be searched one by one, or so many that they are indexed.
+    /// Reads in a transaction see its own writes, on top of an overlay and a state, with savepoints
+    /// and rollbacks in any order. The writes may be few enough to be searched one by one, or so
+    /// many that they are indexed.
     #[test]
     fn a_transaction_reads_its_own_writes_and_returns_to_its_savepoints(
         applied in vec(change(), 0..10),
@@ -219,8 +220,9 @@ proptest! {
         prop_assert_eq!(pairs(&base, Table::Data), model.into_iter().collect::<Vec<_>>());
     }
 
-    /// Runs commands with and without expiry, conditions and sweeps, while the clock advances. After each step, the visible values must
-    /// match a map that drops expired ones, the next version must be above all earlier ones, and the shard's own invariants must hold.
+    /// Runs commands with and without expiry, conditions and sweeps, while the clock advances.
+    /// After each step, the visible values must match a map that drops expired ones, the next
+    /// version must be above all earlier ones, and the shard's own invariants must hold.
     #[test]
     fn commands_agree_with_a_map_that_forgets_on_time(steps in vec(command_step(), 1..80)) {
         let mut shard = Shard::new();

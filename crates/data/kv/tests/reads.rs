@@ -87,7 +87,8 @@ fn a_page_ends_at_its_bounds_and_says_where_the_next_one_starts() {
     let shard = shard_with(&["a", "b", "c"]);
     let pair_bytes = "a".len() + "value of a".len();
     let cases = [
-        // Each row contains `max_pairs`, `max_bytes`, the expected number of keys, and whether more pairs are left.
+        // Each row contains `max_pairs`, `max_bytes`, the expected number of keys, and whether more
+        // pairs are left.
         (1, 0, 1, true),
         (2, 0, 2, true),
         (3, 0, 3, false),
@@ -223,8 +224,9 @@ proptest! {
     }
 }
 
-/// The clock that a read uses may be ahead of the shard's stored clock. A read therefore reports the latest expiry on which it relied, so
-/// that the shard can advance the stored clock before the client gets the answer.
+/// The clock that a read uses may be ahead of the shard's stored clock. A read therefore reports
+/// the latest expiry on which it relied, so that the shard can advance the stored clock before the
+/// client gets the answer.
 #[test]
 fn a_read_reports_an_expiry_that_the_stored_clock_has_not_reached() {
     let mut shard = Shard::new();

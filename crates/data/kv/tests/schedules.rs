@@ -120,8 +120,8 @@ fn the_end_of_time_is_survived() {
 }
 
 proptest! {
-    /// The numbers of the ticks that run always increase, however the clock moves. `CatchUp` runs every tick, and `Skip` only the newest
-    /// one.
+    /// The numbers of the ticks that run always increase, however the clock moves. `CatchUp` runs
+    /// every tick, and `Skip` only the newest one.
     #[test]
     fn no_tick_runs_twice(steps in proptest::collection::vec(0u64..5000, 1..200), catch_up: bool) {
         let schedule = schedule(if catch_up { MissedTicks::CatchUp } else { MissedTicks::Skip });
@@ -209,7 +209,8 @@ impl Shard {
         head.advance_to(Moment {
             now_ms: CREATED_AT_MS,
         });
-        // A command could not write anything with this limit, but the records of schedules are always stored.
+        // A command could not write anything with this limit, but the records of schedules are
+        // always stored.
         let limits = Limits {
             write_set_bytes: 0,
             ..Limits::DEFAULT

@@ -1,4 +1,5 @@
-//! Tests that requests take effect exactly once: with repeated, reused, acknowledged and expired request ids.
+//! Tests that requests take effect exactly once: with repeated, reused, acknowledged and expired
+//! request ids.
 
 #![allow(clippy::unwrap_used)]
 
@@ -38,7 +39,8 @@ fn incr_sent_at(client: &str, sequence: u64, sent_at_ms: u64) -> Kind {
     })
 }
 
-/// Returns the number of stored replies, and the sequences whose replies the sessions list as stored.
+/// Returns the number of stored replies, and the sequences whose replies the sessions list as
+/// stored.
 fn kept(shard: &Shard) -> (usize, Vec<u64>) {
     let (mut replies, mut sequences) = (0, Vec::new());
     for (key, stored) in pairs(&shard.view, Table::Sessions) {
@@ -409,8 +411,9 @@ fn malformed_ids_are_refused() {
 }
 
 proptest! {
-    /// Clients send, repeat and acknowledge requests in any order, while the shard sweeps and its clock advances. Each sequence must change
-    /// the counter at most once, and always get the same answer. (200 steps of at most 2.9 s are too short for a session to become idle.)
+    /// Clients send, repeat and acknowledge requests in any order, while the shard sweeps and its
+    /// clock advances. Each sequence must change the counter at most once, and always get the same
+    /// answer. (200 steps of at most 2.9 s are too short for a session to become idle.)
     #[test]
     fn no_sequence_is_evaluated_twice(
         steps in proptest::collection::vec((0usize..3, 1u64..40, 0u64..40, 0u64..2_900, any::<bool>()), 1..200),
@@ -443,8 +446,9 @@ proptest! {
         prop_assert_eq!(shard.text("n").map(|text| text.parse::<usize>().unwrap()), Some(shard.evaluated));
     }
 
-    /// Copies of requests arrive at any time, and sessions are removed in the meantime. The clients' clocks are wrong by up to 20 minutes.
-    /// Each request states when it was first sent, so it must change the counter at most once.
+    /// Copies of requests arrive at any time, and sessions are removed in the meantime. The
+    /// clients' clocks are wrong by up to 20 minutes. Each request states when it was first sent,
+    /// so it must change the counter at most once.
     #[test]
     fn no_request_that_states_its_time_is_evaluated_twice(
         clocks_ms in proptest::array::uniform3(0u64..2_400_000),

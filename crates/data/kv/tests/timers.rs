@@ -1,4 +1,5 @@
-//! Timers and messages are due at their times and in their order, are retried, and stay within their user's limits.
+//! Timers and messages are due at their times and in their order, are retried, and stay within
+//! their user's limits.
 
 #![allow(clippy::unwrap_used)]
 

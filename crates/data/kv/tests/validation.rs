@@ -1,4 +1,5 @@
-//! Tests requests that are refused before they reach the mailbox, and the keys that route a command.
+//! Tests requests that are refused before they reach the mailbox, and the keys that route a
+//! command.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,5 @@
-//! FUNCTION and FCALL. A database's libraries are in a hash, so they are replicated, backed up and erased like its keys.
+//! FUNCTION and FCALL. A database's libraries are in a hash, so they are replicated, backed up and
+//! erased like its keys.
 //!
 //! | field | value |
 //! | --- | --- |
@@ -108,7 +109,8 @@ pub(crate) fn load(
         field(cx, library.clone())?.is_some(),
         vec![library.clone(), source.clone()],
     );
-    // The clients of a Redis Cluster send this to every master, but all masters share the libraries.
+    // The clients of a Redis Cluster send this to every master, but all masters share the
+    // libraries.
     let is_repeated = cx.prefix.is_empty() && field(cx, library.clone())?.as_ref() == Some(source);
     if exists && options.is_empty() && !is_repeated {
         return fail(format!("Library '{name}' already exists"));

@@ -10,7 +10,8 @@
 //! Invariants:
 //! - Scripts share nothing: all globals are read-only, and a library runs again for each call.
 //! - Callers with different rights never use the same heap.
-//! - As in Redis, a script's writes before its error stay. Those of a script that exceeds a limit do not.
+//! - As in Redis, a script's writes before its error stay. Those of a script that exceeds a limit
+//!   do not.
 
 mod functions;
 mod machine;

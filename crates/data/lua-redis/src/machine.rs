@@ -26,7 +26,8 @@ pub(crate) const FLAGS: [&str; 5] = [
     "no-cluster",
     "allow-cross-slot-keys",
 ];
-/// This much of a script's time counts as one byte of work, so that a request with slow scripts takes no further ones.
+/// This much of a script's time counts as one byte of work, so that a request with slow scripts
+/// takes no further ones.
 const NANOSECONDS_PER_WORK: u128 = 16;
 const COMPILED_MAX: usize = 256;
 const COMPILED_BYTES_MAX: usize = 4 << 20;
@@ -91,7 +92,8 @@ pub(crate) fn shebang(source: &[u8]) -> Option<(String, Vec<String>)> {
     ))
 }
 
-/// The environment must not be marked as safe: Luau would then use the names that it has found among the procedures' globals.
+/// The environment must not be marked as safe: Luau would then use the names that it has found
+/// among the procedures' globals.
 fn load(lua: &mlua::Lua, environment: Table, chunk: &str, source: &[u8]) -> mlua::Result<Function> {
     let levels = Levels {
         optimization: 1,

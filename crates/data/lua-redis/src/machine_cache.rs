@@ -1,7 +1,8 @@
 //! The virtual machines of one shard's recent callers.
 //!
-//! Luau stores equal strings once. A script can therefore tell from the size of its heap, or from the time that it takes, whether a string
-//! is there already. So a machine is never passed on to another caller.
+//! Luau stores equal strings once. A script can therefore tell from the size of its heap, or from
+//! the time that it takes, whether a string is there already. So a machine is never passed on to
+//! another caller.
 
 use cirrus_redis_commands::ScriptOwner;
 use hashlink::LinkedHashMap;
@@ -41,7 +42,8 @@ impl MachineCache {
             self.idle.pop_front();
         }
 
-        // The largest goes first, so that one caller's garbage does not cost the others their compiled scripts.
+        // The largest goes first, so that one caller's garbage does not cost the others their
+        // compiled scripts.
         while self.held_bytes() > HELD_BYTES_MAX
             && let Some(owner) = self.owner_of_largest()
         {

@@ -11,8 +11,9 @@
 //! | `tcbs` | Tokyo Cabinet's block-sorting compression (`tcbs.rs`) |
 //! | `deflate`, `gzip`, `bzip` | zlib's format (RFC 1950), gzip's, bzip2's |
 //!
-//! Source: Tokyo Cabinet's `tcutil.h`. Modes may also be written in upper case. For an unknown mode, or data that cannot be decoded, the
-//! result is nil. If the result exceeds the call's memory, the call fails.
+//! Source: Tokyo Cabinet's `tcutil.h`. Modes may also be written in upper case. For an unknown
+//! mode, or data that cannot be decoded, the result is nil. If the result exceeds the call's
+//! memory, the call fails.
 
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
@@ -40,7 +41,8 @@ const URL: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'(')
     .remove(b')');
 
-/// Decodes Base64 whose padding was already removed, even if the unused bits at the end are not zero.
+/// Decodes Base64 whose padding was already removed, even if the unused bits at the end are not
+/// zero.
 const BASE: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new()
@@ -62,7 +64,8 @@ const PACK_RUN_MAX: usize = 127;
 const DEFLATE_LEVEL: u32 = 6;
 const BZIP_LEVEL: u32 = 9;
 
-/// `_codec(mode, text)`: returns the encoded text or, if the mode begins with `~`, the decoded one. Returns nil if that is not possible.
+/// `_codec(mode, text)`: returns the encoded text or, if the mode begins with `~`, the decoded one.
+/// Returns nil if that is not possible.
 fn codec(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let mode = expect_text(lua, "mode", &arguments[0])?;
     let data = expect_text(lua, "text", &arguments[1])?;
@@ -236,7 +239,8 @@ fn decode_xml(mut data: &[u8], out: &mut Output<'_>) -> Coded {
     Ok(true)
 }
 
-/// Encodes a run of equal bytes as its length and the byte, and a sequence of different bytes as its negated length and the bytes.
+/// Encodes a run of equal bytes as its length and the byte, and a sequence of different bytes as
+/// its negated length and the bytes.
 fn encode_pack(mut data: &[u8], out: &mut Output<'_>) -> Coded {
     while let Some(&first) = data.first() {
         let limit = data.len().min(PACK_RUN_MAX);
@@ -286,7 +290,8 @@ fn decode_pack(mut data: &[u8], out: &mut Output<'_>) -> Coded {
     Ok(true)
 }
 
-/// Reads the data in small pieces, so that a compressor returns after each one and the CPU time can be checked.
+/// Reads the data in small pieces, so that a compressor returns after each one and the CPU time can
+/// be checked.
 fn pieces(data: &[u8]) -> impl std::io::Read {
     std::io::BufReader::with_capacity(PIECE_BYTES, data)
 }

@@ -13,8 +13,9 @@ pub(super) const OPERATIONS: &[Operation] = &[
     Operation::global("_bit", 2..=3, bit),
 ];
 
-/// `_hash(mode, text)`: returns a checksum. The mode `md5` returns 32 hexadecimal digits, `md5raw` returns 16 bytes, and `crc32` returns
-/// zlib's CRC-32 as a number. The mode may be in upper case. Any other mode returns nil.
+/// `_hash(mode, text)`: returns a checksum. The mode `md5` returns 32 hexadecimal digits, `md5raw`
+/// returns 16 bytes, and `crc32` returns zlib's CRC-32 as a number. The mode may be in upper case.
+/// Any other mode returns nil.
 fn hash(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let mode = expect_text(lua, "mode", &arguments[0])?.to_ascii_lowercase();
     let data = expect_text(lua, "text", &arguments[1])?;
@@ -37,8 +38,9 @@ fn hash(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     }
 }
 
-/// `_bit(mode, number[, other])`: applies `and`, `or`, `xor`, `not`, `left` or `right` to unsigned 32-bit numbers. The mode may be in upper
-/// case; any other mode is an error. A shift by 32 or more returns 0.
+/// `_bit(mode, number[, other])`: applies `and`, `or`, `xor`, `not`, `left` or `right` to unsigned
+/// 32-bit numbers. The mode may be in upper case; any other mode is an error. A shift by 32 or more
+/// returns 0.
 fn bit(_access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let mode = expect_text(lua, "mode", &arguments[0])?.to_ascii_lowercase();
     let number = low_bits(expect_number(&arguments[1])?);

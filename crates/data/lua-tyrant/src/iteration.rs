@@ -1,8 +1,9 @@
 //! Iterates over all keys, in byte order.
 //!
-//! The cursor of `_iterinit` and `_iternext` belongs to the call and stores only the next position, so the iteration also returns keys that
-//! the call writes in the meantime, if they come after the current one. `_foreach` and `_mapreduce` (`tyrant.luau`) read several pairs at
-//! once, as a page, and read it again if the call's own writes made it stale (`pages.rs`).
+//! The cursor of `_iterinit` and `_iternext` belongs to the call and stores only the next position,
+//! so the iteration also returns keys that the call writes in the meantime, if they come after the
+//! current one. `_foreach` and `_mapreduce` (`tyrant.luau`) read several pairs at once, as a page,
+//! and read it again if the call's own writes made it stale (`pages.rs`).
 
 use bytes::Bytes;
 use cirrus_lua::extension::{Access, Answer, Operation, Raised, one, string, unprotected};
@@ -34,7 +35,8 @@ fn iterator_init(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) 
     one(Value::Boolean(true))
 }
 
-/// `_iternext()`: returns the next key. Returns nil after the last one, or if `_iterinit` was not called.
+/// `_iternext()`: returns the next key. Returns nil after the last one, or if `_iterinit` was not
+/// called.
 fn iterator_next(access: &mut Access<'_, '_>, lua: &Lua, _arguments: &[Value]) -> Answer {
     match advance(access)? {
         Some((key, _)) => one(string(lua, &key)?),
@@ -74,9 +76,10 @@ fn successor(key: &[u8]) -> Bytes {
     Bytes::from(next)
 }
 
-/// `page([after, pairs, before])`: returns up to `pairs` pairs, beginning with the first key after `after`, as an array of alternating keys
-/// and values. The array is empty if there are no more keys. The second result is the page's number, which the loop passes as `before` when
-/// it reads its next page.
+/// `page([after, pairs, before])`: returns up to `pairs` pairs, beginning with the first key after
+/// `after`, as an array of alternating keys and values. The array is empty if there are no more
+/// keys. The second result is the page's number, which the loop passes as `before` when it reads
+/// its next page.
 fn page(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let wanted = PageRequest::new(lua, arguments)?;
     let start = wanted.after.as_deref().map_or_else(Bytes::new, successor);
@@ -104,7 +107,8 @@ fn page(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     Ok((Value::Table(pairs), Value::Number(number as f64)))
 }
 
-/// `text(value)`: converts a string or number to the string that would be stored. Returns nil for any other value.
+/// `text(value)`: converts a string or number to the string that would be stored. Returns nil for
+/// any other value.
 fn text(_access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     match cirrus_lua::extension::text(lua, &arguments[0])? {
         Some(text) => one(string(lua, &text)?),

@@ -1,11 +1,14 @@
-//! Tokyo Tyrant's functions, so that scripts for it and for LightCloud run unchanged. They are an extension of `cirrus-lua`.
+//! Tokyo Tyrant's functions, so that scripts for it and for LightCloud run unchanged. They are an
+//! extension of `cirrus-lua`.
 //!
-//! Source: the manual of Tokyo Tyrant 1.1.41, "Lua Extension", and, for details that it does not mention, the behaviour of its server. All
-//! functions differ from Tokyo Tyrant's in two ways. A key or value that exceeds a limit raises an error, since returning false would
-//! hide the reason. Strings may contain any bytes, while Tokyo Tyrant sometimes stops at a NUL.
+//! Source: the manual of Tokyo Tyrant 1.1.41, "Lua Extension", and, for details that it does not
+//! mention, the behaviour of its server. All functions differ from Tokyo Tyrant's in two ways. A
+//! key or value that exceeds a limit raises an error, since returning false would hide the reason.
+//! Strings may contain any bytes, while Tokyo Tyrant sometimes stops at a NUL.
 //!
-//! `tyrant.luau` implements the functions that call back into Lua (`_foreach`, `_mapreduce`, `_stashforeach`, `_eval`) and those that only
-//! work on tables (`_isect`, `_union`). It uses internal operations that scripts cannot reach.
+//! `tyrant.luau` implements the functions that call back into Lua (`_foreach`, `_mapreduce`,
+//! `_stashforeach`, `_eval`) and those that only work on tables (`_isect`, `_union`). It uses
+//! internal operations that scripts cannot reach.
 
 mod codec;
 mod hash;
@@ -57,7 +60,8 @@ const GROUPS: [&[Operation]; 11] = [
     regex::OPERATIONS,
 ];
 
-/// The functions in `tyrant.luau` that check how many arguments they get, with the numbers that they accept.
+/// The functions in `tyrant.luau` that check how many arguments they get, with the numbers that
+/// they accept.
 const SCRIPTED: &[(&str, RangeInclusive<usize>)] = &[
     ("_foreach", 1..=1),
     ("_stashforeach", 1..=1),
@@ -68,8 +72,8 @@ const SCRIPTED: &[(&str, RangeInclusive<usize>)] = &[
 /// The version of Tokyo Tyrant that these functions imitate.
 const VERSION: &str = "1.1.41";
 
-/// Defines Tokyo Tyrant's global variables, and the functions that are written in Lua. The variables describe a server with one thread,
-/// since calls on a shard run one at a time.
+/// Defines Tokyo Tyrant's global variables, and the functions that are written in Lua. The
+/// variables describe a server with one thread, since calls on a shard run one at a time.
 fn install(lua: &Lua, globals: &Table, internal: Table) -> mlua::Result<()> {
     globals.raw_set("_version", lua.create_string(VERSION)?)?;
     globals.raw_set("_pid", std::process::id())?;

@@ -17,8 +17,9 @@
 //! | `sync`, `optimize`, `defrag`, `cacheclear` | | an empty array; these do nothing |
 //! | `error` | | Tokyo Cabinet's message for "no error" |
 //!
-//! Arguments may be given in arrays. The result is nil if a record does not exist (for `putkeep`, if it exists), if an argument is missing,
-//! or if the name is not in this table. The functions of table databases are not supported.
+//! Arguments may be given in arrays. The result is nil if a record does not exist (for `putkeep`,
+//! if it exists), if an argument is missing, or if the name is not in this table. The functions of
+//! table databases are not supported.
 
 use bytes::Bytes;
 use cirrus_kv::parse_integer;
@@ -35,8 +36,8 @@ pub(super) const OPERATIONS: &[Operation] = &[Operation::global("_misc", 1..=MAN
 /// Number of arguments that are processed between two checks of the clock.
 const CHECK_ARGUMENTS: usize = 1024;
 
-/// `_misc(name, …)`: returns an array or nil. A `$` before the name, which kept the call out of Tokyo Tyrant's update log, is ignored,
-/// since changes are always replicated.
+/// `_misc(name, …)`: returns an array or nil. A `$` before the name, which kept the call out of
+/// Tokyo Tyrant's update log, is ignored, since changes are always replicated.
 fn misc(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let name = expect_text(lua, "name", &arguments[0])?;
     let given = flattened(access, lua, &arguments[1..])?;
@@ -179,7 +180,8 @@ fn push_value(
     Ok(true)
 }
 
-/// Appends a part of the key's value to the list, by default all of it. Returns false if there is no value, or if the part is empty.
+/// Appends a part of the key's value to the list, by default all of it. Returns false if there is
+/// no value, or if the part is empty.
 fn push_part(
     access: &Access<'_, '_>,
     lua: &Lua,

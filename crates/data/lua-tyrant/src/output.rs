@@ -43,7 +43,8 @@ impl<'a> Output<'a> {
         self.extend(&[byte])
     }
 
-    /// Appends everything that `source` returns. Returns false if the data is damaged or ends too early.
+    /// Appends everything that `source` returns. Returns false if the data is damaged or ends too
+    /// early.
     pub(super) fn read_from(&mut self, mut source: impl io::Read) -> Result<bool, Raised> {
         let mut piece = vec![0; PIECE_BYTES];
         loop {

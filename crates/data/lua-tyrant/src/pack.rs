@@ -8,9 +8,10 @@
 //! | `n`, `N`, `M` | an unsigned integer of 16, 32 or 64 bits, in network byte order |
 //! | `w` | an unsigned integer of up to 64 bits in BER: seven bits per byte, the highest first, with the top bit set in all bytes but the last |
 //!
-//! A format may be followed by a count, or by `*` for all remaining values. As in Tokyo Tyrant, if values or bytes run out, the result
-//! contains everything converted so far. For an unknown format, `_pack` skips a number, and `_unpack` returns no number. Numbers are
-//! doubles, so integers beyond 2^53 are rounded.
+//! A format may be followed by a count, or by `*` for all remaining values. As in Tokyo Tyrant, if
+//! values or bytes run out, the result contains everything converted so far. For an unknown format,
+//! `_pack` skips a number, and `_unpack` returns no number. Numbers are doubles, so integers beyond
+//! 2^53 are rounded.
 
 use cirrus_lua::extension::{
     Access, Answer, MANY, Operation, Raised, check_budget, expect_text, list, one, string,
@@ -28,7 +29,8 @@ pub(super) const OPERATIONS: &[Operation] = &[
 /// Number of values that are processed between two checks of the clock.
 const CHECK_VALUES: usize = 4096;
 
-/// `_pack(format, …)`: returns a string made from the given numbers, including those in arrays. Anything else counts as 0.
+/// `_pack(format, …)`: returns a string made from the given numbers, including those in arrays.
+/// Anything else counts as 0.
 fn pack(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let format = expect_text(lua, "format", &arguments[0])?;
     let mut numbers = Vec::new();
@@ -85,7 +87,8 @@ fn put(out: &mut Output<'_>, letter: u8, number: f64) -> Result<(), Raised> {
     }
 }
 
-/// Converts a number to 64 bits. Negative numbers are in two's complement; numbers that are too large become the largest possible one.
+/// Converts a number to 64 bits. Negative numbers are in two's complement; numbers that are too
+/// large become the largest possible one.
 fn wrapped(number: f64) -> u64 {
     if number < 0.0 {
         number as i64 as u64
@@ -94,7 +97,8 @@ fn wrapped(number: f64) -> u64 {
     }
 }
 
-/// `_unpack(format, bytes)`: returns an array of numbers. For nil, which `_get` returns if there is no value, the array is empty.
+/// `_unpack(format, bytes)`: returns an array of numbers. For nil, which `_get` returns if there is
+/// no value, the array is empty.
 fn unpack(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let format = expect_text(lua, "format", &arguments[0])?;
     let bytes = match &arguments[1] {
@@ -112,7 +116,8 @@ fn unpack(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer
     one(Value::Table(numbers))
 }
 
-/// Reads `count` numbers from `left`, and appends them to `numbers`. Returns `None` if there were not enough bytes.
+/// Reads `count` numbers from `left`, and appends them to `numbers`. Returns `None` if there were
+/// not enough bytes.
 fn take_all(
     access: &Access<'_, '_>,
     numbers: &Table,

@@ -1,8 +1,10 @@
 //! Detects when pairs that a loop has read in advance are out of date.
 //!
-//! `_foreach`, `_mapreduce` and `_stashforeach` read a page of pairs, then visit these pairs one by one. They must see what is written
-//! during the visits. But reading a page again costs as much as visiting many pairs, and most loops only write the current key. Therefore
-//! each page records the greatest key that was written in its range, and only counts as stale if the loop has not reached that key yet.
+//! `_foreach`, `_mapreduce` and `_stashforeach` read a page of pairs, then visit these pairs one by
+//! one. They must see what is written during the visits. But reading a page again costs as much as
+//! visiting many pairs, and most loops only write the current key. Therefore each page records the
+//! greatest key that was written in its range, and only counts as stale if the loop has not reached
+//! that key yet.
 
 use bytes::Bytes;
 use cirrus_lua::extension::{Access, Answer, Operation, Raised, integer, one};
@@ -21,7 +23,8 @@ pub(super) const PAGE_PAIRS: usize = 128;
 /// A page ends with the pair that brings its size to this many bytes.
 pub(super) const PAGE_BYTES: usize = 128 * 1024;
 
-/// Maximum number of nested loops whose pages are tracked. If there are more, the oldest page always counts as stale.
+/// Maximum number of nested loops whose pages are tracked. If there are more, the oldest page
+/// always counts as stale.
 const WATCHED_MAX: usize = 8;
 
 /// Where a page's pairs are stored: in the shard or in the stash.
@@ -43,7 +46,8 @@ pub(crate) struct Pages {
 struct Page {
     number: i64,
     space: Space,
-    /// The page contains all pairs after this key, up to `last`. If this is `None`, it begins with the first pair.
+    /// The page contains all pairs after this key, up to `last`. If this is `None`, it begins with
+    /// the first pair.
     after: Option<Bytes>,
     last: Bytes,
     /// The greatest key in the page's range that was written since the page was read.
@@ -51,7 +55,8 @@ struct Page {
 }
 
 impl Pages {
-    /// Starts to track a page that a loop has read, instead of the loop's previous page `before`. Returns the new page's number.
+    /// Starts to track a page that a loop has read, instead of the loop's previous page `before`.
+    /// Returns the new page's number.
     pub(super) fn enter(
         &mut self,
         before: i64,
@@ -123,7 +128,8 @@ impl PageRequest {
     }
 }
 
-/// `is_stale(number, key)`: returns whether the page with this number is stale for a loop that has reached `key`.
+/// `is_stale(number, key)`: returns whether the page with this number is stale for a loop that has
+/// reached `key`.
 fn is_stale(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Answer {
     let stale = match (integer(&arguments[0]), &arguments[1]) {
         (Some(number), Value::String(key)) => access

@@ -35,7 +35,8 @@ pub(super) fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -
     one(Value::Boolean(true))
 }
 
-/// `_putkeep(k, v)`: stores a value if the key has none. Otherwise keeps the old value and returns false.
+/// `_putkeep(k, v)`: stores a value if the key has none. Otherwise keeps the old value and returns
+/// false.
 pub(super) fn put_keep(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     let value = expect_text(lua, "value", &arguments[1])?;
@@ -74,8 +75,9 @@ fn value_size(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> An
     one(Value::Integer(size))
 }
 
-/// `_addint(k, n)`: adds to a value that is a little-endian 32-bit integer, and returns the sum. An overflow wraps, as in Tokyo Cabinet. A
-/// missing value counts as 0. If the value has another size, returns nil.
+/// `_addint(k, n)`: adds to a value that is a little-endian 32-bit integer, and returns the sum. An
+/// overflow wraps, as in Tokyo Cabinet. A missing value counts as 0. If the value has another size,
+/// returns nil.
 fn add_integer(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     let addend = addend(&arguments[1])?;
@@ -97,8 +99,8 @@ fn add_integer(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> A
     one(Value::Integer(i64::from(sum)))
 }
 
-/// Converts the number to add. Like Tokyo Tyrant, drops any fraction. Refuses numbers that do not fit in 32 bits, for which Tokyo Tyrant's
-/// result is undefined.
+/// Converts the number to add. Like Tokyo Tyrant, drops any fraction. Refuses numbers that do not
+/// fit in 32 bits, for which Tokyo Tyrant's result is undefined.
 fn addend(value: &Value) -> Result<i32, Raised> {
     let number = expect_number(value)?.trunc();
     if !(f64::from(i32::MIN)..=f64::from(i32::MAX)).contains(&number) {
@@ -109,8 +111,9 @@ fn addend(value: &Value) -> Result<i32, Raised> {
     Ok(number as i32)
 }
 
-/// `_adddouble(k, n)`: adds to a value that is a little-endian 64-bit double, and returns the sum. A missing value counts as 0. If the
-/// value has another size or the sum is not a number, returns nil and stores nothing.
+/// `_adddouble(k, n)`: adds to a value that is a little-endian 64-bit double, and returns the sum.
+/// A missing value counts as 0. If the value has another size or the sum is not a number, returns
+/// nil and stores nothing.
 fn add_double(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     let addend = expect_number(&arguments[1])?;
@@ -135,8 +138,8 @@ fn add_double(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> An
     one(Value::Number(sum))
 }
 
-/// `_fwmkeys(prefix[, max])`: returns the keys that begin with `prefix`, in byte order, at most `max`. If `max` is negative, which
-/// is the default, there is no limit.
+/// `_fwmkeys(prefix[, max])`: returns the keys that begin with `prefix`, in byte order, at most
+/// `max`. If `max` is negative, which is the default, there is no limit.
 fn forward_matching_keys(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let prefix = expect_text(lua, "prefix", &arguments[0])?;
     let most = match arguments.get(1) {
@@ -163,8 +166,8 @@ fn forward_matching_keys(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Va
     one(Value::Table(keys))
 }
 
-/// `_vanish()`: removes all keys, and returns true. If there are more keys than one call may write, raises
-/// `WRITE_SET_TOO_LARGE` and removes none.
+/// `_vanish()`: removes all keys, and returns true. If there are more keys than one call may write,
+/// raises `WRITE_SET_TOO_LARGE` and removes none.
 pub(super) fn vanish(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     let savepoint = access.transaction.savepoint();
     let removed = remove_all(access);
@@ -194,13 +197,15 @@ fn remove_all(access: &mut Access<'_, '_>) -> Result<(), Raised> {
     }
 }
 
-/// `_rnum()`: returns the number of keys in all shards. It counts them, which takes time if there are many.
+/// `_rnum()`: returns the number of keys in all shards. It counts them, which takes time if there
+/// are many.
 fn record_count(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     let (count, _) = measure(access)?;
     one(Value::Number(count as f64))
 }
 
-/// `_size()`: returns the total size of the keys and values in bytes. Like `_rnum()`, it reads all of them.
+/// `_size()`: returns the total size of the keys and values in bytes. Like `_rnum()`, it reads all
+/// of them.
 fn size(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
     let (_, bytes) = measure(access)?;
     one(Value::Number(bytes as f64))

@@ -1,8 +1,9 @@
 //! `_regex`: POSIX extended regular expressions, on bytes, in linear time.
 //!
-//! The patterns are translated for the crate `regex`. If several alternatives match at one position, `regex` uses the first, while POSIX
-//! uses the longest. Back references are refused. Since a search cannot be interrupted, the size of a pattern is limited so that a search
-//! takes at most about a second.
+//! The patterns are translated for the crate `regex`. If several alternatives match at one
+//! position, `regex` uses the first, while POSIX uses the longest. Back references are refused.
+//! Since a search cannot be interrupted, the size of a pattern is limited so that a search takes at
+//! most about a second.
 
 use bytes::Bytes;
 use cirrus_lua::extension::{
@@ -19,8 +20,9 @@ pub(super) const OPERATIONS: &[Operation] = &[Operation::global("_regex", 2..=3,
 /// Maximum length of a pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 4096;
 
-/// Longer texts require smaller patterns. Each pair is a maximum length of the text, and the maximum size of the compiled pattern for texts
-/// up to this length, in bytes. Texts that exceed all of these lengths are refused.
+/// Longer texts require smaller patterns. Each pair is a maximum length of the text, and the
+/// maximum size of the compiled pattern for texts up to this length, in bytes. Texts that exceed
+/// all of these lengths are refused.
 const SIZES: [(usize, usize); 3] = [
     (4 * 1024, 256 * 1024),
     (64 * 1024, 64 * 1024),
@@ -35,9 +37,11 @@ pub(crate) struct Pattern {
     regex: Regex,
 }
 
-/// `_regex(text, pattern)`: returns whether the pattern matches anywhere. `_regex(text, pattern, replacement)`: returns the text with each
-/// match replaced. In the replacement, `&` stands for the match, and `\1` to `\9` for its groups. A pattern that begins with `*` ignores
-/// case. An invalid pattern raises an error, while in Tokyo Tyrant it never matches.
+/// `_regex(text, pattern)`: returns whether the pattern matches anywhere.
+/// `_regex(text, pattern, replacement)`: returns the text with each match replaced. In the
+/// replacement, `&` stands for the match, and `\1` to `\9` for its groups. A pattern that begins
+/// with `*` ignores case. An invalid pattern raises an error, while in Tokyo Tyrant it never
+/// matches.
 fn regex(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let text = expect_text(lua, "text", &arguments[0])?;
     let source = expect_text(lua, "pattern", &arguments[1])?;
@@ -100,8 +104,8 @@ fn replace(
     }
 }
 
-/// Returns the pattern, compiled for a text of `text_bytes` bytes. The latest pattern is cached, since scripts often search many texts for
-/// the same pattern.
+/// Returns the pattern, compiled for a text of `text_bytes` bytes. The latest pattern is cached,
+/// since scripts often search many texts for the same pattern.
 pub(super) fn compiled(
     access: &mut Access<'_, '_>,
     source: &Bytes,
@@ -145,7 +149,8 @@ pub(super) fn compiled(
             )));
         }
         Err(error) => {
-            // The last line of the message describes the problem. The lines above it only show the translated pattern.
+            // The last line of the message describes the problem. The lines above it only show the
+            // translated pattern.
             let text = error.to_string();
             let problem = text
                 .lines()
@@ -175,8 +180,8 @@ fn translated(mut posix: &[u8]) -> Result<String, Raised> {
                 ));
             }
             [b'\\', byte, rest @ ..] => {
-                // After a backslash, these characters have the same meaning in GNU's library and in the crate `regex`. A backslash before
-                // any other character is ignored.
+                // After a backslash, these characters have the same meaning in GNU's library and in
+                // the crate `regex`. A backslash before any other character is ignored.
                 if b"wWsSbB<>".contains(byte) {
                     out.push('\\');
                     out.push(char::from(*byte));
@@ -207,7 +212,8 @@ fn translated(mut posix: &[u8]) -> Result<String, Raised> {
     }
 }
 
-/// Translates a set whose `[` was already read. Returns the rest of the pattern. Inside a set, a backslash is an ordinary character.
+/// Translates a set whose `[` was already read. Returns the rest of the pattern. Inside a set, a
+/// backslash is an ordinary character.
 fn set<'a>(out: &mut String, mut posix: &'a [u8]) -> Result<&'a [u8], Raised> {
     out.push('[');
     if let Some(rest) = posix.strip_prefix(b"^") {

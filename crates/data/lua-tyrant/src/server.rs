@@ -1,4 +1,5 @@
-//! Tokyo Tyrant's functions for the server itself: its clock, log, locks and compiler. Scripts may not access its files.
+//! Tokyo Tyrant's functions for the server itself: its clock, log, locks and compiler. Scripts may
+//! not access its files.
 
 use std::time::{Duration, Instant};
 
@@ -28,9 +29,11 @@ pub(super) const OPERATIONS: &[Operation] = &[
 /// Maximum time that `_sleep` sleeps between two checks of the call's limits.
 const SLEEP_SLICE: Duration = Duration::from_millis(5);
 
-/// `_time()`: returns the time of the node's clock, in seconds since 1970, with a fraction. Unlike `now()`, it advances while a call runs.
+/// `_time()`: returns the time of the node's clock, in seconds since 1970, with a fraction. Unlike
+/// `now()`, it advances while a call runs.
 fn time(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer {
-    // Keys that are made from the time must be the same in the next run of a transaction across shards.
+    // Keys that are made from the time must be the same in the next run of a transaction across
+    // shards.
     let replayed = access
         .transaction
         .replay()
@@ -43,8 +46,9 @@ fn time(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer
     ))
 }
 
-/// `_sleep(seconds)`: sleeps, then returns true. Returns false immediately if the number is negative. The shard is blocked while the call
-/// sleeps. Sleeping counts towards the call's limit on elapsed time, so a call that sleeps too long is killed.
+/// `_sleep(seconds)`: sleeps, then returns true. Returns false immediately if the number is
+/// negative. The shard is blocked while the call sleeps. Sleeping counts towards the call's limit
+/// on elapsed time, so a call that sleeps too long is killed.
 fn sleep(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Answer {
     let seconds = expect_number(&arguments[0])?;
     if seconds.is_nan() || seconds < 0.0 {
@@ -62,8 +66,8 @@ fn sleep(access: &mut Access<'_, '_>, _lua: &Lua, arguments: &[Value]) -> Answer
     }
 }
 
-/// `_log(message[, level])`: writes a line to the node's log. Returns nothing. Levels: 0 debug, 1 information (the default), 2 error, 3
-/// system, which is written as information.
+/// `_log(message[, level])`: writes a line to the node's log. Returns nothing. Levels: 0 debug, 1
+/// information (the default), 2 error, 3 system, which is written as information.
 fn write_log(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     expect_text(lua, "message", &arguments[0])?;
     let level = match arguments.get(1) {
@@ -77,7 +81,8 @@ fn write_log(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
     }
 }
 
-/// `_lock(k)`, `_unlock(k)`: do nothing and return true. Since calls on a shard run one at a time, a call implicitly holds every lock.
+/// `_lock(k)`, `_unlock(k)`: do nothing and return true. Since calls on a shard run one at a time,
+/// a call implicitly holds every lock.
 fn lock(_access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     expect_text(lua, "key", &arguments[0])?;
     one(Value::Boolean(true))
@@ -89,8 +94,8 @@ fn refuse(_access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Ans
     ))
 }
 
-/// The first step of `_eval`: returns the source as a function in the call's environment, or nil and the error. The source may be as long
-/// as a library.
+/// The first step of `_eval`: returns the source as a function in the call's environment, or nil
+/// and the error. The source may be as long as a library.
 fn load(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     check_budget(access.budget)?;
     let source = match &arguments[0] {
@@ -112,8 +117,8 @@ fn load(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let Some(environment) = access.environment.clone() else {
         return Err(Raised::Misuse("there is no environment yet".to_owned()));
     };
-    // Do not optimise. Otherwise, Luau would look up some global variables when it loads the chunk, and the chunk's functions would not see
-    // later assignments to them.
+    // Do not optimise. Otherwise, Luau would look up some global variables when it loads the chunk,
+    // and the chunk's functions would not see later assignments to them.
     let compiled = bytecode(
         &source,
         Levels {

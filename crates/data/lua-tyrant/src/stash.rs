@@ -1,8 +1,9 @@
-//! The stash: a map that all calls share. If the cluster has several shards, it is stored ([`cirrus_kv::stash`]). Otherwise it is in
-//! the memory of the shard's leader, and is lost when the process ends. A node that becomes leader again still has its old stash.
+//! The stash: a map that all calls share. If the cluster has several shards, it is stored
+//! ([`cirrus_kv::stash`]). Otherwise it is in the memory of the shard's leader, and is lost when
+//! the process ends. A node that becomes leader again still has its old stash.
 //!
-//! The number and total size of the entries are limited. If a call fails, its changes are undone. To make this possible, the earlier value
-//! of each changed key is kept until the call ends.
+//! The number and total size of the entries are limited. If a call fails, its changes are undone.
+//! To make this possible, the earlier value of each changed key is kept until the call ends.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -30,8 +31,8 @@ pub(super) const OPERATIONS: &[Operation] = &[
 /// Maximum number of entries in a stash.
 const ENTRIES_MAX: usize = 65_536;
 
-/// Maximum size of a stash in bytes, which includes keys, values, and the overhead in each [`cost`]. The same limit applies to the values
-/// kept to undo a call's changes.
+/// Maximum size of a stash in bytes, which includes keys, values, and the overhead in each
+/// [`cost`]. The same limit applies to the values kept to undo a call's changes.
 const BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The map, and the old values with which the running call's changes can be undone.
@@ -169,7 +170,8 @@ impl Backend<'_, '_> {
     }
 }
 
-/// Returns the stash. Read-only calls cannot use it, since they may run on any replica, whose memory has another stash or none.
+/// Returns the stash. Read-only calls cannot use it, since they may run on any replica, whose
+/// memory has another stash or none.
 fn stash<'a, 'v>(access: &'a mut Access<'_, 'v>) -> Result<Backend<'a, 'v>, Failure> {
     if access.transaction.is_read_only() {
         return Err(Failure::new(
@@ -210,8 +212,8 @@ fn store(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], append: bo
     one(Value::Boolean(true))
 }
 
-/// `_stashputkeep(k, v)`: stores a value if the key has none. Otherwise keeps the old value and returns false. (Tokyo Tyrant always returns
-/// true.)
+/// `_stashputkeep(k, v)`: stores a value if the key has none. Otherwise keeps the old value and
+/// returns false. (Tokyo Tyrant always returns true.)
 fn put_keep(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = expect_text(lua, "key", &arguments[0])?;
     if stash(access)?.get(&key)?.is_some() {

@@ -15,8 +15,8 @@ pub(crate) struct State {
     pub(crate) iterator: Cursor,
     /// The pattern that `_regex` compiled last.
     pub(crate) pattern: Option<Pattern>,
-    /// The pages of pairs that the call's loops have read in advance. Each write to a key or to the stash is recorded here, so that a loop
-    /// notices if its page is stale.
+    /// The pages of pairs that the call's loops have read in advance. Each write to a key or to the
+    /// stash is recorded here, so that a loop notices if its page is stale.
     pub(crate) pages: Pages,
 }
 

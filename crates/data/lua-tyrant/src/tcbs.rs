@@ -1,9 +1,11 @@
 //! Tokyo Cabinet's block-sorting compression, `tcbs`.
 //!
-//! The data is split into units of 8,192 bytes. Each unit is replaced with the last column of its sorted rotations (the Burrows-Wheeler
-//! transform), preceded by the number of the row that contains the plain text (two bytes, little-endian). The transformed units are then
-//! encoded as one stream of bits, with a move-to-front list and the Elias gamma code. The stream fills each byte from its lowest bit. The
-//! first three bits hold the number of used bits in the last byte. Source: Tokyo Cabinet's `tcutil.c`.
+//! The data is split into units of 8,192 bytes. Each unit is replaced with the last column of its
+//! sorted rotations (the Burrows-Wheeler transform), preceded by the number of the row that
+//! contains the plain text (two bytes, little-endian). The transformed units are then encoded as
+//! one stream of bits, with a move-to-front list and the Elias gamma code. The stream fills each
+//! byte from its lowest bit. The first three bits hold the number of used bits in the last byte.
+//! Source: Tokyo Cabinet's `tcutil.c`.
 
 use cirrus_lua::extension::{CpuBudget, Raised, check_budget};
 
@@ -68,8 +70,8 @@ pub(super) fn decode(
     }
 }
 
-/// Returns the start of each rotation of the unit, in sorted order. Sorts by the first byte, then by twice as many bytes in each round, so
-/// that a unit of equal bytes takes no longer than others.
+/// Returns the start of each rotation of the unit, in sorted order. Sorts by the first byte, then
+/// by twice as many bytes in each round, so that a unit of equal bytes takes no longer than others.
 fn sorted_rotations(unit: &[u8], budget: &CpuBudget) -> Result<Vec<u16>, Raised> {
     let length = unit.len();
     let mut rows: Vec<u16> = (0..length as u16).collect();
@@ -96,8 +98,8 @@ fn sorted_rotations(unit: &[u8], budget: &CpuBudget) -> Result<Vec<u16>, Raised>
     }
 }
 
-/// Restores a unit from the last column of its sorted rotations. Begins at the row of the plain text, and follows the links from row to
-/// row, each of which leads to the next byte.
+/// Restores a unit from the last column of its sorted rotations. Begins at the row of the plain
+/// text, and follows the links from row to row, each of which leads to the next byte.
 fn plain_text(column: &[u8], plain: u16, out: &mut Output<'_>) -> Result<(), Raised> {
     let mut rows: Vec<u16> = (0..column.len() as u16).collect();
     rows.sort_by_key(|&row| column[usize::from(row)]);
@@ -162,7 +164,8 @@ impl BitWriter<'_, '_> {
         Ok(())
     }
 
-    /// Writes a number in the Elias gamma code: first a zero for each bit after its highest one, then all its bits, the highest first.
+    /// Writes a number in the Elias gamma code: first a zero for each bit after its highest one,
+    /// then all its bits, the highest first.
     fn gamma(&mut self, number: u32) -> Result<(), Raised> {
         let tail = number.ilog2();
         for _ in 0..tail {
@@ -215,7 +218,8 @@ impl<'a> BitReader<'a> {
         Some(is_set)
     }
 
-    /// Reads a number in the Elias gamma code. Returns the number minus one, which is a position in the list.
+    /// Reads a number in the Elias gamma code. Returns the number minus one, which is a position in
+    /// the list.
     fn gamma(&mut self) -> Option<u8> {
         let mut tail = 0;
         while !self.bit()? {

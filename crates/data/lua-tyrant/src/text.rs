@@ -17,14 +17,16 @@ pub(super) const OPERATIONS: &[Operation] = &[
     Operation::global("_dist", 2..=3, distance),
 ];
 
-/// Maximum length of a text that `_dist` compares, in bytes. The time for a comparison grows with the product of the two lengths.
+/// Maximum length of a text that `_dist` compares, in bytes. The time for a comparison grows with
+/// the product of the two lengths.
 const DISTANCE_BYTES_MAX: usize = 64 * 1024;
 
 /// Number of elements that are processed between two checks of the clock.
 const CHECK_ELEMENTS: usize = 4096;
 
-/// `_split(text[, delimiters])`: returns an array of the parts between the delimiters, which are the bytes of the second argument, or NUL
-/// by default. There is always one more part than there are delimiters.
+/// `_split(text[, delimiters])`: returns an array of the parts between the delimiters, which are
+/// the bytes of the second argument, or NUL by default. There is always one more part than there
+/// are delimiters.
 fn split(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let text = expect_text(lua, "text", &arguments[0])?;
     let mut is_delimiter = [false; 256];
@@ -49,8 +51,9 @@ fn split(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer 
     one(Value::Table(parts))
 }
 
-/// `_strstr(text, pattern)`: returns the position of the first occurrence, counted from 1, or 0 if there is none. `_strstr(text, pattern,
-/// replacement)`: returns the text with each occurrence replaced.
+/// `_strstr(text, pattern)`: returns the position of the first occurrence, counted from 1, or 0 if
+/// there is none. `_strstr(text, pattern, replacement)`: returns the text with each occurrence
+/// replaced.
 fn find(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let text = expect_text(lua, "text", &arguments[0])?;
     let pattern = expect_text(lua, "pattern", &arguments[1])?;
@@ -75,8 +78,9 @@ fn find(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     one(string(lua, out.bytes())?)
 }
 
-/// `_ucs(text)`: converts UTF-8 text to an array of UTF-16 code units. `_ucs(array)`: converts it back. Invalid parts become U+FFFD. Up to
-/// U+FFFF, the result is the same as Tokyo Tyrant's UCS-2, which supports no further characters.
+/// `_ucs(text)`: converts UTF-8 text to an array of UTF-16 code units. `_ucs(array)`: converts it
+/// back. Invalid parts become U+FFFD. Up to U+FFFF, the result is the same as Tokyo Tyrant's UCS-2,
+/// which supports no further characters.
 fn code_units(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     if let Value::Table(array) = &arguments[0] {
         let mut units = Vec::new();
@@ -99,8 +103,9 @@ fn code_units(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> An
     one(Value::Table(units))
 }
 
-/// `_dist(a, b[, utf])`: returns the edit distance: how many bytes (with `utf`, how many characters) must be inserted, removed or replaced
-/// to turn one text into the other. (Tokyo Cabinet compares only the first 4,096.)
+/// `_dist(a, b[, utf])`: returns the edit distance: how many bytes (with `utf`, how many
+/// characters) must be inserted, removed or replaced to turn one text into the other. (Tokyo
+/// Cabinet compares only the first 4,096.)
 fn distance(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let texts = [
         text_to_compare(lua, "a", &arguments[0])?,
@@ -117,8 +122,8 @@ fn distance(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answ
             .collect::<Vec<_>>(),
         false => text.iter().map(|&byte| u32::from(byte)).collect(),
     });
-    // `row` contains the distances between the part of `a` that was processed so far and each prefix of `b`. Each round processes one more
-    // element of `a`.
+    // `row` contains the distances between the part of `a` that was processed so far and each
+    // prefix of `b`. Each round processes one more element of `a`.
     let mut row: Vec<u32> = (0..=b.len() as u32).collect();
     for (index, first) in a.iter().enumerate() {
         check_budget(access.budget)?;

@@ -28,7 +28,8 @@ pub struct LogLine<'a> {
     pub text: &'a str,
 }
 
-/// Receives what scripts log. A call waits until [`write`](Self::write) returns, since both run on the same thread.
+/// Receives what scripts log. A call waits until [`write`](Self::write) returns, since both run on
+/// the same thread.
 pub trait LogSink: Send + Sync {
     /// Receives a line. The call that logged it may still fail.
     fn write(&self, line: LogLine<'_>);
@@ -51,8 +52,9 @@ pub struct CallLog<'a> {
     pub function: &'a str,
     sink: Option<&'a dyn LogSink>,
     lines: usize,
-    /// Lines that are held back until the call ends; `None` if lines are written immediately. If the call is stopped to be repeated later,
-    /// its lines are dropped, since the repeated call logs them again.
+    /// Lines that are held back until the call ends; `None` if lines are written immediately. If
+    /// the call is stopped to be repeated later, its lines are dropped, since the repeated call
+    /// logs them again.
     held: Option<Vec<(LogLevel, String)>>,
 }
 
@@ -75,7 +77,8 @@ impl<'a> CallLog<'a> {
         }
     }
 
-    /// Counts a line, and returns whether the call may log it. The first line above the limit is replaced with a warning.
+    /// Counts a line, and returns whether the call may log it. The first line above the limit is
+    /// replaced with a warning.
     pub(crate) fn has_room(&mut self) -> bool {
         self.lines += 1;
         if self.lines == LINES_MAX + 1 {

@@ -1,4 +1,5 @@
-//! The interface through which a call uses the SQLite databases in its shard. `cirrus-evaluator` implements it.
+//! The interface through which a call uses the SQLite databases in its shard. `cirrus-evaluator`
+//! implements it.
 
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -9,12 +10,13 @@ use cirrus_proto::v1::{SqlDatabase, SqlResult, SqlStatement};
 
 /// Runs statements on databases within the transaction of a call.
 pub trait SqlDatabases {
-    /// Runs the statements in order. Either all or none take effect. Their changes go to `transaction`, after the call's earlier writes.
-    /// Refuses statements that return two columns with the same name.
+    /// Runs the statements in order. Either all or none take effect. Their changes go to
+    /// `transaction`, after the call's earlier writes. Refuses statements that return two columns
+    /// with the same name.
     ///
-    /// Fails with [`Reason::CallTimeout`](cirrus_proto::Reason::CallTimeout) if the request's `cpu` was used up, with
-    /// [`Reason::SqlKilled`](cirrus_proto::Reason::SqlKilled) if `killed` was set, and otherwise with the reason of the statement that
-    /// failed.
+    /// Fails with [`Reason::CallTimeout`](cirrus_proto::Reason::CallTimeout) if the request's `cpu`
+    /// was used up, with [`Reason::SqlKilled`](cirrus_proto::Reason::SqlKilled) if `killed` was
+    /// set, and otherwise with the reason of the statement that failed.
     fn run(&mut self, transaction: &mut Transaction<'_>, request: SqlRequest<'_>) -> SqlOutcome;
 }
 
@@ -38,6 +40,7 @@ pub struct SqlRequest<'a> {
 pub struct SqlOutcome {
     /// The results, one for each statement.
     pub results: Result<Vec<SqlResult>, Failure>,
-    /// CPU time that was spent on upgrading the database to the current version of its schema. The call is not charged for it.
+    /// CPU time that was spent on upgrading the database to the current version of its schema. The
+    /// call is not charged for it.
     pub upgrade: Duration,
 }

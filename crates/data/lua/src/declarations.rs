@@ -11,8 +11,9 @@
 //! function reserve(item, wanted, note)
 //! ```
 //!
-//! A block of lines that begin with `---` is a declaration if it contains the tag `@procedure`; other comments are ignored. Code is not
-//! parsed, so such lines inside a multi-line string count as well.
+//! A block of lines that begin with `---` is a declaration if it contains the tag `@procedure`;
+//! other comments are ignored. Code is not parsed, so such lines inside a multi-line string count
+//! as well.
 
 use cirrus_proto::Failure;
 use cirrus_proto::v1::{ParameterType, ProcedureDeclaration, ProcedureParameter, Trigger};
@@ -39,9 +40,11 @@ const TYPES: [(&str, ParameterType); 7] = [
     ("map", ParameterType::Map),
 ];
 
-/// Returns the declarations in a source, sorted by name. `exports` lists the functions that the library exports, sorted.
+/// Returns the declarations in a source, sorted by name. `exports` lists the functions that the
+/// library exports, sorted.
 ///
-/// Fails with [`Reason::LibraryInvalid`](cirrus_proto::Reason::LibraryInvalid), and names the line of the mistake.
+/// Fails with [`Reason::LibraryInvalid`](cirrus_proto::Reason::LibraryInvalid), and names the line
+/// of the mistake.
 pub(crate) fn declarations(
     library: &str,
     source: &[u8],

@@ -5,13 +5,15 @@ use std::time::Duration;
 use cirrus_proto::{Failure, Reason};
 use mlua::Error;
 
-/// Maximum length of a script's error message, in bytes. Longer ones are cut, since a script could make them arbitrarily long.
+/// Maximum length of a script's error message, in bytes. Longer ones are cut, since a script could
+/// make them arbitrarily long.
 const MESSAGE_BYTES: usize = 1024;
 
 /// The name of this crate's own Lua code, such as `prelude.luau`, in Luau's messages.
 pub const PRELUDE: &str = "prelude";
 
-/// Luau's message for a failed allocation. It remains the same if a coroutine has turned the memory error into an ordinary one.
+/// Luau's message for a failed allocation. It remains the same if a coroutine has turned the memory
+/// error into an ordinary one.
 pub(crate) const OUT_OF_MEMORY: &str = "not enough memory";
 
 /// The reason why code failed in a virtual machine.
@@ -66,7 +68,8 @@ fn raised(text: &str, library: &str) -> LuaErrorKind {
     if message.ends_with(OUT_OF_MEMORY) {
         return LuaErrorKind::OutOfMemory;
     }
-    // Errors that Luau raises in this crate's own Lua code begin with `prelude:0: `. Remove this prefix, since it means nothing to users.
+    // Errors that Luau raises in this crate's own Lua code begin with `prelude:0: `. Remove this
+    // prefix, since it means nothing to users.
     let message = message
         .strip_prefix(PRELUDE)
         .and_then(|rest| rest.strip_prefix(":0: "))
@@ -78,7 +81,8 @@ fn raised(text: &str, library: &str) -> LuaErrorKind {
             line: Some(line),
         };
     }
-    // The error was raised by this crate's own Lua code, or has no position, so use the innermost stack frame that is in the library.
+    // The error was raised by this crate's own Lua code, or has no position, so use the innermost
+    // stack frame that is in the library.
     match stack
         .lines()
         .find_map(|frame| line_at(frame.trim_start(), library))
@@ -170,7 +174,8 @@ pub fn call_memory(library: &str, function: &str, limit_bytes: usize) -> Failure
         .with("limit", limit_bytes)
 }
 
-/// Returns the failure for a call that returned nil or false although the caller requested the result as text.
+/// Returns the failure for a call that returned nil or false although the caller requested the
+/// result as text.
 pub(crate) fn returned_nothing(nil: bool, in_table: bool) -> Failure {
     let returned = match (nil, in_table) {
         (true, false) => "nil",

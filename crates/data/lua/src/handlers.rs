@@ -5,7 +5,8 @@ use cirrus_proto::{Failure, Reason};
 
 /// Knows the functions that a call may name in `timer.set` and `send`.
 pub trait Handlers: std::fmt::Debug {
-    /// Fails unless the function exists, takes this trigger ([`check_trigger`]), and the running call may have it called with this key.
+    /// Fails unless the function exists, takes this trigger ([`check_trigger`]), and the running
+    /// call may have it called with this key.
     fn check(&self, trigger: Trigger, procedure: &str, key: &[u8]) -> Result<(), Failure>;
 
     /// Fails while a node may run a version that knows neither timers nor collections.
@@ -14,9 +15,11 @@ pub trait Handlers: std::fmt::Debug {
     }
 }
 
-/// Checks that a function may be called by a timer, by a message or, with `Trigger::Unspecified`, directly.
+/// Checks that a function may be called by a timer, by a message or, with `Trigger::Unspecified`,
+/// directly.
 ///
-/// Only messages reach a function that takes messages. Therefore nobody but the cluster can give it a sender.
+/// Only messages reach a function that takes messages. Therefore nobody but the cluster can give it
+/// a sender.
 ///
 /// Fails with [`Reason::PermissionDenied`].
 pub fn check_trigger(
@@ -42,7 +45,8 @@ pub fn check_trigger(
     ))
 }
 
-/// Leaves out the arguments of a timer's call that an ordinary function does not declare, since it would refuse them.
+/// Leaves out the arguments of a timer's call that an ordinary function does not declare, since it
+/// would refuse them.
 pub fn fit_arguments(request: &mut CallRequest, declaration: Option<&ProcedureDeclaration>) {
     let ordinary = declaration.filter(|declaration| declaration.trigger() == Trigger::Unspecified);
     if let Some([only]) = ordinary.map(|declaration| &declaration.parameters[..])

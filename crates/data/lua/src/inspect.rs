@@ -35,21 +35,24 @@ pub struct Inspected {
     pub declarations: Vec<ProcedureDeclaration>,
 }
 
-/// Finds a library by its name and, if the source specifies one, its version. Returns all libraries that it requires, without duplicates,
-/// followed by the library itself.
+/// Finds a library by its name and, if the source specifies one, its version. Returns all libraries
+/// that it requires, without duplicates, followed by the library itself.
 pub type Resolve<'a> = dyn Fn(&str, Option<u64>) -> Result<Vec<LibrarySource>, Failure> + 'a;
 
-/// Compiles a source, runs it in a sandbox with a call's limits and no access to keys, and lists the functions that it exports and the
-/// libraries that it requires.
+/// Compiles a source, runs it in a sandbox with a call's limits and no access to keys, and lists
+/// the functions that it exports and the libraries that it requires.
 ///
-/// A library exports the functions in the table that it returns or, if it returns nothing, the global functions that it defines. Functions
-/// whose names begin with `_` or are not identifiers are not exported.
+/// A library exports the functions in the table that it returns or, if it returns nothing, the
+/// global functions that it defines. Functions whose names begin with `_` or are not identifiers
+/// are not exported.
 ///
-/// Each library that the source requires while it loads is looked up with `resolve`, once for each different argument. A source that keeps
-/// requiring more libraries eventually exceeds the maximum number of libraries or runs out of time.
+/// Each library that the source requires while it loads is looked up with `resolve`, once for each
+/// different argument. A source that keeps requiring more libraries eventually exceeds the maximum
+/// number of libraries or runs out of time.
 ///
-/// Fails with [`Reason::InvalidField`] for an invalid name, [`Reason::LibraryTooLarge`] for a source that is too large, and
-/// [`Reason::LibraryInvalid`] for everything else. If the line of the mistake is known, the `line` metadata contains its number.
+/// Fails with [`Reason::InvalidField`] for an invalid name, [`Reason::LibraryTooLarge`] for a
+/// source that is too large, and [`Reason::LibraryInvalid`] for everything else. If the line of the
+/// mistake is known, the `line` metadata contains its number.
 pub fn inspect(
     name: &str,
     source: &[u8],
@@ -77,7 +80,8 @@ fn load(
         .map_err(|error| invalid(name, &error))?;
     let mut modules = Modules::default();
     let mut requires: Vec<Requirement> = Vec::new();
-    // Run the source until it requires a library that is not loaded yet. Find that library, then run the source again.
+    // Run the source until it requires a library that is not loaded yet. Find that library, then
+    // run the source again.
     let exports = loop {
         let require = machine
             .require(&requires, &modules)

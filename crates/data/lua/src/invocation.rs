@@ -14,7 +14,8 @@ use crate::trace::Trace;
 pub struct Invocation<'a> {
     /// The library that exports the function.
     pub library: &'a LibrarySource,
-    /// All libraries that `library` requires, directly or indirectly. Each comes after those that it requires itself.
+    /// All libraries that `library` requires, directly or indirectly. Each comes after those that
+    /// it requires itself.
     pub required: &'a [LibrarySource],
     /// The function's name.
     pub function: &'a str,
@@ -26,16 +27,18 @@ pub struct Invocation<'a> {
     pub more_keys: &'a [Bytes],
     /// The remaining arguments.
     pub arguments: Arguments<'a>,
-    /// Whether to return a [`CallResult::Value`], which may also be nil or false. Otherwise, a call that returns nil or false fails.
+    /// Whether to return a [`CallResult::Value`], which may also be nil or false. Otherwise, a call
+    /// that returns nil or false fails.
     pub typed_result: bool,
     /// If set, the call can set timers and send messages.
     pub handlers: Option<&'a dyn Handlers>,
     /// If set, records the call's operations.
     pub trace: Option<&'a Trace>,
-    /// Whether the call's writes will be discarded. If so, changes to the extension's state are undone, too.
+    /// Whether the call's writes will be discarded. If so, changes to the extension's state are
+    /// undone, too.
     pub dry_run: bool,
-    /// Maximum elapsed time, even if CPU time is left. After that, the call fails with CALL_TIMEOUT. Set this if other tasks are
-    /// waiting for the call's thread.
+    /// Maximum elapsed time, even if CPU time is left. After that, the call fails with
+    /// CALL_TIMEOUT. Set this if other tasks are waiting for the call's thread.
     pub patience: Option<Duration>,
 }
 
@@ -44,15 +47,16 @@ pub struct Invocation<'a> {
 pub enum Arguments<'a> {
     /// Arguments as Lua strings.
     Strings(&'a [Bytes]),
-    /// Arguments as values with types, nested up to [`VALUE_DEPTH_MAX`](cirrus_proto::value::VALUE_DEPTH_MAX) levels.
+    /// Arguments as values with types, nested up to
+    /// [`VALUE_DEPTH_MAX`](cirrus_proto::value::VALUE_DEPTH_MAX) levels.
     Values(&'a [LuaValue]),
 }
 
 /// A function's result.
 #[derive(Clone, Debug, PartialEq)]
 pub enum CallResult {
-    /// The result as bytes, converted as in Tokyo Tyrant: numbers and strings are unchanged, true becomes "true", and a table becomes its
-    /// first element.
+    /// The result as bytes, converted as in Tokyo Tyrant: numbers and strings are unchanged, true
+    /// becomes "true", and a table becomes its first element.
     Bytes(Bytes),
     /// The exact value, with its type.
     Value(LuaValue),
@@ -63,8 +67,9 @@ pub enum CallResult {
 pub struct CallOutcome {
     /// The function's result.
     pub result: CallResult,
-    /// CPU time that the call used, including the time to load its library. For a call that took less than a tenth of its limit, this is
-    /// the elapsed time instead, since reading the CPU clock would cost more than most calls do.
+    /// CPU time that the call used, including the time to load its library. For a call that took
+    /// less than a tenth of its limit, this is the elapsed time instead, since reading the CPU
+    /// clock would cost more than most calls do.
     pub cpu: Duration,
     /// Memory that the call allocated on the heap, including garbage, in bytes.
     pub memory_bytes: usize,

@@ -1,12 +1,15 @@
-//! Runs Lua procedures: functions of uploaded libraries, which read and write keys and databases on the node that stores them.
+//! Runs Lua procedures: functions of uploaded libraries, which read and write keys and databases on
+//! the node that stores them.
 //!
-//! This crate contains the Luau virtual machines, the limits on scripts, and the functions that scripts can call: the modern API (`kv.get`,
-//! `kv.put`, …; see `api/kv.rs`), and functions that do not access keys, such as `json` and `crypto` (`api/pure.rs`). An [`Extension`] adds
-//! further ones, as `cirrus-lua-tyrant` does. For SQL, this crate only defines an interface, [`SqlDatabases`], which `cirrus-evaluator`
-//! implements.
+//! This crate contains the Luau virtual machines, the limits on scripts, and the functions that
+//! scripts can call: the modern API (`kv.get`, `kv.put`, …; see `api/kv.rs`), and functions that do
+//! not access keys, such as `json` and `crypto` (`api/pure.rs`). An [`Extension`] adds further
+//! ones, as `cirrus-lua-tyrant` does. For SQL, this crate only defines an interface,
+//! [`SqlDatabases`], which `cirrus-evaluator` implements.
 //!
-//! [`inspect()`] checks an upload: the source must compile, load within a call's limits, and export something. It also finds the libraries
-//! that the source requires, and pins their versions. [`Runtime::call`] runs a call in these steps:
+//! [`inspect()`] checks an upload: the source must compile, load within a call's limits, and export
+//! something. It also finds the libraries that the source requires, and pins their versions.
+//! [`Runtime::call`] runs a call in these steps:
 //!
 //! ```text
 //! source ─compile─► bytecode ─load─► main function            cached by library name and version
@@ -17,25 +20,30 @@
 //! ```
 //!
 //! Invariants:
-//! - Calls share only what they store: keys, databases, and the extension's state in the leader's memory. Each call has its own
-//!   variables, and all objects that calls have in common are read-only.
-//! - Every call ends. Luau interrupts the script regularly to check its CPU time. Once the call has used up its limit, every interrupt
-//!   raises an error, so `pcall` cannot keep the call alive. A call's memory, result and writes are limited, too.
-//! - A call can be watched and killed from other threads ([`CallControl`]). Once a kill is accepted, the call always fails.
-//! - A call writes only through its `Transaction` and to that state. If it fails, the caller discards the transaction and the runtime
-//!   undoes the changes to the state, so nothing remains.
+//! - Calls share only what they store: keys, databases, and the extension's state in the leader's
+//!   memory. Each call has its own variables, and all objects that calls have in common are
+//!   read-only.
+//! - Every call ends. Luau interrupts the script regularly to check its CPU time. Once the call has
+//!   used up its limit, every interrupt raises an error, so `pcall` cannot keep the call alive. A
+//!   call's memory, result and writes are limited, too.
+//! - A call can be watched and killed from other threads ([`CallControl`]). Once a kill is
+//!   accepted, the call always fails.
+//! - A call writes only through its `Transaction` and to that state. If it fails, the caller
+//!   discards the transaction and the runtime undoes the changes to the state, so nothing remains.
 //! - A script can only access the keys and databases that its [`KeyScope`] allows.
 //!
-//! A call may use the clock and random numbers, unlike in systems that run scripts on every replica: only one node runs the call, and the
-//! Raft log carries its effects to the others.
+//! A call may use the clock and random numbers, unlike in systems that run scripts on every
+//! replica: only one node runs the call, and the Raft log carries its effects to the others.
 //!
-//! Luau interrupts a script at function calls, returns, loop iterations and steps of a pattern search. `compiling/` adds safepoints to long
-//! sequences of other instructions. Interrupts do not limit the compiler, so that module also prevents sources from keeping it busy for
-//! long. Users' code is compiled and run on the large stack of `cirrus-guarded-stack`.
+//! Luau interrupts a script at function calls, returns, loop iterations and steps of a pattern
+//! search. `compiling/` adds safepoints to long sequences of other instructions. Interrupts do not
+//! limit the compiler, so that module also prevents sources from keeping it busy for long. Users'
+//! code is compiled and run on the large stack of `cirrus-guarded-stack`.
 //!
 //! Lint, the test runner and the types for editors are in `cirrus-lua-tools`.
 //!
-//! Next stop on a request's path: the executor proposes the transaction's effects to Raft (`cirrus-replication`).
+//! Next stop on a request's path: the executor proposes the transaction's effects to Raft
+//! (`cirrus-replication`).
 
 mod api;
 mod call_log;

@@ -12,7 +12,8 @@ use crate::errors::{library_invalid, syntax_error};
 pub struct LibrarySource {
     /// The library's name: 1 to 64 letters, digits, `_` or `-`.
     pub name: String,
-    /// The version that the upload created. Name and version together identify the source, so code compiled for them can be reused.
+    /// The version that the upload created. Name and version together identify the source, so code
+    /// compiled for them can be reused.
     pub version: u64,
     /// The source text in Luau or Lua 5.1, encoded in UTF-8.
     pub source: Bytes,
@@ -65,7 +66,8 @@ pub fn check_library_name(name: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether a function with this name can be exported. Names that begin with `_` are private, and `require` belongs to the sandbox.
+/// Whether a function with this name can be exported. Names that begin with `_` are private, and
+/// `require` belongs to the sandbox.
 pub(crate) fn is_export_name(name: &str) -> bool {
     name != "require"
         && name.len() <= NAME_CHARACTERS_MAX

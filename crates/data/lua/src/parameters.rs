@@ -32,9 +32,11 @@ impl Checked<'_> {
     }
 }
 
-/// Checks whether a function with this declaration may be called with `key_count` keys and these arguments.
+/// Checks whether a function with this declaration may be called with `key_count` keys and these
+/// arguments.
 ///
-/// Fails with [`Reason::InvalidField`](cirrus_proto::Reason::InvalidField), and names the field and the parameter.
+/// Fails with [`Reason::InvalidField`](cirrus_proto::Reason::InvalidField), and names the field and
+/// the parameter.
 pub fn check_arguments(
     declaration: &ProcedureDeclaration,
     key_count: usize,
@@ -43,9 +45,11 @@ pub fn check_arguments(
     check(declaration, key_count, arguments).map(drop)
 }
 
-/// Checks the number of keys, and the number and types of arguments. Converts strings to the declared types of their parameters.
+/// Checks the number of keys, and the number and types of arguments. Converts strings to the
+/// declared types of their parameters.
 ///
-/// Fails with [`Reason::InvalidField`](cirrus_proto::Reason::InvalidField), and names the field and the parameter.
+/// Fails with [`Reason::InvalidField`](cirrus_proto::Reason::InvalidField), and names the field and
+/// the parameter.
 pub(crate) fn check<'a>(
     declaration: &ProcedureDeclaration,
     key_count: usize,
@@ -176,7 +180,8 @@ fn fits(parameter: &ProcedureParameter, value: &LuaValue) -> bool {
         | (ParameterType::String, Some(Kind::Bytes(_)))
         | (ParameterType::List, Some(Kind::List(_)))
         | (ParameterType::Map, Some(Kind::Map(_))) => true,
-        // Accept a double without a fraction, since Lua and some clients have only one type of number.
+        // Accept a double without a fraction, since Lua and some clients have only one type of
+        // number.
         (ParameterType::Integer, Some(Kind::Double(number))) => {
             number.fract() == 0.0 && number.abs() <= EXACT_INTEGER_MAX as f64
         }
@@ -194,7 +199,8 @@ fn boolean(text: &[u8]) -> Option<Kind> {
     }
 }
 
-/// Parses a finite number. Whole numbers of up to 64 bits are exact; others become the nearest double.
+/// Parses a finite number. Whole numbers of up to 64 bits are exact; others become the nearest
+/// double.
 fn number(text: &[u8]) -> Option<Kind> {
     if let Some(integer) = parse_integer(text) {
         return Some(Kind::Int64(integer));

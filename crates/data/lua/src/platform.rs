@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The clock and random numbers of the operating system or, for repeatable tests, simulated ones. Clones share the same simulation.
+/// The clock and random numbers of the operating system or, for repeatable tests, simulated ones.
+/// Clones share the same simulation.
 #[derive(Clone, Debug, Default)]
 pub struct Platform(Option<Arc<Simulated>>);
 
@@ -16,7 +17,8 @@ struct Simulated {
 }
 
 impl Platform {
-    /// Simulates a clock that only moves when it is set, and random numbers that depend only on the seed.
+    /// Simulates a clock that only moves when it is set, and random numbers that depend only on the
+    /// seed.
     pub fn simulated(now_ms: u64, seed: u64) -> Self {
         Platform(Some(Arc::new(Simulated {
             now_ms: AtomicU64::new(now_ms),
@@ -48,10 +50,12 @@ impl Platform {
 
     /// Returns a random number. Scripts cannot predict it, except in tests.
     pub(crate) fn random(&self) -> u64 {
-        /// The increment of SplitMix64, a random number generator. It is odd, so that the state only repeats after all 2^64 values.
+        /// The increment of SplitMix64, a random number generator. It is odd, so that the state
+        /// only repeats after all 2^64 values.
         const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
         match &self.0 {
-            // The standard library hashes with random keys, so the result is unpredictable enough for this.
+            // The standard library hashes with random keys, so the result is unpredictable enough
+            // for this.
             None => RandomState::new().hash_one(()),
             Some(simulated) => {
                 let mut mixed = simulated.random.fetch_add(STEP, Relaxed).wrapping_add(STEP);

@@ -1,4 +1,5 @@
-//! Runs calls: takes a library's source, a function's name and arguments, and returns a result or a failure.
+//! Runs calls: takes a library's source, a function's name and arguments, and returns a result or a
+//! failure.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -36,8 +37,8 @@ const GARBAGE_BYTES: usize = 512 * 1024;
 /// Maximum total size of the bytecode that a runtime keeps, in bytes.
 const BYTECODE_BYTES_KEPT: usize = 32 * 1024 * 1024;
 
-/// Runs calls, one at a time. It keeps the recently compiled libraries, and a Luau virtual machine, which it creates for the first call and
-/// replaces whenever a call is killed.
+/// Runs calls, one at a time. It keeps the recently compiled libraries, and a Luau virtual machine,
+/// which it creates for the first call and replaces whenever a call is killed.
 pub struct Runtime {
     limits: Limits,
     control: Arc<CallControl>,
@@ -57,7 +58,8 @@ pub struct Runtime {
     state: Box<dyn ExtensionState>,
 }
 
-/// Checks at compile time that a runtime can move between threads, since a shard's calls do not all run on the same thread.
+/// Checks at compile time that a runtime can move between threads, since a shard's calls do not all
+/// run on the same thread.
 const _: () = {
     const fn can_be_sent<T: Send>() {}
     can_be_sent::<Runtime>();
@@ -107,7 +109,8 @@ impl Runtime {
         }
     }
 
-    /// Creates the virtual machine in advance, so that the first call takes no longer than later ones.
+    /// Creates the virtual machine in advance, so that the first call takes no longer than later
+    /// ones.
     pub fn warm_up(&mut self) -> Result<(), Failure> {
         if self.machine.is_none() {
             let machine =
@@ -132,7 +135,8 @@ impl Runtime {
         self.control.clone()
     }
 
-    /// Returns the CPU time that the last call used, even if it failed, measured like [`CallOutcome::cpu`].
+    /// Returns the CPU time that the last call used, even if it failed, measured like
+    /// [`CallOutcome::cpu`].
     pub fn cpu_of_last_call(&self) -> Duration {
         self.cpu
     }
@@ -142,15 +146,19 @@ impl Runtime {
         self.memory_bytes
     }
 
-    /// Calls the function with the keys and arguments in a new environment, and enforces its declaration. The function's writes go to
-    /// `transaction`, either directly or through `databases`. A read-only function cannot write.
+    /// Calls the function with the keys and arguments in a new environment, and enforces its
+    /// declaration. The function's writes go to `transaction`, either directly or through
+    /// `databases`. A read-only function cannot write.
     ///
-    /// If this fails, `transaction` may hold some of the call's writes: discard it, so that the call has no effect.
+    /// If this fails, `transaction` may hold some of the call's writes: discard it, so that the
+    /// call has no effect.
     ///
-    /// Fails with [`Reason::InvalidField`] if the declaration does not allow the arguments, and with [`Reason::LibraryInvalid`] if
-    /// [`inspect`](crate::inspect) would refuse the source. If an operation on a key or a database fails and the script does not catch the
-    /// error, the call fails with the operation's reason. The other reasons are [`Reason::FunctionNotFound`], [`Reason::ProcedureFailed`]
-    /// (the message begins with `library:line:`), [`Reason::ProcedureReturnedNothing`], [`Reason::CallTimeout`], [`Reason::CallKilled`],
+    /// Fails with [`Reason::InvalidField`] if the declaration does not allow the arguments, and
+    /// with [`Reason::LibraryInvalid`] if [`inspect`](crate::inspect) would refuse the source. If
+    /// an operation on a key or a database fails and the script does not catch the error, the call
+    /// fails with the operation's reason. The other reasons are [`Reason::FunctionNotFound`],
+    /// [`Reason::ProcedureFailed`] (the message begins with `library:line:`),
+    /// [`Reason::ProcedureReturnedNothing`], [`Reason::CallTimeout`], [`Reason::CallKilled`],
     /// [`Reason::CallMemory`], [`Reason::ResultTooLarge`] and [`Reason::ReadOnly`].
     pub fn call(
         &mut self,
@@ -183,7 +191,8 @@ impl Runtime {
             ..invocation
         };
         transaction.set_read_only(declaration.is_some_and(|declaration| declaration.read_only));
-        // A script may be hostile, and might find a bug in the virtual machine. A panic there must end only the call, not the shard.
+        // A script may be hostile, and might find a bug in the virtual machine. A panic there must
+        // end only the call, not the shard.
         self.control.begin(&invocation);
         let attempt = || self.attempt(invocation, transaction, scope, databases);
         let called = catch_unwind(AssertUnwindSafe(|| cirrus_guarded_stack::run(attempt)));
@@ -309,10 +318,11 @@ impl Runtime {
         let memory_bytes = machine.taken_bytes();
         (self.cpu, self.memory_bytes) = (cpu, memory_bytes);
         let was_killed = self.control.killed().load(Ordering::Relaxed);
-        // Asked once. If its patience ended between two readings of the clock, a quick call would time out instead of moving.
+        // Asked once. If its patience ended between two readings of the clock, a quick call would
+        // time out instead of moving.
         let is_exhausted = budget.is_exhausted();
-        // If a call was stopped because other tasks must not wait for it or for the disk, or if its run is discarded, it will run again and
-        // log the same lines, so do not write them now.
+        // If a call was stopped because other tasks must not wait for it or for the disk, or if its
+        // run is discarded, it will run again and log the same lines, so do not write them now.
         let moves = invocation.patience.is_some() && (is_exhausted || access.fault.is_some());
         if moves && !was_killed {
             access.transaction.scheduling().request_own_thread();
@@ -355,8 +365,8 @@ impl Runtime {
         }
     }
 
-    /// Whether all these libraries are already compiled and loaded. If not, a call may exceed its [`Invocation::patience`], which does not
-    /// limit compiling and loading.
+    /// Whether all these libraries are already compiled and loaded. If not, a call may exceed its
+    /// [`Invocation::patience`], which does not limit compiling and loading.
     pub fn has_loaded<'a>(&self, libraries: impl IntoIterator<Item = &'a LibrarySource>) -> bool {
         let is_loaded = |library| {
             self.libraries
@@ -391,8 +401,8 @@ impl Runtime {
         Ok(())
     }
 
-    /// Collects the garbage of past calls once there is a lot of it. Luau's own collector only runs during calls that allocate a lot of
-    /// memory themselves.
+    /// Collects the garbage of past calls once there is a lot of it. Luau's own collector only runs
+    /// during calls that allocate a lot of memory themselves.
     fn collect_garbage_if_due(&mut self) {
         let Some(machine) = &self.machine else { return };
         let limit = self.limits.call_memory_bytes;
@@ -408,7 +418,8 @@ impl Runtime {
         }
     }
 
-    /// Ends a call that [`cirrus_guarded_stack::supervise`] has aborted. Leaks all that the call may have left half changed.
+    /// Ends a call that [`cirrus_guarded_stack::supervise`] has aborted. Leaks all that the call
+    /// may have left half changed.
     pub fn reset_after_abort(&mut self) {
         std::mem::forget(self.machine.take());
         std::mem::forget(std::mem::take(&mut self.libraries));
@@ -464,8 +475,8 @@ fn loaded<'a>(
     }
 }
 
-/// Whether a call that failed for this reason may leave its virtual machine in a state that is unfit for the next call: with a full heap,
-/// or interrupted at any point.
+/// Whether a call that failed for this reason may leave its virtual machine in a state that is
+/// unfit for the next call: with a full heap, or interrupted at any point.
 fn is_kill(reason: Reason) -> bool {
     matches!(
         reason,
@@ -473,8 +484,9 @@ fn is_kill(reason: Reason) -> bool {
     )
 }
 
-/// Creates the failure of a call that ended with an uncaught error. If an operation on a key or a database raised the error, the call fails
-/// with that operation's reason, and the message names the script's line.
+/// Creates the failure of a call that ended with an uncaught error. If an operation on a key or a
+/// database raised the error, the call fails with that operation's reason, and the message names
+/// the script's line.
 fn call_failed(
     library: &str,
     message: String,
@@ -499,7 +511,8 @@ fn call_failed(
     }
 }
 
-/// Returns the exported function with this name, if there is one. Fields that the table only inherits through a metatable are not exports.
+/// Returns the exported function with this name, if there is one. Fields that the table only
+/// inherits through a metatable are not exports.
 fn exported(exports: &mlua::Table, function: &str) -> mlua::Result<Option<Function>> {
     if !is_export_name(function) {
         return Ok(None);

@@ -1,14 +1,15 @@
 //! Converts Lua values to the bytes that are stored and returned.
 //!
-//! Strings are bytes and remain unchanged. Numbers are written as Lua's `tostring` writes them, except that whole numbers below 2^63 are
-//! written in full, for example 12345678901234568. Luau would write 1.2345678901234568e+16, and Lua 5.1 would lose digits:
-//! 1.2345678901235e+16.
+//! Strings are bytes and remain unchanged. Numbers are written as Lua's `tostring` writes them,
+//! except that whole numbers below 2^63 are written in full, for example 12345678901234568. Luau
+//! would write 1.2345678901234568e+16, and Lua 5.1 would lose digits: 1.2345678901235e+16.
 
 use bytes::Bytes;
 use cirrus_kv::parse_integer;
 use mlua::{Lua, Value};
 
-/// Lua numbers are doubles, which represent every whole number up to this one exactly. The same holds for negative numbers.
+/// Lua numbers are doubles, which represent every whole number up to this one exactly. The same
+/// holds for negative numbers.
 pub(crate) const EXACT_INTEGER_MAX: i64 = 1 << 53;
 
 /// Returns the bytes of a string or number; `None` for any other type.
@@ -25,7 +26,8 @@ pub fn text(lua: &Lua, value: &Value) -> mlua::Result<Option<Bytes>> {
     })
 }
 
-/// Converts a signed 64-bit number for Lua: to a number if a double represents it exactly, otherwise to decimal text.
+/// Converts a signed 64-bit number for Lua: to a number if a double represents it exactly,
+/// otherwise to decimal text.
 pub(crate) fn exact_integer(lua: &Lua, integer: i64) -> mlua::Result<Value> {
     if (-EXACT_INTEGER_MAX..=EXACT_INTEGER_MAX).contains(&integer) {
         return Ok(Value::Integer(integer));
@@ -33,7 +35,8 @@ pub(crate) fn exact_integer(lua: &Lua, integer: i64) -> mlua::Result<Value> {
     lua.create_string(integer.to_string()).map(Value::String)
 }
 
-/// Converts a number without a fraction, or decimal text, to a whole number. Returns `None` for any other value.
+/// Converts a number without a fraction, or decimal text, to a whole number. Returns `None` for any
+/// other value.
 pub fn integer(value: &Value) -> Option<i64> {
     match value {
         Value::Integer(integer) => Some(*integer),
@@ -43,7 +46,8 @@ pub fn integer(value: &Value) -> Option<i64> {
     }
 }
 
-/// Returns a value's type for a message. mlua has a separate type for whole numbers, but scripts do not.
+/// Returns a value's type for a message. mlua has a separate type for whole numbers, but scripts do
+/// not.
 pub fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Integer(_) => "number",

@@ -9,7 +9,8 @@
 //! | list | table with the keys 1 to n, marked as a JSON array |
 //! | map | table whose keys are strings |
 //!
-//! In the other direction, a whole number becomes an int64, and a table becomes a list or a map by the same rules as in `json.encode`.
+//! In the other direction, a whole number becomes an int64, and a table becomes a list or a map by
+//! the same rules as in `json.encode`.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,8 @@ use crate::path::{Step, shortened};
 use crate::text::{EXACT_INTEGER_MAX, type_name};
 use crate::walk::{Shape, Walk};
 
-/// Number of bytes that each value adds to the size of a result, in addition to the contents of strings.
+/// Number of bytes that each value adds to the size of a result, in addition to the contents of
+/// strings.
 const VALUE_BYTES: usize = 8;
 
 /// Converts an argument to Lua.
@@ -61,7 +63,8 @@ pub fn to_lua(context: &Context, lua: &Lua, value: &LuaValue) -> mlua::Result<Re
     }))
 }
 
-/// Converts a value inside a list or a map. Nil becomes `json.null`, since Lua tables cannot contain nil.
+/// Converts a value inside a list or a map. Nil becomes `json.null`, since Lua tables cannot
+/// contain nil.
 fn within(context: &Context, lua: &Lua, value: Option<&LuaValue>) -> mlua::Result<Returned> {
     let value = value.map_or(Ok(Returned::Value(Value::Nil)), |value| {
         to_lua(context, lua, value)
@@ -72,9 +75,11 @@ fn within(context: &Context, lua: &Lua, value: Option<&LuaValue>) -> mlua::Resul
     })
 }
 
-/// Converts a result. Its size must not exceed `bytes_max`: each value counts as 8 bytes, plus the length if it is a string.
+/// Converts a result. Its size must not exceed `bytes_max`: each value counts as 8 bytes, plus the
+/// length if it is a string.
 ///
-/// Fails with [`Reason::ResultTooLarge`], and with [`Reason::ProcedureFailed`] for values that cannot be converted, such as functions.
+/// Fails with [`Reason::ResultTooLarge`], and with [`Reason::ProcedureFailed`] for values that
+/// cannot be converted, such as functions.
 pub fn from_lua(
     context: &Context,
     value: &Value,

@@ -22,7 +22,8 @@ pub(crate) struct Walk<'a> {
 
 /// Whether a table counts as a list or a map.
 pub(crate) enum Shape {
-    /// A list with this many elements. The table may have other keys, too, which the caller must check.
+    /// A list with this many elements. The table may have other keys, too, which the caller must
+    /// check.
     List(usize),
     Map,
 }
@@ -43,8 +44,9 @@ impl<'a> Walk<'a> {
         self.ticks.tick(self.context)
     }
 
-    /// Enters a table. The caller must call [`leave`](Self::leave) when it has finished with the table. If the table cannot be entered,
-    /// fails with the reason. A table is a list if its length is not 0 or if it is marked as an array. Any other table is a map.
+    /// Enters a table. The caller must call [`leave`](Self::leave) when it has finished with the
+    /// table. If the table cannot be entered, fails with the reason. A table is a list if its
+    /// length is not 0 or if it is marked as an array. Any other table is a map.
     pub(crate) fn enter(&mut self, table: &Table) -> Result<Shape, String> {
         let identity = table.to_pointer();
         if self.open.contains(&identity) {

@@ -39,7 +39,8 @@ pub struct Context<'a, 'v> {
 }
 
 impl<'a, 'v> Context<'a, 'v> {
-    /// Creates a context for the whole keyspace. Work is counted in bytes that are read, each of which takes about a nanosecond.
+    /// Creates a context for the whole keyspace. Work is counted in bytes that are read, each of
+    /// which takes about a nanosecond.
     pub fn new(tx: &'a mut Transaction<'v>, scope: &'a dyn KeyScope, work_max: usize) -> Self {
         let (prefix, home) = (Bytes::new(), names::FIRST_DATABASE);
         Context {
@@ -71,7 +72,8 @@ impl<'a, 'v> Context<'a, 'v> {
         self.tx
     }
 
-    /// Runs a command, whose row [`find`](crate::table::find) has returned. A blocking one answers at once.
+    /// Runs a command, whose row [`find`](crate::table::find) has returned. A blocking one answers
+    /// at once.
     ///
     /// # Errors
     /// See [`Error`].
@@ -90,7 +92,8 @@ impl<'a, 'v> Context<'a, 'v> {
         run(self, words)
     }
 
-    /// If other tasks wait for this thread, ends the run, and has the executor repeat it on the shard's own.
+    /// If other tasks wait for this thread, ends the run, and has the executor repeat it on the
+    /// shard's own.
     pub(crate) fn require_own_thread(&self) -> Result<()> {
         let scheduling = self.tx.scheduling();
         if scheduling.is_thread_shared() {
@@ -128,7 +131,8 @@ impl<'a, 'v> Context<'a, 'v> {
         Ok(())
     }
 
-    /// A stable sort that can be stopped. It sorts ever longer runs, in which the standard library finds and merges the shorter ones.
+    /// A stable sort that can be stopped. It sorts ever longer runs, in which the standard library
+    /// finds and merges the shorter ones.
     pub(crate) fn sort_by<T>(
         &self,
         elements: &mut [T],

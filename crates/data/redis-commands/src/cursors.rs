@@ -11,7 +11,8 @@ const ENTRY_BYTES: usize = 256;
 /// A scan's next key and, in a Redis Cluster, its slots.
 type Position = (Bytes, Vec<SlotRange>);
 
-/// The keys at which recent scans go on. A scan whose cursor is forgotten begins again, which SCAN allows: it may repeat keys.
+/// The keys at which recent scans go on. A scan whose cursor is forgotten begins again, which SCAN
+/// allows: it may repeat keys.
 #[derive(Default)]
 pub struct Cursors {
     positions: FairCache<Position, BYTES_MAX>,
@@ -22,7 +23,8 @@ fn size((next_key, slots): &Position) -> usize {
 }
 
 impl Cursors {
-    /// Returns a cursor. It cannot be guessed, and JavaScript's and Lua 5.1's numbers print it exactly.
+    /// Returns a cursor. It cannot be guessed, and JavaScript's and Lua 5.1's numbers print it
+    /// exactly.
     pub fn add(
         &mut self,
         tenant: Tenant,

@@ -8,7 +8,8 @@ use cirrus_proto::{Failure, Reason};
 /// Why a command does not succeed.
 #[derive(Clone, Debug)]
 pub enum Error {
-    /// One of Redis's errors, beginning with its code. A transaction goes on after it, and a script can catch it.
+    /// One of Redis's errors, beginning with its code. A transaction goes on after it, and a script
+    /// can catch it.
     Reply(Cow<'static, str>),
     /// A limit, a missing right, or a fault of the node. It ends the whole transaction or script.
     Failure(Box<Failure>),

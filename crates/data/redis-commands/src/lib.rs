@@ -7,11 +7,14 @@
 //! ```
 //!
 //! Invariants:
-//! - A command that answers with one of Redis's errors has changed nothing. After an [`Error::Failure`], the caller must roll back.
+//! - A command that answers with one of Redis's errors has changed nothing. After an
+//!   [`Error::Failure`], the caller must roll back.
 //! - Every key passes the [`Context`], which checks the rights to it.
-//! - A command's work is counted, which bounds its memory. Each step also asks a [`TimeLimit`], which measures its time.
+//! - A command's work is counted, which bounds its memory. Each step also asks a [`TimeLimit`],
+//!   which measures its time.
 //!
-//! `cirrus-lua-redis` adds scripts, and `cirrus-redis` serves connections. Replies and error texts are those of Redis 7.0.
+//! `cirrus-lua-redis` adds scripts, and `cirrus-redis` serves connections. Replies and error texts
+//! are those of Redis 7.0.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod arguments;

@@ -36,7 +36,8 @@ pub fn database_of(prefix: &[u8]) -> Option<i64> {
     (0..DATABASES).contains(&index).then_some(index)
 }
 
-/// Returns the prefix after a SELECT. One user's Redis, and the whole keyspace, have only database 0.
+/// Returns the prefix after a SELECT. One user's Redis, and the whole keyspace, have only
+/// database 0.
 pub fn select(prefix: &Bytes, index: &[u8]) -> Result<Bytes> {
     let (index, is_numbered) = (
         arguments::within(index, i32::MIN.into(), i32::MAX.into())?,

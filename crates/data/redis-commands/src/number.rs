@@ -33,8 +33,8 @@ fn trimmed(digits: &str) -> String {
     .to_owned()
 }
 
-/// Adds two numbers, each given as text and as its value. Redis uses C's `long double`, so that 0.1 + 0.2 gives 0.3. Rust has none, so
-/// this adds decimals wherever they fit.
+/// Adds two numbers, each given as text and as its value. Redis uses C's `long double`, so that
+/// 0.1 + 0.2 gives 0.3. Rust has none, so this adds decimals wherever they fit.
 pub(crate) fn decimal_sum(terms: [(&[u8], f64); 2]) -> crate::Result<String> {
     let approximate = terms[0].1 + terms[1].1;
     crate::error::ensure(

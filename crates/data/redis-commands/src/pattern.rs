@@ -1,4 +1,5 @@
-//! Redis's glob patterns: `*`, `?`, `[a-z]`, `[^a]` and `\`. Libraries for paths treat slashes, and malformed patterns, differently.
+//! Redis's glob patterns: `*`, `?`, `[a-z]`, `[^a]` and `\`. Libraries for paths treat slashes, and
+//! malformed patterns, differently.
 
 use std::convert::Infallible;
 

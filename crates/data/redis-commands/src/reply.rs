@@ -9,7 +9,8 @@ use crate::number::format_double;
 /// Deeper replies are not decoded.
 const DEPTH_MAX: usize = 128;
 
-/// A command's reply. RESP2 lacks most of these types, and has strings, integers and arrays in their place.
+/// A command's reply. RESP2 lacks most of these types, and has strings, integers and arrays in
+/// their place.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     /// No string.
@@ -161,8 +162,9 @@ impl Reply {
         }
     }
 
-    /// Returns the total length of the bulk strings, which is a lower bound for the reply in RESP. They may all share their memory, so a
-    /// reply that was quick to build can take a hundred megabytes to encode.
+    /// Returns the total length of the bulk strings, which is a lower bound for the reply in RESP.
+    /// They may all share their memory, so a reply that was quick to build can take a hundred
+    /// megabytes to encode.
     pub(crate) fn bulk_bytes(&self) -> usize {
         match self {
             Reply::Bulk(bytes) => bytes.len(),
@@ -177,7 +179,8 @@ impl Reply {
         out.into()
     }
 
-    /// Reads the first reply, and returns it with its length; `None` if it is incomplete or malformed.
+    /// Reads the first reply, and returns it with its length; `None` if it is incomplete or
+    /// malformed.
     pub fn decode(input: &Bytes) -> Option<(Reply, usize)> {
         let mut rest = input.clone();
         Some((decode(&mut rest, DEPTH_MAX)?, input.len() - rest.len()))

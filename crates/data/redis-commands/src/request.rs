@@ -1,7 +1,7 @@
 //! Reads and writes requests: arrays of bulk strings, or inline commands.
 //!
-//! The parsers in libraries allocate what a length announces, or recurse without a limit. This one allocates nothing before a request is
-//! complete, and reads no byte twice while it waits.
+//! The parsers in libraries allocate what a length announces, or recurse without a limit. This one
+//! allocates nothing before a request is complete, and reads no byte twice while it waits.
 
 use bytes::Bytes;
 
@@ -43,7 +43,8 @@ pub struct Framer {
 }
 
 impl Framer {
-    /// Returns the length of the first request, once it is complete. Until then, `input` must only grow.
+    /// Returns the length of the first request, once it is complete. Until then, `input` must only
+    /// grow.
     ///
     /// # Errors
     /// Redis's protocol errors, after which the connection must be closed.
@@ -91,7 +92,8 @@ impl Framer {
     }
 }
 
-/// Returns the number in a header, if it is one, and the header's length; `None` if it is incomplete.
+/// Returns the number in a header, if it is one, and the header's length; `None` if it is
+/// incomplete.
 fn header(input: &[u8]) -> Option<(Option<i64>, usize)> {
     match input
         .iter()
@@ -126,7 +128,8 @@ pub fn words(request: &Bytes) -> Result<Vec<Bytes>> {
     Ok(words)
 }
 
-/// Returns how many words the first request announces, without reading them; 0 for an inline or malformed one.
+/// Returns how many words the first request announces, without reading them; 0 for an inline or
+/// malformed one.
 pub(crate) fn announced_words(requests: &[u8]) -> usize {
     match header(requests) {
         Some((Some(count @ 0..=ARGUMENTS_MAX), _)) if requests.starts_with(b"*") => count as usize,
@@ -193,7 +196,8 @@ fn inline_words(mut line: &[u8]) -> Option<Vec<Bytes>> {
     Some(words)
 }
 
-/// For fuzzing: checks that a request is the same whether it arrives whole or byte by byte, and that it survives being written again.
+/// For fuzzing: checks that a request is the same whether it arrives whole or byte by byte, and
+/// that it survives being written again.
 #[doc(hidden)]
 pub fn fuzz(input: &[u8]) {
     let (mut framer, limit) = (Framer::default(), 1 << 12);

@@ -18,7 +18,8 @@ use crate::time_limit::RequestClock;
 use crate::watches::MissingKeys;
 use crate::{Context, Cursors, Error, Kind, Reply, Result, Spec, request, table};
 
-/// A request takes no further unit after this much work, or after this many bytes of writes and replies.
+/// A request takes no further unit after this much work, or after this many bytes of writes and
+/// replies.
 const WORK_TARGET: usize = 2 << 20;
 const BYTES_TARGET: usize = 512 << 10;
 /// A unit may handle this many times as much as it may write.
@@ -28,9 +29,11 @@ const WORK_PER_WRITTEN_BYTE: usize = 64;
 const SHARED_THREAD_TIME: Duration = Duration::from_millis(4);
 /// On a thread of its own, a request takes no further unit after this much CPU time.
 const TIME_TARGET: Duration = Duration::from_millis(20);
-/// A unit gets this much CPU time however little procedures get, so that every stored element can be read and removed.
+/// A unit gets this much CPU time however little procedures get, so that every stored element can
+/// be read and removed.
 const UNIT_TIME_MIN: Duration = Duration::from_millis(150);
-/// A script gets this many times the time of a procedure, since those of job queues move thousands of jobs at once.
+/// A script gets this many times the time of a procedure, since those of job queues move thousands
+/// of jobs at once.
 pub const SCRIPT_CPU_FACTOR: u64 = 10;
 
 /// Identifies callers who may know each other's data. Only their scripts may share memory.
@@ -74,9 +77,11 @@ impl Scope for cirrus_kv::AnyKey {}
 /// How long a request may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pace {
-    /// Like `Brief`, but outside the executor, with a runner that is then dropped. Any failure means that the executor must run it.
+    /// Like `Brief`, but outside the executor, with a runner that is then dropped. Any failure
+    /// means that the executor must run it.
     Read,
-    /// Other tasks wait for its thread. If it has a script or much work, it asks the scheduler for the shard's own thread.
+    /// Other tasks wait for its thread. If it has a script or much work, it asks the scheduler for
+    /// the shard's own thread.
     Brief,
     /// As long as the limits allow.
     Patient,
@@ -84,7 +89,8 @@ pub enum Pace {
 
 /// Surrounds each command that compiles or runs a script.
 pub trait ScriptSupervisor {
-    /// Calls `work` once, unless it refuses the script. `script` is its digest, or its function's name.
+    /// Calls `work` once, unless it refuses the script. `script` is its digest, or its function's
+    /// name.
     ///
     /// # Errors
     /// If `work` has not run to its end.
@@ -127,7 +133,8 @@ impl<S: Scripts> Runner<S> {
         self.missing.begin_command(tx);
     }
 
-    /// Drops the cursors of erased users, and all compiled scripts, whose sources come with each request anyway.
+    /// Drops the cursors of erased users, and all compiled scripts, whose sources come with each
+    /// request anyway.
     pub fn forget_users(&mut self, is_erased: &dyn Fn(&[u8]) -> bool)
     where
         S: Default,
@@ -244,7 +251,8 @@ fn unit_time(limits: &Limits) -> Duration {
     Duration::from_millis(limits.call_cpu_ms).max(UNIT_TIME_MIN)
 }
 
-/// Identifies a command's script by its digest, however it is sent, or a function by its name. `None` if no code runs.
+/// Identifies a command's script by its digest, however it is sent, or a function by its name.
+/// `None` if no code runs.
 fn script_id(spec: &Spec, words: &[Bytes]) -> Option<Vec<u8>> {
     match spec.name {
         "function|delete" | "function|flush" => None,
@@ -290,8 +298,8 @@ impl Unit<'_> {
         let (mut commands, mut replies, mut bytes) =
             (self.unit.commands.clone(), Vec::with_capacity(1), 0);
         while !commands.is_empty() {
-            // Splitting is work beside the command's own, and cannot be stopped. Counted in advance, it runs on the clock, and a long
-            // one never on a shared thread.
+            // Splitting is work beside the command's own, and cannot be stopped. Counted in
+            // advance, it runs on the clock, and a long one never on a shared thread.
             cx.spend(request::announced_words(&commands) * ELEMENT_WORK)?;
             let words = request::take(&mut commands)?;
 
@@ -338,7 +346,8 @@ impl Unit<'_> {
                 Err(Failure::internal("only the executor runs scripts").into())
             }
             (_, Some(scripts)) => {
-                // The request's own key may be that of another command, which was only sent together with this one.
+                // The request's own key may be that of another command, which was only sent
+                // together with this one.
                 let key = match spec.keys_of(words).next() {
                     Some(first) => cx.stored_key(first),
                     None if cx.prefix.is_empty() => self.request.key.clone(),

@@ -56,7 +56,8 @@ pub enum Keys {
 }
 
 impl Spec {
-    /// Returns a command's keys, as far as it is well-formed. Those in options, as after STORE, are left out.
+    /// Returns a command's keys, as far as it is well-formed. Those in options, as after STORE, are
+    /// left out.
     pub fn keys_of<'a>(&self, words: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let counted = |at: usize| {
             (

@@ -1,4 +1,5 @@
-//! All commands. Dispatch, routing, rights, COMMAND and the list in the documentation come from these rows.
+//! All commands. Dispatch, routing, rights, COMMAND and the list in the documentation come from
+//! these rows.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,5 @@
-//! Stops commands by the clock. Counted work is an estimate, which data of an unusual shape can make wrong by orders of magnitude.
+//! Stops commands by the clock. Counted work is an estimate, which data of an unusual shape can
+//! make wrong by orders of magnitude.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -6,7 +7,8 @@ use std::time::Duration;
 use cirrus_platform::threads;
 use cirrus_proto::{Failure, Reason};
 
-/// Reading the CPU clock is a system call. It is first made after this much work, so a small request makes none.
+/// Reading the CPU clock is a system call. It is first made after this much work, so a small
+/// request makes none.
 const WORK_BETWEEN_READINGS: usize = 32 << 10;
 /// A step counts at least this much towards the next reading, whatever its estimate.
 const STEP_WORK_MIN: usize = 256;
@@ -20,7 +22,8 @@ pub trait TimeLimit {
     fn check(&self, work: usize) -> Result<(), Failure>;
 }
 
-/// Measures a request with its thread's CPU clock, so that neither the disk nor a busy machine makes it fail.
+/// Measures a request with its thread's CPU clock, so that neither the disk nor a busy machine
+/// makes it fail.
 #[derive(Default)]
 pub(crate) struct RequestClock {
     work_since_reading: Cell<usize>,
@@ -41,7 +44,8 @@ impl RequestClock {
         self.is_exceeded.set(false);
     }
 
-    /// Changes the limit before a script. Also starts the clock, since a script can run for long without a step.
+    /// Changes the limit before a script. Also starts the clock, since a script can run for long
+    /// without a step.
     pub(crate) fn raise_limit(&self, limit: Duration) {
         self.limit.set(limit);
         if self.first_reading.get().is_none() {

@@ -1,5 +1,6 @@
-//! WATCH. A key's version shows whether it has changed. A missing key has none, and may have been created and deleted again, so the leader
-//! gives it a negative token, which it forgets when the key is written. Forgetting too much only makes an EXEC fail, and its client retry.
+//! WATCH. A key's version shows whether it has changed. A missing key has none, and may have been
+//! created and deleted again, so the leader gives it a negative token, which it forgets when the
+//! key is written. Forgetting too much only makes an EXEC fail, and its client retry.
 
 use std::hash::BuildHasher as _;
 
@@ -44,7 +45,8 @@ impl MissingKeys {
         token
     }
 
-    /// Forgets everything if another leader has written since. A transaction across shards raises the revision by itself.
+    /// Forgets everything if another leader has written since. A transaction across shards raises
+    /// the revision by itself.
     pub(crate) fn begin_command(&mut self, tx: &Transaction<'_>) {
         self.now_ms = tx.now_ms();
         if tx.replay().is_some() {

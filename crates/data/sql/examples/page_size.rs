@@ -1,4 +1,5 @@
-//! Measures the cost of different page sizes for docs/decisions/0018: bytes stored and replicated, and time.
+//! Measures the cost of different page sizes for docs/decisions/0018: bytes stored and replicated,
+//! and time.
 //!
 //! `cargo run --release -p cirrus-sql --example page_size`
 
@@ -36,7 +37,8 @@ impl Shard {
         }
     }
 
-    /// Executes a statement. Returns the size of its effects' keys and values, and the number of effects.
+    /// Executes a statement. Returns the size of its effects' keys and values, and the number of
+    /// effects.
     fn execute(&mut self, statement: Statement) -> (usize, usize) {
         let limits = Limits {
             write_set_bytes: 1 << 30,

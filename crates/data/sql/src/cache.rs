@@ -8,9 +8,10 @@ use crate::sqlite::connection::OwnedConnection;
 /// An open database.
 pub(crate) struct Open {
     pub(crate) connection: OwnedConnection,
-    /// The generation of the pages in the connection's memory. Every change to the stored pages gives the database a new generation. The
-    /// connection may only be used while the two generations are equal. They differ after an abandoned transaction, another node's writes,
-    /// or an import.
+    /// The generation of the pages in the connection's memory. Every change to the stored pages
+    /// gives the database a new generation. The connection may only be used while the two
+    /// generations are equal. They differ after an abandoned transaction, another node's writes, or
+    /// an import.
     pub(crate) generation: u64,
     /// Memory that SQLite uses for the database, in bytes.
     pub(crate) held_bytes: i64,
@@ -36,14 +37,16 @@ impl OpenDatabases {
         }
     }
 
-    /// Removes a database from the cache, and returns it if it has this generation. Otherwise closes it.
+    /// Removes a database from the cache, and returns it if it has this generation. Otherwise
+    /// closes it.
     pub(crate) fn take(&mut self, id: &DatabaseId, generation: u64) -> Option<Open> {
         let open = self.open.remove(id)?;
         self.held_bytes -= open.held_bytes;
         (open.generation == generation).then_some(open)
     }
 
-    /// Keeps a database open. If the open databases then exceed a limit, closes the least recently used ones.
+    /// Keeps a database open. If the open databases then exceed a limit, closes the least recently
+    /// used ones.
     pub(crate) fn put(&mut self, id: &DatabaseId, database: Open) {
         self.held_bytes += database.held_bytes;
         if let Some(older) = self.open.insert(id.clone(), database) {

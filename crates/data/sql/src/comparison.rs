@@ -12,7 +12,8 @@ use crate::text::ddl::quoted;
 use crate::{Cell, DatabaseId, Databases, Part, Request, Statement};
 
 impl Databases {
-    /// Returns the tables whose rows differ. A side without a database has no rows. Fails like [`Databases::query`].
+    /// Returns the tables whose rows differ. A side without a database has no rows. Fails like
+    /// [`Databases::query`].
     pub fn compare(
         &mut self,
         present: Option<(&dyn View, &DatabaseId)>,

@@ -57,7 +57,8 @@ pub struct Databases {
     preparation: Preparation,
 }
 
-/// Checks at compile time that the databases can move between threads, since they move together with their executor.
+/// Checks at compile time that the databases can move between threads, since they move together
+/// with their executor.
 const _: () = {
     const fn can_be_sent<T: Send>() {}
     can_be_sent::<Databases>();
@@ -77,8 +78,8 @@ struct Evaluated {
 }
 
 impl Databases {
-    /// Creates the databases of a shard, none of which is open yet. Fails with `INTERNAL` if the process used SQLite before
-    /// [`crate::initialize`].
+    /// Creates the databases of a shard, none of which is open yet. Fails with `INTERNAL` if the
+    /// process used SQLite before [`crate::initialize`].
     pub fn new(limits: SqlLimits) -> Result<Databases, Failure> {
         crate::initialize()?;
         if !limits.page_bytes.is_power_of_two() || !(512..=65_536).contains(&limits.page_bytes) {
@@ -102,13 +103,15 @@ impl Databases {
         })
     }
 
-    /// Begins a command. Its requests fail once they have taken `slice` together. They use the `prepared` outcomes that still hold.
+    /// Begins a command. Its requests fail once they have taken `slice` together. They use the
+    /// `prepared` outcomes that still hold.
     pub fn begin_command(&mut self, slice: Option<Duration>, prepared: Option<Prepared>) {
         (self.slice, self.upgrade_slice, self.has_yielded) = (slice, None, false);
         self.preparation = prepared.map_or(Preparation::None, Preparation::Replaying);
     }
 
-    /// Like [`Databases::begin_command`], but only requests that upgrade an existing database have the slice.
+    /// Like [`Databases::begin_command`], but only requests that upgrade an existing database have
+    /// the slice.
     pub fn begin_call(&mut self, upgrade_slice: Option<Duration>, prepared: Option<Prepared>) {
         self.begin_command(None, prepared);
         self.upgrade_slice = upgrade_slice;
@@ -119,7 +122,8 @@ impl Databases {
         self.has_yielded
     }
 
-    /// Returns the work that the last request has left to its caller, as [`Request::staging`] allows. If there is any, ignore its error.
+    /// Returns the work that the last request has left to its caller, as [`Request::staging`]
+    /// allows. If there is any, ignore its error.
     pub fn take_needed_staging(&mut self) -> Staging {
         std::mem::take(&mut self.needed_staging)
     }
@@ -171,12 +175,14 @@ impl Databases {
         self.open.clear();
     }
 
-    /// Runs the statements as one transaction. Writes the changed pages and the database's entry, which records its size and versions, to
-    /// `transaction`. A database that does not exist is treated as empty. The first write creates it. If its dbname has a schema, the first
-    /// request creates it even without a write.
+    /// Runs the statements as one transaction. Writes the changed pages and the database's entry,
+    /// which records its size and versions, to `transaction`. A database that does not exist is
+    /// treated as empty. The first write creates it. If its dbname has a schema, the first request
+    /// creates it even without a write.
     ///
-    /// If this fails, nothing is written. The reason is one of `SQL_*`, `DATABASE_*`, `INVALID_FIELD`, `WRITE_SET_TOO_LARGE` or
-    /// `SCHEMA_UPGRADE_FAILED`. After `SCHEMA_UPGRADE_FAILED`, call [`Databases::record_upgrade_failure`].
+    /// If this fails, nothing is written. The reason is one of `SQL_*`, `DATABASE_*`,
+    /// `INVALID_FIELD`, `WRITE_SET_TOO_LARGE` or `SCHEMA_UPGRADE_FAILED`. After
+    /// `SCHEMA_UPGRADE_FAILED`, call [`Databases::record_upgrade_failure`].
     pub fn execute(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -247,10 +253,12 @@ impl Databases {
         })
     }
 
-    /// Runs read-only statements on committed state. `now_ms` is the time that `datetime('now')` returns. If the database has an older
-    /// schema version, it is upgraded for this query only. If that fails, the query reads the old version.
+    /// Runs read-only statements on committed state. `now_ms` is the time that `datetime('now')`
+    /// returns. If the database has an older schema version, it is upgraded for this query only. If
+    /// that fails, the query reads the old version.
     ///
-    /// Fails like [`Databases::execute`], with `DATABASE_NOT_FOUND`, and with `SQL_READ_ONLY` if a statement writes.
+    /// Fails like [`Databases::execute`], with `DATABASE_NOT_FOUND`, and with `SQL_READ_ONLY` if a
+    /// statement writes.
     pub fn query(
         &mut self,
         view: &dyn View,
@@ -260,9 +268,11 @@ impl Databases {
         self.query_over(&Committed(view), now_ms, request, None)
     }
 
-    /// Like [`Databases::query`], but streams results of any size to `parts`. Time spent in `parts` is not charged to the request.
+    /// Like [`Databases::query`], but streams results of any size to `parts`. Time spent in `parts`
+    /// is not charged to the request.
     ///
-    /// Fails like [`Databases::query`], possibly after some parts. The size of the results is not limited.
+    /// Fails like [`Databases::query`], possibly after some parts. The size of the results is not
+    /// limited.
     pub fn stream(
         &mut self,
         view: &dyn View,
@@ -274,8 +284,9 @@ impl Databases {
             .map(drop)
     }
 
-    /// Like [`Databases::query`], but reads a transaction's view, including its own writes. Like [`Databases::execute`], it treats a
-    /// missing database as empty, so that a procedure's first call for a new user finds no rows instead of failing.
+    /// Like [`Databases::query`], but reads a transaction's view, including its own writes. Like
+    /// [`Databases::execute`], it treats a missing database as empty, so that a procedure's first
+    /// call for a new user finds no rows instead of failing.
     pub fn query_within(
         &mut self,
         transaction: &Transaction<'_>,
@@ -356,8 +367,8 @@ impl Databases {
         Ok(evaluated.results)
     }
 
-    /// Upgrades a database to its schema's version. Returns false if it already had that version. Use this for databases that get no
-    /// requests: a request upgrades its database itself.
+    /// Upgrades a database to its schema's version. Returns false if it already had that version.
+    /// Use this for databases that get no requests: a request upgrades its database itself.
     ///
     /// Fails like [`Databases::execute`], and with `DATABASE_NOT_FOUND`.
     pub fn upgrade(
@@ -385,8 +396,9 @@ impl Databases {
         Ok(true)
     }
 
-    /// Records a failed upgrade in the database's entry, so that lists of databases can show it. This is a separate step, since the failed
-    /// request itself wrote nothing. Ignores other failures, and databases that do not exist.
+    /// Records a failed upgrade in the database's entry, so that lists of databases can show it.
+    /// This is a separate step, since the failed request itself wrote nothing. Ignores other
+    /// failures, and databases that do not exist.
     pub fn record_upgrade_failure(
         &self,
         transaction: &mut Transaction<'_>,
@@ -539,8 +551,8 @@ impl Databases {
             None => self.counted.opened += 1,
         }
         let allowance = Allowance::begin(limits.memory_bytes);
-        // A lot of code processes input from clients and imported files, which may be hostile. A panic there must only fail the request,
-        // not stop the shard.
+        // A lot of code processes input from clients and imported files, which may be hostile. A
+        // panic there must only fail the request, not stop the shard.
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             run(&running, || {
                 run_statements(kept, &running, request, access, schema, entry, limits)
@@ -571,7 +583,8 @@ impl Databases {
         }
         let results = match results {
             Ok(results) => results,
-            // SQLite has rolled back the request in memory, so the connection has its previous state.
+            // SQLite has rolled back the request in memory, so the connection has its previous
+            // state.
             Err(failure) => {
                 if let Some(open) = open {
                     self.open.put(id, open);

@@ -26,8 +26,8 @@ pub(crate) enum Access<'a, 'p> {
     },
 }
 
-/// If `schema` is set, upgrades the database to it, and then runs the statements. Also returns the connection, if the next request may use
-/// it.
+/// If `schema` is set, upgrades the database to it, and then runs the statements. Also returns the
+/// connection, if the next request may use it.
 pub(crate) fn run_statements(
     kept: Option<OwnedConnection>,
     running: &Running<'_>,
@@ -85,7 +85,8 @@ pub(crate) fn run_statements(
     });
     running.authorizer.enter(Mode::Internal);
     connection::set_last_insert_rowid(&connection, 0);
-    // If a statement fails after SQLite has committed the upgrade, the connection contains pages that were never stored.
+    // If a statement fails after SQLite has committed the upgrade, the connection contains pages
+    // that were never stored.
     let spoiled = match &results {
         Ok(_) => false,
         Err(failure) => schema.is_some() || errors::spoils_connection(failure),

@@ -1,10 +1,12 @@
-//! SQLite databases whose pages are stored as key-value pairs. Every user can have a tiny database, which is replicated together with the
-//! user's keys.
+//! SQLite databases whose pages are stored as key-value pairs. Every user can have a tiny database,
+//! which is replicated together with the user's keys.
 //!
-//! This crate owns everything about SQLite: its setup, the file system that it sees, the actions and resources that statements are allowed,
-//! the cache of open databases, and the format in which they are stored (`storage/`). It also owns the schemas for all databases
-//! of a dbname ([`Schema`]), and the part of SPHiveDB's protocol that needs no I/O ([`json_rpc`], [`SphivedbConfig`]). It accesses a shard
-//! through a [`Transaction`](cirrus_kv::Transaction) or a [`View`](cirrus_kv::View), and does not depend on Raft or gRPC.
+//! This crate owns everything about SQLite: its setup, the file system that it sees, the actions
+//! and resources that statements are allowed, the cache of open databases, and the format in which
+//! they are stored (`storage/`). It also owns the schemas for all databases of a dbname
+//! ([`Schema`]), and the part of SPHiveDB's protocol that needs no I/O ([`json_rpc`],
+//! [`SphivedbConfig`]). It accesses a shard through a [`Transaction`](cirrus_kv::Transaction) or a
+//! [`View`](cirrus_kv::View), and does not depend on Raft or gRPC.
 //!
 //! ```text
 //! Request ─► entry in TABLE_SQL ─► connection, kept or opened             databases.rs, cache.rs, sqlite/connection.rs
@@ -14,29 +16,38 @@
 //! ─► pages that differ, and the entry ─► Transaction                      storage/stored.rs
 //! ```
 //!
-//! A transaction that spans requests, and a change that is too large for one log entry, run on a [`PrivateCopy`] instead.
+//! A transaction that spans requests, and a change that is too large for one log entry, run on a
+//! [`PrivateCopy`] instead.
 //!
 //! Invariants:
-//! - A request's statements run as one SQLite transaction. The request's effects are the pages that differ from the stored ones, and the
-//!   database's entry, which records its size and versions. A failed request writes nothing.
-//! - A connection is only used if the stored database has the same generation as the connection's pages. Every change to a page creates a
-//!   new random generation. After an abandoned transaction, a lost proposal, another leader's writes or an import, the stored database
-//!   therefore has a generation that no connection has. After a failed request, the connection is only kept if SQLite has undone everything
-//!   in memory, including a schema upgrade before the request.
-//! - SQLite sees only one file, that of the running request. Journals, sorters and temporary tables stay in memory, and no file on the
-//!   machine is opened.
-//! - Every request ends: CPU time, memory, results, values and the size of the database are limited, and another thread can end it with a
-//!   kill flag. It can be stopped at any instruction, and no function takes long (`functions/`).
-//! - SQLite runs and closes on the large stack of `cirrus-guarded-stack`, of which a request may use only a small part (`limits/depth.rs`).
-//! - A request leaves nothing on its connection for the next one: no temporary tables, foreign key setting or last row id.
-//! - No statement, file or body can make this crate panic. If the code around SQLite panicked all the same, only the request would fail,
-//!   and its connection would be closed.
+//! - A request's statements run as one SQLite transaction. The request's effects are the pages that
+//!   differ from the stored ones, and the database's entry, which records its size and versions. A
+//!   failed request writes nothing.
+//! - A connection is only used if the stored database has the same generation as the connection's
+//!   pages. Every change to a page creates a new random generation. After an abandoned transaction,
+//!   a lost proposal, another leader's writes or an import, the stored database therefore has a
+//!   generation that no connection has. After a failed request, the connection is only kept if
+//!   SQLite has undone everything in memory, including a schema upgrade before the request.
+//! - SQLite sees only one file, that of the running request. Journals, sorters and temporary tables
+//!   stay in memory, and no file on the machine is opened.
+//! - Every request ends: CPU time, memory, results, values and the size of the database are
+//!   limited, and another thread can end it with a kill flag. It can be stopped at any instruction,
+//!   and no function takes long (`functions/`).
+//! - SQLite runs and closes on the large stack of `cirrus-guarded-stack`, of which a request may
+//!   use only a small part (`limits/depth.rs`).
+//! - A request leaves nothing on its connection for the next one: no temporary tables, foreign key
+//!   setting or last row id.
+//! - No statement, file or body can make this crate panic. If the code around SQLite panicked all
+//!   the same, only the request would fail, and its connection would be closed.
 //!
-//! SQL's current time comes from the caller (`Transaction::now_ms`). `random()` is allowed, since only the leader evaluates requests.
+//! SQL's current time comes from the caller (`Transaction::now_ms`). `random()` is allowed, since
+//! only the leader evaluates requests.
 //!
-//! Read in this order: [`DatabaseId`], `storage/keys.rs`, [`Databases::execute`], `sqlite/session.rs`, [`Schema`]. For users: docs/sql.md.
+//! Read in this order: [`DatabaseId`], `storage/keys.rs`, [`Databases::execute`],
+//! `sqlite/session.rs`, [`Schema`]. For users: docs/sql.md.
 //!
-//! Next stop on a request's path: the executor proposes the transaction's effects to Raft (`cirrus-replication`).
+//! Next stop on a request's path: the executor proposes the transaction's effects to Raft
+//! (`cirrus-replication`).
 
 mod cache;
 mod comparison;

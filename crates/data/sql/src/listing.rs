@@ -15,7 +15,8 @@ use crate::storage::keys::{database_of_entry, entries_prefix, entry_key, past};
 use crate::storage::stored::{decode_entry, live_entry, not_found};
 use crate::{DatabaseId, Databases, Request, Statement};
 
-/// Maximum number of databases that are examined for one page of a list, whether or not they match the filter.
+/// Maximum number of databases that are examined for one page of a list, whether or not they match
+/// the filter.
 const ENTRIES_EXAMINED_MAX: usize = 20_000;
 
 /// Information about a database, from its entry in `TABLE_SQL`.
@@ -92,7 +93,8 @@ pub struct ListFilter {
 /// A page of a list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListPage {
-    /// The databases, sorted by dbfile, user and dbname. The list may be empty even if there is a next page.
+    /// The databases, sorted by dbfile, user and dbname. The list may be empty even if there is a
+    /// next page.
     pub databases: Vec<DatabaseInfo>,
     /// The next page begins after this database. `None`: this is the last page.
     pub next: Option<DatabaseId>,
@@ -112,7 +114,8 @@ impl ListFilter {
     }
 }
 
-/// Lists the shard's databases that come after `after`. Returns at most `count_max` databases, and never more than the configured limit.
+/// Lists the shard's databases that come after `after`. Returns at most `count_max` databases, and
+/// never more than the configured limit.
 pub fn list(
     view: &dyn View,
     filter: &ListFilter,

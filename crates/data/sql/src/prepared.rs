@@ -1,7 +1,9 @@
-//! The outcomes of a command's requests, computed on a snapshot, so that the shard need not run them again.
+//! The outcomes of a command's requests, computed on a snapshot, so that the shard need not run
+//! them again.
 //!
-//! A request depends only on its statements, its schema, and the pages of its database, which the generation identifies. If these are still
-//! the same, the outcome is what the request would give now, except for the current time and random numbers.
+//! A request depends only on its statements, its schema, and the pages of its database, which the
+//! generation identifies. If these are still the same, the outcome is what the request would give
+//! now, except for the current time and random numbers.
 
 use std::collections::VecDeque;
 
@@ -21,7 +23,8 @@ pub struct Prepared(pub(crate) VecDeque<Outcome>);
 #[derive(PartialEq, Eq)]
 pub(crate) struct Basis {
     database: DatabaseId,
-    /// The generation, the set of pages, the schema version and the last migration; `None` if the database does not exist.
+    /// The generation, the set of pages, the schema version and the last migration; `None` if the
+    /// database does not exist.
     stored: Option<(u64, u64, u64, u64)>,
     /// The version to which the database is upgraded.
     schema_version: Option<u64>,
@@ -53,7 +56,8 @@ pub(crate) struct Outcome {
     pub(crate) basis: Basis,
     pub(crate) result: Result<(Vec<ResultSet>, Written), Failure>,
     pub(crate) spent: Spent,
-    /// The generation that the database gets if the request changes it. The basis of a later request may have it.
+    /// The generation that the database gets if the request changes it. The basis of a later
+    /// request may have it.
     pub(crate) generation: u64,
 }
 

@@ -14,14 +14,15 @@ use crate::{DatabaseId, Databases};
 pub enum Removal {
     /// The database was removed.
     Done,
-    /// The database is too large for one write set, so a part of it remains, and all requests to it fail. Repeat the removal in further
-    /// transactions to complete it.
+    /// The database is too large for one write set, so a part of it remains, and all requests to it
+    /// fail. Repeat the removal in further transactions to complete it.
     More,
 }
 
 impl Databases {
-    /// Continues an unfinished removal, or undoes an unfinished import. Does nothing if the database is usable. If `generation` is not 0,
-    /// also does nothing if the database has another generation, since somebody may have begun another import.
+    /// Continues an unfinished removal, or undoes an unfinished import. Does nothing if the
+    /// database is usable. If `generation` is not 0, also does nothing if the database has another
+    /// generation, since somebody may have begun another import.
     pub fn remove_unfinished(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -54,8 +55,8 @@ impl Databases {
         self.close(id);
         let prefix = page_prefix(id, entry.page_set);
         let page_key_bytes = prefix.len() + size_of::<u32>();
-        // In the write set, the removal of a page takes as many bytes as the page's key. A tenth of the room is reserved for the entry, and
-        // for the command's other writes.
+        // In the write set, the removal of a page takes as many bytes as the page's key. A tenth of
+        // the room is reserved for the entry, and for the command's other writes.
         let room = transaction
             .limits()
             .write_set_bytes

@@ -24,15 +24,18 @@ pub struct Request<'a> {
     pub statements: &'a [Statement],
     /// The schema to which the database is upgraded before the statements run.
     pub schema: Option<&'a Schema>,
-    /// Whether to return declared types as they are spelled in CREATE TABLE. SQLite returns the types `int`, `integer`, `text`, `blob`,
-    /// `real` and `any` in capitals, but SPHiveDB's clients expect the original spelling.
+    /// Whether to return declared types as they are spelled in CREATE TABLE. SQLite returns the
+    /// types `int`, `integer`, `text`, `blob`, `real` and `any` in capitals, but SPHiveDB's clients
+    /// expect the original spelling.
     pub types_as_written: bool,
-    /// Maximum CPU time for the statements, if it is below the general limit. If a procedure makes the request, this is the remaining time
-    /// of the procedure's call.
+    /// Maximum CPU time for the statements, if it is below the general limit. If a procedure makes
+    /// the request, this is the remaining time of the procedure's call.
     pub cpu: Option<Duration>,
-    /// Resources already used by the larger request that contains this one; they count towards the limits.
+    /// Resources already used by the larger request that contains this one; they count towards the
+    /// limits.
     pub spent: Spent,
-    /// Whether to refuse a statement that returns two columns with the same name, for callers that find columns by name.
+    /// Whether to refuse a statement that returns two columns with the same name, for callers that
+    /// find columns by name.
     pub distinct_columns: bool,
     /// If another thread sets this, the request ends.
     pub killed: &'a AtomicBool,
@@ -40,7 +43,8 @@ pub struct Request<'a> {
     pub staging: Staging,
 }
 
-/// Work that is too large for a shard's executor, or for one log entry. A request that has such work ends without an effect, and
+/// Work that is too large for a shard's executor, or for one log entry. A request that has such
+/// work ends without an effect, and
 /// [`Databases::take_needed_staging`](crate::Databases::take_needed_staging) names the work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Staging {

@@ -1,4 +1,5 @@
-//! Parses SPHiveDB's configuration, `sphivedbsvr.ini`: the range of dbfiles, and the DDL of each dbname.
+//! Parses SPHiveDB's configuration, `sphivedbsvr.ini`: the range of dbfiles, and the DDL of each
+//! dbname.
 //!
 //! ```ini
 //! [Database]
@@ -9,8 +10,8 @@
 //! create table addrbook ( id INTEGER PRIMARY KEY AUTOINCREMENT, addr varchar(64), unique( addr ) );
 //! ```
 //!
-//! A `ddl` section is SQL text, not a list of settings, and INI parsers would damage it. This module therefore splits the file into
-//! sections itself.
+//! A `ddl` section is SQL text, not a list of settings, and INI parsers would damage it. This
+//! module therefore splits the file into sections itself.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -20,7 +21,8 @@ use cirrus_proto::limits::SqlLimits;
 
 use crate::schema::Schema;
 
-/// The relevant parts of a `sphivedbsvr.ini`. The file's other settings concern the files, threads and sockets of SPHiveDB's server.
+/// The relevant parts of a `sphivedbsvr.ini`. The file's other settings concern the files, threads
+/// and sockets of SPHiveDB's server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SphivedbConfig {
     /// The dbfiles that requests may name.
@@ -85,7 +87,8 @@ impl SphivedbConfig {
         })
     }
 
-    /// Returns the schemas of all dbnames, each in its first version. Fails like [`Schema::declare`], and names the section.
+    /// Returns the schemas of all dbnames, each in its first version. Fails like
+    /// [`Schema::declare`], and names the section.
     pub fn schemas(&self, limits: &SqlLimits) -> Result<BTreeMap<String, Schema>, Failure> {
         let declared = self.ddl.iter().map(|(dbname, ddl)| {
             let schema = Schema::declare(1, ddl, Vec::new(), limits).map_err(|failure| {
@@ -98,13 +101,15 @@ impl SphivedbConfig {
     }
 }
 
-/// Returns the name in a section's header. The header must be alone on its line, since a line of SQL may also begin with a bracket.
+/// Returns the name in a section's header. The header must be alone on its line, since a line of
+/// SQL may also begin with a bracket.
 fn section_name(line: &str) -> Option<&str> {
     let name = line.strip_prefix('[')?.trim_end().strip_suffix(']')?;
     (!name.contains([']', ','])).then_some(name)
 }
 
-/// Whether a line is a comment. A line with only a semicolon is not, since it ends an SQL statement.
+/// Whether a line is a comment. A line with only a semicolon is not, since it ends an SQL
+/// statement.
 fn is_comment(line: &str) -> bool {
     line.starts_with('#') || (line.starts_with(';') && line.trim_end() != ";")
 }

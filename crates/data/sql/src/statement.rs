@@ -31,7 +31,8 @@ impl Cell {
         }
     }
 
-    /// Returns the size that counts towards the limit on results: the length of the contents plus eight bytes.
+    /// Returns the size that counts towards the limit on results: the length of the contents plus
+    /// eight bytes.
     pub(crate) fn reply_bytes(value: ValueRef<'_>) -> usize {
         8 + match value {
             ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.len(),
@@ -57,7 +58,8 @@ impl ToSql for Cell {
 pub enum Parameters {
     /// For `?` and `?1`: one cell for each parameter, in order.
     Positional(Vec<Cell>),
-    /// For `:name`, `@name` and `$name`: each name with its cell. The name may lack its leading `:`, `@` or `$`.
+    /// For `:name`, `@name` and `$name`: each name with its cell. The name may lack its leading
+    /// `:`, `@` or `$`.
     Named(Vec<(String, Cell)>),
 }
 
@@ -68,8 +70,9 @@ pub struct Statement {
     pub sql: String,
     /// The values for the text's parameters.
     pub parameters: Parameters,
-    /// Whether the text may contain several statements, without parameters. The result then has the columns and rows of the first
-    /// statement, and the number of rows that the last INSERT, UPDATE or DELETE changed.
+    /// Whether the text may contain several statements, without parameters. The result then has the
+    /// columns and rows of the first statement, and the number of rows that the last INSERT, UPDATE
+    /// or DELETE changed.
     pub script: bool,
 }
 
@@ -108,12 +111,13 @@ impl Statement {
 pub struct Column {
     /// The name from `AS`, or the name that SQLite chooses.
     pub name: String,
-    /// The type in the table's declaration; `None` for an expression, and for a column without a type.
+    /// The type in the table's declaration; `None` for an expression, and for a column without a
+    /// type.
     pub declared_type: Option<String>,
 }
 
-/// A part of a query's streamed result. For each statement, the stream contains the columns, then the rows one by one, and then
-/// [`Part::End`].
+/// A part of a query's streamed result. For each statement, the stream contains the columns, then
+/// the rows one by one, and then [`Part::End`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Part {
     /// The columns; empty if the statement cannot return rows.
@@ -124,17 +128,20 @@ pub enum Part {
     End,
 }
 
-/// Receives the parts of a result. If it returns `Break`, the query ends and fails with `DEADLINE_EXCEEDED`.
+/// Receives the parts of a result. If it returns `Break`, the query ends and fails with
+/// `DEADLINE_EXCEEDED`.
 pub type TakeParts<'call> = dyn FnMut(Part) -> ControlFlow<()> + 'call;
 
 /// The result of one statement.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ResultSet {
-    /// The columns. Empty if the statement cannot return rows, for example for an INSERT without RETURNING.
+    /// The columns. Empty if the statement cannot return rows, for example for an INSERT without
+    /// RETURNING.
     pub columns: Vec<Column>,
     /// The rows, with one cell for each column.
     pub rows: Vec<Vec<Cell>>,
-    /// Number of rows that an INSERT, UPDATE or DELETE has changed directly, not through triggers or foreign keys. 0 for other statements.
+    /// Number of rows that an INSERT, UPDATE or DELETE has changed directly, not through triggers
+    /// or foreign keys. 0 for other statements.
     pub affected_rows: u64,
     /// The row id of the request's last INSERT; 0 before the first INSERT.
     pub last_insert_rowid: i64,

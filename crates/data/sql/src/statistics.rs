@@ -1,7 +1,8 @@
 //! Statistics of a shard's databases.
 
-/// Counters since [`Databases::new`](crate::Databases::new), and the number and size of the databases that are open now. Work is counted
-/// when it is evaluated, even if it is never committed.
+/// Counters since [`Databases::new`](crate::Databases::new), and the number and size of the
+/// databases that are open now. Work is counted when it is evaluated, even if it is never
+/// committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
     /// Number of open databases.

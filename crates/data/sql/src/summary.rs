@@ -11,7 +11,8 @@ use crate::request::NEVER_KILLED;
 use crate::text::ddl::quoted;
 use crate::{Cell, DatabaseId, PrivateCopy, Request, ResultSet, Statement};
 
-/// A database in memory with the table `results`. It has the limits of any other database. Its methods block.
+/// A database in memory with the table `results`. It has the limits of any other database. Its
+/// methods block.
 pub struct Summary {
     id: DatabaseId,
     copy: PrivateCopy,

@@ -21,21 +21,26 @@ const LEARN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) enum Need {
     /// Anybody. The request contains the proof.
     Nothing,
-    /// Whoever has credentials, even while the node lacks the cluster's roles, so that they can see why it is not ready.
+    /// Whoever has credentials, even while the node lacks the cluster's roles, so that they can see
+    /// why it is not ready.
     Identity,
     /// Anybody whose credentials count.
     Credentials,
-    /// Rights to the keys and databases in the request, which the operation checks once it has validated them.
+    /// Rights to the keys and databases in the request, which the operation checks once it has
+    /// validated them.
     Data,
     /// This right, according to the catalog's leader.
     Right(Action),
-    /// The same for a request that only looks. Programs repeat these every second, so the audit log takes them for reads.
+    /// The same for a request that only looks. Programs repeat these every second, so the audit log
+    /// takes them for reads.
     RightToLook(Action),
-    /// This right according to this node, since the operation must work while the catalog has no leader.
+    /// This right according to this node, since the operation must work while the catalog has no
+    /// leader.
     LocalRight(Action),
     /// The same for a request that only looks.
     LocalRightToLook(Action),
-    /// Like `Right`. But a cluster gets its roles only after this request, so until then its first administrator's certificate must do.
+    /// Like `Right`. But a cluster gets its roles only after this request, so until then its first
+    /// administrator's certificate must do.
     RightOrFirstAdministrator(Action),
 }
 
@@ -114,7 +119,8 @@ impl Authorizer {
         })
     }
 
-    /// Whether the caller has a right that a method does not need, but that adds to its answer. A caller without it is not audited.
+    /// Whether the caller has a right that a method does not need, but that adds to its answer. A
+    /// caller without it is not audited.
     pub(crate) fn allows(&self, caller: &Caller, action: Action, method: &str) -> bool {
         let policy = self.rights().policy();
         self.rights().check_caller(&policy, caller, method).is_ok()
@@ -124,7 +130,8 @@ impl Authorizer {
                     .allowed)
     }
 
-    /// Checks a request that no shard's leader checks again, with all changes of rights that have been acknowledged.
+    /// Checks a request that no shard's leader checks again, with all changes of rights that have
+    /// been acknowledged.
     pub(crate) async fn check_with_latest(
         &self,
         caller: &Caller,

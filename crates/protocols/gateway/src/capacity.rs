@@ -67,7 +67,8 @@ impl Capacity {
         }
     }
 
-    /// Returns how much work must still end before the node can stop. A cancelled restore must first empty the cluster.
+    /// Returns how much work must still end before the node can stop. A cancelled restore must
+    /// first empty the cluster.
     pub(crate) fn under_way(&self) -> usize {
         let Capacity {
             requests,

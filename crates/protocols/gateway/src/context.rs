@@ -17,7 +17,8 @@ pub struct RequestHead {
     pub client: Authenticated,
     /// How long the client waits for the answer, if it has said so.
     pub timeout: Option<Duration>,
-    /// Whether another node has forwarded the request to this one. If so, it is not forwarded again.
+    /// Whether another node has forwarded the request to this one. If so, it is not forwarded
+    /// again.
     pub is_forwarded: bool,
     /// The connection that gets the answer. `None` if the limits on waiting answers do not apply.
     pub origin: Option<Origin>,
@@ -35,8 +36,8 @@ pub struct Deadlines {
 }
 
 impl Deadlines {
-    /// Returns the deadline of a request that arrived at `now`. It is a little before the client's, so that the client receives the failure
-    /// before it stops waiting.
+    /// Returns the deadline of a request that arrived at `now`. It is a little before the client's,
+    /// so that the client receives the failure before it stops waiting.
     #[inline]
     pub fn deadline(&self, now: Instant, timeout: Option<Duration>) -> Instant {
         let Some(timeout) = timeout.map(|timeout| timeout.min(self.longest)) else {
@@ -46,7 +47,8 @@ impl Deadlines {
     }
 }
 
-/// A request that has been admitted. Only [`Gateway::serve`](crate::Gateway::serve) makes one, so nothing else can run an operation.
+/// A request that has been admitted. Only [`Gateway::serve`](crate::Gateway::serve) makes one, so
+/// nothing else can run an operation.
 #[derive(Clone)]
 pub struct RequestContext {
     /// The method's name, such as "KeyValue/Get".
@@ -64,7 +66,8 @@ pub struct RequestContext {
 }
 
 impl RequestContext {
-    /// Returns the deadline of a request that takes longer than most: the client's, or else the maximum.
+    /// Returns the deadline of a request that takes longer than most: the client's, or else the
+    /// maximum.
     pub(crate) fn long_deadline(&self, deadlines: &Deadlines) -> Instant {
         if self.has_stated_deadline {
             self.deadline

@@ -1,4 +1,5 @@
-//! Streams that another node serves. The gateway decides what to forward, and the server's [`Forwarder`] knows the protocol.
+//! Streams that another node serves. The gateway decides what to forward, and the server's
+//! [`Forwarder`] knows the protocol.
 
 use std::time::Duration;
 
@@ -28,7 +29,8 @@ pub type PeerMessages<M> = BoxStream<'static, Result<M, BrokenStream>>;
 /// A stream that is being opened.
 pub type Opening<M> = BoxFuture<'static, Result<PeerMessages<M>, BrokenStream>>;
 
-/// Sends a caller's request to a shard's leader, marked so that the leader does not forward it again.
+/// Sends a caller's request to a shard's leader, marked so that the leader does not forward it
+/// again.
 pub trait Forwarder: Send + Sync {
     /// Opens a pipeline, which sends these requests in their order.
     fn pipeline(

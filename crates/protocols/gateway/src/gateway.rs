@@ -41,7 +41,8 @@ const REFUSAL_DELAY: Duration = Duration::from_millis(250);
 /// Smaller answers are converted at once, and not counted.
 const CONVERTED_APART_FROM_BYTES: usize = 64 * 1024;
 
-/// The only way from a client's protocol into the cluster. The tables in `operations/` pass each request to one of these parts.
+/// The only way from a client's protocol into the cluster. The tables in `operations/` pass each
+/// request to one of these parts.
 pub struct Gateway {
     pub(crate) node: Arc<ClusterNode>,
     pub(crate) authenticator: Authenticator,
@@ -62,7 +63,8 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Creates the gateway of a node. Once `stopping` is true, streams end with SHUTTING_DOWN, so that their clients go on elsewhere.
+    /// Creates the gateway of a node. Once `stopping` is true, streams end with SHUTTING_DOWN, so
+    /// that their clients go on elsewhere.
     pub fn new(
         node: &Arc<ClusterNode>,
         audit: Arc<AuditLog>,
@@ -128,7 +130,8 @@ impl Gateway {
         }
     }
 
-    /// Finds out who sends a request. Call this before reading its body. `request` names it in the audit log if it is refused.
+    /// Finds out who sends a request. Call this before reading its body. `request` names it in the
+    /// audit log if it is refused.
     ///
     /// # Errors
     /// UNAUTHENTICATED, NOT_READY; TOO_MANY_REQUESTS if too many passwords wait to be verified.
@@ -140,7 +143,8 @@ impl Gateway {
         self.authenticator.client(shown, request).await
     }
 
-    /// Like [`Gateway::authenticate`], but returns `None` instead of waiting for a password to be verified.
+    /// Like [`Gateway::authenticate`], but returns `None` instead of waiting for a password to be
+    /// verified.
     ///
     /// # Errors
     /// UNAUTHENTICATED, NOT_READY.
@@ -152,7 +156,8 @@ impl Gateway {
         self.authenticator.try_client(shown, request)
     }
 
-    /// Returns an anonymous client, for a request that is open to all. With `shown`, the connection must be as secure as the node demands.
+    /// Returns an anonymous client, for a request that is open to all. With `shown`, the connection
+    /// must be as secure as the node demands.
     ///
     /// # Errors
     /// UNAUTHENTICATED.
@@ -177,8 +182,8 @@ impl Gateway {
         self.authenticator.peer(shown, peer, request)
     }
 
-    /// Runs the parser of a request that has `bytes` bytes. From [`LARGE_REQUEST_BYTES`] on, the request waits for its client's turn,
-    /// and is parsed on another thread at that client's cost.
+    /// Runs the parser of a request that has `bytes` bytes. From [`LARGE_REQUEST_BYTES`] on, the
+    /// request waits for its client's turn, and is parsed on another thread at that client's cost.
     ///
     /// # Errors
     /// Only for a large one: QUOTA_EXCEEDED, SHARE_EXCEEDED, TOO_MANY_REQUESTS, DEADLINE_EXCEEDED.
@@ -199,7 +204,8 @@ impl Gateway {
         parsed.await.map_err(Failure::internal)
     }
 
-    /// Like [`Self::parse_request`], for a large message in a stream of requests, which is never refused.
+    /// Like [`Self::parse_request`], for a large message in a stream of requests, which is never
+    /// refused.
     ///
     /// # Errors
     /// INTERNAL if the parser panics.
@@ -216,7 +222,8 @@ impl Gateway {
     /// Serves a request: admits it, sets its deadline, checks the right to its method, and runs it.
     ///
     /// # Errors
-    /// TOO_MANY_REQUESTS, SHARE_EXCEEDED, UNAUTHENTICATED, PERMISSION_DENIED, and those of the operation.
+    /// TOO_MANY_REQUESTS, SHARE_EXCEEDED, UNAUTHENTICATED, PERMISSION_DENIED, and those of the
+    /// operation.
     pub async fn serve<O: Operation>(
         &self,
         head: RequestHead,
@@ -283,8 +290,9 @@ impl Gateway {
         outcome
     }
 
-    /// Converts an answer to a protocol's own format, in which it takes about `bytes` bytes. A large one is converted on another thread,
-    /// at the cost of the client and of `user`, and counts towards the client's share of memory until the returned permit is dropped.
+    /// Converts an answer to a protocol's own format, in which it takes about `bytes` bytes. A
+    /// large one is converted on another thread, at the cost of the client and of `user`, and
+    /// counts towards the client's share of memory until the returned permit is dropped.
     ///
     /// # Errors
     /// OUTCOME_UNKNOWN if that share is used up, so that the answer is dropped.

@@ -6,9 +6,10 @@
 //!                                     the body                         right              ─► route ─► charge ─► answer
 //! ```
 //!
-//! A protocol is a codec. It gets a [`Gateway`], whose fields are private, and can do nothing with it but [`Gateway::serve`] an
-//! [`Operation`]. That takes an [`Authenticated`] caller, which only this crate can make. The tables in `operations/` list all operations,
-//! each with the right that it needs ([decision 62](../../../../docs/decisions/0062-every-request-passes-one-front.md)).
+//! A protocol is a codec. It gets a [`Gateway`], whose fields are private, and can do nothing with
+//! it but [`Gateway::serve`] an [`Operation`]. That takes an [`Authenticated`] caller, which only
+//! this crate can make. The tables in `operations/` list all operations, each with the right that
+//! it needs ([decision 62](../../../../docs/decisions/0062-every-request-passes-one-front.md)).
 //!
 //! | module | what it does |
 //! | --- | --- |
@@ -23,14 +24,17 @@
 //!
 //! Invariants:
 //! - Every limit is shared by user first, and then by account.
-//! - A request is validated before it is routed, so that an invalid one never takes up space in a shard's mailbox.
+//! - A request is validated before it is routed, so that an invalid one never takes up space in a
+//!   shard's mailbox.
 //! - A request that another node forwarded is not forwarded again.
 //! - Requests on one pipeline to the same shard take effect in the order in which they were sent.
-//! - Tracing and metrics cost a request only a few atomic operations, unless the operator has enabled spans.
+//! - Tracing and metrics cost a request only a few atomic operations, unless the operator has
+//!   enabled spans.
 //!
 //! Next stop on a request's path: `cirrus-routing`, which finds the shard's leader.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
-// The future of an operation contains the futures of all layers below it. Such deeply nested types exceed the default limit.
+// The future of an operation contains the futures of all layers below it. Such deeply nested types
+// exceed the default limit.
 #![recursion_limit = "256"]
 
 mod authentication;

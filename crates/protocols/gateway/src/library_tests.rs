@@ -1,4 +1,5 @@
-//! `Procedures.TestLibrary`: runs a test file in a child process. A test may fill its shards or never end, and a process can be killed.
+//! `Procedures.TestLibrary`: runs a test file in a child process. A test may fill its shards or
+//! never end, and a process can be killed.
 
 use std::io;
 use std::process::Stdio;
@@ -19,7 +20,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::Instant;
 
-/// A node starts its own program with this one argument. The program must then follow `test_worker.proto` on its standard input and output.
+/// A node starts its own program with this one argument. The program must then follow
+/// `test_worker.proto` on its standard input and output.
 pub const TEST_WORKER_ARGUMENT: &str = "--test-worker";
 
 const TIME_MAX: Duration = Duration::from_secs(20);
@@ -78,7 +80,8 @@ struct Worker {
 
 impl Worker {
     fn start() -> io::Result<Worker> {
-        // Unlike the program's path, this is still the running version after a package has replaced the file.
+        // Unlike the program's path, this is still the running version after a package has replaced
+        // the file.
         let mut process = Command::new("/proc/self/exe")
             .arg(TEST_WORKER_ARGUMENT)
             .stdin(Stdio::piped())

@@ -42,7 +42,8 @@ impl Meter {
         Claim::of_caller(Some(&self.caller), &self.user)
     }
 
-    /// Counts the request, after waiting for any debt to be paid. Fails with QUOTA_EXCEEDED or SHARE_EXCEEDED.
+    /// Counts the request, after waiting for any debt to be paid. Fails with QUOTA_EXCEEDED or
+    /// SHARE_EXCEEDED.
     pub(crate) async fn enter(&self, deadline: Instant) -> Result<Running, Failure> {
         self.evaluators
             .shares()
@@ -50,7 +51,8 @@ impl Meter {
             .await
     }
 
-    /// Returns how long work must wait until the debt is paid, and the quota of processor time allows more.
+    /// Returns how long work must wait until the debt is paid, and the quota of processor time
+    /// allows more.
     pub(crate) fn pause_owed(&self) -> Duration {
         self.evaluators.shares().pause_owed(self.claim())
     }
@@ -60,7 +62,8 @@ impl Meter {
         self.evaluators.shares().measure(self.claim(), work)
     }
 
-    /// Like [`Self::measure`], for work that runs the caller's SQL on connections of its own. It may also fail with QUARANTINED.
+    /// Like [`Self::measure`], for work that runs the caller's SQL on connections of its own. It
+    /// may also fail with QUARANTINED.
     pub(crate) fn run_sql<T>(
         &self,
         work: impl FnOnce() -> Result<T, Failure>,

@@ -1,6 +1,7 @@
 //! The metrics of each request.
 //!
-//! Metric handles are looked up once, so recording a request costs a few atomic operations and no allocation.
+//! Metric handles are looked up once, so recording a request costs a few atomic operations and no
+//! allocation.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -31,7 +32,8 @@ pub struct MethodMetrics {
 }
 
 impl MethodMetrics {
-    /// Creates the metrics of a method. The name has the form "KeyValue/Get", and is the value of the label `rpc`.
+    /// Creates the metrics of a method. The name has the form "KeyValue/Get", and is the value of
+    /// the label `rpc`.
     pub const fn new(name: &'static str) -> MethodMetrics {
         MethodMetrics {
             name,
@@ -49,7 +51,8 @@ impl MethodMetrics {
         self.name
     }
 
-    /// Begins to measure a request. If the client disconnects before it gets the answer, the request counts as cancelled.
+    /// Begins to measure a request. If the client disconnects before it gets the answer, the
+    /// request counts as cancelled.
     #[inline]
     pub fn begin(&self) -> Observation<'_> {
         Observation {

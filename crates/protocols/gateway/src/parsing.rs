@@ -1,7 +1,8 @@
 //! Parses large requests on other threads, at their callers' cost.
 //!
-//! Rights can only be checked once a request is parsed, and a megabyte of tiny elements takes far longer to parse than to receive. On the
-//! runtime's threads, even a caller without any right could keep everybody waiting with that.
+//! Rights can only be checked once a request is parsed, and a megabyte of tiny elements takes far
+//! longer to parse than to receive. On the runtime's threads, even a caller without any right could
+//! keep everybody waiting with that.
 
 use std::sync::Arc;
 
@@ -24,7 +25,8 @@ pub const LARGE_REQUEST_BYTES: usize = 32 * 1024;
 /// Each parser may need tens of megabytes. One caller gets at most three of them.
 const PARSERS_MAX: usize = 4;
 
-/// A parser that delivers its own result. Without the result's type, the code that runs it is compiled once, and not for each method.
+/// A parser that delivers its own result. Without the result's type, the code that runs it is
+/// compiled once, and not for each method.
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
 /// Returns a job, and where its result will be.
@@ -53,7 +55,8 @@ impl ParserPool {
         }
     }
 
-    /// Runs the job for a request of this size, in the queue and under the quota that the request itself will meet.
+    /// Runs the job for a request of this size, in the queue and under the quota that the request
+    /// itself will meet.
     pub(crate) fn run_for_request<'a>(
         &'a self,
         client: &'a Authenticated,
@@ -80,8 +83,9 @@ impl ParserPool {
         })
     }
 
-    /// Runs the job for a message in a stream. A refusal would end the whole stream, so the message only waits for its caller's debt.
-    /// A stream has one such message at a time, so the limit on streams bounds their memory.
+    /// Runs the job for a message in a stream. A refusal would end the whole stream, so the message
+    /// only waits for its caller's debt. A stream has one such message at a time, so the limit on
+    /// streams bounds their memory.
     pub(crate) fn run_for_stream<'a>(
         &'a self,
         caller: &'a Caller,
@@ -102,7 +106,8 @@ impl ParserPool {
         Meter::new(&self.evaluators, caller, b"")
     }
 
-    /// Waits for a permit in a task of its own: a stream is not polled while its client reads no answers, and would sit on the permit.
+    /// Waits for a permit in a task of its own: a stream is not polled while its client reads no
+    /// answers, and would sit on the permit.
     async fn run(&self, caller: &Caller, meter: Meter, job: Job) -> Result<(), Failure> {
         let permits = self.permits.clone();
         let holder = [caller.label().as_bytes(), b"/", &caller.only_user].concat();

@@ -1,4 +1,5 @@
-//! Keeps the last minutes of a node's requests and calls, so that the console has charts without Prometheus.
+//! Keeps the last minutes of a node's requests and calls, so that the console has charts without
+//! Prometheus.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -98,7 +99,8 @@ impl RecentMetrics {
         }
     }
 
-    /// Samples these methods and all calls, until the future is dropped. All nodes do so at the same times, so their samples add up.
+    /// Samples these methods and all calls, until the future is dropped. All nodes do so at the
+    /// same times, so their samples add up.
     pub(crate) async fn sample(&self, methods: Vec<&'static MethodMetrics>) {
         loop {
             let now_ms = self.cluster.now_ms();

@@ -6,7 +6,8 @@ use cirrus_auth::jwt::Provider;
 
 use crate::context::Deadlines;
 
-/// The settings of a [`Gateway`](crate::Gateway). Each number is the most that may run on the node at the same time.
+/// The settings of a [`Gateway`](crate::Gateway). Each number is the most that may run on the node
+/// at the same time.
 pub struct Settings {
     /// The default and the maximum timeout.
     pub deadlines: Deadlines,

@@ -1,5 +1,5 @@
-//! The way of a client's command or query to its shard: it is validated, authorized and audited, and routed. The replica that runs it
-//! decides again, and charges it.
+//! The way of a client's command or query to its shard: it is validated, authorized and audited,
+//! and routed. The replica that runs it decides again, and charges it.
 
 use std::sync::Arc;
 
@@ -33,7 +33,8 @@ pub(crate) struct Shards {
 }
 
 impl Shards {
-    /// `requests` counts the running requests. A read steps aside there while it waits for its client.
+    /// `requests` counts the running requests. A read steps aside there while it waits for its
+    /// client.
     pub(crate) fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,
@@ -126,7 +127,8 @@ impl Shards {
         })
     }
 
-    /// Runs a query that was authorized. If the connection has no room for a large answer, drops it, and reads again when there is room.
+    /// Runs a query that was authorized. If the connection has no room for a large answer, drops
+    /// it, and reads again when there is room.
     pub(crate) async fn read(
         &self,
         context: &RequestContext,
@@ -158,8 +160,8 @@ impl Shards {
             let (_room, deadline) = if context.has_stated_deadline {
                 (origin.room_by(context.deadline).await?, context.deadline)
             } else {
-                // The client has set no deadline, so the read may wait for room for as long as earlier answers are being sent. The default
-                // deadline begins only after that.
+                // The client has set no deadline, so the read may wait for room for as long as
+                // earlier answers are being sent. The default deadline begins only after that.
                 (origin.room().await, Instant::now() + self.deadlines.default)
             };
             drop(aside);
@@ -218,12 +220,14 @@ fn command_failure(failure: CommandFailure) -> Failure {
             metadata: failure.metadata.into_iter().collect(),
             retry_after: None,
         },
-        // A newer node has stored a reason that this version does not know. Only its message is usable.
+        // A newer node has stored a reason that this version does not know. Only its message is
+        // usable.
         None => Failure::internal(format!("{}: {}", failure.reason, failure.message)),
     }
 }
 
-/// Creates the tracing span of a request. The default log filter disables it, so it costs almost no time.
+/// Creates the tracing span of a request. The default log filter disables it, so it costs almost no
+/// time.
 pub(crate) fn request_span(rpc: &'static str, shard_id: u32, command: &Command) -> Span {
     let span = tracing::debug_span!("request", rpc, shard = shard_id, request_id = Empty);
     if !span.is_disabled()

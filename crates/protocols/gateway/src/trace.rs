@@ -14,7 +14,8 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 pub struct TraceParent(Box<opentelemetry::Context>);
 
 impl TraceParent {
-    /// Reads the headers `traceparent` and `tracestate`. Returns `None` without looking at them if the node records no spans.
+    /// Reads the headers `traceparent` and `tracestate`. Returns `None` without looking at them if
+    /// the node records no spans.
     pub fn read<'h>(header: impl Fn(&'static str) -> Option<&'h str>) -> Option<TraceParent> {
         if LevelFilter::current() < LevelFilter::DEBUG {
             return None;
@@ -45,7 +46,8 @@ pub fn span(method: &'static str, parent: Option<TraceParent>) -> Span {
     span
 }
 
-/// Marks the span of a failed request. Records only the reason, since the message may contain a key.
+/// Marks the span of a failed request. Records only the reason, since the message may contain a
+/// key.
 pub fn record<T>(span: &Span, outcome: &Result<T, Failure>) {
     if let Err(failure) = outcome {
         span.record("otel.status_description", failure.reason.as_str());

@@ -36,7 +36,8 @@ const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 /// Passes calls on between two other nodes, whose own link is broken.
 pub trait Transit: Send + Sync {
-    /// Checks that a call from another node is meant for this one, and returns the node to which it should be passed on, if any.
+    /// Checks that a call from another node is meant for this one, and returns the node to which it
+    /// should be passed on, if any.
     ///
     /// # Errors
     /// If the call is meant for another node or cluster.
@@ -132,7 +133,8 @@ impl Dispatcher {
                     .and_then(|connection| connection.certificate()),
             )?;
         }
-        // This comes before authentication, whose refusal would not tell a node that has reached the wrong one to drop its connection.
+        // This comes before authentication, whose refusal would not tell a node that has reached
+        // the wrong one to drop its connection.
         if let Some(to) = self.transit.next_node(request.headers())? {
             self.peer(&shown, Peer::Member, path)?;
             let (transit, request) = (self.transit.clone(), request.map(Body::new));
@@ -160,7 +162,8 @@ impl Dispatcher {
         }
     }
 
-    /// Finds out who sends a request. What the sender may do is not decided here, but by each operation.
+    /// Finds out who sends a request. What the sender may do is not decided here, but by each
+    /// operation.
     fn sender(&self, shown: &HeaderCredentials<'_>, path: &str) -> Result<Sender, Failure> {
         match path
             .trim_start_matches('/')
@@ -248,7 +251,8 @@ impl Dispatcher {
         }))
     }
 
-    /// Passes a request to tonic's router, which also refuses unknown methods. Without a tenant, it comes from another node.
+    /// Passes a request to tonic's router, which also refuses unknown methods. Without a tenant, it
+    /// comes from another node.
     fn dispatch_other(
         &self,
         tenant: Option<Tenant>,
@@ -286,7 +290,8 @@ impl Dispatcher {
     }
 }
 
-/// Refuses compressed requests, as "gRPC Compression" demands of a server that does not know the algorithm.
+/// Refuses compressed requests, as "gRPC Compression" demands of a server that does not know the
+/// algorithm.
 pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
     let Some(encoding) = headers
         .get(ENCODING)
@@ -304,7 +309,8 @@ pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
     Err(status)
 }
 
-/// Counts the connection for its client. Another node's connection carries many clients' requests, and belongs to none of them.
+/// Counts the connection for its client. Another node's connection carries many clients' requests,
+/// and belongs to none of them.
 fn claim_connection(shown: &HeaderCredentials<'_>, client: &Authenticated) {
     if let Some(connection) = shown.connection {
         let is_nodes = client.is_node()

@@ -6,7 +6,8 @@
 //!
 //! `web` brings the requests of browsers to the same methods, from the port for HTTP.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
-// The future of a handler contains the futures of all layers below it. Such deeply nested types exceed the default limit.
+// The future of a handler contains the futures of all layers below it. Such deeply nested types
+// exceed the default limit.
 #![recursion_limit = "256"]
 
 mod answer;
@@ -20,6 +21,6 @@ mod whole_messages;
 pub use dispatch::{Dispatcher, Transit};
 pub use server::serve;
 
-/// Maximum size of a client's message. It is far above the limits on keys and values. A value that is too large therefore reaches
-/// validation, whose error names the exceeded limit.
+/// Maximum size of a client's message. It is far above the limits on keys and values. A value that
+/// is too large therefore reaches validation, whose error names the exceeded limit.
 pub const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;

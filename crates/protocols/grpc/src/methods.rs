@@ -1,4 +1,5 @@
-//! The methods of `cirrus.v1`. Each decodes its request, and passes it to the gateway, whose tables say what it needs and what it does.
+//! The methods of `cirrus.v1`. Each decodes its request, and passes it to the gateway, whose tables
+//! say what it needs and what it does.
 
 use std::future::ready;
 use std::sync::Arc;

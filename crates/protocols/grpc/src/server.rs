@@ -1,4 +1,5 @@
-//! Serves HTTP/2 connections, and passes their requests straight to the dispatcher (docs/decisions/0069).
+//! Serves HTTP/2 connections, and passes their requests straight to the dispatcher
+//! (docs/decisions/0069).
 
 use std::convert::Infallible;
 use std::io;
@@ -17,20 +18,22 @@ use tonic::transport::server::Connected;
 
 use super::Dispatcher;
 
-/// Flow-control windows: the number of bytes that a peer may send before this node has read them, first for one request, and then for one
-/// connection.
+/// Flow-control windows: the number of bytes that a peer may send before this node has read them,
+/// first for one request, and then for one connection.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
-/// A client that has been silent for this interval gets a ping, and is disconnected if it does not answer within the timeout. The timeout
-/// is long enough for slow readers, since a ping arrives only after all data that is buffered in the kernels.
+/// A client that has been silent for this interval gets a ping, and is disconnected if it does not
+/// answer within the timeout. The timeout is long enough for slow readers, since a ping arrives
+/// only after all data that is buffered in the kernels.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Maximum size of a request's headers, in bytes.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
-/// Serves connections until `closing` completes. Then tells their clients to send no more requests, and waits until all have ended.
+/// Serves connections until `closing` completes. Then tells their clients to send no more requests,
+/// and waits until all have ended.
 pub async fn serve<C>(
     dispatcher: Dispatcher,
     streams_per_connection: u32,
@@ -47,7 +50,8 @@ pub async fn serve<C>(
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(HEADER_BYTES_MAX)
-        // This limit counts over a connection's whole life, and those of other nodes live for months.
+        // This limit counts over a connection's whole life, and those of other nodes live for
+        // months.
         .max_local_error_reset_streams(None)
         .auto_date_header(false);
     let (dispatcher, open) = (Arc::new(dispatcher), GracefulShutdown::new());

@@ -1,6 +1,7 @@
 //! Reads the timeout of a request.
 //!
-//! Source: "gRPC over HTTP/2", `grpc-timeout`: 1 to 8 digits, followed by one of the units `H M S m u n`.
+//! Source: "gRPC over HTTP/2", `grpc-timeout`: 1 to 8 digits, followed by one of the units
+//! `H M S m u n`.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! gRPC-Web: the methods of `cirrus.v1` over HTTP/1.1, for browsers. It differs from gRPC in one thing: the trailers are the last frame of
-//! the body (<https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-WEB.md>).
+//! gRPC-Web: the methods of `cirrus.v1` over HTTP/1.1, for browsers. It differs from gRPC in one
+//! thing: the trailers are the last frame of the body
+//! (<https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-WEB.md>).
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
-//! Passes on large request messages only once they are complete, and ends a request whose body takes too long.
+//! Passes on large request messages only once they are complete, and ends a request whose body
+//! takes too long.
 //!
-//! A gRPC message begins with its length, and decoders allocate memory for the whole message as soon as they know this length. A client
-//! that announces a thousand large messages and sends none would cost gigabytes. With this module, memory is only used for data that has
-//! arrived.
+//! A gRPC message begins with its length, and decoders allocate memory for the whole message as
+//! soon as they know this length. A client that announces a thousand large messages and sends none
+//! would cost gigabytes. With this module, memory is only used for data that has arrived.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -37,7 +38,8 @@ pub(super) struct RequestBody {
     bodies: Arc<Bodies>,
     tenant: Tenant,
     expected: Expected,
-    /// Counts the request while it is waited for. A small one that arrives together with its headers never gets this far.
+    /// Counts the request while it is waited for. A small one that arrives together with its
+    /// headers never gets this far.
     arriving: Option<ArrivingBody>,
     /// The bytes that have arrived and are not counted.
     uncounted: usize,
@@ -221,8 +223,8 @@ impl Body for RequestBody {
                 Some(Err(error)) => {
                     return Poll::Ready(Some(Err(Status::from_error(error.into()))));
                 }
-                // If the body ends within a message, pass on the parts that have arrived. The code that reads them reports that the rest is
-                // missing.
+                // If the body ends within a message, pass on the parts that have arrived. The code
+                // that reads them reports that the rest is missing.
                 None if self.messages.held.is_empty() => return Poll::Ready(None),
                 None => {
                     let held = std::mem::take(&mut self.messages.held);

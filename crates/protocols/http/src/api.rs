@@ -1,6 +1,7 @@
 //! The public API over HTTP: paths below `/v1`, for clients without gRPC.
 //!
-//! A handler translates the request into an operation of the gateway, and its outcome into an answer.
+//! A handler translates the request into an operation of the gateway, and its outcome into an
+//! answer.
 //!
 //! | path | handler |
 //! | --- | --- |

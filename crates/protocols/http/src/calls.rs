@@ -56,7 +56,8 @@ pub(super) fn call_request(
     })
 }
 
-/// Parses a JSON list of arguments, which a client has sent as `field`. Nothing means an empty list.
+/// Parses a JSON list of arguments, which a client has sent as `field`. Nothing means an empty
+/// list.
 pub(super) fn arguments(field: &str, json: &[u8]) -> Result<Vec<LuaValue>, Failure> {
     if json.is_empty() {
         return Ok(Vec::new());

@@ -1,6 +1,7 @@
 //! Conditional requests (RFC 9110, section 13). A value's entity tag is its version in quotes.
 //!
-//! Values have no date of modification, so `If-Modified-Since` and `If-Unmodified-Since` are ignored, as the standard demands.
+//! Values have no date of modification, so `If-Modified-Since` and `If-Unmodified-Since` are
+//! ignored, as the standard demands.
 
 use axum::extract::Request;
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
@@ -13,8 +14,8 @@ use cirrus_proto::{Failure, Reason};
 
 use super::problem::Problem;
 
-/// Maximum number of times that a write is proposed. Only an `If-None-Match` with a version from the future, or a long `If-Match` whose
-/// versions appear one after another, needs more than two.
+/// Maximum number of times that a write is proposed. Only an `If-None-Match` with a version from
+/// the future, or a long `If-Match` whose versions appear one after another, needs more than two.
 const ATTEMPTS_MAX: u64 = 16;
 
 /// Stands for the version of something that has no entity tag. No value has it.
@@ -70,7 +71,8 @@ impl Tags {
     }
 }
 
-/// Returns whether the list's first tag is weak, the text between its quotes, and the rest of the list.
+/// Returns whether the list's first tag is weak, the text between its quotes, and the rest of the
+/// list.
 fn first_tag(list: &[u8]) -> Option<(bool, &[u8], &[u8])> {
     // Shells remove quotes, so digits alone are accepted, too.
     let digits = list.iter().take_while(|byte| byte.is_ascii_digit()).count();
@@ -141,9 +143,10 @@ impl Conditions {
         Err(failure.with("version", version))
     }
 
-    /// Makes a write if the conditions hold. A shard checks only one version at a time, so if a list allows the version that the shard has
-    /// found instead, the write is proposed again. `propose` gets the attempt's number, counted from 1, as its request id's sequence: a
-    /// retry then gets the same answers in the same order, and writes nothing.
+    /// Makes a write if the conditions hold. A shard checks only one version at a time, so if a
+    /// list allows the version that the shard has found instead, the write is proposed again.
+    /// `propose` gets the attempt's number, counted from 1, as its request id's sequence: a retry
+    /// then gets the same answers in the same order, and writes nothing.
     pub(super) async fn write<F: Future<Output = Result<Written, Problem>>>(
         &self,
         propose: impl Fn(Option<WriteCondition>, u64) -> F,
@@ -223,8 +226,8 @@ pub(super) async fn untagged(request: Request, next: Next) -> Result<Response, P
     })
 }
 
-/// Refuses a condition on a request that does not support conditions. If the condition were ignored, the request could change a key that it
-/// must not change.
+/// Refuses a condition on a request that does not support conditions. If the condition were
+/// ignored, the request could change a key that it must not change.
 pub(super) fn refuse_conditions(headers: &HeaderMap) -> Result<(), Failure> {
     match [IF_MATCH, IF_NONE_MATCH]
         .into_iter()

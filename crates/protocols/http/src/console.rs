@@ -1,4 +1,5 @@
-//! The console's files (docs/decisions/0078). They are open to all, since they contain no data: the page is a client like any other.
+//! The console's files (docs/decisions/0078). They are open to all, since they contain no data: the
+//! page is a client like any other.
 
 use axum::Router;
 use axum::extract::connect_info::ConnectInfo;
@@ -14,14 +15,16 @@ use axum::response::{IntoResponse, Redirect, Response};
 use super::routes::Routes;
 use super::{HttpConnection, StaticBody};
 
-/// The name and the contents of each file of the console. `NAME.gz` is the compressed form of `NAME`. All names but `index.html` change
-/// with their contents. Empty if the program was built without the console.
+/// The name and the contents of each file of the console. `NAME.gz` is the compressed form of
+/// `NAME`. All names but `index.html` change with their contents. Empty if the program was built
+/// without the console.
 pub type ConsoleFiles = &'static [(&'static str, &'static [u8])];
 
 const INDEX: &str = "index.html";
 const WITHOUT_CONSOLE: ConsoleFiles = &[(INDEX, include_bytes!("without_console.html"))];
 
-/// The page shows text that its user's clients have chosen. With trusted types and no policy for them, no text can become markup.
+/// The page shows text that its user's clients have chosen. With trusted types and no policy for
+/// them, no text can become markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' \
                       data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types \

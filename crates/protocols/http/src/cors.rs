@@ -1,4 +1,5 @@
-//! Tells browsers which pages may read this node's answers. [`super::hosts`] refuses the requests of all others.
+//! Tells browsers which pages may read this node's answers. [`super::hosts`] refuses the requests
+//! of all others.
 
 use std::time::Duration;
 
@@ -23,7 +24,8 @@ const EXPOSED: [&str; 10] = [
 /// How long a browser may skip its preflight request. Chromium allows no more.
 const PREFLIGHT_AGE: Duration = Duration::from_secs(2 * 60 * 60);
 
-/// Returns the layer for these origins. It allows no cookies or certificates, so a page can only act with a token that it was given.
+/// Returns the layer for these origins. It allows no cookies or certificates, so a page can only
+/// act with a token that it was given.
 pub fn layer(origins: &[String]) -> CorsLayer {
     let origins = origins.to_vec();
     let is_listed =

@@ -1,5 +1,5 @@
-//! Server-sent events, and `/v1/watch`, which sends changes as such. Each event's id is the position after it, so a browser's `EventSource`
-//! goes on where it was by itself.
+//! Server-sent events, and `/v1/watch`, which sends changes as such. Each event's id is the
+//! position after it, so a browser's `EventSource` goes on where it was by itself.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use super::problem::{self, Problem};
 use super::request::{ApiRequest, single};
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
-/// Proxies hold an answer back until a buffer is full, in order to store or compress it. nginx obeys the last of these headers, and others
-/// `no-transform`.
+/// Proxies hold an answer back until a buffer is full, in order to store or compress it. nginx
+/// obeys the last of these headers, and others `no-transform`.
 pub const UNBUFFERED: [(HeaderName, &str); 2] = [
     (CACHE_CONTROL, "no-cache, no-store, no-transform"),
     (HeaderName::from_static("x-accel-buffering"), "no"),
@@ -29,7 +29,8 @@ pub const UNBUFFERED: [(HeaderName, &str); 2] = [
 /// A comment, which keeps proxies' idle timeouts from ending a stream.
 pub(super) const SIGN_OF_LIFE: &str = ":\n\n";
 const SILENCE_MAX: Duration = Duration::from_millis(1500);
-/// Larger changes are sent without their values. Each watcher gets its own JSON, which can be six times as large as the bytes.
+/// Larger changes are sent without their values. Each watcher gets its own JSON, which can be six
+/// times as large as the bytes.
 const CHANGE_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) async fn watch(mut request: ApiRequest) -> Result<Response, Problem> {
@@ -64,7 +65,8 @@ pub(super) fn event_stream(
     ([(CONTENT_TYPE, "text/event-stream")], UNBUFFERED, body).into_response()
 }
 
-/// Fills the pauses between events with comments. A node with many streams sends them messages only rarely.
+/// Fills the pauses between events with comments. A node with many streams sends them messages only
+/// rarely.
 fn without_pauses(
     events: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static,
 ) -> impl Stream<Item = Bytes> {

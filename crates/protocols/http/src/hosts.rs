@@ -1,9 +1,11 @@
 //! Refuses requests that a web page from another site may have sent.
 //!
-//! A browser lets any page send requests to any address that the user's computer can reach, including this node's. If the page comes from
-//! another server, the header `Origin` names that server. But the page's author may also point the page's host name to this node's address
-//! (DNS rebinding). In that case, the browser believes that the page comes from the node, and only the header `Host` shows that the name is
-//! not one of the node's. The GET of an image, a frame or a link has no `Origin`, and only `Sec-Fetch-Site` shows where it comes from.
+//! A browser lets any page send requests to any address that the user's computer can reach,
+//! including this node's. If the page comes from another server, the header `Origin` names that
+//! server. But the page's author may also point the page's host name to this node's address (DNS
+//! rebinding). In that case, the browser believes that the page comes from the node, and only the
+//! header `Host` shows that the name is not one of the node's. The GET of an image, a frame or a
+//! link has no `Origin`, and only `Sec-Fetch-Site` shows where it comes from.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -24,7 +26,8 @@ pub struct HttpHosts {
 }
 
 impl HttpHosts {
-    /// Accepts the hosts of the node's own `addresses`, the further `names`, and "localhost". Pages of the `origins` may call, too.
+    /// Accepts the hosts of the node's own `addresses`, the further `names`, and "localhost". Pages
+    /// of the `origins` may call, too.
     pub fn new<'a>(
         addresses: impl IntoIterator<Item = &'a str>,
         names: &[String],
@@ -47,7 +50,8 @@ impl HttpHosts {
         headers.contains_key(ORIGIN) || headers.contains_key(&FETCH_SITE)
     }
 
-    /// Refuses a request that a page from another site may have sent. `certificate` is that of its connection.
+    /// Refuses a request that a page from another site may have sent. `certificate` is that of its
+    /// connection.
     pub fn admit(
         &self,
         headers: &HeaderMap,
@@ -56,7 +60,8 @@ impl HttpHosts {
         self.check(headers)
             .map_err(|problem| Failure::new(Reason::OriginNotAllowed, problem))?;
 
-        // A browser sends its certificate unasked, and some requests need no preflight that could forbid that.
+        // A browser sends its certificate unasked, and some requests need no preflight that could
+        // forbid that.
         if certificate.is_some() && self.is_listed(headers) && !headers.contains_key(AUTHORIZATION)
         {
             let problem = "a page from another server needs a token, and cannot use a certificate";
@@ -93,7 +98,8 @@ impl HttpHosts {
     }
 
     fn check_fetch_site(&self, headers: &HeaderMap) -> Result<(), String> {
-        // "none" is an address that the user has typed. "same-site" may be any other port or subdomain.
+        // "none" is an address that the user has typed. "same-site" may be any other port or
+        // subdomain.
         let foreign = headers
             .get_all(&FETCH_SITE)
             .iter()
@@ -124,7 +130,8 @@ impl HttpHosts {
     }
 }
 
-/// Returns the host from "host:port", "host" or "[address]:port", without the dot at the end of a fully qualified name.
+/// Returns the host from "host:port", "host" or "[address]:port", without the dot at the end of a
+/// fully qualified name.
 pub fn host_of(authority: &str) -> &str {
     if let Some((address, _)) = authority
         .strip_prefix('[')
@@ -138,7 +145,8 @@ pub fn host_of(authority: &str) -> &str {
     host.strip_suffix('.').unwrap_or(host)
 }
 
-/// Whether a page's origin, "scheme://host:port", matches the requested host. Both omit the port if it is the scheme's default.
+/// Whether a page's origin, "scheme://host:port", matches the requested host. Both omit the port if
+/// it is the scheme's default.
 fn is_of(origin: &str, host: Option<&str>) -> bool {
     let authority = origin.split_once("://").map(|(_, authority)| authority);
     authority.is_some_and(|authority| host.is_some_and(|host| authority.eq_ignore_ascii_case(host)))

@@ -1,4 +1,5 @@
-//! Receives a client's request over HTTP: checks its site, authenticates it, admits it for its caller, and only then reads its body.
+//! Receives a client's request over HTTP: checks its site, authenticates it, admits it for its
+//! caller, and only then reads its body.
 
 use std::sync::{Arc, OnceLock};
 
@@ -37,8 +38,8 @@ pub struct Received {
 }
 
 impl Ingress {
-    /// `requests_max` must be below the listener's maximum number of connections. Otherwise, clients that wait for their answers could
-    /// occupy all connections, and probes would fail.
+    /// `requests_max` must be below the listener's maximum number of connections. Otherwise,
+    /// clients that wait for their answers could occupy all connections, and probes would fail.
     pub fn new(hosts: HttpHosts, requests_max: usize, subscriptions: Limiter) -> Ingress {
         Ingress {
             gateway: OnceLock::new(),
@@ -53,7 +54,8 @@ impl Ingress {
         self.gateway.get_or_init(|| gateway);
     }
 
-    /// Receives a request, which keeps its permit until it has been answered. `bytes_max` returns the maximum length of its body.
+    /// Receives a request, which keeps its permit until it has been answered. `bytes_max` returns
+    /// the maximum length of its body.
     pub async fn receive(
         &self,
         request: Request,
@@ -121,7 +123,8 @@ pub(super) fn has_events(path: &str) -> bool {
     }
 }
 
-/// Whether the answer lasts for as long as a page is open. Such requests have a limit of their own, so that they keep no write out.
+/// Whether the answer lasts for as long as a page is open. Such requests have a limit of their own,
+/// so that they keep no write out.
 fn is_subscription(path: &str) -> bool {
     match path
         .strip_prefix("/cirrus.v1.")

@@ -1,4 +1,5 @@
-//! Access to keys over HTTP: `/v1/keys/{key}` reads and writes a key's value as plain bytes, and `/v1/keys` lists keys.
+//! Access to keys over HTTP: `/v1/keys/{key}` reads and writes a key's value as plain bytes, and
+//! `/v1/keys` lists keys.
 
 use axum::body::Body;
 use axum::http::header::{
@@ -157,7 +158,8 @@ pub(super) async fn increment(mut request: ApiRequest) -> Result<Response, Probl
     Ok(([(ETAG, etag(answer.version))], body).into_response())
 }
 
-/// Streams one JSON object per line, in the order of keys. If a scan fails midway, the last line has the field `error`.
+/// Streams one JSON object per line, in the order of keys. If a scan fails midway, the last line
+/// has the field `error`.
 pub(super) async fn list(mut request: ApiRequest) -> Result<Response, Problem> {
     let parameters = &mut request.parameters;
     let keys_only = parameters

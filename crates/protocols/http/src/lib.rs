@@ -13,7 +13,8 @@
 //!
 //! `cirrus-grpc` adds the routes of gRPC-Web, and `cirrus-server` the probes and metrics.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
-// The future of a handler contains the futures of all layers below it. Such deeply nested types exceed the default limit.
+// The future of a handler contains the futures of all layers below it. Such deeply nested types
+// exceed the default limit.
 #![recursion_limit = "256"]
 
 pub mod api;
@@ -115,7 +116,8 @@ impl Connected<IncomingStream<'_, Accepted>> for HttpConnection {
     }
 }
 
-/// Records in the connection's state how far a request has come, and counts the bytes of the answer.
+/// Records in the connection's state how far a request has come, and counts the bytes of the
+/// answer.
 async fn follow(
     ConnectInfo(HttpConnection(state)): ConnectInfo<HttpConnection>,
     request: Request,
@@ -128,7 +130,8 @@ async fn follow(
             .get(CONTENT_TYPE)
             .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         if is_grpc {
-            // Without gRPC's own headers, a client would report that it does not understand the answer.
+            // Without gRPC's own headers, a client would report that it does not understand the
+            // answer.
             let problem = "this is the node's port for HTTP; gRPC has another one, by default 7100";
             return Status::unimplemented(problem).into_http::<Body>();
         }
@@ -160,11 +163,13 @@ async fn follow(
     })
 }
 
-/// Marks an answer that is a part of the program, and takes no memory. If it counted, strangers could use up the clients' budget.
+/// Marks an answer that is a part of the program, and takes no memory. If it counted, strangers
+/// could use up the clients' budget.
 #[derive(Clone, Copy)]
 struct StaticBody;
 
-/// The body of an answer, with a value that is dropped once the answer has been sent or the client has left.
+/// The body of an answer, with a value that is dropped once the answer has been sent or the client
+/// has left.
 struct Answer<B, T> {
     body: B,
     _until_sent: T,
@@ -194,7 +199,8 @@ where
     }
 }
 
-/// A connection whose client waits for an answer. Dropping this value frees the request's permit, and marks the connection as idle.
+/// A connection whose client waits for an answer. Dropping this value frees the request's permit,
+/// and marks the connection as idle.
 struct Busy(Arc<ConnectionState>);
 
 impl Drop for Busy {

@@ -1,4 +1,5 @@
-//! Generates the API's description, in OpenAPI 3.1, from the table of its routes and from the types of its bodies.
+//! Generates the API's description, in OpenAPI 3.1, from the table of its routes and from the types
+//! of its bodies.
 
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -92,7 +93,8 @@ impl Operation {
         self
     }
 
-    /// Answers with server-sent events. `EventSource` sends no headers, so the token may be in the query.
+    /// Answers with server-sent events. `EventSource` sends no headers, so the token may be in the
+    /// query.
     pub(super) fn events(self, description: &'static str) -> Operation {
         let security = Some(
             json!([{ "token": [] }, { "tokenInQuery": [] }, { "password": [] }, { "certificate": [] }, {}]),

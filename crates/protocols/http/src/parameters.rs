@@ -1,4 +1,5 @@
-//! Reads the parts of a URL: a key as a segment of its path, and the parameters after the question mark.
+//! Reads the parts of a URL: a key as a segment of its path, and the parameters after the question
+//! mark.
 
 use std::str::FromStr;
 
@@ -6,7 +7,8 @@ use bytes::Bytes;
 use cirrus_proto::Failure;
 use percent_encoding::percent_decode;
 
-/// Returns the segment of a path with this number, counted from 0. The result consists of bytes, since a key need not be text.
+/// Returns the segment of a path with this number, counted from 0. The result consists of bytes,
+/// since a key need not be text.
 pub(super) fn segment(path: &str, number: usize) -> Result<Bytes, Failure> {
     let segment = path
         .trim_start_matches('/')
@@ -30,7 +32,8 @@ fn decoded(text: &str) -> Result<Vec<u8>, Failure> {
     }
 }
 
-/// The parameters `name=value&…`. A handler takes those that it knows, and [`Parameters::end`] refuses the rest.
+/// The parameters `name=value&…`. A handler takes those that it knows, and [`Parameters::end`]
+/// refuses the rest.
 pub(super) struct Parameters(Vec<(String, Vec<u8>)>);
 
 impl Parameters {
@@ -87,7 +90,8 @@ impl Parameters {
         }
     }
 
-    /// Refuses parameters that the handler has not taken. Otherwise, for example, a value would never expire because `ttl_ms` was misspelt.
+    /// Refuses parameters that the handler has not taken. Otherwise, for example, a value would
+    /// never expire because `ttl_ms` was misspelt.
     pub(super) fn end(&self) -> Result<(), Failure> {
         match self.0.first() {
             None => Ok(()),

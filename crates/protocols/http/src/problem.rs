@@ -1,4 +1,5 @@
-//! Formats failures for HTTP as `application/problem+json` (RFC 9457). They contain the reasons from `docs/errors.md`.
+//! Formats failures for HTTP as `application/problem+json` (RFC 9457). They contain the reasons
+//! from `docs/errors.md`.
 
 use std::collections::BTreeMap;
 
@@ -66,7 +67,8 @@ impl IntoResponse for Problem {
             HeaderValue::from_static("application/problem+json"),
         );
         if failure.code() == Code::Unauthenticated {
-            // Basic is not offered, so that no browser asks for a password and then sends it with other sites' requests.
+            // Basic is not offered, so that no browser asks for a password and then sends it with
+            // other sites' requests.
             headers.insert(
                 WWW_AUTHENTICATE,
                 HeaderValue::from_static("Bearer realm=\"cirrus\""),

@@ -38,8 +38,9 @@ pub(super) fn answer(headers: &HeaderMap, etag: &HeaderValue, value: Bytes) -> R
     }
 }
 
-/// Returns the bytes that a header asks for, which are none if the value does not have them. Returns `None` where the standard allows the
-/// whole value as the answer: for several ranges, other units, malformed ranges, and empty values.
+/// Returns the bytes that a header asks for, which are none if the value does not have them.
+/// Returns `None` where the standard allows the whole value as the answer: for several ranges,
+/// other units, malformed ranges, and empty values.
 fn part(header: &str, length: usize) -> Option<Range<usize>> {
     let (unit, range) = header.split_once('=')?;
     if !unit.eq_ignore_ascii_case("bytes") || length == 0 {

@@ -65,8 +65,8 @@ impl FromRequest<Arc<Ingress>> for ApiRequest {
     }
 }
 
-/// Moves a token from the query to the headers (RFC 6750, section 2.3). Only `EventSource` needs that, and addresses end up in logs, so
-/// other requests refuse the parameter.
+/// Moves a token from the query to the headers (RFC 6750, section 2.3). Only `EventSource` needs
+/// that, and addresses end up in logs, so other requests refuse the parameter.
 fn take_token(mut parameters: Parameters, request: &mut Request) -> Result<Parameters, Failure> {
     let has_events = has_events(request.uri().path());
     if let Some(token) = has_events
@@ -140,8 +140,8 @@ impl ApiRequest {
         Ok(([(CONTENT_TYPE, "application/json")], line).into_response())
     }
 
-    /// Converts the header `Idempotency-Key` to a request id. The header's text becomes the id of a client session with only this one
-    /// request.
+    /// Converts the header `Idempotency-Key` to a request id. The header's text becomes the id of a
+    /// client session with only this one request.
     ///
     /// # Errors
     /// INVALID_FIELD if the header is empty, or longer than a client's id may be.
@@ -149,7 +149,8 @@ impl ApiRequest {
         let Some(given) = single(&self.headers, &IDEMPOTENCY_KEY)? else {
             return Ok(None);
         };
-        // The draft standard for this header requires quotes around the text, but many clients omit them.
+        // The draft standard for this header requires quotes around the text, but many clients omit
+        // them.
         let text = given.as_bytes();
         let text = text
             .strip_prefix(b"\"")
@@ -174,7 +175,8 @@ impl ApiRequest {
 /// Returns a header's value.
 ///
 /// # Errors
-/// INVALID_FIELD if the header is given more than once, since only one of the values could take effect.
+/// INVALID_FIELD if the header is given more than once, since only one of the values could take
+/// effect.
 pub(super) fn single<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,

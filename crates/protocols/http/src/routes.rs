@@ -1,4 +1,5 @@
-//! A router that can list its routes, so that a test finds every one of them, and the API's description has them all.
+//! A router that can list its routes, so that a test finds every one of them, and the API's
+//! description has them all.
 
 use axum::Router;
 use axum::handler::Handler;

@@ -18,8 +18,8 @@ const PART_BYTES: usize = 16 * 1024;
 /// Reads a body completely.
 ///
 /// # Errors
-/// VALUE_TOO_LARGE if the body is too long, DEADLINE_EXCEEDED if it is too slow, TOO_MANY_REQUESTS or SHARE_EXCEEDED if there is no room
-/// for it, and INVALID_FIELD if reading it fails.
+/// VALUE_TOO_LARGE if the body is too long, DEADLINE_EXCEEDED if it is too slow, TOO_MANY_REQUESTS
+/// or SHARE_EXCEEDED if there is no room for it, and INVALID_FIELD if reading it fails.
 pub(super) async fn read(
     body: Body,
     bytes_max: usize,

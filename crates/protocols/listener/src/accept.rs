@@ -20,10 +20,12 @@ use super::state::ConnectionState;
 use super::table::{ConnectionTable, Protocol};
 use super::transport::Opened;
 
-/// How long to wait after a connection could not be accepted, for example because the process has no file descriptors left.
+/// How long to wait after a connection could not be accepted, for example because the process has
+/// no file descriptors left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Maximum number of connections that have sent their first byte and wait for the gRPC server to take them over.
+/// Maximum number of connections that have sent their first byte and wait for the gRPC server to
+/// take them over.
 const ACCEPTED_MAX: usize = 16;
 
 /// A listening socket with a limited number of open connections.
@@ -34,7 +36,8 @@ pub struct Connections {
     checks: Interval,
 }
 
-/// An accepted connection. It occupies one of the listener's [`ConnectionTable`] until it is dropped.
+/// An accepted connection. It occupies one of the listener's [`ConnectionTable`] until it is
+/// dropped.
 pub(crate) struct Connection {
     stream: TcpStream,
     number: u64,
@@ -45,7 +48,8 @@ pub(crate) struct Connection {
 }
 
 impl Connections {
-    /// Accepts connections from a listener. The number of slots limits how many are open at the same time.
+    /// Accepts connections from a listener. The number of slots limits how many are open at the
+    /// same time.
     pub fn new(listener: TcpListener, table: ConnectionTable) -> Connections {
         let mut checks = tokio::time::interval(table.check_interval());
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -57,8 +61,9 @@ impl Connections {
         }
     }
 
-    /// Accepts the next connection. If no slot is free, closes the new connection immediately, so that its peer gets an error. If the
-    /// connection were left in the listener's queue, the node would seem to hang.
+    /// Accepts the next connection. If no slot is free, closes the new connection immediately, so
+    /// that its peer gets an error. If the connection were left in the listener's queue, the node
+    /// would seem to hang.
     pub(crate) async fn next(&mut self) -> (Connection, SocketAddr) {
         loop {
             let accepted = tokio::select! {
@@ -100,9 +105,10 @@ impl Connections {
         }
     }
 
-    /// Returns client connections as a stream. Dropping the stream closes the listener. Links, the connections on which other nodes send
-    /// Raft messages, go to `links` instead. They remain open after the listener has closed, since a stopping node needs their messages to
-    /// finish its requests.
+    /// Returns client connections as a stream. Dropping the stream closes the listener. Links, the
+    /// connections on which other nodes send Raft messages, go to `links` instead. They remain open
+    /// after the listener has closed, since a stopping node needs their messages to finish its
+    /// requests.
     pub fn into_stream(
         mut self,
         links: Option<mpsc::Sender<Opened>>,
@@ -117,7 +123,8 @@ impl Connections {
         let accepting = async move {
             let mut open = JoinSet::new();
             loop {
-                // While the server is behind, new connections wait in the kernel. They would otherwise displace those that it has not read.
+                // While the server is behind, new connections wait in the kernel. They would
+                // otherwise displace those that it has not read.
                 let next = async {
                     drop(clients.reserve().await);
                     self.next().await
@@ -142,7 +149,8 @@ impl Connections {
                 });
             }
         };
-        // The stream owns this set. Dropping the stream therefore cancels the task that accepts connections.
+        // The stream owns this set. Dropping the stream therefore cancels the task that accepts
+        // connections.
         let mut tasks = JoinSet::new();
         tasks.spawn(accepting);
         futures::stream::unfold((accepted, tasks), |(mut accepted, tasks)| async {
@@ -222,9 +230,10 @@ impl AsyncWrite for Connection {
         Poll::Ready(result)
     }
 
-    /// Returns true for HTTP/1, so that hyper does not copy the parts of an answer, but keeps them until they are sent. Only such parts can
-    /// be counted. Returns false for HTTP/2, so that h2 writes all answers that are ready in one system call. Otherwise it would write each
-    /// payload of 256 bytes or more separately, to avoid copying it.
+    /// Returns true for HTTP/1, so that hyper does not copy the parts of an answer, but keeps them
+    /// until they are sent. Only such parts can be counted. Returns false for HTTP/2, so that h2
+    /// writes all answers that are ready in one system call. Otherwise it would write each payload
+    /// of 256 bytes or more separately, to avoid copying it.
     fn is_write_vectored(&self) -> bool {
         self.table.protocol == Protocol::Http1
     }
@@ -254,7 +263,8 @@ mod tests {
     use crate::Timeouts;
     use cirrus_gateway::Answers;
 
-    /// These times are so long that the tests close no connection by mistake, even on a slow machine.
+    /// These times are so long that the tests close no connection by mistake, even on a slow
+    /// machine.
     const TIMEOUTS: Timeouts = Timeouts {
         check_interval: Duration::from_millis(10),
         unfinished: Duration::from_secs(600),
@@ -321,8 +331,9 @@ mod tests {
         served[1].state().received_request();
         served[1].state().answered();
         served[2].state().begins_body();
-        // Half of the slots have no whole request, so the node first closes the oldest of these, which has sent half a body. Once they are
-        // fewer, an idle connection goes before them. The node never closes a connection that waits for an answer.
+        // Half of the slots have no whole request, so the node first closes the oldest of these,
+        // which has sent half a body. Once they are fewer, an idle connection goes before them. The
+        // node never closes a connection that waits for an answer.
         for displaced in [2, 1, 3] {
             clients.push(TcpStream::connect(address).await.unwrap());
             let (newest, _) = connections.next().await;

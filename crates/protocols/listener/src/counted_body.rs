@@ -14,8 +14,8 @@ pub struct CountedBody<B> {
 }
 
 impl<B> CountedBody<B> {
-    /// Wraps the body of an answer to the request `origin`. Its bytes count towards the limit of that request's connection. Without an
-    /// origin, they are not counted.
+    /// Wraps the body of an answer to the request `origin`. Its bytes count towards the limit of
+    /// that request's connection. Without an origin, they are not counted.
     pub fn new(body: B, origin: Option<Origin>) -> Self {
         CountedBody { body, origin }
     }

@@ -4,7 +4,8 @@
 //! accept ─► table: is there room, and who makes way? ─► transport: TLS ─► a protocol, with the connection's state
 //! ```
 //!
-//! Invariant: a connection is closed if its client begins a request and does not finish it, or does not read its answers.
+//! Invariant: a connection is closed if its client begins a request and does not finish it, or does
+//! not read its answers.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod accept;

@@ -1,4 +1,5 @@
-//! The state of a connection. Requests only set its flags and counters, which need neither a clock nor a lock.
+//! The state of a connection. Requests only set its flags and counters, which need neither a clock
+//! nor a lock.
 
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -65,7 +66,8 @@ impl RequestInfo {
         }
     }
 
-    /// Returns the connection and the number under which the answer's bytes count; `None` in a simulation.
+    /// Returns the connection and the number under which the answer's bytes count; `None` in a
+    /// simulation.
     pub fn origin(&self) -> Option<Origin> {
         self.connection
             .as_ref()
@@ -110,7 +112,8 @@ impl ConnectionState {
         )
     }
 
-    /// Records that a request was authenticated. Until then, the connection makes way for others, so strangers cannot take all slots.
+    /// Records that a request was authenticated. Until then, the connection makes way for others,
+    /// so strangers cannot take all slots.
     pub fn belongs_to(&self, tenant: Tenant) {
         self.account.store(tenant.account_id(), Ordering::Relaxed);
         self.user.store(tenant.user_id(), Ordering::Relaxed);
@@ -125,7 +128,8 @@ impl ConnectionState {
     }
 
     fn enter(&self, next: u8) {
-        // Usually nothing changes here, and a store would invalidate the cache line for other threads.
+        // Usually nothing changes here, and a store would invalidate the cache line for other
+        // threads.
         if self.phase.load(Ordering::Relaxed) != next {
             self.phase.store(next, Ordering::Relaxed);
         }
@@ -141,8 +145,8 @@ impl ConnectionState {
         self.enter(phase::REQUESTED);
     }
 
-    /// Records that the client has its answer, or is about to get it. From then on, the connection is idle until the client sends more
-    /// data.
+    /// Records that the client has its answer, or is about to get it. From then on, the connection
+    /// is idle until the client sends more data.
     pub fn answered(&self) {
         self.received_before
             .store(self.received.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -154,7 +158,8 @@ impl ConnectionState {
         self.enter(phase::LINK);
     }
 
-    /// Adds to the number of received bytes. Only the socket's reader calls this, so no atomic addition is necessary.
+    /// Adds to the number of received bytes. Only the socket's reader calls this, so no atomic
+    /// addition is necessary.
     pub(crate) fn received(&self, bytes: usize) {
         self.received.store(
             self.received.load(Ordering::Relaxed) + bytes as u64,
@@ -162,7 +167,8 @@ impl ConnectionState {
         );
     }
 
-    /// Adds to the number of sent bytes. Only the socket's writer calls this, so no atomic addition is necessary.
+    /// Adds to the number of sent bytes. Only the socket's writer calls this, so no atomic addition
+    /// is necessary.
     pub(crate) fn sent(&self, bytes: usize) {
         self.sent.store(
             self.sent.load(Ordering::Relaxed) + bytes as u64,

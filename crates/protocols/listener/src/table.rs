@@ -1,13 +1,16 @@
 //! Limits the number of open connections, and decides which to close.
 //!
-//! Each connection takes one of a listener's slots. When all are taken, a new connection replaces the oldest one whose client has not yet
-//! sent a complete request, or an idle one. Probes can therefore always connect, no matter how many clients stall. A connection is also
-//! closed if its client
+//! Each connection takes one of a listener's slots. When all are taken, a new connection replaces
+//! the oldest one whose client has not yet sent a complete request, or an idle one. Probes can
+//! therefore always connect, no matter how many clients stall. A connection is also closed if its
+//! client
 //!
-//! - sends nothing for too long, or takes too long to complete a request or the opening bytes of HTTP/2;
+//! - sends nothing for too long, or takes too long to complete a request or the opening bytes of
+//!   HTTP/2;
 //! - leaves its answers unread for too long.
 //!
-//! Requests only set flags and counters. Everything else happens once per second, when all connections are checked.
+//! Requests only set flags and counters. Everything else happens once per second, when all
+//! connections are checked.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsRawFd as _, RawFd};
@@ -24,14 +27,15 @@ use tokio::time::Instant;
 
 use super::state::{ConnectionState, phase};
 
-/// Length of the first bytes that an HTTP/2 client sends, "PRI * HTTP/2.0…". Once they have arrived, HTTP/2 itself detects silent clients
-/// with pings.
+/// Length of the first bytes that an HTTP/2 client sends, "PRI * HTTP/2.0…". Once they have
+/// arrived, HTTP/2 itself detects silent clients with pings.
 const HTTP2_OPENING_BYTES: u64 = 24;
-/// Length of the greeting on a link, a connection on which another node sends Raft messages. Once the greeting has arrived, the link itself
-/// detects silent peers.
+/// Length of the greeting on a link, a connection on which another node sends Raft messages. Once
+/// the greeting has arrived, the link itself detects silent peers.
 const LINK_OPENING_BYTES: u64 = 16;
 
-/// If fewer bytes than this were sent since the last check, the client is not reading its answers: these bytes were only pings.
+/// If fewer bytes than this were sent since the last check, the client is not reading its answers:
+/// these bytes were only pings.
 const TAKEN_BYTES: u64 = 1024;
 
 /// How long clients may be inactive.
@@ -39,7 +43,8 @@ const TAKEN_BYTES: u64 = 1024;
 pub struct Timeouts {
     /// How often connections are checked.
     pub(crate) check_interval: Duration,
-    /// How long a client may take to complete what it has begun to send. A body may take longer if more of it keeps arriving.
+    /// How long a client may take to complete what it has begun to send. A body may take longer if
+    /// more of it keeps arriving.
     pub(crate) unfinished: Duration,
     /// How long a client may leave its answers unread.
     pub(crate) idle: Duration,
@@ -71,7 +76,8 @@ enum Why {
 /// An open connection, with its state at the last check.
 struct Open {
     state: Arc<ConnectionState>,
-    /// The socket's descriptor. It is valid as long as this entry exists, since a connection removes its entry before it closes its socket.
+    /// The socket's descriptor. It is valid as long as this entry exists, since a connection
+    /// removes its entry before it closes its socket.
     socket: RawFd,
     phase: u8,
     received: u64,
@@ -82,7 +88,8 @@ struct Open {
     taken_at: Instant,
 }
 
-/// Returns the user or account that has the most of something, if that is more than a sixteenth of all, or its account has more than half.
+/// Returns the user or account that has the most of something, if that is more than a sixteenth of
+/// all, or its account has more than half.
 fn greedy_tenant(
     open: &BTreeMap<u64, Open>,
     amount: impl Fn(&ConnectionState) -> usize,
@@ -115,7 +122,8 @@ pub struct ConnectionTable {
     most: usize,
     /// Each of its permits adds a slot.
     subscriptions: Option<Limiter>,
-    /// Number of bytes that a client must send before it may be silent. HTTP/1 has no such number: the client must send a complete request.
+    /// Number of bytes that a client must send before it may be silent. HTTP/1 has no such number:
+    /// the client must send a complete request.
     opening_bytes: u64,
     timeouts: Timeouts,
     answers: Arc<Answers>,
@@ -133,7 +141,8 @@ pub enum Protocol {
     Http1,
     /// HTTP/2, for gRPC.
     Http2,
-    /// Those of Redis and memcached, whose clients' pools open connections long before they use them.
+    /// Those of Redis and memcached, whose clients' pools open connections long before they use
+    /// them.
     Pooled,
 }
 
@@ -170,7 +179,8 @@ impl ConnectionTable {
         }
     }
 
-    /// Gives the connections that hold these permits slots of their own. Strangers, whose unfinished requests take memory, get no more.
+    /// Gives the connections that hold these permits slots of their own. Strangers, whose
+    /// unfinished requests take memory, get no more.
     pub fn with_slots_for(self, subscriptions: Limiter) -> ConnectionTable {
         ConnectionTable {
             subscriptions: Some(subscriptions),
@@ -186,8 +196,9 @@ impl ConnectionTable {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a slot for the connection with this number. Connections are numbered in the order in which they were accepted. Returns
-    /// `None` if all slots are taken, and no connection may be closed to free one.
+    /// Takes a slot for the connection with this number. Connections are numbered in the order in
+    /// which they were accepted. Returns `None` if all slots are taken, and no connection may be
+    /// closed to free one.
     pub(crate) fn take(&self, number: u64, stream: &TcpStream) -> Option<Arc<ConnectionState>> {
         let mut open = self.open();
         if open.len() >= self.most + self.subscriptions.as_ref().map_or(0, Limiter::in_use) {
@@ -215,9 +226,10 @@ impl ConnectionTable {
         Some(state)
     }
 
-    /// Returns the connection to replace: the oldest one that never sent a complete request, or else the oldest one that waits for its
-    /// client's next request, or else the newest one of a greedy tenant.
-    /// The first two change places while fewer than half of the slots lack a complete request.
+    /// Returns the connection to replace: the oldest one that never sent a complete request, or
+    /// else the oldest one that waits for its client's next request, or else the newest one of a
+    /// greedy tenant. The first two change places while fewer than half of the slots lack a
+    /// complete request.
     fn displaceable(&self, open: &BTreeMap<u64, Open>) -> Option<u64> {
         let oldest = |makes_way: fn(&ConnectionState) -> bool| {
             open.iter()
@@ -232,7 +244,8 @@ impl ConnectionTable {
         };
         let idle = oldest(|state| state.phase.load(Ordering::Relaxed) == phase::ANSWERED);
 
-        // Browsers keep the slots full of idle connections. Clients who connect at the same time must not replace each other then.
+        // Browsers keep the slots full of idle connections. Clients who connect at the same time
+        // must not replace each other then.
         if idle.is_some()
             && open
                 .values()

@@ -1,4 +1,5 @@
-//! Finds out from a connection's first byte whether it uses TLS, and from the first byte after that whether it is a link.
+//! Finds out from a connection's first byte whether it uses TLS, and from the first byte after that
+//! whether it is a link.
 
 use std::io;
 use std::pin::Pin;
@@ -34,7 +35,8 @@ enum Transport {
 }
 
 impl Opened {
-    /// Waits for the client's first byte, and answers a handshake. Until then the client counts as silent, so the wait is limited.
+    /// Waits for the client's first byte, and answers a handshake. Until then the client counts as
+    /// silent, so the wait is limited.
     pub(crate) async fn of(
         mut connection: Connection,
         tls: Option<Arc<Tls>>,

@@ -89,7 +89,8 @@ impl<'s> Connection<'s> {
     /// As in memcached, a client that must log in sends its credentials as the value of a `set`.
     async fn log_in(&mut self, transport: &dyn Transport) -> Result<Session, End> {
         let sessions = &self.service.sessions;
-        // A hopeless attempt would put a refusal into the audit log for each client that has a secret.
+        // A hopeless attempt would put a refusal into the audit log for each client that has a
+        // secret.
         if !sessions.needs_secret(transport) {
             match sessions.log_in(transport, None).await {
                 Err(failure) if failure.reason == Reason::Unauthenticated => {}
@@ -99,7 +100,8 @@ impl<'s> Connection<'s> {
 
         let (line, value) = self.read().await?;
         if !line.starts_with(b"set ") {
-            // This client really tries without a secret. It gets the refusal, and so does the audit log.
+            // This client really tries without a secret. It gets the refusal, and so does the audit
+            // log.
             sessions.log_in(transport, None).await?;
             return Err(End::Closed);
         }
@@ -223,7 +225,8 @@ impl<'s> Connection<'s> {
         }
     }
 
-    /// A client that expects no reply would take the error for that of its next command, and stay out of step.
+    /// A client that expects no reply would take the error for that of its next command, and stay
+    /// out of step.
     fn refuse(&mut self, error: String) -> Result<(), End> {
         if self.is_silent {
             return Err(End::With(error));

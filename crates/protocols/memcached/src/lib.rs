@@ -6,9 +6,12 @@
 //! ```
 //!
 //! Invariants:
-//! - A connection's commands take effect in their order, and at most once. If an outcome stays unknown, the connection is closed.
-//! - The bytes of a value are never read as commands: if its length is in doubt, the connection is closed.
-//! - Beyond a small buffer, whatever a connection holds while it waits for its client counts towards a limit, and towards a share of it.
+//! - A connection's commands take effect in their order, and at most once. If an outcome stays
+//!   unknown, the connection is closed.
+//! - The bytes of a value are never read as commands: if its length is in doubt, the connection is
+//!   closed.
+//! - Beyond a small buffer, whatever a connection holds while it waits for its client counts
+//!   towards a limit, and towards a share of it.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 // The future of a connection contains those of the gateway.
 #![recursion_limit = "256"]

@@ -46,7 +46,8 @@ pub(crate) fn words(line: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
         .filter(|word| !word.is_empty())
 }
 
-/// Returns the length of the value that follows a line, if one does. After an error, nobody knows where the next command begins.
+/// Returns the length of the value that follows a line, if one does. After an error, nobody knows
+/// where the next command begins.
 pub(crate) fn value_bytes(line: &[u8]) -> Parsed<Option<usize>> {
     let (position, words_max) = match words(line).next().unwrap_or_default() {
         b"set" | b"add" | b"replace" | b"append" | b"prepend" => (4, 5),

@@ -15,7 +15,8 @@ pub struct Settings {
     pub user: String,
     /// Whether `flush_all` deletes keys.
     pub allows_flush: bool,
-    /// Maximum size of the large requests that are arriving, and of the large replies that wait, in bytes.
+    /// Maximum size of the large requests that are arriving, and of the large replies that wait, in
+    /// bytes.
     pub buffer_bytes: usize,
     /// How long a client may take to send a value, or to read a reply.
     pub transfer_timeout: Duration,

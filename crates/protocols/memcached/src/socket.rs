@@ -173,7 +173,8 @@ impl<'s> Socket<'s> {
         if unsent.is_empty() {
             return Ok(());
         }
-        // An error line would take the place of the replies that are dropped, and some of those report writes.
+        // An error line would take the place of the replies that are dropped, and some of those
+        // report writes.
         let _permit = self.reserve(unsent.len()).or(Err(End::Closed))?;
         let writing = async {
             self.stream.write_all(&unsent).await?;

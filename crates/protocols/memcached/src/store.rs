@@ -39,7 +39,8 @@ impl<'s> Store<'s> {
         self.session.admit().await
     }
 
-    /// Reads or changes an item. Unless this fails with OUTCOME_UNKNOWN, a failure has changed nothing.
+    /// Reads or changes an item. Unless this fails with OUTCOME_UNKNOWN, a failure has changed
+    /// nothing.
     pub(crate) async fn run(&self, item: ChangeItem) -> Result<ItemOutcome, Failure> {
         let key = Bytes::from([&self.prefix[..], &item.key].concat());
         if item.mode() != ItemMode::Touch || item.exptime.is_some() {

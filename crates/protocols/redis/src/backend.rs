@@ -20,7 +20,8 @@ pub(crate) const FREE_BYTES: usize = 8 << 10;
 /// Verifies one connection's credentials.
 #[async_trait]
 pub trait Login: Sync {
-    /// `secret` is a name and a password. Without one, the connection's certificate counts, if anything does.
+    /// `secret` is a name and a password. Without one, the connection's certificate counts, if
+    /// anything does.
     async fn log_in(&self, secret: Option<[&[u8]; 2]>) -> Result<Arc<dyn Backend>, Failure>;
 }
 
@@ -49,15 +50,18 @@ pub trait Backend: Send + Sync {
     fn erasures(&self) -> u32;
     /// Returns why the caller's credentials no longer count, if that is so.
     fn revocation(&self) -> Option<Failure>;
-    /// Whether this node's copy of the rights lets the caller run a script with this stored key. The shard's leader decides again.
+    /// Whether this node's copy of the rights lets the caller run a script with this stored key.
+    /// The shard's leader decides again.
     fn may_run_script(&self, key: &[u8]) -> bool;
-    /// Counts a command that this node answers by itself, once the caller's credentials, share and quota allow it.
+    /// Counts a command that this node answers by itself, once the caller's credentials, share and
+    /// quota allow it.
     async fn admit(&self) -> Result<(), Failure>;
     /// Returns how long the caller's work must pause, to pay for the time that it has taken.
     fn pause_owed(&self) -> Duration;
     /// Runs work, and charges its time to the caller.
     fn measure(&self, work: &mut dyn FnMut());
-    /// If the request may write, it takes effect at most once. After any failure but OUTCOME_UNKNOWN, it has changed nothing.
+    /// If the request may write, it takes effect at most once. After any failure but
+    /// OUTCOME_UNKNOWN, it has changed nothing.
     async fn execute(
         &self,
         request: RedisExecuteRequest,

@@ -1,4 +1,5 @@
-//! Blocking commands. No leader holds one: this node tries it again whenever one of its keys has changed.
+//! Blocking commands. No leader holds one: this node tries it again whenever one of its keys has
+//! changed.
 
 use std::time::Duration;
 

@@ -49,7 +49,8 @@ pub(crate) struct Channels(Mutex<[Subscribers; 3]>);
 /// Other tasks get the thread after this many steps of matching.
 const STEPS_AT_ONCE: usize = 1 << 16;
 
-/// Keeps the names for which `pair` gives a pattern and a text that match. Clients choose both, so this lets others run.
+/// Keeps the names for which `pair` gives a pattern and a text that match. Clients choose both, so
+/// this lets others run.
 pub(crate) async fn matching(
     backend: &dyn Backend,
     names: Vec<Bytes>,

@@ -90,7 +90,8 @@ impl Client {
         );
     }
 
-    /// Returns its line in CLIENT LIST. The fields from `multi` to `tot-mem` are not measured, but redis-py 5 fails without them.
+    /// Returns its line in CLIENT LIST. The fields from `multi` to `tot-mem` are not measured, but
+    /// redis-py 5 fails without them.
     pub(crate) fn describe(&self) -> String {
         let flags = if self.is_blocked() {
             'b'

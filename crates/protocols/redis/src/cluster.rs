@@ -1,4 +1,5 @@
-//! Presents the shards as a Redis Cluster: every node is a master, and has the slots of the shards that it leads.
+//! Presents the shards as a Redis Cluster: every node is a master, and has the slots of the shards
+//! that it leads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -171,7 +172,8 @@ impl Topology {
                     ("nodes", Reply::array([node])),
                 ])
             })),
-            // ASKING, READONLY and READWRITE change nothing on a master whose slots are not being moved.
+            // ASKING, READONLY and READWRITE change nothing on a master whose slots are not being
+            // moved.
             _ => Reply::OK,
         })
     }

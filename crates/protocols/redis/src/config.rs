@@ -18,7 +18,8 @@ const FIXED: [(&str, &str); 8] = [
     ("timeout", "0"),
 ];
 
-/// These only choose between Redis's layouts in memory. They are remembered for the programs that tune them.
+/// These only choose between Redis's layouts in memory. They are remembered for the programs that
+/// tune them.
 const THRESHOLDS: [(&str, i64); 11] = [
     ("hash-max-listpack-entries", 128),
     ("hash-max-listpack-value", 64),

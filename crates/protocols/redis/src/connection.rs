@@ -40,7 +40,8 @@ struct Connection<'c> {
     /// Those of the last blocking command.
     feeds: Vec<Feed>,
     is_reset: bool,
-    /// Whether the credentials were checked since the connection last waited. Commands that arrive together share a check.
+    /// Whether the credentials were checked since the connection last waited. Commands that arrive
+    /// together share a check.
     is_verified: bool,
 }
 
@@ -86,7 +87,8 @@ async fn log_in(
 ) -> Result<(Arc<dyn Backend>, Option<Command>), Closed> {
     socket.payer = None;
     socket.flush().await?;
-    // Trying without credentials first would put a refusal into the audit log for each client that has some.
+    // Trying without credentials first would put a refusal into the audit log for each client that
+    // has some.
     if !socket.begins_with_credentials().await?
         && let Ok(backend) = login.log_in(None).await
     {
@@ -125,7 +127,8 @@ async fn log_in(
     }
 }
 
-/// Whether a command replaces or ends the login, which a client may do even after its credentials have expired.
+/// Whether a command replaces or ends the login, which a client may do even after its credentials
+/// have expired.
 fn changes_login(command: &Command) -> bool {
     match command.spec.name {
         "auth" | "reset" | "quit" => true,

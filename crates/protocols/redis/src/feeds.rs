@@ -1,4 +1,5 @@
-//! Follows the changes of prefixes, once for all of a caller's connections, and for as long as one of them needs it.
+//! Follows the changes of prefixes, once for all of a caller's connections, and for as long as one
+//! of them needs it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,8 +51,8 @@ impl Feeds {
         })
     }
 
-    /// Returns once the sink is certain to get all later changes of the narrow prefix. The wide one includes it, and is preferred if the
-    /// caller may read it.
+    /// Returns once the sink is certain to get all later changes of the narrow prefix. The wide one
+    /// includes it, and is preferred if the caller may read it.
     pub(crate) async fn follow(
         self: &Arc<Self>,
         wide: &[u8],

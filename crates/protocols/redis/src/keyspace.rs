@@ -142,7 +142,8 @@ async fn names_that_match(session: &Session, pairs: &[KeyValuePair], glob: &[u8]
     matching(session.backend(), keys, |key| [glob.clone(), key]).await
 }
 
-/// A scan keeps the slots with which it began, since its client may be done with their new master already.
+/// A scan keeps the slots with which it began, since its client may be done with their new master
+/// already.
 async fn scan(session: &Session, options: ScanOptions<'_>) -> Result<Reply, Error> {
     let (mut walk, cursors) = (
         Walk::new(session, b"", options.pattern).await?,
@@ -206,7 +207,8 @@ async fn flush(session: &Session, prefix: Bytes) -> Result<(), Error> {
     Ok(())
 }
 
-/// Deletes keys of one shard. Each has a unit of its own, since many large values together would exceed a unit's limits.
+/// Deletes keys of one shard. Each has a unit of its own, since many large values together would
+/// exceed a unit's limits.
 async fn delete(session: &Session, mut keys: &[Bytes]) -> Result<(), Error> {
     let unit = |key: &Bytes| RedisUnit {
         commands: request::to_bytes(&["DEL".into(), key.clone()]),

@@ -1,4 +1,5 @@
-//! Joins the commands of one caller's connections into few requests. While one request is on its way, the next one fills.
+//! Joins the commands of one caller's connections into few requests. While one request is on its
+//! way, the next one fills.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -55,7 +56,8 @@ impl Lanes {
         })
     }
 
-    /// Runs units with one target, in order. Returns the results of the first ones, at least one. Fails if an outcome is unknown.
+    /// Runs units with one target, in order. Returns the results of the first ones, at least one.
+    /// Fails if an outcome is unknown.
     pub(crate) async fn run(
         self: &Arc<Self>,
         units: &[Pending],
@@ -78,7 +80,8 @@ impl Lanes {
                 done,
             });
         let (outcome, count) = match outcome.await.or(Err(Closed))? {
-            // Another unit may be the cause: a deletion must succeed although a neighbour exceeds the quota.
+            // Another unit may be the cause: a deletion must succeed although a neighbour exceeds
+            // the quota.
             Err(failure)
                 if failure.advice() == Advice::FixRequest || failure.reason == Reason::DiskFull =>
             {

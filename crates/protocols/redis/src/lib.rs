@@ -1,4 +1,5 @@
-//! RESP2 and RESP3, as a codec on the gateway ([decision 83](../../../../docs/decisions/0083-a-redis-connection-belongs-to-its-node.md)).
+//! RESP2 and RESP3, as a codec on the gateway
+//! ([decision 83](../../../../docs/decisions/0083-a-redis-connection-belongs-to-its-node.md)).
 //!
 //! ```text
 //! socket ─► connection ─┬─► pipeline ─► lanes: one request for many connections ─► Backend ─► the shard's leader
@@ -8,11 +9,14 @@
 //! ```
 //!
 //! Invariants:
-//! - A connection's commands take effect in their order, and at most once. If an outcome stays unknown, the connection is closed.
+//! - A connection's commands take effect in their order, and at most once. If an outcome stays
+//!   unknown, the connection is closed.
 //! - A connection's state is on its own node, so a change of leader only delays it.
 //! - A subscriber gets every message after its confirmation, or is disconnected.
-//! - Credentials and quotas are checked before this node works for a command, and the work is charged to its caller.
-//! - Beyond small buffers, whatever a connection holds counts towards a limit, and towards its caller's share of it.
+//! - Credentials and quotas are checked before this node works for a command, and the work is
+//!   charged to its caller.
+//! - Beyond small buffers, whatever a connection holds counts towards a limit, and towards its
+//!   caller's share of it.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 // The future of a request contains those of the gateway.
 #![recursion_limit = "256"]

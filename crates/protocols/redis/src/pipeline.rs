@@ -1,4 +1,5 @@
-//! The commands of one connection that have arrived together. They run in order, and share requests.
+//! The commands of one connection that have arrived together. They run in order, and share
+//! requests.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -23,7 +23,8 @@ pub struct Port {
 }
 
 impl Port {
-    /// `buffer_bytes` limits the large requests that are arriving, and the large replies that wait, of all connections together.
+    /// `buffer_bytes` limits the large requests that are arriving, and the large replies that wait,
+    /// of all connections together.
     pub fn new(gateway: &Arc<Gateway>, settings: Settings, buffer_bytes: usize) -> Port {
         Port {
             service: Service::new(settings),

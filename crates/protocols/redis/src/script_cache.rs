@@ -1,4 +1,5 @@
-//! The scripts that EVALSHA can name. They stay with the connection's node, so that a new leader needs none.
+//! The scripts that EVALSHA can name. They stay with the connection's node, so that a new leader
+//! needs none.
 
 use bytes::Bytes;
 use cirrus_limiter::Reservation;

@@ -23,7 +23,8 @@ const IDLE_TENANTS_MAX: usize = 16;
 pub struct Settings {
     /// Whether clients see a Redis Cluster with all keys, instead of numbered databases.
     pub is_cluster: bool,
-    /// A node's port for Redis, less its port for gRPC. In a Redis Cluster, this must be the same on all nodes.
+    /// A node's port for Redis, less its port for gRPC. In a Redis Cluster, this must be the same
+    /// on all nodes.
     pub port_offset: i32,
     /// How long a client may stall while it sends a large request, or take to read its replies.
     pub transfer_timeout: Duration,

@@ -68,7 +68,8 @@ impl Session {
         outcome.unwrap_or_else(Reply::from).to_bytes(self.resp3)
     }
 
-    /// Makes a unit of some commands. One that only this node can run is replaced, so that the others keep their indexes.
+    /// Makes a unit of some commands. One that only this node can run is replaced, so that the
+    /// others keep their indexes.
     pub(crate) async fn unit(
         &self,
         commands: &[Command],

@@ -34,7 +34,8 @@ pub(crate) struct Socket {
     pub(crate) payer: Option<Arc<dyn Backend>>,
     input: BytesMut,
     framer: Framer,
-    /// The size of the input after the last read. The requests that were taken from it since then share its memory.
+    /// The size of the input after the last read. The requests that were taken from it since then
+    /// share its memory.
     held_bytes: usize,
     reservation: Reservation,
     pub(crate) output: Vec<u8>,
@@ -112,7 +113,8 @@ impl Socket {
         Closed
     }
 
-    /// Like [`Socket::closed`], but stops reading once the free buffer is full, so that a client who keeps sending is only slowed down.
+    /// Like [`Socket::closed`], but stops reading once the free buffer is full, so that a client
+    /// who keeps sending is only slowed down.
     pub(crate) async fn closed_with_backpressure(&mut self) -> Closed {
         while self.input.len() <= FREE_BYTES {
             if let Err(closed) = self.read().await {
@@ -171,7 +173,8 @@ impl Socket {
         outcome
     }
 
-    /// Keeps reading meanwhile, since many clients send a whole pipeline before they read any reply.
+    /// Keeps reading meanwhile, since many clients send a whole pipeline before they read any
+    /// reply.
     async fn flush_slowly(&mut self, mut sent: usize) -> Result<(), Closed> {
         let (mut reservation, mut is_reading) = (Reservation::default(), true);
         let is_paid = self

@@ -1,4 +1,5 @@
-//! What the connections with the same credentials share on one node. They share nothing with others, except for stored data.
+//! What the connections with the same credentials share on one node. They share nothing with
+//! others, except for stored data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -25,7 +25,8 @@ pub(crate) struct Transaction {
     pub(crate) queued: Option<Vec<Command>>,
     /// Whether a command after MULTI was refused.
     pub(crate) is_spoiled: bool,
-    /// Whether a WATCH has failed. A client that has not waited for its reply must not commit without it.
+    /// Whether a WATCH has failed. A client that has not waited for its reply must not commit
+    /// without it.
     pub(crate) has_lost_watch: bool,
     watched: BTreeMap<Bytes, i64>,
     sent_bytes: usize,
@@ -126,7 +127,8 @@ impl Transaction {
                 token: *token,
             })
             .collect();
-        // The leader that has given out the tokens must run it, even if its commands name no key there.
+        // The leader that has given out the tokens must run it, even if its commands name no key
+        // there.
         if let Some(key) = self.watched.keys().next().filter(|_| session.is_cluster()) {
             (pending.key, pending.target.1) = (
                 key.clone(),

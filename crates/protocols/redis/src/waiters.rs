@@ -1,4 +1,5 @@
-//! The blocked clients. A change wakes the one that has waited longest, who wakes the next when it leaves. A stream wakes all its readers.
+//! The blocked clients. A change wakes the one that has waited longest, who wakes the next when it
+//! leaves. A stream wakes all its readers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,9 @@
-//! Tracks the cluster keys in the catalog, so that those of removed nodes and of lost disks do not outlive an erasure.
+//! Tracks the cluster keys in the catalog, so that those of removed nodes and of lost disks do not
+//! outlive an erasure.
 //!
-//! A key is abandoned if its owner is no longer a member, and the key ring that it wraps is outdated. Until then, an operator's copy of the
-//! key ring may depend on it. Every node destroys the abandoned keys that it can reach, and the status lists the others.
+//! A key is abandoned if its owner is no longer a member, and the key ring that it wraps is
+//! outdated. Until then, an operator's copy of the key ring may depend on it. Every node destroys
+//! the abandoned keys that it can reach, and the status lists the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,15 +18,18 @@ use tokio::time::Instant;
 use crate::cluster_keys::ClusterKeys;
 use crate::records::{OWN_CHANGE_TIMEOUT, Records};
 
-/// Stands for the node of a key that a restore has found in the archive. Its cluster may still run, so only an operator may destroy it.
+/// Stands for the node of a key that a restore has found in the archive. Its cluster may still run,
+/// so only an operator may destroy it.
 const FORMER_CLUSTER: u64 = 0;
-/// An abandoned key is looked for at one of this many checks of the node's own key. A service may charge for each attempt.
+/// An abandoned key is looked for at one of this many checks of the node's own key. A service may
+/// charge for each attempt.
 const CHECKS_PER_ATTEMPT: u32 = 5;
 
 /// What this node has found out about abandoned keys since it started.
 #[derive(Default)]
 pub(crate) struct Attempts {
-    /// With the key ring's version at the last attempt, and the time of the next one unless another version comes first.
+    /// With the key ring's version at the last attempt, and the time of the next one unless another
+    /// version comes first.
     unreachable: BTreeMap<String, (u64, Instant)>,
     /// If the catalog still lists one of these, a later step has failed, and is repeated.
     reached: BTreeSet<String>,
@@ -51,7 +56,8 @@ impl KeyRegistry {
     }
 
     pub(crate) fn abandoned_keys(&self, record: &StoredEncryption) -> Vec<AbandonedKey> {
-        // The record was read earlier, so these members include the owners of all its keys, unless they have left.
+        // The record was read earlier, so these members include the owners of all its keys, unless
+        // they have left.
         let members = self.cluster.members();
         let has_left = |key: &StoredClusterKey| match members.get(&key.node_id) {
             Some(node) => node.incarnation.to_bytes() != key.owner,
@@ -69,8 +75,9 @@ impl KeyRegistry {
             .collect()
     }
 
-    /// Stores the id of this node's key in the catalog, in place of those that it has destroyed. Its other keys for outdated key rings are
-    /// abandoned: it has not found them, or has lost the file that named them. Returns false if the node is still joining.
+    /// Stores the id of this node's key in the catalog, in place of those that it has destroyed.
+    /// Its other keys for outdated key rings are abandoned: it has not found them, or has lost the
+    /// file that named them. Returns false if the node is still joining.
     pub(crate) async fn register_cluster_key(&self, file: &KeyRingFile) -> Result<bool, Failure> {
         let (node_id, key_ring_version) = (self.cluster.node_id(), file.key_ring_version());
         let register = |record: &mut StoredEncryption| {
@@ -118,7 +125,8 @@ impl KeyRegistry {
             .0)
     }
 
-    /// Lists the keys of a former cluster with the same key ring, so that the next erasure names them.
+    /// Lists the keys of a former cluster with the same key ring, so that the next erasure names
+    /// them.
     pub(crate) async fn inherit_cluster_keys(
         &self,
         theirs: &StoredEncryption,

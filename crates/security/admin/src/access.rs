@@ -42,7 +42,8 @@ impl AccessControl {
     /// Makes a change, and returns once every shard decides by it.
     ///
     /// # Errors
-    /// Those of [`changes::apply`] and of a catalog command; PERMISSION_DENIED if the caller has just lost its right.
+    /// Those of [`changes::apply`] and of a catalog command; PERMISSION_DENIED if the caller has
+    /// just lost its right.
     pub async fn change_access(
         &self,
         caller: &Caller,
@@ -91,7 +92,8 @@ impl AccessControl {
             changes::merge(access, restored);
             let after = Policy::new(access.clone())?;
             self.cluster.check_feature_level(after.feature_level())?;
-            // Nobody has credentials for a cluster that checks no rights, so a restored administrator would lock everybody out.
+            // Nobody has credentials for a cluster that checks no rights, so a restored
+            // administrator would lock everybody out.
             if !before.is_enforced() && after.is_enforced() {
                 access.accounts.clone_from(&before.stored().accounts);
             }

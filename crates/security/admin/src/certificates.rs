@@ -1,4 +1,5 @@
-//! Uses the cluster's authority. Its key is in the catalog, so every node can renew its own certificate, even without a quorum.
+//! Uses the cluster's authority. Its key is in the catalog, so every node can renew its own
+//! certificate, even without a quorum.
 
 use std::io;
 use std::sync::Arc;
@@ -259,7 +260,8 @@ impl Certificates {
     /// Begins or finishes the change to a new authority, and waits for the nodes.
     ///
     /// # Errors
-    /// CHANGE_REFUSED without an authority, or if finishing would shut a node out; those of a catalog command.
+    /// CHANGE_REFUSED without an authority, or if finishing would shut a node out; those of a
+    /// catalog command.
     pub async fn rotate_authority(
         &self,
         request: RotateAuthorityRequest,
@@ -267,7 +269,8 @@ impl Certificates {
     ) -> Result<RotateAuthorityResponse, Failure> {
         let authority = authority_in(&self.records.secrets()?)?;
         let (present, is_rotating) = (authority.number(), !authority.stored().previous.is_empty());
-        // Finishing closes the nodes' old connections. A retry must not take that for a node without a new certificate.
+        // Finishing closes the nodes' old connections. A retry must not take that for a node
+        // without a new certificate.
         if request.finish
             && is_rotating
             && let Some(node) = self
@@ -297,7 +300,8 @@ impl Certificates {
                     .map_err(Failure::internal)?
                     .stored()
                     .clone();
-                // Whoever had the authority's key also had this one, and could read the invitations.
+                // Whoever had the authority's key also had this one, and could read the
+                // invitations.
                 secrets.previous_token_key = std::mem::replace(
                     &mut secrets.token_key,
                     rand::random::<[u8; 32]>().to_vec().into(),
@@ -329,7 +333,8 @@ impl Certificates {
         })
     }
 
-    /// Reloads the node's files, gives a new cluster its authority and its administrator, and renews the node's certificate.
+    /// Reloads the node's files, gives a new cluster its authority and its administrator, and
+    /// renews the node's certificate.
     async fn refresh_certificate(&self, tls: &Arc<Tls>) -> Result<(), Failure> {
         let reloaded = on_files(tls, Tls::reload).await;
         if reloaded == Ok(true) {

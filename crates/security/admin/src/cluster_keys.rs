@@ -1,4 +1,5 @@
-//! Where cluster keys come from. A cluster key wraps one version of one node's key ring, and is destroyed when that is replaced.
+//! Where cluster keys come from. A cluster key wraps one version of one node's key ring, and is
+//! destroyed when that is replaced.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -27,7 +28,8 @@ pub enum ClusterKeys {
 
 /// The way to a key management service.
 pub trait KeyService: Send + Sync {
-    /// Sends `create`, `get ID` or `destroy ID`, and returns the answer (docs/security.md). A failure says nothing about the key.
+    /// Sends `create`, `get ID` or `destroy ID`, and returns the answer (docs/security.md). A
+    /// failure says nothing about the key.
     fn request<'r>(&'r self, arguments: &'r [&'r str]) -> BoxFuture<'r, Result<String, Failure>>;
 
     /// How often a node checks that its key still exists. A service may charge for each request.
@@ -150,7 +152,8 @@ impl ClusterKeys {
                     .split_once(char::is_whitespace)
                     .unwrap_or_default();
                 let (id, key) = (checked_id(id)?, parse_key(key)?);
-                // The earlier key is destroyed next, so a service that cannot give this one back would cost the key ring.
+                // The earlier key is destroyed next, so a service that cannot give this one back
+                // would cost the key ring.
                 let failure = match self.get(disk, id).await {
                     Ok(stored) if stored == key => return Ok((id.to_owned(), key)),
                     Ok(_) => Failure::internal(format!(
@@ -183,10 +186,12 @@ impl ClusterKeys {
         }
     }
 
-    /// Checks that a key is within reach. Destroying also succeeds in the wrong region, or in the empty place of a mount.
+    /// Checks that a key is within reach. Destroying also succeeds in the wrong region, or in the
+    /// empty place of a mount.
     pub(crate) async fn find(&self, disk: &Arc<dyn Disk>, id: &str) -> Result<(), Failure> {
         match self {
-            // A file that was overwritten before a crash has no key any more, and must still be removed.
+            // A file that was overwritten before a crash has no key any more, and must still be
+            // removed.
             ClusterKeys::Directory(directory) => {
                 on_disk(
                     disk,

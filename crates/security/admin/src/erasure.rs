@@ -1,8 +1,9 @@
 //! Erases users by destroying their keys.
 //!
-//! Once the catalog has the erasure, the users' values can no longer be opened, and count as missing. Each node then rewrites its key ring.
-//! Deleting the unreadable entries afterwards only frees their space, and removes their names from the state. A shard that has
-//! given the users away in a split has these names, too, until it has swept its leftovers.
+//! Once the catalog has the erasure, the users' values can no longer be opened, and count as
+//! missing. Each node then rewrites its key ring. Deleting the unreadable entries afterwards only
+//! frees their space, and removes their names from the state. A shard that has given the users away
+//! in a split has these names, too, until it has swept its leftovers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +29,8 @@ use crate::rotation::KeyRings;
 const USERS_MAX: usize = 1000;
 const DELETIONS_AT_ONCE: usize = 500;
 
-/// Returns the slots of a user's databases and keys. They differ only if the name has a `}`, and so is a whole key instead of a hash tag.
+/// Returns the slots of a user's databases and keys. They differ only if the name has a `}`, and so
+/// is a whole key instead of a hash tag.
 fn slots_of(user: &[u8]) -> [SlotRange; 2] {
     [SlotRange::of_user(user), SlotRange::of_key(user)]
 }
@@ -79,7 +81,8 @@ impl Erasure {
             ));
         }
         for user in &users {
-            // A key without a hash tag is its own user, however long it is, and even if it has braces, like `{}`.
+            // A key without a hash tag is its own user, however long it is, and even if it has
+            // braces, like `{}`.
             let is_tag = user.starts_with(b"{")
                 && user.ends_with(b"}")
                 && routing::routing_key(user) != &user[..];
@@ -147,8 +150,9 @@ impl Erasure {
         Ok(false)
     }
 
-    /// Deletes the entries of erased users in every shard that may have some. A shard that is split off in the meantime may have copied
-    /// entries that were not deleted yet, so this goes on until the leaders know of no further shard.
+    /// Deletes the entries of erased users in every shard that may have some. A shard that is split
+    /// off in the meantime may have copied entries that were not deleted yet, so this goes on until
+    /// the leaders know of no further shard.
     async fn remove_names(
         &self,
         users: &[Bytes],
@@ -180,7 +184,8 @@ impl Erasure {
                 if has_users || self.has_leftovers(end.shard_id).await? {
                     self.remove_erased(end.shard_id, users, counts).await?;
                 }
-                // The shard's copy in an archive may have names even if the shard itself had none left.
+                // The shard's copy in an archive may have names even if the shard itself had none
+                // left.
                 let last = Command::own(Kind::RemoveErased(RemoveErased::default()));
                 self.router
                     .command(end.shard_id, last, Instant::now() + REQUEST_TIMEOUT, true)

@@ -1,7 +1,8 @@
-//! Keeps this node's copy of the key ring: reads it, gets it from other nodes, and rewrites it after each erasure or rotation.
+//! Keeps this node's copy of the key ring: reads it, gets it from other nodes, and rewrites it
+//! after each erasure or rotation.
 //!
-//! The catalog's leader chooses the key ring of a new cluster. It confirms it only after every node has stored it, so that no acknowledged
-//! write depends on a single disk.
+//! The catalog's leader chooses the key ring of a new cluster. It confirms it only after every node
+//! has stored it, so that no acknowledged write depends on a single disk.
 
 use std::sync::Arc;
 
@@ -68,7 +69,8 @@ impl KeyRingKeeper {
         let is_foreign =
             |ring: &KeyRing| !record.key_ring_id.is_empty() && ring.id() != record.key_ring_id;
         if keys.held().is_none() {
-            // A directory from before an erasure has a file whose cluster key is gone. The other nodes have a newer key ring.
+            // A directory from before an erasure has a file whose cluster key is gone. The other
+            // nodes have a newer key ring.
             let read = self
                 .file
                 .read()
@@ -115,7 +117,8 @@ impl KeyRingKeeper {
         let Some(ring) = keys.held() else {
             return Ok(());
         };
-        // Until a copy from another cluster is in force, it has that cluster's version, which says nothing about this one's erasures.
+        // Until a copy from another cluster is in force, it has that cluster's version, which says
+        // nothing about this one's erasures.
         let key_ring_version = if is_in_force { ring.version() } else { 0 };
         let contents = self.file.keep(&ring, key_ring_version).await?;
         if is_in_force {
@@ -138,7 +141,8 @@ impl KeyRingKeeper {
             .await
     }
 
-    /// Stores in the catalog what it lacks: the key ring's id, that all nodes have it, or the erasures of the cluster from which it came.
+    /// Stores in the catalog what it lacks: the key ring's id, that all nodes have it, or the
+    /// erasures of the cluster from which it came.
     async fn publish_key_ring(
         &self,
         known: &StoredEncryption,
@@ -188,7 +192,8 @@ impl KeyRingKeeper {
         }
     }
 
-    /// Gets the key ring from another node. Returns false if all nodes have answered, and none has it.
+    /// Gets the key ring from another node. Returns false if all nodes have answered, and none has
+    /// it.
     async fn fetch_key_ring(
         &self,
         record: &StoredEncryption,

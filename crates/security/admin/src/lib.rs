@@ -1,8 +1,9 @@
 //! A cluster's security: roles and accounts, certificates, the key ring, erasure and usage.
 //!
-//! The catalog has three records: rights, secrets and encryption. This crate changes them, puts each change into force on all nodes and
-//! shards, and keeps the node's own certificate and key ring current. The rules themselves are in `cirrus-auth`, `cirrus-tls` and
-//! `cirrus-encryption`, and the shards decide by them in `cirrus-evaluator`.
+//! The catalog has three records: rights, secrets and encryption. This crate changes them, puts
+//! each change into force on all nodes and shards, and keeps the node's own certificate and key
+//! ring current. The rules themselves are in `cirrus-auth`, `cirrus-tls` and `cirrus-encryption`,
+//! and the shards decide by them in `cirrus-evaluator`.
 //!
 //! ```text
 //! Certificates ─► AccessControl ─┐                    ┌─► SecurityState   this node's certificate and key ring
@@ -10,8 +11,8 @@
 //! UsageReporter, KeyRingKeeper ──┘   asks all nodes   └─► UsageMeter
 //! ```
 //!
-//! [`Security`] builds these parts. `cluster_keys` and `ring_file` hold the key ring's file and the keys that wrap it.
-//! [`AuditLog`] keeps and streams the node's decisions.
+//! [`Security`] builds these parts. `cluster_keys` and `ring_file` hold the key ring's file and the
+//! keys that wrap it. [`AuditLog`] keeps and streams the node's decisions.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod abandoned_keys;

@@ -1,4 +1,5 @@
-//! Puts changes into force on all nodes, asks them about their certificates and key rings, and answers such questions.
+//! Puts changes into force on all nodes, asks them about their certificates and key rings, and
+//! answers such questions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use crate::records::Records;
 use crate::state::SecurityState;
 use crate::usage_meter::UsageMeter;
 
-/// How long to wait for one node. A node that is slower puts a change into force when it can, and its shards wait until then.
+/// How long to wait for one node. A node that is slower puts a change into force when it can, and
+/// its shards wait until then.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(50);
 /// The time that is left for the answer after waiting for the nodes.

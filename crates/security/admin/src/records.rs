@@ -66,7 +66,8 @@ impl Records {
         self.evaluators.rights().keys().ring().is_ok()
     }
 
-    /// Returns a record from this node's replica of the catalog; an empty one if there is no replica.
+    /// Returns a record from this node's replica of the catalog; an empty one if there is no
+    /// replica.
     pub(crate) fn record<R: Record>(&self) -> Result<R, Failure> {
         self.replication
             .shard(CATALOG_SHARD)
@@ -75,7 +76,8 @@ impl Records {
             })
     }
 
-    /// Puts all changes of rights that have been acknowledged into force on this node. Returns the catalog's index.
+    /// Puts all changes of rights that have been acknowledged into force on this node. Returns the
+    /// catalog's index.
     ///
     /// # Errors
     /// NO_LEADER, NOT_READY, DEADLINE_EXCEEDED; CHANGE_REFUSED at the first feature level.
@@ -111,8 +113,8 @@ impl Records {
         self.evaluators.rights().refresh(index, Duration::ZERO)
     }
 
-    /// Lets `change` edit the current record, and stores the result. Begins again if another change came first. Also returns an index of
-    /// the catalog that includes the result.
+    /// Lets `change` edit the current record, and stores the result. Begins again if another change
+    /// came first. Also returns an index of the catalog that includes the result.
     pub(crate) async fn change_record<R: Record, T>(
         &self,
         deadline: Instant,
@@ -154,7 +156,8 @@ impl Records {
     }
 }
 
-/// Learns the changes of rights that this node has missed while it was down. Until then, it denies nothing, but asks for a retry.
+/// Learns the changes of rights that this node has missed while it was down. Until then, it denies
+/// nothing, but asks for a retry.
 pub(crate) struct RightsCatchUp(pub(crate) Arc<Records>);
 
 impl Task for RightsCatchUp {

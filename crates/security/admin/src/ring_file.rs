@@ -1,7 +1,8 @@
 //! The node's file with the key ring, and the life of the cluster keys that wrap it.
 //!
-//! An operator's copy of the file needs these keys, and every backup needs that copy. So a key is only destroyed when an erasure or a
-//! rotation has made its key ring outdated. A key that cannot be reached may still exist: the node then adds another one, and keeps both.
+//! An operator's copy of the file needs these keys, and every backup needs that copy. So a key is
+//! only destroyed when an erasure or a rotation has made its key ring outdated. A key that cannot
+//! be reached may still exist: the node then adds another one, and keeps both.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,7 +42,8 @@ pub(crate) struct RingFile {
     failure: Option<Failure>,
     /// The spare keys that it has not reached.
     unreached: Vec<String>,
-    /// The last key that was found, to be destroyed. An attempt that seems to fail may still destroy it.
+    /// The last key that was found, to be destroyed. An attempt that seems to fail may still
+    /// destroy it.
     found: Option<String>,
 }
 
@@ -164,8 +166,9 @@ impl RingFile {
         self.checks_at = Instant::now() + self.keys.check_interval();
     }
 
-    /// Makes sure that the file has this key ring, under a key that exists, and destroys the keys of outdated key rings. `version` is 0
-    /// while the key ring is not in force. Returns the file's contents.
+    /// Makes sure that the file has this key ring, under a key that exists, and destroys the keys
+    /// of outdated key rings. `version` is 0 while the key ring is not in force. Returns the file's
+    /// contents.
     pub(crate) async fn keep(
         &mut self,
         ring: &Arc<KeyRing>,
@@ -208,7 +211,8 @@ impl RingFile {
                 self.wrap_anew(new, ring, key)
             }
         };
-        // Coming into force changes none of the data keys, so a copy that was made before must stay valid.
+        // Coming into force changes none of the data keys, so a copy that was made before must stay
+        // valid.
         if let Some((_, key)) = self
             .opened
             .as_ref()
@@ -243,7 +247,8 @@ impl RingFile {
         self.store(&contents).await
     }
 
-    /// If this fails, the next attempt stores the same contents, so a full disk does not cost a new key each time.
+    /// If this fails, the next attempt stores the same contents, so a full disk does not cost a new
+    /// key each time.
     async fn store(&mut self, contents: &KeyRingFile) -> Result<(), Failure> {
         if !self.is_stored {
             self.contents = Some(contents.clone());
@@ -253,7 +258,8 @@ impl RingFile {
         Ok(())
     }
 
-    /// Whether an erasure or a rotation has come after the file. A lower version only means that the node's catalog is catching up.
+    /// Whether an erasure or a rotation has come after the file. A lower version only means that
+    /// the node's catalog is catching up.
     fn is_outdated(&self, file: &KeyRingFile, ring: &KeyRing, version: u64) -> bool {
         let opened = self.opened.as_ref().map(|(opened, _)| opened);
         let stored_version = file
@@ -289,8 +295,9 @@ impl RingFile {
         }
     }
 
-    /// Checks from time to time that the file can be opened. If its key is really gone, only this process still has the key ring, so it
-    /// must not wait for long. But one failure proves nothing, and neither do any while the service fails altogether.
+    /// Checks from time to time that the file can be opened. If its key is really gone, only this
+    /// process still has the key ring, so it must not wait for long. But one failure proves
+    /// nothing, and neither do any while the service fails altogether.
     async fn check(
         &mut self,
         file: KeyRingFile,

@@ -1,4 +1,5 @@
-//! Makes new versions of the key ring: for a rotation of the cluster keys, for an erasure, and after a restore or a recovery.
+//! Makes new versions of the key ring: for a rotation of the cluster keys, for an erasure, and
+//! after a restore or a recovery.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -57,7 +58,8 @@ impl KeyRings {
         })
     }
 
-    /// Stores a new version of the record, with the erasures that `erase` adds, and waits for the nodes' files.
+    /// Stores a new version of the record, with the erasures that `erase` adds, and waits for the
+    /// nodes' files.
     pub(crate) async fn next_key_ring(
         &self,
         erase: impl Fn(&mut StoredEncryption),
@@ -105,8 +107,8 @@ impl KeyRings {
         Ok(status)
     }
 
-    /// Takes over from a former cluster with the same key ring: repeats its erasures if this cluster began with an older copy, and lists
-    /// its cluster keys.
+    /// Takes over from a former cluster with the same key ring: repeats its erasures if this
+    /// cluster began with an older copy, and lists its cluster keys.
     pub async fn inherit_key_ring(&self, theirs: &StoredEncryption) -> Result<(), Failure> {
         let (ring, generations) = (self.key_ring()?, || {
             theirs
@@ -124,7 +126,8 @@ impl KeyRings {
             );
             self.next_key_ring(|record| add_erasures(record, generations()))
                 .await?;
-            // That did not wait for slow nodes. If this one still had the old keys, it would open the values and store them again.
+            // That did not wait for slow nodes. If this one still had the old keys, it would open
+            // the values and store them again.
             self.records
                 .learn_rights(Instant::now() + REQUEST_TIMEOUT)
                 .await?;
@@ -177,7 +180,8 @@ impl KeyRings {
         })
     }
 
-    /// Removes an abandoned key from the catalog, after an operator has destroyed it. Succeeds if it is not listed, so a retry is safe.
+    /// Removes an abandoned key from the catalog, after an operator has destroyed it. Succeeds if
+    /// it is not listed, so a retry is safe.
     ///
     /// # Errors
     /// INVALID_FIELD if the key is still needed; those of a catalog command.

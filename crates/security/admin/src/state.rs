@@ -1,4 +1,5 @@
-//! What this node's tasks have found about its certificate and its key ring, for the status, the readiness and other nodes.
+//! What this node's tasks have found about its certificate and its key ring, for the status, the
+//! readiness and other nodes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,7 +69,8 @@ impl SecurityState {
         self.problems.lock()[credential as usize] = problem;
     }
 
-    /// Returns when a credential is checked next. A cluster that is being created should not wait for a whole period at each step.
+    /// Returns when a credential is checked next. A cluster that is being created should not wait
+    /// for a whole period at each step.
     pub(crate) fn next_check(&self) -> Next {
         if self.security_not_ready().is_some() {
             Next::After(FILE_CHECKS.period() / 10)
@@ -85,7 +87,8 @@ impl SecurityState {
         *self.stored_ring.lock() = stored;
     }
 
-    /// Returns the key ring for another node. As long as this node cannot read its file, it does not know whether it has one.
+    /// Returns the key ring for another node. As long as this node cannot read its file, it does
+    /// not know whether it has one.
     pub(crate) fn share_key_ring(&self) -> Result<Option<StoredKeyRing>, Failure> {
         let (keys, has_read) = (
             self.evaluators.rights().keys(),
@@ -118,7 +121,8 @@ impl SecurityState {
         }
     }
 
-    /// Returns what keeps the node's certificate or key ring from being current; empty if nothing does.
+    /// Returns what keeps the node's certificate or key ring from being current; empty if nothing
+    /// does.
     fn security_problem(&self) -> String {
         let problems = self.problems.lock();
         problems
@@ -129,7 +133,8 @@ impl SecurityState {
             .join("; ")
     }
 
-    /// Whether the node needs roles or a key ring, which the cluster cannot have before its feature level rises.
+    /// Whether the node needs roles or a key ring, which the cluster cannot have before its feature
+    /// level rises.
     pub fn awaits_finalization(&self) -> bool {
         (self.config.needs_tls || self.config.encryption.is_some())
             && self.cluster.has_read_catalog()

@@ -14,7 +14,8 @@ use cirrus_replication::Replication;
 use cirrus_routing::Router;
 use tokio::time::Instant;
 
-/// A shard is measured again after this many times as long as measuring took: for quotas, and for a request.
+/// A shard is measured again after this many times as long as measuring took: for quotas, and for a
+/// request.
 const PAUSE_FACTORS: [u32; 2] = [200, 10];
 /// The same, at least.
 const PAUSES_MIN: [Duration; 2] = [Duration::from_secs(30), Duration::ZERO];

@@ -1,6 +1,8 @@
-//! Collects a node's decisions until they are written and streamed. Recording never waits: if events come too fast, they are counted.
+//! Collects a node's decisions until they are written and streamed. Recording never waits: if
+//! events come too fast, they are counted.
 //!
-//! The limits are by user first, so a flood loses only the events of the user who causes it, and its count names that user.
+//! The limits are by user first, so a flood loses only the events of the user who causes it, and
+//! its count names that user.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,10 +13,12 @@ use cirrus_proto::v1::AuditEvent;
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 
-/// Maximum number of one user's waiting events of each level. Denials cost no quota, so fewer of them are recorded.
+/// Maximum number of one user's waiting events of each level. Denials cost no quota, so fewer of
+/// them are recorded.
 const USER_EVENTS_MAX: usize = 4096;
 const USER_DENIALS_MAX: usize = 64;
-/// An account with all its users may have this many times as many events, and all callers together twice that.
+/// An account with all its users may have this many times as many events, and all callers together
+/// twice that.
 const USERS_PER_ACCOUNT: usize = 4;
 
 /// Which decisions are kept. Each level includes the earlier ones.

@@ -1,4 +1,5 @@
-//! Batons: state that a client carries from one request to the next, signed so that any node can trust it.
+//! Batons: state that a client carries from one request to the next, signed so that any node can
+//! trust it.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -12,7 +13,8 @@ const SIGNATURE_BYTES: usize = 32;
 pub struct BatonKeys(Vec<hmac::Key>);
 
 impl BatonKeys {
-    /// Derives them from the keys for tokens, of which the first one signs. A baton only counts for the same `scope`.
+    /// Derives them from the keys for tokens, of which the first one signs. A baton only counts for
+    /// the same `scope`.
     pub fn new(token_keys: [&[u8]; 2], scope: &[u8]) -> BatonKeys {
         let derive = |key| {
             // No encoded caller begins with a zero, so this is never the signature of a token.

@@ -133,7 +133,8 @@ pub fn add_first_administrator(access: &mut StoredAccess) {
     access.version += 1;
 }
 
-/// Adds what a backup has and the cluster lacks. What the cluster has stays, so that a restore locks nobody out.
+/// Adds what a backup has and the cluster lacks. What the cluster has stays, so that a restore
+/// locks nobody out.
 pub fn merge(access: &mut StoredAccess, restored: &StoredAccess) {
     fn add<V: Clone>(
         own: &mut std::collections::BTreeMap<String, V>,

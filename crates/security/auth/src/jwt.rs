@@ -33,7 +33,8 @@ pub struct Provider {
 pub struct PublicKeys(Vec<(Option<String>, DecodingKey)>);
 
 impl PublicKeys {
-    /// Reads a JSON Web Key Set. Skips keys of unknown kinds, and shared secrets, which are not public.
+    /// Reads a JSON Web Key Set. Skips keys of unknown kinds, and shared secrets, which are not
+    /// public.
     ///
     /// # Errors
     /// If there is no usable key.

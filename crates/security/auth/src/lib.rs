@@ -1,13 +1,16 @@
 //! Decides who may do what.
 //!
-//! This crate owns the rules (`rule`), the decisions that follow from the catalog's roles (`policy`), the changes to these (`changes`),
-//! what each request needs (`needs`), the credentials other than certificates (`token`, `password`, `jwt`), and the queue of audit events
-//! (`audit`). It does no I/O, and the time is a parameter.
+//! This crate owns the rules (`rule`), the decisions that follow from the catalog's roles
+//! (`policy`), the changes to these (`changes`), what each request needs (`needs`), the credentials
+//! other than certificates (`token`, `password`, `jwt`), and the queue of audit events (`audit`).
+//! It does no I/O, and the time is a parameter.
 //!
 //! Invariants:
-//! - Deny beats allow, and no rule means no. Only `sql` and `ddl` need no rule, since they narrow `read` and `write`.
+//! - Deny beats allow, and no rule means no. Only `sql` and `ddl` need no rule, since they narrow
+//!   `read` and `write`.
 //! - No general rule allows scripts.
-//! - A derived token never allows more, or lives longer, than the credentials from which it was derived.
+//! - A derived token never allows more, or lives longer, than the credentials from which it was
+//!   derived.
 //! - Once a cluster has an administrator, no change leaves it without one.
 //! - No error and no audit event contains a password, a token or a value.
 

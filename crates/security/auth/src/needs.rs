@@ -1,4 +1,5 @@
-//! Turns the rights that commands and queries state in their descriptions into the actions and resources of rules.
+//! Turns the rights that commands and queries state in their descriptions into the actions and
+//! resources of rules.
 
 use cirrus_kv::{Right, describe, describe_query};
 use cirrus_proto::Failure;
@@ -71,7 +72,8 @@ fn of_right(right: Right<'_>, check: Check<'_>) -> Result<(), Failure> {
 }
 
 fn of_call(call: &CallRequest, read_only: bool, check: Check<'_>) -> Result<(), Failure> {
-    // These show what the procedure reads and writes, or bring back code that was replaced for a reason.
+    // These show what the procedure reads and writes, or bring back code that was replaced for a
+    // reason.
     if call.dry_run || call.trace || call.procedure.contains('@') {
         check(
             Action::Upload,
@@ -100,7 +102,8 @@ pub fn database(database: Option<&SqlDatabase>) -> Result<Resource<'_>, Failure>
         .map(|database| Resource::Database(&database.user, &database.dbname))
 }
 
-/// Returns the longest prefix that all keys with `start <= key < end` have. An empty `end` stands for no end.
+/// Returns the longest prefix that all keys with `start <= key < end` have. An empty `end` stands
+/// for no end.
 pub fn common_prefix<'k>(start: &'k [u8], end: &[u8]) -> &'k [u8] {
     let shared = start.iter().zip(end).take_while(|(a, b)| a == b).count();
     let (rest, end) = (&start[shared..], &end[shared..]);

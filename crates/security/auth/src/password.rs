@@ -1,4 +1,5 @@
-//! Hashes passwords with Argon2id. Each call takes 19 MiB and tens of milliseconds, so it needs a thread for blocking work.
+//! Hashes passwords with Argon2id. Each call takes 19 MiB and tens of milliseconds, so it needs a
+//! thread for blocking work.
 
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHash, PasswordHasher as _, PasswordVerifier as _, SaltString};
@@ -27,7 +28,8 @@ pub fn hash(password: &str) -> Result<String, Failure> {
         .to_string())
 }
 
-/// Whether a password has this hash. Without a hash, this takes just as long, so the time does not show which accounts exist.
+/// Whether a password has this hash. Without a hash, this takes just as long, so the time does not
+/// show which accounts exist.
 pub fn matches(password: &str, stored: &str) -> bool {
     match PasswordHash::new(stored) {
         Ok(stored) => Argon2::default()

@@ -12,7 +12,8 @@ use hashbrown::HashMap;
 use crate::rule::{FUNCTIONS_PREFIX, Variables};
 use crate::{Action, Resource, Rule, unauthenticated};
 
-/// The name of the role that allows everything, and of the account that a secure cluster begins with.
+/// The name of the role that allows everything, and of the account that a secure cluster begins
+/// with.
 pub const ADMINISTRATOR: &str = "admin";
 /// The role of a library that has no others.
 const PROCEDURE: &str = "procedure";
@@ -89,7 +90,8 @@ impl Policy {
     /// Reads a record.
     ///
     /// # Errors
-    /// INTERNAL if it has a rule that this version does not understand. Ignoring it could allow what it denies.
+    /// INTERNAL if it has a rule that this version does not understand. Ignoring it could allow
+    /// what it denies.
     pub fn new(stored: StoredAccess) -> Result<Policy, Failure> {
         let mut roles = HashMap::new();
         for Role { name, rules } in all_roles(&stored) {
@@ -140,12 +142,14 @@ impl Policy {
         all_roles(&self.stored).collect()
     }
 
-    /// Whether rights are checked: whether there is an administrator, which is an account with the right `access`.
+    /// Whether rights are checked: whether there is an administrator, which is an account with the
+    /// right `access`.
     pub fn is_enforced(&self) -> bool {
         self.is_enforced
     }
 
-    /// Returns the feature level from which all nodes can read these rules. An older node would refuse every request.
+    /// Returns the feature level from which all nodes can read these rules. An older node would
+    /// refuse every request.
     pub fn feature_level(&self) -> u32 {
         self.roles
             .values()
@@ -173,7 +177,8 @@ impl Policy {
     /// Checks that a caller's credentials still count.
     ///
     /// # Errors
-    /// UNAUTHENTICATED; NOT_READY if the credentials were issued under a later policy than this one.
+    /// UNAUTHENTICATED; NOT_READY if the credentials were issued under a later policy than this
+    /// one.
     pub fn check_caller(
         &self,
         caller: &Caller,
@@ -208,7 +213,8 @@ impl Policy {
                 "this cluster needs a certificate, a token or a password. For `cirrus`, set \
                  CIRRUS_CREDENTIALS or CIRRUS_TOKEN",
             )),
-            // An epoch is a version of the policy. A client would not retry a refusal, although this node only lags.
+            // An epoch is a version of the policy. A client would not retry a refusal, although
+            // this node only lags.
             (CallerKind::Account, account)
                 if caller.epoch > self.stored.version
                     && account.is_none_or(|known| known.epoch != caller.epoch) =>
@@ -306,7 +312,8 @@ impl Policy {
         }
     }
 
-    /// An administrator could grant itself scripts. The narrower tokens that it gives to others could not.
+    /// An administrator could grant itself scripts. The narrower tokens that it gives to others
+    /// could not.
     fn decide_script_without_rule(&self, caller: &Caller) -> Decision<'static> {
         let has_role = |roles: &[String]| roles.iter().any(|role| role == ADMINISTRATOR);
         let keeps_role = caller.only_roles.is_empty() || has_role(&caller.only_roles);
@@ -323,8 +330,8 @@ impl Policy {
         )
     }
 
-    /// Decides for a running procedure. `users` are those of the call's keys. `is_reached` says whether the function's declaration
-    /// reaches the resource even if it belongs to none of them.
+    /// Decides for a running procedure. `users` are those of the call's keys. `is_reached` says
+    /// whether the function's declaration reaches the resource even if it belongs to none of them.
     pub fn decide_for_library(
         &self,
         (library, is_reached): (&str, bool),
@@ -364,9 +371,11 @@ impl Policy {
         self.stored.libraries.contains_key(library)
     }
 
-    /// Decides whether a running procedure may have a handler called, by a timer or a message. `users` are those of the call's keys.
+    /// Decides whether a running procedure may have a handler called, by a timer or a message.
+    /// `users` are those of the call's keys.
     ///
-    /// The library's own functions need no rule for these users. Anything else would reach further than the call itself does.
+    /// The library's own functions need no rule for these users. Anything else would reach further
+    /// than the call itself does.
     pub fn decide_for_handler(
         &self,
         library: &str,
@@ -434,7 +443,8 @@ impl Policy {
     }
 }
 
-/// Whoever writes the key with Redis's functions chooses the code that others run, and so needs the right to send scripts.
+/// Whoever writes the key with Redis's functions chooses the code that others run, and so needs the
+/// right to send scripts.
 fn stored_code<'a>(action: Action, resource: &Resource<'a>) -> Option<Resource<'a>> {
     match (action, resource) {
         (Action::Write, Resource::Key(key)) if key.starts_with(FUNCTIONS_PREFIX) => {

@@ -1,4 +1,5 @@
-//! Rules: `allow|deny ACTION[,ACTION…] [prefix=P] [user=U] [dbname=D] [procedure=LIBRARY[.FUNCTION]]`. All conditions must hold.
+//! Rules: `allow|deny ACTION[,ACTION…] [prefix=P] [user=U] [dbname=D]
+//! [procedure=LIBRARY[.FUNCTION]]`. All conditions must hold.
 
 use std::fmt;
 
@@ -90,7 +91,8 @@ impl Action {
         self.bit() & ON_DATA == 0
     }
 
-    /// Whether the action comes with `read` and `write`, unless a rule denies it. A request always needs one of these, too.
+    /// Whether the action comes with `read` and `write`, unless a rule denies it. A request always
+    /// needs one of these, too.
     pub fn is_implied(self) -> bool {
         self.bit() & IMPLIED != 0
     }
@@ -105,7 +107,8 @@ impl Action {
 pub enum Resource<'a> {
     /// One key.
     Key(&'a [u8]),
-    /// The keys with a prefix. Whoever serves the request must leave out the single keys that are denied.
+    /// The keys with a prefix. Whoever serves the request must leave out the single keys that are
+    /// denied.
     Prefix(&'a [u8]),
     /// A user's keys and databases. The same holds here.
     User(&'a [u8]),
@@ -378,7 +381,8 @@ impl Rule {
             Resource::Key(key) | Resource::Prefix(key) => has_key(key),
             Resource::User(_) => self.prefix.is_none() && self.dbname.is_none(),
             Resource::Database(_, dbname) => self.prefix.is_none() && has_dbname(dbname),
-            // A list of databases is not filtered, so a rule that denies one of them denies the list.
+            // A list of databases is not filtered, so a rule that denies one of them denies the
+            // list.
             Resource::Databases(dbname) if self.denies => {
                 return self.prefix.is_none() && dbname.is_none_or(has_dbname);
             }
@@ -401,8 +405,9 @@ impl Rule {
         })
     }
 
-    /// Whether the rule's prefix holds for a resource's key. The caller chooses the key's hash tag, and with it the user whose data a call
-    /// reaches, and whose quota a write uses up. So the beginning of the key is not enough.
+    /// Whether the rule's prefix holds for a resource's key. The caller chooses the key's hash tag,
+    /// and with it the user whose data a call reaches, and whose quota a write uses up. So the
+    /// beginning of the key is not enough.
     fn covers(&self, prefix: &[u8], key: &[u8], resource: &Resource<'_>) -> bool {
         let is_in_name = |user: &[u8]| user.starts_with(prefix);
         if self.denies {

@@ -1,4 +1,5 @@
-//! Tokens: a caller, signed with the cluster's key. The catalog lists only the revoked ones, so there may be any number of them.
+//! Tokens: a caller, signed with the cluster's key. The catalog lists only the revoked ones, so
+//! there may be any number of them.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -145,7 +146,8 @@ fn signed_by(key: &[u8], token: &str) -> Option<Caller> {
         .ok()?;
     let (caller, signature) = bytes.split_last_chunk::<SIGNATURE_BYTES>()?;
     hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), caller, signature).ok()?;
-    // Anybody could sign with an empty key, and a former node could sign what `derive` never returns.
+    // Anybody could sign with an empty key, and a former node could sign what `derive` never
+    // returns.
     let is_derived =
         |caller: &Caller| caller.kind() != CallerKind::Node && !caller.token_ids.is_empty();
     Caller::decode(caller)

@@ -1,8 +1,9 @@
 //! The data keys of all users, as the leaves of a binary tree (docs/decisions/0053).
 //!
-//! A child's key is a hash of its parent's, and a user's leaf is a salted hash of the user's name. A new key ring has only the root, so a
-//! new user needs no change to it. Erasing a user replaces the subtree that contains the leaf by the siblings along the path to it: every
-//! other leaf can still be reached, but this one cannot. The user's next key is a hash of the destroyed one.
+//! A child's key is a hash of its parent's, and a user's leaf is a salted hash of the user's name.
+//! A new key ring has only the root, so a new user needs no change to it. Erasing a user replaces
+//! the subtree that contains the leaf by the siblings along the path to it: every other leaf can
+//! still be reached, but this one cannot. The user's next key is a hash of the destroyed one.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,4 +1,5 @@
-//! A node's key ring, as its shards use it. It is in force once the catalog confirms it, and follows the catalog's erasures.
+//! A node's key ring, as its shards use it. It is in force once the catalog confirms it, and
+//! follows the catalog's erasures.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -109,7 +110,8 @@ impl Keys {
         self.ring()?.ok_or_else(no_cipher)?.open(table, key, sealed)
     }
 
-    /// Returns an effect with its plain value. If its key was destroyed, the effect deletes the value instead.
+    /// Returns an effect with its plain value. If its key was destroyed, the effect deletes the
+    /// value instead.
     ///
     /// # Errors
     /// Like [`Keys::open`].

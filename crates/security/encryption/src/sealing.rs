@@ -4,8 +4,9 @@
 //! mark (3) │ leaf (8) │ generation (4) │ salt (16) │ ChaCha20-Poly1305 of the value │ tag (16)
 //! ```
 //!
-//! Each value has its own cipher key, the HMAC of its salt under the user's key, so a user may write any number of values. The tag also
-//! covers the table and the key, so a value cannot be moved to another place.
+//! Each value has its own cipher key, the HMAC of its salt under the user's key, so a user may
+//! write any number of values. The tag also covers the table and the key, so a value cannot be
+//! moved to another place.
 
 use bytes::Bytes;
 use cirrus_proto::cipher::{SEALED_MARK, is_sealed};
@@ -60,7 +61,8 @@ pub fn wrap(key: &SecretKey, header: &[u8], context: &[u8], plain: &[u8]) -> Vec
     sealed
 }
 
-/// Decrypts what follows the header in the result of [`wrap`]. Returns `None` if the key is wrong or anything was changed.
+/// Decrypts what follows the header in the result of [`wrap`]. Returns `None` if the key is wrong
+/// or anything was changed.
 pub fn unwrap(key: &SecretKey, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
     let (salt, rest) = sealed.split_at_checked(SALT_BYTES)?;
     let ((cipher, nonce), mut plain) = (cipher(key, salt), rest.to_vec());
@@ -104,7 +106,8 @@ impl KeyRing {
     /// Opens a sealed value. Returns `None` if its key was destroyed.
     ///
     /// # Errors
-    /// NOT_READY if the value is newer than this key ring; INTERNAL if it is damaged, or was sealed with another key ring.
+    /// NOT_READY if the value is newer than this key ring; INTERNAL if it is damaged, or was sealed
+    /// with another key ring.
     pub fn open(&self, table: Table, key: &[u8], sealed: &[u8]) -> Result<Option<Bytes>, Failure> {
         let unreadable =
             || Failure::internal("a value was encrypted with another key ring, or is damaged");

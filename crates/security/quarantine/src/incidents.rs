@@ -15,8 +15,8 @@ const END_USERS_MAX: usize = 8;
 
 /// The newest incidents, oldest first.
 ///
-/// Nodes need no quorum to agree on them: lists can be merged in any order, and any number of times, with the same result. That is why a
-/// lifted incident stays in the list.
+/// Nodes need no quorum to agree on them: lists can be merged in any order, and any number of
+/// times, with the same result. That is why a lifted incident stays in the list.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Incidents {
     sorted: Vec<Incident>,
@@ -48,7 +48,8 @@ impl Incidents {
         self.sorted.drain(..excess);
     }
 
-    /// Lifts an incident, and those that the same request has caused on other nodes. Does nothing unless it is active.
+    /// Lifts an incident, and those that the same request has caused on other nodes. Does nothing
+    /// unless it is active.
     pub fn lift(&mut self, id: &str) {
         let Some(lifted) = self
             .active()

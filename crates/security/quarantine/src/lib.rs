@@ -1,7 +1,9 @@
-//! Refuses to run users' code again after it has crashed or ignored its time limit (docs/decisions/0090).
+//! Refuses to run users' code again after it has crashed or ignored its time limit
+//! (docs/decisions/0090).
 //!
-//! All users' Lua and SQL on a node runs through [`Quarantine::run`], with a [`Suspect`] that says whose it is. If the code must be
-//! aborted, that is an *incident*. Until an operator lifts it, an incident blocks the same kind of code:
+//! All users' Lua and SQL on a node runs through [`Quarantine::run`], with a [`Suspect`] that says
+//! whose it is. If the code must be aborted, that is an *incident*. Until an operator lifts it, an
+//! incident blocks the same kind of code:
 //!
 //! | incidents | are enough to block |
 //! | --- | --- |
@@ -10,9 +12,11 @@
 //! | without a caller, as in timers, for 8 users | all users |
 //! | of 8 end users: subjects of JWTs, or one account's tokens for single users | all those end users |
 //!
-//! So one user's poisoned data costs the others little, and new keys or new identities cannot cause restarts without end.
+//! So one user's poisoned data costs the others little, and new keys or new identities cannot cause
+//! restarts without end.
 //!
-//! This crate has no I/O. `cirrus-control-plane` stores the incidents, exchanges them with the other nodes, and decides when to restart.
+//! This crate has no I/O. `cirrus-control-plane` stores the incidents, exchanges them with the
+//! other nodes, and decides when to restart.
 
 mod incidents;
 mod quarantine;

@@ -21,14 +21,16 @@ thread_local! {
     static SIMULATED_FAULTS: Cell<Option<FaultPlan>> = const { Cell::new(None) };
 }
 
-/// Makes work on this thread count as crashed, without running it, if `crashes` returns true. Only simulations and tests call this.
+/// Makes work on this thread count as crashed, without running it, if `crashes` returns true. Only
+/// simulations and tests call this.
 pub fn simulate_faults(crashes: FaultPlan) {
     SIMULATED_FAULTS.set(Some(crashes));
 }
 
 /// Something that users' code borrows, and that an abort may leave half changed.
 pub trait Leak {
-    /// Forgets virtual machines and connections without dropping them, so that later work gets new ones.
+    /// Forgets virtual machines and connections without dropping them, so that later work gets new
+    /// ones.
     fn leak(&mut self);
 }
 
@@ -74,7 +76,8 @@ impl Quarantine {
     /// Runs work that owns its virtual machines and connections.
     ///
     /// # Errors
-    /// QUARANTINED if the work is blocked, or was aborted. Whatever it has written must then be discarded.
+    /// QUARANTINED if the work is blocked, or was aborted. Whatever it has written must then be
+    /// discarded.
     pub fn run<R>(&self, suspect: &Suspect<'_>, work: impl FnOnce() -> R) -> Result<R, Failure> {
         self.check(suspect)?;
         self.supervise(suspect, work)
@@ -150,7 +153,8 @@ impl Quarantine {
         })
     }
 
-    /// Runs on the watchdog's thread, while the suspect's thread waits. Returns the request's answer.
+    /// Runs on the watchdog's thread, while the suspect's thread waits. Returns the request's
+    /// answer.
     #[cold]
     fn record(&self, suspect: &Suspect<'_>, cause: Cause) -> Failure {
         // Copies of a request may have begun on many threads before the first one was aborted.
@@ -223,8 +227,9 @@ impl Quarantine {
         self.incidents.subscribe()
     }
 
-    /// Calls `listener` for each incident in this process, before its request fails. It must return within a second, and must not need
-    /// the runtime or the log, either of which the interrupted thread may be holding.
+    /// Calls `listener` for each incident in this process, before its request fails. It must return
+    /// within a second, and must not need the runtime or the log, either of which the interrupted
+    /// thread may be holding.
     pub fn on_incident(&self, listener: impl Fn(&Incident) + Send + 'static) {
         self.listeners.lock().push(Box::new(listener));
     }

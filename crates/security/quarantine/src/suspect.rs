@@ -29,7 +29,8 @@ pub enum Code<'a> {
     Call(&'a CallRequest),
     /// The name of the procedure that a timer, a message or a schedule calls.
     Handler(&'a str),
-    /// A client's SQL. The statements are empty if they do not say all, as for an import or in a transaction.
+    /// A client's SQL. The statements are empty if they do not say all, as for an import or in a
+    /// transaction.
     Sql(&'a [SqlStatement]),
     /// A script of Redis: its digest, or its function's name.
     Script(&'a [u8]),
@@ -52,8 +53,8 @@ impl<'a> Suspect<'a> {
     /// Returns hashes that are the same on all nodes, and for all tokens that reach the same data.
     pub fn fingerprints(&self) -> Fingerprints {
         let subject = match self.code {
-            // A definition has no user, and most of Redis's keys have the same one. The source takes the user's place, so that other
-            // sources still run.
+            // A definition has no user, and most of Redis's keys have the same one. The source
+            // takes the user's place, so that other sources still run.
             Code::Definition(source) | Code::Script(source) => source,
             _ => self.user,
         };
@@ -89,7 +90,8 @@ impl Code<'_> {
     /// Hashes what the client has sent, without the keys and the database.
     fn request_hash(&self) -> Option<u64> {
         match self {
-            // Without arguments, only the user's data can have caused a crash that other users do not have.
+            // Without arguments, only the user's data can have caused a crash that other users do
+            // not have.
             Code::Call(request) if request.args.is_empty() && request.values.is_empty() => None,
             Code::Call(CallRequest { args, values, .. }) => {
                 let arguments = CallRequest {

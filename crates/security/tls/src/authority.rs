@@ -1,7 +1,8 @@
 //! The cluster's own certificate authority. The code is pure, except that it draws random keys.
 //!
-//! When the authority is rotated, the old one signs the new one, and nodes send this cross certificate with their own. Whoever trusts only
-//! the old authority therefore accepts the new certificates, so nobody has to change at a particular moment.
+//! When the authority is rotated, the old one signs the new one, and nodes send this cross
+//! certificate with their own. Whoever trusts only the old authority therefore accepts the new
+//! certificates, so nobody has to change at a particular moment.
 
 use std::io;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use crate::certificate::{AUTHORITY_NAME, Certificate, Holder, is_cluster_id};
 use crate::invalid;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// A certificate is valid from this long before it was issued, so that a machine with a slow clock accepts it.
+/// A certificate is valid from this long before it was issued, so that a machine with a slow clock
+/// accepts it.
 const BACKDATED_MS: u64 = 2 * DAY_MS;
 const AUTHORITY_LIFETIME_MS: u64 = 20 * 365 * DAY_MS;
 /// The end of the year 9999. Certificates cannot state later times.

@@ -1,4 +1,5 @@
-//! The directory with a process's certificate. The names are those of a Kubernetes secret, so that one can be mounted as it is.
+//! The directory with a process's certificate. The names are those of a Kubernetes secret, so that
+//! one can be mounted as it is.
 //!
 //! | file | contents, as PEM |
 //! | --- | --- |
@@ -36,7 +37,8 @@ pub(crate) struct Contents {
 }
 
 impl Files {
-    /// Names a directory. A client without a certificate may also name the file with the authorities itself.
+    /// Names a directory. A client without a certificate may also name the file with the
+    /// authorities itself.
     pub fn at(path: impl Into<PathBuf>) -> Files {
         Files(path.into())
     }
@@ -72,7 +74,8 @@ impl Files {
         })
     }
 
-    /// Stores a certificate with its key. After a crash, the files have either the old pair or the new one.
+    /// Stores a certificate with its key. After a crash, the files have either the old pair or the
+    /// new one.
     ///
     /// # Errors
     /// Those of the file system.
@@ -96,7 +99,8 @@ impl Files {
         self.replace(AUTHORITIES, authorities)
     }
 
-    /// Returns the key for the first certificate, and stores it. A node that is interrupted can thus use its invitation again.
+    /// Returns the key for the first certificate, and stores it. A node that is interrupted can
+    /// thus use its invitation again.
     ///
     /// # Errors
     /// Those of the file system.

@@ -1,4 +1,5 @@
-//! Invitations: texts with which a new node recognises the cluster, and gets its certificate from it.
+//! Invitations: texts with which a new node recognises the cluster, and gets its certificate from
+//! it.
 
 use std::io;
 

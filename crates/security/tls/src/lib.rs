@@ -1,13 +1,16 @@
 //! Certificates and TLS for nodes and clients.
 //!
-//! This crate owns what a certificate says about its holder (`certificate`), the cluster's own authority (`authority`) and its invitations
-//! (`invitation`), the directory in which a process keeps its certificate (`files`), and the TLS on both ends of a connection (`tls`,
-//! `verifier`). It knows nothing about roles.
+//! This crate owns what a certificate says about its holder (`certificate`), the cluster's own
+//! authority (`authority`) and its invitations (`invitation`), the directory in which a process
+//! keeps its certificate (`files`), and the TLS on both ends of a connection (`tls`, `verifier`).
+//! It knows nothing about roles.
 //!
 //! Invariants:
-//! - A certificate names its holder by one URI: `cirrus://CLUSTER/node/ID` or `cirrus://CLUSTER/account/NAME`.
+//! - A certificate names its holder by one URI: `cirrus://CLUSTER/node/ID` or
+//!   `cirrus://CLUSTER/account/NAME`.
 //! - Only a node's certificate is accepted from a server.
-//! - Files that do not fit together never replace those in use, so they may be changed one at a time.
+//! - Files that do not fit together never replace those in use, so they may be changed one at a
+//!   time.
 
 mod authority;
 mod certificate;

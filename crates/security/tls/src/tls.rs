@@ -24,7 +24,8 @@ use crate::files::Contents;
 use crate::verifier::{NodeVerifier, provider};
 use crate::{Certificate, Files, invalid};
 
-/// Size of the buffer below TLS. Without it, rustls makes a system call for every 4 KiB that it reads.
+/// Size of the buffer below TLS. Without it, rustls makes a system call for every 4 KiB that it
+/// reads.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// The protocol of a node's port.
@@ -82,7 +83,8 @@ impl Tls {
     /// Reads the files again. Returns whether they have changed.
     ///
     /// # Errors
-    /// Like [`Tls::load`], and if the new certificate names another holder. The earlier files then stay in use.
+    /// Like [`Tls::load`], and if the new certificate names another holder. The earlier files then
+    /// stay in use.
     pub fn reload(&self) -> io::Result<bool> {
         let (contents, before) = (self.files.read()?, self.loaded());
         if contents == before.contents {
@@ -169,7 +171,8 @@ impl Tls {
         Ok((stream, Some(certified)))
     }
 
-    /// Whether the authority of a connection's certificate is still trusted. This is cheap unless the files have changed.
+    /// Whether the authority of a connection's certificate is still trusted. This is cheap unless
+    /// the files have changed.
     pub fn still_trusts(&self, certified: &Certified) -> bool {
         let loads = self.loads.load(Ordering::Acquire);
         certified.verified_at.load(Ordering::Relaxed) == loads || {
@@ -184,7 +187,8 @@ impl Tls {
         }
     }
 
-    /// Returns a node's connector. With `or_plain`, it falls back to plain TCP if the other side does not speak TLS.
+    /// Returns a node's connector. With `or_plain`, it falls back to plain TCP if the other side
+    /// does not speak TLS.
     pub fn node_connector(self: &Arc<Self>, or_plain: bool) -> Connector {
         let tls = Arc::clone(self);
         Connector::new(Arc::new(move |address, node_id| {
@@ -202,7 +206,8 @@ impl Tls {
         }))
     }
 
-    /// Returns a client's connector. It reloads the files for each connection, so that they can be renewed while the program runs.
+    /// Returns a client's connector. It reloads the files for each connection, so that they can be
+    /// renewed while the program runs.
     pub fn client_connector(self: &Arc<Self>) -> Connector {
         let tls = Arc::clone(self);
         Connector::new(Arc::new(move |address, node_id| {
@@ -274,7 +279,8 @@ impl Loaded {
         client.resumption = Resumption::disabled();
 
         let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
-        // Without hints, a client also sends a certificate from an authority that this node only knows through a cross certificate.
+        // Without hints, a client also sends a certificate from an authority that this node only
+        // knows through a cross certificate.
         let client_verifier = client_verifier
             .clear_root_hint_subjects()
             .allow_unauthenticated();
@@ -358,7 +364,8 @@ impl Loaded {
     }
 }
 
-/// Returns the certificate with its key. While they are being replaced, the key file has both the old and the new key.
+/// Returns the certificate with its key. While they are being replaced, the key file has both the
+/// old and the new key.
 fn certified_key(contents: &Contents, provider: &CryptoProvider) -> io::Result<CertifiedKey> {
     let chain = certificates(&contents.chain)?;
     if chain.is_empty() {

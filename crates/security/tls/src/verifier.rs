@@ -1,7 +1,8 @@
 //! Checks a server's certificate.
 //!
-//! A node's address may change at any time, so it proves nothing. If the cluster is known, the certificate must name a node of that
-//! cluster instead. Only a client that trusts another authority and has no certificate compares host names, like any other TLS client.
+//! A node's address may change at any time, so it proves nothing. If the cluster is known, the
+//! certificate must name a node of that cluster instead. Only a client that trusts another
+//! authority and has no certificate compares host names, like any other TLS client.
 
 use std::sync::Arc;
 

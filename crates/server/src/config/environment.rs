@@ -89,7 +89,8 @@ fn insert(dict: &mut Dict, key: &str, value: Value) {
     }
 }
 
-/// Converts a variable's value to a number or a Boolean if possible, and otherwise to a string. No key needs another type.
+/// Converts a variable's value to a number or a Boolean if possible, and otherwise to a string. No
+/// key needs another type.
 fn parse(text: &str) -> Value {
     match text.trim().parse::<u64>() {
         Ok(number) => Value::from(number),

@@ -1,4 +1,5 @@
-//! Generates the configuration file that explains every setting. The explanations, defaults and examples come from the fields' definitions.
+//! Generates the configuration file that explains every setting. The explanations, defaults and
+//! examples come from the fields' definitions.
 
 use std::fmt::Write as _;
 

@@ -18,7 +18,8 @@ pub struct LimitsSection {
     pub operations: usize,
     /// Maximum number of shards that one request uses.
     pub transaction_shards: usize,
-    /// Maximum size of what one request reads from other shards than that of its first key, in bytes.
+    /// Maximum size of what one request reads from other shards than that of its first key, in
+    /// bytes.
     pub transaction_read_bytes: usize,
     /// Maximum number of times that a request runs with locks in other shards.
     pub transaction_runs: usize,
@@ -40,23 +41,29 @@ pub struct LimitsSection {
     pub session_replies: usize,
     /// How long a session is kept after its last new request, in milliseconds.
     pub session_idle_ms: u64,
-    /// Whether a caller or a user that keeps others waiting with slow or many requests must wait for them in turn.
+    /// Whether a caller or a user that keeps others waiting with slow or many requests must wait
+    /// for them in turn.
     pub fair_shares: bool,
-    /// Maximum number of open gRPC connections. Above it, a new connection replaces one that has not sent a complete request. If there is
-    /// no such connection, the new one is closed immediately. The HTTP port holds as many live queries and watches.
+    /// Maximum number of open gRPC connections. Above it, a new connection replaces one that has
+    /// not sent a complete request. If there is no such connection, the new one is closed
+    /// immediately. The HTTP port holds as many live queries and watches.
     pub connections: usize,
     /// Maximum number of open requests on one connection (HTTP/2 streams).
     pub streams_per_connection: u32,
-    /// Maximum total size of large requests that have not arrived completely yet, in bytes. Above it, the node reads these requests one
-    /// after another.
+    /// Maximum total size of large requests that have not arrived completely yet, in bytes. Above
+    /// it, the node reads these requests one after another.
     pub request_bytes: usize,
-    /// Maximum total size of answers that wait for the client of one connection, in bytes. Above it, the connection's large reads wait.
+    /// Maximum total size of answers that wait for the client of one connection, in bytes. Above
+    /// it, the connection's large reads wait.
     pub answer_bytes_per_connection: usize,
-    /// Maximum total size of answers that wait on all connections, in bytes. Above it, each connection gets one large answer at a time.
+    /// Maximum total size of answers that wait on all connections, in bytes. Above it, each
+    /// connection gets one large answer at a time.
     pub answer_bytes: usize,
-    /// How long a client may leave its answers unread, in milliseconds. After that, its connection is closed.
+    /// How long a client may leave its answers unread, in milliseconds. After that, its connection
+    /// is closed.
     pub answer_idle_ms: u64,
-    /// Maximum number of concurrent unary requests on the node. Above it, new requests fail with TOO_MANY_REQUESTS.
+    /// Maximum number of concurrent unary requests on the node. Above it, new requests fail with
+    /// TOO_MANY_REQUESTS.
     pub requests_in_flight: usize,
     /// Maximum number of concurrent scans on the node.
     pub scan_streams: usize,
@@ -64,9 +71,11 @@ pub struct LimitsSection {
     pub watchers: usize,
     /// Maximum number of open pipelines on the node.
     pub pipeline_streams: usize,
-    /// Maximum number of concurrent requests on one pipeline. Above it, the node stops reading from the stream.
+    /// Maximum number of concurrent requests on one pipeline. Above it, the node stops reading from
+    /// the stream.
     pub pipeline_requests: usize,
-    /// Maximum total size of concurrent requests on one pipeline, in bytes. Above it, the node stops reading from the stream.
+    /// Maximum total size of concurrent requests on one pipeline, in bytes. Above it, the node
+    /// stops reading from the stream.
     pub pipeline_bytes: usize,
     /// The deadline of a request whose client sets none, in milliseconds.
     pub deadline_default_ms: u64,

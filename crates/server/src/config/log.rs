@@ -7,11 +7,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct LogSection {
-    /// A filter for `tracing`. With "info,openraft=error,cirrus_server=debug", each request has a span with its shard and request id.
+    /// A filter for `tracing`. With "info,openraft=error,cirrus_server=debug", each request has a
+    /// span with its shard and request id.
     pub filter: String,
     /// The format of the log: text or JSON.
     pub format: LogFormat,
-    /// The file to which the log is appended. SIGHUP reopens it, for example after logrotate has renamed it. Empty: standard error.
+    /// The file to which the log is appended. SIGHUP reopens it, for example after logrotate has
+    /// renamed it. Empty: standard error.
     pub file: String,
 }
 
@@ -27,7 +29,8 @@ pub enum LogFormat {
 
 impl Default for LogSection {
     fn default() -> Self {
-        // These two modules report an error for each message that arrives while a group stops. A group that fails is logged anyway.
+        // These two modules report an error for each message that arrives while a group stops. A
+        // group that fails is logged anyway.
         let filter =
             "info,openraft=error,openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
         LogSection {

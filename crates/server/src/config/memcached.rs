@@ -7,9 +7,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct MemcachedSection {
-    /// The address on which the node listens, host:port. The usual port is 11211. Empty: it does not.
+    /// The address on which the node listens, host:port. The usual port is 11211. Empty: it does
+    /// not.
     pub listen: String,
-    /// The user to whom all items belong: the key `k` is stored as `{user}k`, so all are in one shard. Empty: keys are those of gRPC.
+    /// The user to whom all items belong: the key `k` is stored as `{user}k`, so all are in one
+    /// shard. Empty: keys are those of gRPC.
     #[serde(deserialize_with = "super::text_or_number")]
     pub user: String,
     /// Lets `flush_all` delete all items. Without `user`, these are all keys of the cluster.

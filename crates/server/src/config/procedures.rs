@@ -10,22 +10,24 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ProceduresSection {
-    /// Number of killed calls after which a node suspends a procedure. The node considers only the procedure's latest calls: twice this
-    /// number. 0: the node never suspends a procedure.
+    /// Number of killed calls after which a node suspends a procedure. The node considers only the
+    /// procedure's latest calls: twice this number. 0: the node never suspends a procedure.
     pub suspend_after_kills: u32,
-    /// Length of the period in which killed calls count, in milliseconds. Calls that were killed earlier are ignored.
+    /// Length of the period in which killed calls count, in milliseconds. Calls that were killed
+    /// earlier are ignored.
     pub suspend_window_ms: u64,
-    /// How long a procedure is suspended before the node runs one call as a test, in milliseconds. The time doubles whenever the test call
-    /// is killed, too.
+    /// How long a procedure is suspended before the node runs one call as a test, in milliseconds.
+    /// The time doubles whenever the test call is killed, too.
     pub suspend_ms: u64,
     /// Maximum length of a suspension, in milliseconds.
     pub suspend_max_ms: u64,
     /// Number of log lines from procedure calls that the node keeps in memory.
     pub log_lines_kept: usize,
-    /// Maximum number of procedures' log lines that this node sends per second to each client that follows them.
+    /// Maximum number of procedures' log lines that this node sends per second to each client that
+    /// follows them.
     pub log_lines_per_second: u32,
-    /// Maximum number of clients that may follow the log lines of procedures on this node. Clients that are connected to other nodes count,
-    /// too.
+    /// Maximum number of clients that may follow the log lines of procedures on this node. Clients
+    /// that are connected to other nodes count, too.
     pub log_followers: usize,
 }
 

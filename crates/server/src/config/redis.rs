@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct RedisSection {
-    /// The address on which the node listens, host:port. The usual port is 6379. Empty: it does not.
+    /// The address on which the node listens, host:port. The usual port is 6379. Empty: it does
+    /// not.
     pub listen: String,
-    /// Whether clients see a Redis Cluster with all keys, instead of 16 databases. The port must then be equally far from the port for
-    /// gRPC on all nodes.
+    /// Whether clients see a Redis Cluster with all keys, instead of 16 databases. The port must
+    /// then be equally far from the port for gRPC on all nodes.
     pub cluster: bool,
 }

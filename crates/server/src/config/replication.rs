@@ -12,24 +12,26 @@ pub struct ReplicationSection {
     pub heartbeat_ms: u64,
     /// Minimum time between the end of a silent leader's lease and an election, in milliseconds.
     pub election_min_ms: u64,
-    /// Maximum time between the end of a silent leader's lease and an election, in milliseconds. This is also the length of the lease.
+    /// Maximum time between the end of a silent leader's lease and an election, in milliseconds.
+    /// This is also the length of the lease.
     pub election_max_ms: u64,
     /// Number of log entries after which a snapshot is taken.
     pub snapshot_log_entries: u64,
-    /// Total size of log entries after which a snapshot is taken, in MiB. This applies even if there are fewer entries than
-    /// `snapshot_log_entries`.
+    /// Total size of log entries after which a snapshot is taken, in MiB. This applies even if
+    /// there are fewer entries than `snapshot_log_entries`.
     pub snapshot_log_mib: u64,
     /// Number of log entries that are kept after a snapshot, for followers that lag behind.
     pub keep_log_entries: u64,
     /// Maximum size of the entries that are kept after a snapshot, in MiB.
     pub keep_log_mib: u64,
-    /// Maximum size of the log that a shard's leader keeps for followers that are catching up, in MiB. A follower that needs older entries
-    /// gets a snapshot.
+    /// Maximum size of the log that a shard's leader keeps for followers that are catching up, in
+    /// MiB. A follower that needs older entries gets a snapshot.
     pub catch_up_log_mib: u64,
-    /// Maximum total size of the logs of all shards on the node, in MiB. Above it, no shard keeps more than its share.
+    /// Maximum total size of the logs of all shards on the node, in MiB. Above it, no shard keeps
+    /// more than its share.
     pub node_log_mib: u64,
-    /// After a shard was hardly written for this many seconds, its deletions free their disk space, and its log shrinks to a quarter of its
-    /// data or 1 MiB. 0: never.
+    /// After a shard was hardly written for this many seconds, its deletions free their disk space,
+    /// and its log shrinks to a quarter of its data or 1 MiB. 0: never.
     pub quiet_after_seconds: u64,
 }
 

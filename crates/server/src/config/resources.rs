@@ -7,8 +7,8 @@
 //! | `storage.log_cache_mib` | 24 | 96 | 96 |
 //! | `limits.answer_bytes` | 32 | 128 | 128 |
 //!
-//! The rest is for the program, running requests, and the kernel's cache of files, which counts towards a container's limit. Settings that
-//! all nodes must agree on never change.
+//! The rest is for the program, running requests, and the kernel's cache of files, which counts
+//! towards a container's limit. Settings that all nodes must agree on never change.
 
 use cirrus_grpc::MESSAGE_BYTES_MAX;
 

@@ -10,6 +10,7 @@ pub enum Scheduling {
     /// The node's threads are scheduled like those of any other process.
     #[default]
     Normal,
-    /// A thread that wakes up does not interrupt a running one (`SCHED_BATCH` in sched(7)). For machines that run nothing but Cirrus nodes.
+    /// A thread that wakes up does not interrupt a running one (`SCHED_BATCH` in sched(7)). For
+    /// machines that run nothing but Cirrus nodes.
     Batch,
 }

@@ -14,11 +14,11 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct TlsSection {
-    /// The directory with ca.crt, tls.crt and tls.key. Changed files are reloaded without a restart. Empty: `tls` in the data directory,
-    /// if that has a certificate.
+    /// The directory with ca.crt, tls.crt and tls.key. Changed files are reloaded without a
+    /// restart. Empty: `tls` in the data directory, if that has a certificate.
     pub dir: PathBuf,
-    /// How long the certificates from the cluster's own authority are valid, in milliseconds. The node renews its certificate when a third
-    /// of that is left. 0: it never changes the files.
+    /// How long the certificates from the cluster's own authority are valid, in milliseconds. The
+    /// node renews its certificate when a third of that is left. 0: it never changes the files.
     pub certificate_lifetime_ms: u64,
 }
 
@@ -35,7 +35,8 @@ impl Default for TlsSection {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct JwtSection {
-    /// The provider's public keys as a JSON Web Key Set: a file, or a URL that begins with https://. Empty: no JWT is accepted.
+    /// The provider's public keys as a JSON Web Key Set: a file, or a URL that begins with
+    /// https://. Empty: no JWT is accepted.
     pub keys: String,
     /// The value that the claim `iss` must have.
     pub issuer: String,
@@ -72,7 +73,8 @@ pub struct AuditSection {
     pub level: AuditLevel,
     /// How long they are kept, in milliseconds.
     pub keep_ms: u64,
-    /// Maximum size of administrators' events, and again of all others, in MiB. Above it, the oldest ones are deleted early.
+    /// Maximum size of administrators' events, and again of all others, in MiB. Above it, the
+    /// oldest ones are deleted early.
     pub keep_mib: u64,
 }
 
@@ -108,15 +110,19 @@ impl Default for AuditSection {
     }
 }
 
-/// `[encryption]`: encrypts users' data at rest. All nodes of a cluster need it from their first start on, or none.
+/// `[encryption]`: encrypts users' data at rest. All nodes of a cluster need it from their first
+/// start on, or none.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct EncryptionSection {
-    /// A directory for the cluster key, which wraps the key ring. It belongs on another disk than the data.
+    /// A directory for the cluster key, which wraps the key ring. It belongs on another disk than
+    /// the data.
     pub key_dir: PathBuf,
-    /// Instead of that, a program that keeps cluster keys in a key management service. It is run with `create`, `get ID` or `destroy ID`.
+    /// Instead of that, a program that keeps cluster keys in a key management service. It is run
+    /// with `create`, `get ID` or `destroy ID`.
     pub key_command: PathBuf,
-    /// The file with the node's copy of the key ring. No backup can be read without a copy. Empty: KEYRING in the data directory.
+    /// The file with the node's copy of the key ring. No backup can be read without a copy. Empty:
+    /// KEYRING in the data directory.
     pub key_ring: PathBuf,
 }
 

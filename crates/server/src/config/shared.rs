@@ -1,4 +1,5 @@
-//! The settings that should be the same on all nodes. Otherwise, a request would work or fail depending on the node that it reaches.
+//! The settings that should be the same on all nodes. Otherwise, a request would work or fail
+//! depending on the node that it reaches.
 
 use std::collections::BTreeMap;
 

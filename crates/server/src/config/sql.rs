@@ -36,28 +36,35 @@ pub struct SqlSection {
     pub reply_bytes: usize,
     /// Maximum number of databases in one page of a list.
     pub list_databases: usize,
-    /// Maximum number of databases that stay open. This limit applies to each shard, and to each slot for running queries. There are two
-    /// such slots per processor.
+    /// Maximum number of databases that stay open. This limit applies to each shard, and to each
+    /// slot for running queries. There are two such slots per processor.
     pub open_databases: usize,
-    /// Maximum memory for the open databases of each shard, and of each slot for running queries, in bytes.
+    /// Maximum memory for the open databases of each shard, and of each slot for running queries,
+    /// in bytes.
     pub open_bytes: usize,
-    /// How long a transaction that spans requests may go without one while another writer waits for it, in milliseconds.
+    /// How long a transaction that spans requests may go without one while another writer waits for
+    /// it, in milliseconds.
     pub transaction_idle_ms: u64,
     /// How long such a transaction may last, in milliseconds.
     pub transaction_ms: u64,
-    /// Maximum number of such transactions on a node, open or waiting. Accounts and users get shares of them.
+    /// Maximum number of such transactions on a node, open or waiting. Accounts and users get
+    /// shares of them.
     pub transactions: usize,
-    /// Maximum memory of all these transactions, in bytes. It is raised if the largest change would need more than a quarter.
+    /// Maximum memory of all these transactions, in bytes. It is raised if the largest change would
+    /// need more than a quarter.
     pub transaction_bytes: usize,
     /// Maximum number of concurrent imports on the node. Each holds its file in memory.
     pub imports: usize,
     /// Maximum number of concurrent exports on the node.
     pub exports: usize,
-    /// Maximum number of concurrent queries with streamed results. Each of them uses a thread, and keeps a snapshot of its shard's state.
+    /// Maximum number of concurrent queries with streamed results. Each of them uses a thread, and
+    /// keeps a snapshot of its shard's state.
     pub query_streams: usize,
-    /// How long a client may stop reading a query stream or an export before the stream is cancelled, in milliseconds.
+    /// How long a client may stop reading a query stream or an export before the stream is
+    /// cancelled, in milliseconds.
     pub stream_idle_ms: u64,
-    /// Maximum length of the body of a request to POST /sphivedb, in bytes. A request with a longer body gets status 413.
+    /// Maximum length of the body of a request to POST /sphivedb, in bytes. A request with a longer
+    /// body gets status 413.
     pub http_body_bytes: usize,
 }
 

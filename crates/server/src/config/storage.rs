@@ -16,7 +16,8 @@ pub struct StorageSection {
     pub state_buffer_mib: usize,
     /// Total size of the newest log entries that stay in memory, in MiB.
     pub log_cache_mib: usize,
-    /// Free disk space below which the node stores no new data, in MiB. At most an eighth of the disk is reserved.
+    /// Free disk space below which the node stores no new data, in MiB. At most an eighth of the
+    /// disk is reserved.
     pub disk_reserve_mib: usize,
 }
 
@@ -30,7 +31,8 @@ impl StorageSection {
             write_buffer_bytes: self.write_buffer_mib << 20,
             state_buffer_bytes: self.state_buffer_mib << 20,
             disk_reserve_bytes: (self.disk_reserve_mib as u64) << 20,
-            // The total only triggers flushes. While these lag, each replica may hold three full memtables.
+            // The total only triggers flushes. While these lag, each replica may hold three full
+            // memtables.
             state_memtable_bytes: defaults
                 .state_memtable_bytes
                 .min((self.write_buffer_mib << 20) / 16),

@@ -320,7 +320,8 @@ fn a_file_that_is_missing_is_an_error() {
     );
 }
 
-/// Returns the settings in the explained configuration file, by section, including those that are commented out.
+/// Returns the settings in the explained configuration file, by section, including those that are
+/// commented out.
 fn explained() -> serde_json::Value {
     let uncommented: Vec<String> = ServerConfig::explained()
         .lines()

@@ -7,9 +7,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct TracesSection {
-    /// The address of a collector for OTLP over gRPC, host:port. Its usual port is 4317. Empty: no traces are recorded.
+    /// The address of a collector for OTLP over gRPC, host:port. Its usual port is 4317. Empty: no
+    /// traces are recorded.
     pub collector: String,
-    /// One in this many requests is traced, unless the client has decided with the header `traceparent`. 0: only clients decide.
+    /// One in this many requests is traced, unless the client has decided with the header
+    /// `traceparent`. 0: only clients decide.
     pub one_in: u32,
 }
 

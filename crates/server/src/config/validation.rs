@@ -13,22 +13,27 @@ use crate::config::{ConfigError, ServerConfig};
 
 /// Maximum number of worker threads. Hardly any machine has more processors.
 const WORKER_THREADS_MAX: usize = 1024;
-/// Maximum time for polling, in microseconds. A thread that waits longer for work can afford a normal wake-up.
+/// Maximum time for polling, in microseconds. A thread that waits longer for work can afford a
+/// normal wake-up.
 const IDLE_POLL_MAX_US: u64 = 10_000;
 
-/// Maximum number of nodes that create a cluster together. There is a limit because each of them must reach all others at the same time.
+/// Maximum number of nodes that create a cluster together. There is a limit because each of them
+/// must reach all others at the same time.
 const EXPECTED_MAX: u32 = 100;
 
 /// Maximum for sizes in MiB: a terabyte. A larger number must be a mistake.
 pub(super) const MIB_MAX: usize = 1 << 20;
 
-/// Maximum for `suspend_after_kills`. There is a limit because each killed call blocks a shard for as long as a call may take.
+/// Maximum for `suspend_after_kills`. There is a limit because each killed call blocks a shard for
+/// as long as a call may take.
 const SUSPEND_AFTER_KILLS_MAX: u32 = 1000;
 
-/// Maximum for `log_lines_kept`. Each line may be a few kibibytes long, and a client gets the lines from all nodes.
+/// Maximum for `log_lines_kept`. Each line may be a few kibibytes long, and a client gets the lines
+/// from all nodes.
 const LOG_LINES_KEPT_MAX: usize = 10_000;
 
-/// Maximum for `query_streams`. There is a limit because each stream needs one of tokio's 512 blocking threads.
+/// Maximum for `query_streams`. There is a limit because each stream needs one of tokio's 512
+/// blocking threads.
 const SQL_QUERY_STREAMS_MAX: usize = 256;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -252,7 +257,8 @@ fn replication(config: &ServerConfig) -> Result<(), ConfigError> {
         "replication.heartbeat_ms",
         "must be at least 1",
     )?;
-    // If the election timeout were shorter than two heartbeat intervals, a single late heartbeat would depose a healthy leader.
+    // If the election timeout were shorter than two heartbeat intervals, a single late heartbeat
+    // would depose a healthy leader.
     require(
         timing.election_min_ms >= 2 * timing.heartbeat_ms,
         "replication.election_min_ms",
@@ -300,8 +306,9 @@ fn replication(config: &ServerConfig) -> Result<(), ConfigError> {
 fn limits(config: &ServerConfig) -> Result<(), ConfigError> {
     let limits = &config.limits;
     at_least_one("limits", limits)?;
-    // Each of these limits may be at most half the maximum size of a message. The other half leaves room for further fields. It also allows
-    // contents that are somewhat too large to arrive, so that the error can name the exceeded limit.
+    // Each of these limits may be at most half the maximum size of a message. The other half leaves
+    // room for further fields. It also allows contents that are somewhat too large to arrive, so
+    // that the error can name the exceeded limit.
     let carried: &[(&'static str, usize)] = &[
         ("limits.value_bytes", limits.value_bytes),
         ("limits.write_set_bytes", limits.write_set_bytes),

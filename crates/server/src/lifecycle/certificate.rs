@@ -76,7 +76,8 @@ pub(crate) async fn prepare(
     })
 }
 
-/// Takes away the rights of other users to an existing data directory. New directories never have them.
+/// Takes away the rights of other users to an existing data directory. New directories never have
+/// them.
 // Simulated nodes do not call this.
 #[allow(clippy::disallowed_methods)]
 fn close_directory(directory: &Path) {

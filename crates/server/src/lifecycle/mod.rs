@@ -1,4 +1,5 @@
-//! The life of a node: its certificate before the start, its readiness, and the steps in which it stops.
+//! The life of a node: its certificate before the start, its readiness, and the steps in which it
+//! stops.
 
 pub(crate) mod certificate;
 pub(crate) mod readiness;

@@ -8,9 +8,11 @@ use tokio::sync::watch;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-/// How often the node's state is checked. Requests do not depend on this, since they notice changes themselves.
+/// How often the node's state is checked. Requests do not depend on this, since they notice changes
+/// themselves.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// The same for a node that is ready. Each check visits all shards, so each of them adds to the interval.
+/// The same for a node that is ready. Each check visits all shards, so each of them adds to the
+/// interval.
 const READY_LOOK_INTERVAL: Duration = Duration::from_millis(250);
 const READY_LOOK_PER_SHARD: Duration = Duration::from_millis(1);
 
@@ -41,7 +43,8 @@ pub(crate) enum State {
 }
 
 impl State {
-    /// Returns `None` if the node serves requests, and otherwise the reason why it does not, in one line.
+    /// Returns `None` if the node serves requests, and otherwise the reason why it does not, in one
+    /// line.
     pub(crate) fn not_ready(&self) -> Option<String> {
         match self {
             State::Ready => None,
@@ -69,7 +72,8 @@ impl State {
     }
 }
 
-/// Updates the state regularly, until the node stops. If the node is shut out of its cluster, ends all streams, so that their clients move.
+/// Updates the state regularly, until the node stops. If the node is shut out of its cluster, ends
+/// all streams, so that their clients move.
 pub(crate) async fn follow(
     node: Arc<ClusterNode>,
     state: watch::Sender<State>,

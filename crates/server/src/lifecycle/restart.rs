@@ -1,6 +1,7 @@
 //! Starts the node again after users' code was aborted in it (docs/decisions/0090).
 //!
-//! The process replaces its own program. It keeps its id, so the node comes back with or without a process manager.
+//! The process replaces its own program. It keeps its id, so the node comes back with or without a
+//! process manager.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -13,10 +14,12 @@ use tokio::sync::watch;
 
 use super::readiness::State;
 
-/// A node that has not stopped this long after an incident probably waits for a lock that the aborted code holds.
+/// A node that has not stopped this long after an incident probably waits for a lock that the
+/// aborted code holds.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Makes sure that a restart follows each incident, even if the node's runtime hangs. A node that was told to stop exits instead.
+/// Makes sure that a restart follows each incident, even if the node's runtime hangs. A node that
+/// was told to stop exits instead.
 pub(crate) fn force_after_timeout(quarantine: &Quarantine, state: watch::Receiver<State>) {
     quarantine.on_incident(move |_| {
         let state = state.clone();
@@ -35,7 +38,8 @@ pub(crate) fn force_after_timeout(quarantine: &Quarantine, state: watch::Receive
 
 /// Runs the program again with the same arguments. Exits if that fails.
 pub(crate) fn restart_process() -> ! {
-    // If the file was replaced for an upgrade, only /proc still has this version. Otherwise its path keeps the name of the process.
+    // If the file was replaced for an upgrade, only /proc still has this version. Otherwise its
+    // path keeps the name of the process.
     let path = std::env::current_exe().ok().filter(|path| path.exists());
     let mut command = Command::new(path.unwrap_or_else(|| PathBuf::from("/proc/self/exe")));
 

@@ -1,4 +1,5 @@
-//! Puts the gateway and the gRPC services on a started node, and serves until it has stopped. Real and simulated nodes share this.
+//! Puts the gateway and the gRPC services on a started node, and serves until it has stopped. Real
+//! and simulated nodes share this.
 
 use std::io;
 use std::sync::Arc;

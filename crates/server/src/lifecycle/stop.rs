@@ -1,4 +1,5 @@
-//! Stops a node in steps, each with a time limit. Each part of the node keeps working until the step that stops it:
+//! Stops a node in steps, each with a time limit. Each part of the node keeps working until the
+//! step that stops it:
 //!
 //! | step | effect for clients |
 //! | --- | --- |
@@ -18,22 +19,24 @@ use tokio::time::{Instant, timeout};
 
 use super::readiness::{self, State};
 
-/// Time limit for handing over leadership. If the other voters are healthy, this takes a few milliseconds.
+/// Time limit for handing over leadership. If the other voters are healthy, this takes a few
+/// milliseconds.
 const HAND_OVER_BOUND: Duration = Duration::from_secs(1);
 /// How long requests may still wait for a leader after this node has handed over its leadership.
 const LEADERLESS_BOUND: Duration = Duration::from_millis(300);
-/// How long requests that are still running after [`LEADERLESS_BOUND`], such as long queries or exports, may take.
+/// How long requests that are still running after [`LEADERLESS_BOUND`], such as long queries or
+/// exports, may take.
 const DRAIN_BOUND: Duration = Duration::from_secs(10);
 /// How often to check whether all requests are done.
 const DRAIN_LOOK_INTERVAL: Duration = Duration::from_millis(10);
-/// How long connections may take to close after the last request. Without this limit, an endless stream, such as a watch on the health
-/// service, would keep the node from stopping.
+/// How long connections may take to close after the last request. Without this limit, an endless
+/// stream, such as a watch on the health service, would keep the node from stopping.
 const CLOSE_BOUND: Duration = Duration::from_millis(250);
-/// Time limit for handing over leadership a second time, in case another stopping node has made this node the leader of a shard in the
-/// meantime.
+/// Time limit for handing over leadership a second time, in case another stopping node has made
+/// this node the leader of a shard in the meantime.
 const LAST_HAND_OVER_BOUND: Duration = Duration::from_millis(300);
-/// Time limit for stopping the Raft groups and flushing their state. Nothing is lost if it is exceeded, since the log still contains all
-/// effects.
+/// Time limit for stopping the Raft groups and flushing their state. Nothing is lost if it is
+/// exceeded, since the log still contains all effects.
 const FLUSH_BOUND: Duration = Duration::from_secs(10);
 
 /// What follows a node's stop.
@@ -113,7 +116,8 @@ impl Stop {
     }
 }
 
-/// Waits until every request is answered. After that, the connections have [`CLOSE_BOUND`] to close.
+/// Waits until every request is answered. After that, the connections have [`CLOSE_BOUND`] to
+/// close.
 async fn answer_all(gateway: &Gateway, mut serving: Pin<&mut impl Future<Output = ()>>) {
     let answered = none_under_way(gateway);
     tokio::pin!(answered);

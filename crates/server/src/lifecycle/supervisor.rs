@@ -1,13 +1,15 @@
-//! Reports the node's state to the process manager that started it. As in systemd's protocol, the messages go to the socket that the
-//! environment variable `NOTIFY_SOCKET` names. Without this variable, nothing is sent.
+//! Reports the node's state to the process manager that started it. As in systemd's protocol, the
+//! messages go to the socket that the environment variable `NOTIFY_SOCKET` names. Without this
+//! variable, nothing is sent.
 
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
 use super::readiness::State;
 
-/// Reports that the node has started: its storage is open, and it listens. This report must not wait until the node is ready to serve
-/// requests. That may depend on other nodes, and systemd stops services that take too long to start.
+/// Reports that the node has started: its storage is open, and it listens. This report must not
+/// wait until the node is ready to serve requests. That may depend on other nodes, and systemd
+/// stops services that take too long to start.
 pub(crate) fn started() {
     tell(&[NotifyState::Ready]);
 }

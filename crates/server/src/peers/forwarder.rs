@@ -29,7 +29,8 @@ pub(crate) struct GrpcForwarder {
 }
 
 impl GrpcForwarder {
-    /// At most `slow_streams` exports and queries are open at a time. None of them may hold up another.
+    /// At most `slow_streams` exports and queries are open at a time. None of them may hold up
+    /// another.
     pub(crate) fn new(
         replication: &Replication,
         router: &Arc<Router>,

@@ -1,5 +1,5 @@
-//! What the nodes of a cluster say to each other. The gateway has checked that the sender is a node. A forwarded command carries its
-//! caller, and its shard decides again.
+//! What the nodes of a cluster say to each other. The gateway has checked that the sender is a
+//! node. A forwarded command carries its caller, and its shard decides again.
 
 mod forwarder;
 mod service;
@@ -18,7 +18,8 @@ pub(crate) use self::service::service;
 pub(crate) use self::transit::PeerTransit;
 use cirrus_listener::{HeaderCredentials, Opened};
 
-/// Serves links, the connections on which other nodes send Raft messages. Dropping the future closes them.
+/// Serves links, the connections on which other nodes send Raft messages. Dropping the future
+/// closes them.
 pub(crate) async fn serve_links(
     replication: Arc<Replication>,
     gateway: Arc<Gateway>,

@@ -1,5 +1,6 @@
-//! Implements the service `Node`, for requests between nodes. Snapshots are passed to the replication crate unchanged. Commands and queries
-//! run on this node or fail. They are never forwarded, since the sender has already chosen this node.
+//! Implements the service `Node`, for requests between nodes. Snapshots are passed to the
+//! replication crate unchanged. Commands and queries run on this node or fail. They are never
+//! forwarded, since the sender has already chosen this node.
 
 use std::sync::Arc;
 
@@ -54,7 +55,8 @@ impl NodeService {
         let node = &self.node;
         let (kind, applied_index) = match kind {
             Some(execute_request::Kind::Command(command)) => {
-                // The sender has validated the command with its own limits, but this node's limits may be different.
+                // The sender has validated the command with its own limits, but this node's limits
+                // may be different.
                 cirrus_kv::validate(&command, &self.node.cluster().limits())?;
                 node.forwarded_commands()
                     .check_forwarded(shard_id, &command)
@@ -101,7 +103,8 @@ impl NodeService {
                 0,
             ),
             Some(execute_request::Kind::History(request)) => {
-                // Boxed, since the future of every forwarded request would otherwise be as large as this one.
+                // Boxed, since the future of every forwarded request would otherwise be as large as
+                // this one.
                 (
                     execute_response::Kind::History(
                         Box::pin(node.reader().answer_history(shard_id, request, deadline)).await?,
@@ -237,7 +240,8 @@ impl Node for NodeService {
         ))
     }
 
-    // This node sets no deadline, since hashing takes as long as reading the whole replica. Hashing stops when the caller disconnects.
+    // This node sets no deadline, since hashing takes as long as reading the whole replica. Hashing
+    // stops when the caller disconnects.
     async fn hash_replica(
         &self,
         request: Request<HashReplicaRequest>,

@@ -1,5 +1,5 @@
-//! Passes calls on between two nodes whose own link is broken. The bytes of a call and its answer flow through unread, so this works for
-//! streams, too.
+//! Passes calls on between two nodes whose own link is broken. The bytes of a call and its answer
+//! flow through unread, so this works for streams, too.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ use tower_service::Service as _;
 
 /// Maximum number of calls that are passed on at the same time.
 const CALLS_MAX: usize = 1024;
-/// The methods whose receiver believes the certificate of the connection. Passed on, they would let the sender speak as this node.
+/// The methods whose receiver believes the certificate of the connection. Passed on, they would let
+/// the sender speak as this node.
 const ONLY_IN_PERSON: [&str; 3] = ["InstallSnapshot", "Greet", "Join"];
 
 /// The calls that this node passes on.
@@ -65,8 +66,8 @@ impl PeerTransit {
             Failure::from_status(&status)
                 .unwrap_or_else(|| Failure::new(Reason::OutcomeUnknown, broke_off(status)))
         })?;
-        // The answer's body keeps the permit until the stream ends. Its errors lose their causes, which HTTP/2 would pass on as if they
-        // concerned the caller's own connection.
+        // The answer's body keeps the permit until the stream ends. Its errors lose their causes,
+        // which HTTP/2 would pass on as if they concerned the caller's own connection.
         let keep_permit = move |frame| (frame, &permit).0;
         let without_cause = move |status| Status::internal(broke_off(status));
         Ok(answer.map(|body| Body::new(body.map_frame(keep_permit).map_err(without_cause))))

@@ -13,8 +13,8 @@ use super::traces::Traces;
 use crate::config::{LogFormat, LogSection};
 use crate::error::ServeError;
 
-/// These modules log an error for every message that reaches a stopped group, which is normal while a node stops. If a group has failed,
-/// its supervisor logs the reason.
+/// These modules log an error for every message that reaches a stopped group, which is normal while
+/// a node stops. If a group has failed, its supervisor logs the reason.
 const MUTED: &str = "openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
 
 /// Where the log goes: to the open file, or else to standard error.
@@ -23,7 +23,8 @@ struct Destination(Mutex<Option<File>>, Colours);
 /// Whether the log is coloured.
 type Colours = bool;
 
-/// Escapes the control characters in one event, so that a caller's text cannot forge a line or steer a terminal.
+/// Escapes the control characters in one event, so that a caller's text cannot forge a line or
+/// steer a terminal.
 fn on_one_line(event: &[u8], colours: Colours) -> Vec<u8> {
     let (text, mut line) = (
         String::from_utf8_lossy(event),
@@ -77,8 +78,8 @@ fn open(path: &str) -> Result<Option<File>, ServeError> {
         .map_err(|error| ServeError::Log(format!("cannot open {path}: {error}")))
 }
 
-/// Sets up the process's log, unless it already has one, as in a test with several nodes. From now on, SIGHUP no longer ends the process.
-/// Returns the task that reopens the file on this signal.
+/// Sets up the process's log, unless it already has one, as in a test with several nodes. From now
+/// on, SIGHUP no longer ends the process. Returns the task that reopens the file on this signal.
 pub(crate) fn initialise(
     section: &LogSection,
     traces: Option<&Traces>,
@@ -88,7 +89,8 @@ pub(crate) fn initialise(
     let destination = Arc::new(Destination(Mutex::new(open(&path)?), colours));
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(Arc::clone(&destination))
-        // Otherwise a failed write is reported with `eprintln!`, which panics once the terminal has been closed.
+        // Otherwise a failed write is reported with `eprintln!`, which panics once the terminal has
+        // been closed.
         .log_internal_errors(false)
         .with_ansi(colours);
     let lines = match section.format {

@@ -5,13 +5,15 @@ use std::time::Duration;
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 
-/// Histogram buckets for times in seconds. They range from a read in memory to the maximum deadline.
+/// Histogram buckets for times in seconds. They range from a read in memory to the maximum
+/// deadline.
 const SECONDS_BUCKETS: &[f64] = &[
     0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0,
     2.5, 5.0, 10.0, 60.0,
 ];
 
-/// How often collected samples are added to the histograms. Without this, they would fill the memory if nobody scrapes the metrics.
+/// How often collected samples are added to the histograms. Without this, they would fill the
+/// memory if nobody scrapes the metrics.
 const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
 
 static RECORDER: OnceLock<Result<PrometheusHandle, String>> = OnceLock::new();

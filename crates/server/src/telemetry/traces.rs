@@ -1,4 +1,5 @@
-//! Exports the spans of requests to an OpenTelemetry collector. A thread sends them in batches, and drops them if its queue is full.
+//! Exports the spans of requests to an OpenTelemetry collector. A thread sends them in batches, and
+//! drops them if its queue is full.
 
 use std::time::Duration;
 

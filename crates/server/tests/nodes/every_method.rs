@@ -1,6 +1,8 @@
-//! Every public method of every protocol is authenticated, authorized, charged and audited, or is listed here as open.
+//! Every public method of every protocol is authenticated, authorized, charged and audited, or is
+//! listed here as open.
 //!
-//! The methods come from the descriptors and from the router's own table, so a new one fails this test until it is listed.
+//! The methods come from the descriptors and from the router's own table, so a new one fails this
+//! test until it is listed.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +33,8 @@ const OPEN: &str = "Security/Enroll,grpc.health.v1.Health/Check,grpc.health.v1.H
 /// Need credentials, but no right.
 const FOR_EVERY_ACCOUNT: &str =
     "Cluster/Status,Access/CreateToken,Access/TestAccess,GET /v1/status";
-/// Need a right that no token for one user can have, so there is no user whose quota they could use.
+/// Need a right that no token for one user can have, so there is no user whose quota they could
+/// use.
 const FOR_NO_SINGLE_USER: &str = "Sql/List,Access/GetAccess,Access/ChangeAccess,Access/FollowAudit,Access/GetUsage,Backups/\
      CreateBackup,Backups/GetBackupStatus,Backups/ScheduleBackups,Backups/StopBackups,Backups/\
      Restore,Cluster/GetMetrics,Cluster/Verify,Cluster/AddNode,Cluster/DrainNode,Cluster/\
@@ -517,7 +520,8 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
             "{method}"
         );
         expected.push((allowed.id, true));
-        // An import counts with its first stored part, and this file is none. So puts use up the quota, which must stop the import.
+        // An import counts with its first stored part, and this file is none. So puts use up the
+        // quota, which must stop the import.
         let (charged, deadline) = (
             if method == "Sql/Import" {
                 "KeyValue/Put"
@@ -532,7 +536,8 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
             node.refusal(charged, Some(&allowed.token), user).await;
             assert!(Instant::now() < deadline, "{method} escapes the quota");
         }
-        // Reading the log empties its queue, which holds fewer denials of one caller than there are methods.
+        // Reading the log empties its queue, which holds fewer denials of one caller than there are
+        // methods.
         let events = node.audit_events().await;
         for (token_id, allowed) in expected {
             assert!(

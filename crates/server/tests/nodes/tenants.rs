@@ -1,4 +1,5 @@
-//! One tenant's requests keep no other tenant out. The tenants are tokens for one user each, of the same account.
+//! One tenant's requests keep no other tenant out. The tenants are tokens for one user each, of the
+//! same account.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use tonic::Request;
 
 use super::{BOUND, Node, reason, start_with};
 
-/// Without TLS, a node believes whoever claims to be a node. The tests set the cluster up in that role.
+/// Without TLS, a node believes whoever claims to be a node. The tests set the cluster up in that
+/// role.
 pub(super) fn as_node<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request
@@ -36,7 +38,8 @@ pub(super) fn with_token<T>(token: &str, message: T) -> Request<T> {
 }
 
 impl Node {
-    /// Starts a node that audits everything, with the accounts `admin`, `shop` (which may use all data) and `nobody`.
+    /// Starts a node that audits everything, with the accounts `admin`, `shop` (which may use all
+    /// data) and `nobody`.
     pub(super) async fn with_accounts(mut config: ServerConfig) -> Node {
         config.audit.level = AuditLevel::Reads;
         let node = start_with(1, Vec::new(), config).await;
@@ -251,7 +254,8 @@ async fn the_answers_of_sphivedb_are_bounded_for_each_batch_and_each_user() {
         (2, 8)
     );
 
-    // This answer is larger than the user's share and than what the kernel buffers. Only its beginning is read.
+    // This answer is larger than the user's share and than what the kernel buffers. Only its
+    // beginning is read.
     let large = sphivedb_call(
         "ada",
         "SELECT zeroblob(1000000) FROM (VALUES (1), (2), (3), (4))",
@@ -309,7 +313,8 @@ impl Node {
     }
 }
 
-/// All of these requests name Bob, whom their tokens do not reach, so nothing but their parsing can cost anything.
+/// All of these requests name Bob, whom their tokens do not reach, so nothing but their parsing can
+/// cost anything.
 #[tokio::test(flavor = "multi_thread")]
 async fn parsing_a_large_request_is_charged_to_its_sender_in_every_protocol() {
     let node = Node::with_accounts(ServerConfig::default()).await;

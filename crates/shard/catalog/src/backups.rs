@@ -1,4 +1,5 @@
-//! Stores where the cluster writes backups, and which ones it has completed last: a `StoredBackups` under the key `backups`.
+//! Stores where the cluster writes backups, and which ones it has completed last: a `StoredBackups`
+//! under the key `backups`.
 
 use std::time::Duration;
 
@@ -44,7 +45,8 @@ pub fn backups(view: &dyn View) -> Result<StoredBackups, Failure> {
     read(&Committed(view))
 }
 
-/// Replaces the record, and adds the events. Fails with NOT_READY if the change is based on an earlier record.
+/// Replaces the record, and adds the events. Fails with NOT_READY if the change is based on an
+/// earlier record.
 pub fn change_backups(
     command: &pb::ChangeBackups,
     transaction: &mut Transaction<'_>,
@@ -94,10 +96,11 @@ pub fn change_backups(
     Ok(reply::Kind::Done(pb::Done {}))
 }
 
-/// Stops writing to all URLs, since a recovered cluster uses log indexes again that they may already have.
+/// Stops writing to all URLs, since a recovered cluster uses log indexes again that they may
+/// already have.
 ///
-/// The version leaps above all that the catalog may have lost. A data shard keeps its log for an archive until it sees a later version
-/// without that archive.
+/// The version leaps above all that the catalog may have lost. A data shard keeps its log for an
+/// archive until it sees a later version without that archive.
 pub(super) fn stop_after_recovery(
     recoveries: u64,
     transaction: &mut Transaction<'_>,

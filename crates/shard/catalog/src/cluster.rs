@@ -36,7 +36,8 @@ pub fn cluster(view: &dyn View) -> Result<Option<pb::StoredCluster>, Failure> {
         .transpose()
 }
 
-/// Fails with CHANGE_REFUSED before the feature level of timers and messages. Version 0.2 would lose them, and let clients call handlers.
+/// Fails with CHANGE_REFUSED before the feature level of timers and messages. Version 0.2 would
+/// lose them, and let clients call handlers.
 pub(super) fn check_has_timers(reads: &dyn Reads) -> Result<(), Failure> {
     let cluster = reads
         .get(CLUSTER_KEY)?
@@ -143,8 +144,8 @@ pub fn create_cluster(
     Ok(reply::Kind::Done(pb::Done {}))
 }
 
-/// Adds a node, or records that a known node has restarted. A node that restarts without its data is a new incarnation, which permanently
-/// replaces the previous one.
+/// Adds a node, or records that a known node has restarted. A node that restarts without its data
+/// is a new incarnation, which permanently replaces the previous one.
 pub fn register_node(
     command: &pb::RegisterNode,
     transaction: &mut Transaction<'_>,

@@ -1,4 +1,5 @@
-//! Stores the layout, which says where the replicas should be: a `StoredLayout` under the key `layout`.
+//! Stores the layout, which says where the replicas should be: a `StoredLayout` under the key
+//! `layout`.
 
 use std::time::Duration;
 
@@ -28,8 +29,8 @@ pub fn layout(view: &dyn View) -> Result<StoredLayout, Failure> {
     read(&Committed(view))
 }
 
-/// Replaces the layout, records the events, and deletes the entries of removed nodes. Fails with NOT_READY if the change is based on an
-/// earlier layout.
+/// Replaces the layout, records the events, and deletes the entries of removed nodes. Fails with
+/// NOT_READY if the change is based on an earlier layout.
 pub fn change_layout(
     command: &pb::ChangeLayout,
     transaction: &mut Transaction<'_>,

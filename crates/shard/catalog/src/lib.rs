@@ -1,4 +1,5 @@
-//! The catalog: cluster-wide data in shard 0's TABLE_CATALOG, and access to this node's replica of it.
+//! The catalog: cluster-wide data in shard 0's TABLE_CATALOG, and access to this node's replica of
+//! it.
 //!
 //! | entries | file |
 //! | --- | --- |
@@ -11,7 +12,8 @@
 //! | schemas of databases, SPHiveDB's settings | `schemas` |
 //! | roles, secrets, erasures | `security` |
 //!
-//! `view` waits until this node's replica is new enough; `library_cache` and `schema_cache` keep recently read entries.
+//! `view` waits until this node's replica is new enough; `library_cache` and `schema_cache` keep
+//! recently read entries.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod backups;

@@ -8,12 +8,13 @@
 //! | `deleted-library/` + name | the last version number of a library that was removed, big-endian |
 //!
 //! Invariants:
-//! - A version's header and source never change, and its number is never reused, even if it or its library is removed. Code compiled for a
-//!   name and version therefore stays valid forever.
-//! - The active version, the canary (which runs for a share of the keys), the versions that either requires, and those pinned by schedules
-//!   are always stored.
+//! - A version's header and source never change, and its number is never reused, even if it or its
+//!   library is removed. Code compiled for a name and version therefore stays valid forever.
+//! - The active version, the canary (which runs for a share of the keys), the versions that either
+//!   requires, and those pinned by schedules are always stored.
 //!
-//! `StoredLibrary` includes the source of the active version, so that most calls need to read nothing else.
+//! `StoredLibrary` includes the source of the active version, so that most calls need to read
+//! nothing else.
 
 use bytes::Bytes;
 use cirrus_lua::{LibrarySource, Requirement};
@@ -68,7 +69,8 @@ pub fn version(reads: &dyn Reads, name: &str, version: u64) -> Result<Versioned,
             source,
         });
     }
-    // A library that was stored before Cirrus kept several versions has only its own entry, which contains its only version.
+    // A library that was stored before Cirrus kept several versions has only its own entry, which
+    // contains its only version.
     let active = active(reads, name)?.versioned;
     if active.header.version == version {
         Ok(active)
@@ -91,8 +93,9 @@ pub(crate) fn version_for(name: &str, activation: &LibraryActivation, key: &[u8]
     }
 }
 
-/// Maps a key to a number from 0 to 99, which decides whether its calls run the canary. The number depends on the canary's version, so that
-/// it is not always the same keys that try a new version first. Keys with the same hash tag get the same number.
+/// Maps a key to a number from 0 to 99, which decides whether its calls run the canary. The number
+/// depends on the canary's version, so that it is not always the same keys that try a new version
+/// first. Keys with the same hash tag get the same number.
 fn share_of(name: &str, canary_version: u64, key: &[u8]) -> u32 {
     let mut hash = Sha256::new();
     hash.update(name.as_bytes());
@@ -204,8 +207,8 @@ pub struct Active {
     pub versioned: Versioned,
     pub(crate) activation: LibraryActivation,
     pub(super) history: pb::LibraryHistory,
-    /// Whether the entry was written before Cirrus kept several versions of a library. If so, the only version is stored in this entry, and
-    /// not yet under keys of its own.
+    /// Whether the entry was written before Cirrus kept several versions of a library. If so, the
+    /// only version is stored in this entry, and not yet under keys of its own.
     pub(super) alone: bool,
 }
 
@@ -242,7 +245,8 @@ impl Active {
     }
 }
 
-/// Returns all libraries that `library` requires, directly or indirectly: each version once, after its own requirements.
+/// Returns all libraries that `library` requires, directly or indirectly: each version once, after
+/// its own requirements.
 ///
 /// # Errors
 /// LIBRARY_NOT_FOUND; INTERNAL if the stored data is unreadable.
@@ -255,8 +259,9 @@ pub(crate) fn required(
     Ok(found)
 }
 
-/// Adds the libraries that `library` requires, each after its own requirements. The recursion ends, since a version can only require
-/// versions that were stored earlier, so there are no cycles. The number of required libraries is limited when a library is uploaded.
+/// Adds the libraries that `library` requires, each after its own requirements. The recursion ends,
+/// since a version can only require versions that were stored earlier, so there are no cycles. The
+/// number of required libraries is limited when a library is uploaded.
 fn collect_required(
     reads: &dyn Reads,
     library: &LibrarySource,

@@ -1,7 +1,8 @@
-//! Caches recently called libraries in decoded form. One cache serves all shards of a node, since all read the same catalog.
+//! Caches recently called libraries in decoded form. One cache serves all shards of a node, since
+//! all read the same catalog.
 //!
-//! The cache is emptied when this node's catalog applies another log entry, since that may have changed the libraries. Such entries are
-//! rare compared with calls.
+//! The cache is emptied when this node's catalog applies another log entry, since that may have
+//! changed the libraries. Such entries are rare compared with calls.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use super::libraries::{self, Versioned};
 use super::reads::Reads;
 use super::terms::Terms;
 
-/// Maximum total size of cached sources, in bytes. A required library counts once for each library that requires it.
+/// Maximum total size of cached sources, in bytes. A required library counts once for each library
+/// that requires it.
 const SOURCE_BYTES_KEPT: usize = 64 * 1024 * 1024;
 
 /// Maximum number of cached versions.
@@ -79,7 +81,8 @@ pub(crate) struct LibraryCache(Mutex<Kept>);
 
 #[derive(Default)]
 struct Kept {
-    /// `libraries` is valid as long as this is the index of the next log entry that the catalog will apply.
+    /// `libraries` is valid as long as this is the index of the next log entry that the catalog
+    /// will apply.
     applied_next: u64,
     libraries: HashMap<String, Library>,
     versions: usize,
@@ -88,14 +91,16 @@ struct Kept {
 
 #[derive(Default)]
 struct Library {
-    /// The activation, which determines the version for calls that do not name one, and the limits on all calls.
+    /// The activation, which determines the version for calls that do not name one, and the limits
+    /// on all calls.
     entry: Option<(LibraryActivation, Terms)>,
     versions: HashMap<u64, Arc<Runnable>>,
 }
 
 impl LibraryCache {
-    /// Returns the library version that runs when this procedure is called with this key, and the library's limits. The caller must read
-    /// `applied_next` before it creates `reads`, so that the data is at least as new as that index.
+    /// Returns the library version that runs when this procedure is called with this key, and the
+    /// library's limits. The caller must read `applied_next` before it creates `reads`, so that the
+    /// data is at least as new as that index.
     ///
     /// # Errors
     /// LIBRARY_NOT_FOUND; INTERNAL if the stored data is unreadable.

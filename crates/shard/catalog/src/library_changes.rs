@@ -1,4 +1,5 @@
-//! Changes procedure libraries in the catalog: uploads, activations, rollbacks, limits and removals.
+//! Changes procedure libraries in the catalog: uploads, activations, rollbacks, limits and
+//! removals.
 //!
 //! The module `libraries` describes the stored entries and their invariants.
 
@@ -204,8 +205,8 @@ pub fn rollback(
     let active_version = if undone.canary_version != 0 {
         undone.active_version
     } else {
-        // Find the latest activation with a different active version. This skips activations that only started a canary, since they kept
-        // the active version.
+        // Find the latest activation with a different active version. This skips activations that
+        // only started a canary, since they kept the active version.
         loop {
             let Some(previous) = active.history.previous.pop() else {
                 let problem = format!(
@@ -320,8 +321,8 @@ fn in_use(name: &str, problem: String) -> Failure {
     Failure::new(Reason::LibraryInUse, problem).with("library", name)
 }
 
-/// Fails if a stored version of any library, even an inactive one, requires this library. If `version` is set, fails only if that version
-/// is required.
+/// Fails if a stored version of any library, even an inactive one, requires this library. If
+/// `version` is set, fails only if that version is required.
 fn check_not_required(
     name: &str,
     version: Option<u64>,
@@ -333,7 +334,8 @@ fn check_not_required(
             .requires
             .iter()
             .find(|pin| pin.name == name && version.is_none_or(|one| one == pin.version));
-        // A library's own versions are removed together with it, so they do not prevent its removal.
+        // A library's own versions are removed together with it, so they do not prevent its
+        // removal.
         if let Some(pin) = pinned.filter(|_| version.is_some() || header.name != name) {
             let by = format!("{}@{}", header.name, header.version);
             let problem = format!("{name}@{} is required by {by}", pin.version);
@@ -343,7 +345,8 @@ fn check_not_required(
     Ok(())
 }
 
-/// Fails if a schedule calls the library. If `version` is set, only schedules that pin that version count.
+/// Fails if a schedule calls the library. If `version` is set, only schedules that pin that version
+/// count.
 fn check_not_scheduled(
     name: &str,
     version: Option<u64>,
@@ -371,8 +374,8 @@ fn check_version_count(name: &str, transaction: &Transaction<'_>) -> Result<(), 
         .with("limit", VERSIONS_MAX))
 }
 
-/// Loads the library's entry, which the caller will change. If an older version of Cirrus stored the library's only version just in this
-/// entry, also stores that version under its own keys.
+/// Loads the library's entry, which the caller will change. If an older version of Cirrus stored
+/// the library's only version just in this entry, also stores that version under its own keys.
 fn load(name: &str, transaction: &mut Transaction<'_>) -> Result<Option<Active>, Failure> {
     let Some(stored) = Reads::get(transaction, &library_key(name))? else {
         return Ok(None);

@@ -13,7 +13,8 @@ pub trait Reads {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure>;
     fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure>;
 
-    /// Returns the entries whose keys begin with a prefix. The returned keys do not include the prefix.
+    /// Returns the entries whose keys begin with a prefix. The returned keys do not include the
+    /// prefix.
     fn entries(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Bytes)>, Failure> {
         let mut end = prefix.to_vec();
         if let Some(last) = end.last_mut() {

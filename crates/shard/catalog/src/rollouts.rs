@@ -69,7 +69,8 @@ pub fn running_rollouts(view: &dyn View) -> Result<Vec<(String, StoredRollout)>,
     Ok(running)
 }
 
-/// Begins the rollout of a new version, if it has options, or if that of the version before is unfinished.
+/// Begins the rollout of a new version, if it has options, or if that of the version before is
+/// unfinished.
 pub(super) fn begin(
     before: Option<SqlSchema>,
     next: &SqlSchema,

@@ -25,7 +25,8 @@ use sha2::{Digest as _, Sha256};
 use super::libraries;
 use super::reads::{Committed, Reads, decode};
 
-/// Maximum number of schedules in a cluster. A list of them fits in one message even if each has the maximum size.
+/// Maximum number of schedules in a cluster. A list of them fits in one message even if each has
+/// the maximum size.
 pub const SCHEDULES_MAX: usize = 1000;
 
 /// Maximum length of a schedule's name, in bytes.
@@ -157,7 +158,8 @@ pub fn delete(
     Ok(reply::Kind::DeleteSchedule(response))
 }
 
-/// Returns a schedule that calls the library, if there is one. If `version` is set, returns only a schedule that pins that version.
+/// Returns a schedule that calls the library, if there is one. If `version` is set, returns only a
+/// schedule that pins that version.
 ///
 /// # Errors
 /// INTERNAL if the stored data is unreadable.
@@ -189,7 +191,8 @@ fn exists(existing: &Schedule) -> Failure {
     Failure::new(Reason::ScheduleExists, problem).with("schedule", name)
 }
 
-/// Fails if the function does not exist, or if its declaration does not allow the schedule's arguments.
+/// Fails if the function does not exist, or if its declaration does not allow the schedule's
+/// arguments.
 fn check_callable(
     procedure: &ProcedureName<'_>,
     schedule: &Schedule,
@@ -252,9 +255,10 @@ fn last_id(reads: &dyn Reads) -> Result<u64, Failure> {
     }
 }
 
-/// Returns a name for an unnamed schedule, made from its procedure and key, so that a repeated request finds the same schedule. If the key
-/// contains characters that a name cannot contain, or is too long, the name ends with a digest. The library and the function exist, so
-/// their names are valid.
+/// Returns a name for an unnamed schedule, made from its procedure and key, so that a repeated
+/// request finds the same schedule. If the key contains characters that a name cannot contain, or
+/// is too long, the name ends with a digest. The library and the function exist, so their names are
+/// valid.
 fn name_of(procedure: &ProcedureName<'_>, key: &[u8]) -> String {
     let ProcedureName {
         library,

@@ -1,6 +1,8 @@
-//! Caches recently used schemas, compiled for upgrades. One cache serves all shards and queries of a node.
+//! Caches recently used schemas, compiled for upgrades. One cache serves all shards and queries of
+//! a node.
 //!
-//! When this node's catalog applies another log entry, the current versions are looked up again. A compiled version stays valid forever.
+//! When this node's catalog applies another log entry, the current versions are looked up again. A
+//! compiled version stays valid forever.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,7 +27,8 @@ pub(crate) struct SchemaCache {
 
 #[derive(Default)]
 struct Kept {
-    /// `current` is valid as long as this is the index of the next log entry that the catalog will apply.
+    /// `current` is valid as long as this is the index of the next log entry that the catalog will
+    /// apply.
     applied_next: u64,
     current: HashMap<String, Option<Arc<Schema>>>,
     /// The last compiled schema of each dbname.
@@ -40,11 +43,12 @@ impl SchemaCache {
         }
     }
 
-    /// Returns the schema of a dbname, if it has one. The caller must read `applied_next` before it creates `reads`, so that the data is at
-    /// least as new as that index.
+    /// Returns the schema of a dbname, if it has one. The caller must read `applied_next` before it
+    /// creates `reads`, so that the data is at least as new as that index.
     ///
     /// # Errors
-    /// SCHEMA_INVALID if the schema exceeds this node's limits; QUARANTINED; INTERNAL if the stored data is unreadable.
+    /// SCHEMA_INVALID if the schema exceeds this node's limits; QUARANTINED; INTERNAL if the stored
+    /// data is unreadable.
     pub(crate) fn schema(
         &self,
         reads: &dyn Reads,

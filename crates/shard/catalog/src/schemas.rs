@@ -1,11 +1,13 @@
-//! Stores database schemas in shard 0's TABLE_CATALOG. All databases with the same dbname share a schema.
+//! Stores database schemas in shard 0's TABLE_CATALOG. All databases with the same dbname share a
+//! schema.
 //!
 //! | key | value |
 //! | --- | --- |
 //! | `sql-schema/` + dbname | `SqlSchema`: the current version |
 //! | `sphivedb` | `StoredSphivedbSettings` |
 //!
-//! Every version of a schema includes all migrations, so that a database can be upgraded from any earlier version.
+//! Every version of a schema includes all migrations, so that a database can be upgraded from any
+//! earlier version.
 
 use bytes::Bytes;
 use cirrus_kv::Transaction;
@@ -96,7 +98,8 @@ fn check_old_nodes_agree(request: &SqlPutSchemaRequest, schema: &SqlSchema) -> R
     Ok(())
 }
 
-/// Stores the next version of a schema, after running its DDL and testing the upgrade from the previous version.
+/// Stores the next version of a schema, after running its DDL and testing the upgrade from the
+/// previous version.
 pub fn put(
     request: &SqlPutSchemaRequest,
     transaction: &mut Transaction<'_>,

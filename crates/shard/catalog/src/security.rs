@@ -1,4 +1,5 @@
-//! The catalog's records about rights, secrets and keys. Each is replaced as a whole, by a node that has read the previous version.
+//! The catalog's records about rights, secrets and keys. Each is replaced as a whole, by a node
+//! that has read the previous version.
 
 use bytes::Bytes;
 use cirrus_auth::sha256;

@@ -20,7 +20,8 @@ pub struct Called<'a> {
     pub terms: Terms,
 }
 
-/// The limits of a library's calls, and when they were set. The default, which limits nothing, counts as older than any other limits.
+/// The limits of a library's calls, and when they were set. The default, which limits nothing,
+/// counts as older than any other limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Terms {
     /// When a version of the library was last activated, even if it was already active.

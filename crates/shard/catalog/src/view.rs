@@ -23,11 +23,12 @@ use super::schema_cache::SchemaCache;
 use super::terms::{Called, Terms};
 use super::{CATALOG_SHARD, schedules};
 
-/// Maximum time that a call or request waits for this node's catalog to catch up. While it waits, its shard evaluates nothing else.
+/// Maximum time that a call or request waits for this node's catalog to catch up. While it waits,
+/// its shard evaluates nothing else.
 pub const CATALOG_WAIT: Duration = Duration::from_millis(500);
 
-/// Before a command goes to its shard, it waits at most this long for this node's catalog to reach the log index that the command names. A
-/// healthy replica never needs this long.
+/// Before a command goes to its shard, it waits at most this long for this node's catalog to reach
+/// the log index that the command names. A healthy replica never needs this long.
 const ENTRY_WAIT: Duration = Duration::from_secs(5);
 
 /// Access to this node's replica of the catalog, which exists once the node belongs to a cluster.
@@ -48,8 +49,8 @@ pub struct Found {
 }
 
 impl Found {
-    /// Describes the called function for the governor. Functions that the library does not export share one name, since clients could make
-    /// up any number of names.
+    /// Describes the called function for the governor. Functions that the library does not export
+    /// share one name, since clients could make up any number of names.
     pub fn called<'a>(
         &'a self,
         function: &'a str,
@@ -128,7 +129,8 @@ impl CatalogHandle {
     /// Returns where the data shard with this head ends.
     ///
     /// # Errors
-    /// NOT_READY on a new node, which assumes the first feature level until it has read the catalog. A scan would see only one shard there.
+    /// NOT_READY on a new node, which assumes the first feature level until it has read the
+    /// catalog. A scan would see only one shard there.
     pub fn boundary(&self, shard_id: u32, head: &ShardHead) -> Result<Boundary, Failure> {
         let (slots, level) = (self.slots_of(shard_id, head)?, self.feature_level());
         if level < feature_level::LAYOUT && slots != SlotRange::ALL {
@@ -157,8 +159,9 @@ impl CatalogHandle {
         level
     }
 
-    /// Waits until this node's catalog has reached the log index that the command names, if any. The index comes from another node and may
-    /// be wrong, but a shard must never require an index that the catalog has not reached.
+    /// Waits until this node's catalog has reached the log index that the command names, if any.
+    /// The index comes from another node and may be wrong, but a shard must never require an index
+    /// that the catalog has not reached.
     ///
     /// # Errors
     /// NOT_READY after [`ENTRY_WAIT`], or at the deadline.
@@ -193,8 +196,9 @@ impl CatalogHandle {
         self.at_least(index, Duration::ZERO).map(|_| ())
     }
 
-    /// Returns the library version that runs when this procedure is called with this key. First blocks, for at most `wait`, until this node
-    /// has applied the catalog up to `index`, since no call may use a catalog that is older than an acknowledged upload.
+    /// Returns the library version that runs when this procedure is called with this key. First
+    /// blocks, for at most `wait`, until this node has applied the catalog up to `index`, since no
+    /// call may use a catalog that is older than an acknowledged upload.
     pub fn runnable(
         &self,
         procedure: &ProcedureName<'_>,
@@ -210,8 +214,9 @@ impl CatalogHandle {
         Ok(Found { runnable, terms })
     }
 
-    /// Returns the schedule with this name if its key is in `slots`, and a catalog index that includes it. First blocks, for at most
-    /// `wait`, until this node has applied the catalog up to `index`.
+    /// Returns the schedule with this name if its key is in `slots`, and a catalog index that
+    /// includes it. First blocks, for at most `wait`, until this node has applied the catalog up to
+    /// `index`.
     pub fn schedule(
         &self,
         name: &str,
@@ -221,7 +226,8 @@ impl CatalogHandle {
     ) -> Result<(Option<Schedule>, u64), Failure> {
         let (_, state) = self.at_least(index, wait)?;
         let schedule = schedules::find(&Committed(&StateView(&state)), name)?;
-        // Read the index after the schedule, so that it covers the state from which the schedule was read.
+        // Read the index after the schedule, so that it covers the state from which the schedule
+        // was read.
         let catalog_index = state.applied().log_id.map_or(0, |applied| applied.index);
         Ok((
             schedule.filter(|schedule| slots.has_key(&schedule.key)),
@@ -243,8 +249,9 @@ impl CatalogHandle {
             })
     }
 
-    /// Returns the schema of a dbname, if it has one. First blocks, for at most `wait`, until this node has applied the catalog up to
-    /// `index`. If the schema is new to this node, its DDL must run, which takes longer.
+    /// Returns the schema of a dbname, if it has one. First blocks, for at most `wait`, until this
+    /// node has applied the catalog up to `index`. If the schema is new to this node, its DDL must
+    /// run, which takes longer.
     pub fn schema(
         &self,
         dbname: &str,

@@ -1,4 +1,5 @@
-//! Records the cost of calls by library and procedure: as metrics, and as a log line for each slow call.
+//! Records the cost of calls by library and procedure: as metrics, and as a log line for each slow
+//! call.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -10,8 +11,8 @@ use cirrus_proto::{Failure, Reason};
 use metrics::{Counter, Histogram, Unit};
 use parking_lot::Mutex;
 
-/// Maximum number of procedures on a node that have separate metrics, each with about twenty series. All other procedures are counted
-/// together.
+/// Maximum number of procedures on a node that have separate metrics, each with about twenty
+/// series. All other procedures are counted together.
 const PROCEDURES_MAX: usize = 256;
 
 /// The label that all procedures beyond the limit share.
@@ -25,7 +26,8 @@ const SLOW: Duration = Duration::from_millis(20);
 pub(crate) struct KnownProcedures(Mutex<HashSet<(String, String)>>);
 
 impl KnownProcedures {
-    /// Gives the procedure separate metrics if it has none and the limit allows it. Returns whether it has them now.
+    /// Gives the procedure separate metrics if it has none and the limit allows it. Returns whether
+    /// it has them now.
     fn admit(&self, library: &str, function: &str) -> bool {
         let mut known = self.0.lock();
         let procedure = (library.to_owned(), function.to_owned());
@@ -135,8 +137,8 @@ impl CallMetrics {
         }
     }
 
-    /// Records a call to an existing library. A function that does not exist is not counted separately, since clients could make up any
-    /// number of names.
+    /// Records a call to an existing library. A function that does not exist is not counted
+    /// separately, since clients could make up any number of names.
     pub(crate) fn record(
         &mut self,
         (library, function): (&str, &str),

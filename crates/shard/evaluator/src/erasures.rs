@@ -1,4 +1,5 @@
-//! Tells caches of erasures. Destroying a user's key does not reach what a node holds unencrypted in its memory.
+//! Tells caches of erasures. Destroying a user's key does not reach what a node holds unencrypted
+//! in its memory.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The evaluator of one shard. Runs key-value commands, procedure calls, schedules, SQL and, on shard 0, the catalog's commands. A command
-//! with a request id takes effect at most once.
+//! The evaluator of one shard. Runs key-value commands, procedure calls, schedules, SQL and, on
+//! shard 0, the catalog's commands. A command with a request id takes effect at most once.
 
 mod guarded;
 mod participant;
@@ -98,7 +98,8 @@ impl ShardEvaluator {
         self.calls.control()
     }
 
-    /// Runs users' code through the quarantine. If this fails, the transaction must not be used any more.
+    /// Runs users' code through the quarantine. If this fails, the transaction must not be used any
+    /// more.
     #[inline]
     fn supervised<R>(
         &mut self,
@@ -338,7 +339,8 @@ impl ShardEvaluator {
         let before = transaction.savepoint();
         let evaluated = match self.run_supervised(command, transaction, thread) {
             Ok(evaluated) => evaluated,
-            // If the request has an id, a procedure's answer is stored under it, even if the answer is an error.
+            // If the request has an id, a procedure's answer is stored under it, even if the answer
+            // is an error.
             Err(Stopped::Failed(failure))
                 if is_procedures_answer(Some(failure.reason))
                     && sessions::request_id(command).is_some() =>
@@ -349,8 +351,9 @@ impl ShardEvaluator {
                     procedure: None,
                 }
             }
-            // A database could not be upgraded to its schema. Store only a record of this failure. The request's id stays unused, so that
-            // the client can repeat the request after the schema is fixed.
+            // A database could not be upgraded to its schema. Store only a record of this failure.
+            // The request's id stays unused, so that the client can repeat the request after the
+            // schema is fixed.
             Err(Stopped::Failed(failure)) if failure.reason == Reason::SchemaUpgradeFailed => {
                 transaction.rollback_to(before);
                 self.sql.record_upgrade_failure(transaction, &failure)?;
@@ -373,7 +376,8 @@ impl ShardEvaluator {
         {
             return Ok(evaluated);
         }
-        // Its client either gets this reply, or ignores it and sends an attempt whose reply is stored. Idle workers thus write nothing.
+        // Its client either gets this reply, or ignores it and sends an attempt whose reply is
+        // stored. Idle workers thus write nothing.
         if matches!(&command.kind, Some(Kind::Redis(request)) if request.is_first_attempt)
             && transaction.write_set_bytes() == 0
         {

@@ -150,12 +150,14 @@ impl Evaluators {
         Box::new(evaluator)
     }
 
-    /// Connects the evaluators to this node's replica of the catalog. Called once the node belongs to a cluster.
+    /// Connects the evaluators to this node's replica of the catalog. Called once the node belongs
+    /// to a cluster.
     pub fn follow_catalog(&self, replication: &Arc<Replication>, shard_count: u32) {
         self.context.catalog.set(replication, shard_count);
     }
 
-    /// Periodically drops idle entries of the governor and the shares, and what is cached of erased users, until the node stops.
+    /// Periodically drops idle entries of the governor and the shares, and what is cached of erased
+    /// users, until the node stops.
     pub async fn evict_periodically(self: Arc<Self>) {
         tokio::join!(
             governor::evict_periodically(&self.context.governor),
@@ -204,7 +206,8 @@ impl Evaluators {
         &self.context.stored
     }
 
-    /// Refuses a call immediately if it would be refused when its turn comes. This node must lead the shard.
+    /// Refuses a call immediately if it would be refused when its turn comes. This node must lead
+    /// the shard.
     ///
     /// # Errors
     /// PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.
@@ -222,7 +225,8 @@ impl Evaluators {
             request,
         );
         let Err(refusal) = refused else { return Ok(()) };
-        // If this may be a repeated request, let the evaluator decide, because such a request must get its first answer again.
+        // If this may be a repeated request, let the evaluator decide, because such a request must
+        // get its first answer again.
         let view = shard.view();
         let Ok(head) = shard.clock().head_now(&view) else {
             return Err(refusal);
@@ -257,7 +261,8 @@ impl Evaluators {
         self.reader.answer(shard, query, deadline).await
     }
 
-    /// On the leader: answers Redis's commands if they are brief reads. Otherwise returns `None`, and the executor must run them.
+    /// On the leader: answers Redis's commands if they are brief reads. Otherwise returns `None`,
+    /// and the executor must run them.
     ///
     /// # Errors
     /// NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED, PERMISSION_DENIED.
@@ -273,8 +278,9 @@ impl Evaluators {
         })
     }
 
-    /// Runs a query on this node's current replica, and passes the results to `visit` until it returns `Break`. Blocks the calling thread.
-    /// Another thread can stop the query by setting `killed`.
+    /// Runs a query on this node's current replica, and passes the results to `visit` until it
+    /// returns `Break`. Blocks the calling thread. Another thread can stop the query by setting
+    /// `killed`.
     ///
     /// # Errors
     /// The query's own errors, possibly after some parts were visited.
@@ -305,8 +311,9 @@ impl Evaluators {
             .is_read_only(&request.procedure, &request.key)
     }
 
-    /// Returns a number that changes with what this node's catalog says about a call and these databases: the library's version and rights,
-    /// and the schemas. A part that is unreadable counts as missing.
+    /// Returns a number that changes with what this node's catalog says about a call and these
+    /// databases: the library's version and rights, and the schemas. A part that is unreadable
+    /// counts as missing.
     pub fn digest_of_definitions(
         &self,
         call: Option<&CallRequest>,
@@ -342,7 +349,8 @@ impl Evaluators {
         hasher.finish()
     }
 
-    /// Returns whether SPHiveDB's protocol offers this dbfile, and whether it offers this dbname, according to this node's catalog.
+    /// Returns whether SPHiveDB's protocol offers this dbfile, and whether it offers this dbname,
+    /// according to this node's catalog.
     ///
     /// # Errors
     /// NOT_READY before the node has the catalog; INTERNAL if the stored data is unreadable.
@@ -378,8 +386,9 @@ impl Evaluators {
             .suspended(self.settings.node_id, Instant::now())
     }
 
-    /// Streams the log lines of calls. The stream begins with the kept lines, in messages that all have `more_kept` set except the last
-    /// one. If the request asks to follow the log, new lines come next, as they are written.
+    /// Streams the log lines of calls. The stream begins with the kept lines, in messages that all
+    /// have `more_kept` set except the last one. If the request asks to follow the log, new lines
+    /// come next, as they are written.
     ///
     /// # Errors
     /// TOO_MANY_REQUESTS if there are too many followers.

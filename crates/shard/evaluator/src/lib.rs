@@ -1,18 +1,21 @@
-//! Evaluates everything that a shard runs: commands and queries, procedures, SQL, and the catalog's own commands.
+//! Evaluates everything that a shard runs: commands and queries, procedures, SQL, and the catalog's
+//! own commands.
 //!
-//! This crate owns the evaluator that every shard's executor calls (`evaluator`), procedure calls (`calls`) and their admission
-//! (`governor`), databases (`databases`) and private copies of them (`sql_transactions`), and reads of a replica (`reads`). The
-//! catalog's entries are in `cirrus-catalog`.
-//! This crate also decides whether a caller may run a request (`rights`), and when (`quotas`). The rest of the node uses
-//! [`Evaluators`]. This crate knows nothing about other nodes or who leads.
+//! This crate owns the evaluator that every shard's executor calls (`evaluator`), procedure calls
+//! (`calls`) and their admission (`governor`), databases (`databases`) and private copies of them
+//! (`sql_transactions`), and reads of a replica (`reads`). The catalog's entries are in
+//! `cirrus-catalog`. This crate also decides whether a caller may run a request (`rights`), and
+//! when (`quotas`). The rest of the node uses [`Evaluators`]. This crate knows nothing about other
+//! nodes or who leads.
 //!
 //! Invariants:
-//! - A request whose id was already answered gets the same answer again, even if the governor would now refuse the call.
+//! - A request whose id was already answered gets the same answer again, even if the governor would
+//!   now refuse the call.
 //! - No request is decided by older rights than its shard's log requires.
 //! - No call uses an older catalog than its shard's log requires.
 //!
-//! On a request's path, the executor of `cirrus-replication` calls this crate. The next stops are `cirrus-kv`, `cirrus-lua` and
-//! `cirrus-sql`.
+//! On a request's path, the executor of `cirrus-replication` calls this crate. The next stops are
+//! `cirrus-kv`, `cirrus-lua` and `cirrus-sql`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod call_metrics;

@@ -1,4 +1,5 @@
-//! A pool for reads that block or need a lot of processor time. They run on blocking threads, outside the shards' executors.
+//! A pool for reads that block or need a lot of processor time. They run on blocking threads,
+//! outside the shards' executors.
 
 use cirrus_platform::threads;
 use std::sync::Arc;
@@ -10,16 +11,18 @@ use cirrus_replication::{Shard, SnapshotView};
 use cirrus_storage::ShardState;
 use parking_lot::Mutex;
 
-/// Number of concurrent reads for each core. With two, another read can use the core while one waits for the disk.
+/// Number of concurrent reads for each core. With two, another read can use the core while one
+/// waits for the disk.
 const READS_PER_CORE: usize = 2;
 
-/// Limits the concurrent reads of one kind. Keeps the objects that they need (`T`), for example Luau runtimes, so that later reads can
-/// reuse them.
+/// Limits the concurrent reads of one kind. Keeps the objects that they need (`T`), for example
+/// Luau runtimes, so that later reads can reuse them.
 pub(crate) struct ReadPool<T> {
     /// The name for this kind of read in messages, for example "call".
     what: &'static str,
     permits: FairSemaphore,
-    /// The objects that no read is using. There are never more than the maximum number of concurrent reads.
+    /// The objects that no read is using. There are never more than the maximum number of
+    /// concurrent reads.
     idle: Mutex<Arc<Mutex<Vec<T>>>>,
 }
 
@@ -37,14 +40,16 @@ impl<T: Send + 'static> ReadPool<T> {
         }
     }
 
-    /// Drops all objects. Those in use return to the old list, which ends with the last of their reads.
+    /// Drops all objects. Those in use return to the old list, which ends with the last of their
+    /// reads.
     pub(crate) fn discard_all(&self) {
         let old = std::mem::take(&mut *self.idle.lock());
         // Closing thousands of databases takes a while.
         drop(threads::spawn_blocking(move || drop(old)));
     }
 
-    /// Reads a snapshot of this node's newest state. Uses an idle `T`, or else creates one with `make`. Waits until the deadline at most.
+    /// Reads a snapshot of this node's newest state. Uses an idle `T`, or else creates one with
+    /// `make`. Waits until the deadline at most.
     ///
     /// # Errors
     /// DEADLINE_EXCEEDED; the errors of `make` and `read`.
@@ -63,8 +68,8 @@ impl<T: Send + 'static> ReadPool<T> {
             .await
     }
 
-    /// Like [`Self::run`], for a read whose lookups may see different states. After a snapshot, the state keeps its buffers sorted, which
-    /// slows down the shard's writes.
+    /// Like [`Self::run`], for a read whose lookups may see different states. After a snapshot, the
+    /// state keeps its buffers sorted, which slows down the shard's writes.
     pub(crate) async fn run_without_snapshot<R: Send + 'static>(
         &self,
         shard: &Shard,

@@ -46,14 +46,16 @@ pub(crate) fn run(
         abort: Cell::new(None),
     };
     let response = runner.run_supervised(request, transaction, scope, pace, &supervisor);
-    // A refused script fails only its own unit. An aborted one may have left the whole transaction half changed.
+    // A refused script fails only its own unit. An aborted one may have left the whole transaction
+    // half changed.
     match supervisor.abort.into_inner() {
         Some(failure) => Err(failure),
         None => response,
     }
 }
 
-/// Runs a request's scripts through the quarantine. A running script owns its virtual machine, so an abort leaks it.
+/// Runs a request's scripts through the quarantine. A running script owns its virtual machine, so
+/// an abort leaks it.
 struct Supervisor<'a> {
     quarantine: &'a Quarantine,
     command: &'a Command,
@@ -73,7 +75,8 @@ impl ScriptSupervisor for Supervisor<'_> {
     }
 }
 
-/// A script's keys are only known as it runs, so the leader decides about all keys, and audits them.
+/// A script's keys are only known as it runs, so the leader decides about all keys, and audits
+/// them.
 struct CallerScope<'a> {
     rights: &'a Rights,
     policy: &'a Policy,
@@ -123,7 +126,8 @@ impl Scope for CallerScope<'_> {
         self.require(Action::Call, &Resource::Script(key))
     }
 
-    /// Tokens that differ only in their ids and lifetimes have the same rights. Renewing one therefore takes no further heap.
+    /// Tokens that differ only in their ids and lifetimes have the same rights. Renewing one
+    /// therefore takes no further heap.
     fn script_owner(&self) -> ScriptOwner {
         let rights = Caller {
             token_ids: Vec::new(),

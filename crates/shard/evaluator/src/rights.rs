@@ -1,8 +1,9 @@
 //! The rights and keys that are in force on this node, and the decisions that follow from them.
 //!
-//! The node that receives a request decides first, so that a denied request takes no place in a queue. Its catalog may lag. The replica
-//! that runs the request therefore decides again, with the catalog that its shard's head requires. A change of rights is acknowledged
-//! only after every shard requires it.
+//! The node that receives a request decides first, so that a denied request takes no place in a
+//! queue. Its catalog may lag. The replica that runs the request therefore decides again, with the
+//! catalog that its shard's head requires. A change of rights is acknowledged only after every
+//! shard requires it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -24,7 +25,8 @@ use tokio::time::Instant;
 /// Settings for rights and keys.
 #[derive(Clone, Default)]
 pub struct RightsSettings {
-    /// Whether the node refuses clients until the cluster has an administrator, instead of allowing everything.
+    /// Whether the node refuses clients until the cluster has an administrator, instead of allowing
+    /// everything.
     pub needs_administrator: bool,
     /// Which decisions are kept.
     pub audit: AuditLevel,
@@ -87,7 +89,8 @@ impl Rights {
         &self.settings.keys
     }
 
-    /// Puts the records in this node's replica of the catalog into force. First blocks, for at most `wait`, until it has applied `index`.
+    /// Puts the records in this node's replica of the catalog into force. First blocks, for at most
+    /// `wait`, until it has applied `index`.
     ///
     /// # Errors
     /// NOT_READY; INTERNAL if the records are unreadable.
@@ -124,7 +127,8 @@ impl Rights {
         self.has_caught_up.store(true, Ordering::Release);
     }
 
-    /// Rights may have been granted while the node was down, so it asks the caller to retry instead of denying by old rules.
+    /// Rights may have been granted while the node was down, so it asks the caller to retry instead
+    /// of denying by old rules.
     fn check_caught_up(&self, caller: &Caller) -> Result<(), Failure> {
         if self.has_caught_up() || caller.is_anonymous() {
             return Ok(());
@@ -153,7 +157,8 @@ impl Rights {
     /// Returns the policy for a read of a replica, once its consistency allows the read.
     ///
     /// # Errors
-    /// NOT_READY if this node's catalog lags; NO_LEADER if a stale read might miss a change of rights.
+    /// NOT_READY if this node's catalog lags; NO_LEADER if a stale read might miss a change of
+    /// rights.
     pub async fn for_read(
         &self,
         shard: &Shard,
@@ -249,7 +254,8 @@ impl Rights {
         self.decide(&self.policy.read(), caller, true, needs)
     }
 
-    /// Like [`Rights::check`], but the audit log only gets a denial. This is for repeated checks, and for requests that only look.
+    /// Like [`Rights::check`], but the audit log only gets a denial. This is for repeated checks,
+    /// and for requests that only look.
     ///
     /// # Errors
     /// Like [`Rights::check`].

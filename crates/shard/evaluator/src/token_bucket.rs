@@ -1,8 +1,10 @@
-//! A token bucket: an allowance that grows with time and shrinks with use. The code is pure: the time is a parameter.
+//! A token bucket: an allowance that grows with time and shrinks with use. The code is pure: the
+//! time is a parameter.
 //!
-//! How much CPU time a call uses is known only after it has ended, so it may exceed the allowance. The bucket then has a debt, and allows
-//! nothing until growth has repaid it. Over any period, the total use is therefore at most the growth during that time, plus the bucket's
-//! size, plus the last use.
+//! How much CPU time a call uses is known only after it has ended, so it may exceed the allowance.
+//! The bucket then has a debt, and allows nothing until growth has repaid it. Over any period, the
+//! total use is therefore at most the growth during that time, plus the bucket's size, plus the
+//! last use.
 
 use std::time::Duration;
 
@@ -48,7 +50,8 @@ impl TokenBucket {
         if self.level > 0.0 {
             return Duration::ZERO;
         }
-        // Waiting for exactly the missing amount would leave the bucket empty, so wait a millisecond more.
+        // Waiting for exactly the missing amount would leave the bucket empty, so wait a
+        // millisecond more.
         Duration::from_secs_f64(-self.level / self.per_second) + Duration::from_millis(1)
     }
 
@@ -67,8 +70,8 @@ impl TokenBucket {
         self.level >= self.size
     }
 
-    /// Adds the growth up to `now`. Ignores a time before the last one, since threads may not arrive here in the order in which they read
-    /// the clock.
+    /// Adds the growth up to `now`. Ignores a time before the last one, since threads may not
+    /// arrive here in the order in which they read the clock.
     fn grow(&mut self, now: Instant) {
         let passed = now.saturating_duration_since(self.at);
         self.at = self.at.max(now);

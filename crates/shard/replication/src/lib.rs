@@ -1,8 +1,9 @@
-//! Runs Raft for every shard of a node. Contains everything that uses openraft, and the shard executor.
+//! Runs Raft for every shard of a node. Contains everything that uses openraft, and the shard
+//! executor.
 //!
-//! This crate owns the groups ([`Replication`], [`Shard`]), the links between nodes, the executor that turns commands into proposals, and
-//! the state machine that applies them. It contains no Lua, SQL or public API: an [`Evaluator`] runs commands, using the engine's
-//! `Transaction`.
+//! This crate owns the groups ([`Replication`], [`Shard`]), the links between nodes, the executor
+//! that turns commands into proposals, and the state machine that applies them. It contains no Lua,
+//! SQL or public API: an [`Evaluator`] runs commands, using the engine's `Transaction`.
 //!
 //! | folder | contents |
 //! | --- | --- |
@@ -23,10 +24,13 @@
 //! Invariants:
 //! - A reply is only sent after its proposal has been fsynced by a quorum and applied on this node.
 //! - Followers never evaluate commands. What they apply depends only on the log and the state.
-//! - A proposal takes effect only in the term in which it was evaluated, and only if everything that it was based on took effect.
-//! - openraft's own types are never sent to other nodes or stored on disk: `convert` translates them.
+//! - A proposal takes effect only in the term in which it was evaluated, and only if everything
+//!   that it was based on took effect.
+//! - openraft's own types are never sent to other nodes or stored on disk: `convert` translates
+//!   them.
 //!
-//! Next, read `cirrus-evaluator`, which this crate calls through the trait [`Evaluator`], and then `cirrus-storage`.
+//! Next, read `cirrus-evaluator`, which this crate calls through the trait [`Evaluator`], and then
+//! `cirrus-storage`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod errors;

@@ -7,7 +7,8 @@ use cirrus_proto::internal::v1 as pb;
 
 use crate::errors::Malformed;
 
-/// Identifies a node's data directory. It is created together with the directory, so a node that lost its data gets a new incarnation.
+/// Identifies a node's data directory. It is created together with the directory, so a node that
+/// lost its data gets a new incarnation.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation([u8; 16]);
 
@@ -59,7 +60,8 @@ pub struct Node {
     pub node_id: u64,
     /// Identifies the node's data directory.
     pub incarnation: Incarnation,
-    /// How many times the node has started with this data directory. Only the addresses of the latest start are valid.
+    /// How many times the node has started with this data directory. Only the addresses of the
+    /// latest start are valid.
     pub starts: u64,
     /// The gRPC address, in the form host:port.
     pub address: String,
@@ -74,7 +76,8 @@ impl fmt::Display for Node {
 }
 
 impl Node {
-    /// Reads a member from a group's log. It needs no check, since the leader checked it before writing the entry.
+    /// Reads a member from a group's log. It needs no check, since the leader checked it before
+    /// writing the entry.
     pub(crate) fn member(node: pb::MemberNode) -> Self {
         Node {
             node_id: node.node_id,

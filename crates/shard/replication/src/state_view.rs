@@ -1,4 +1,5 @@
-//! Gives the engine access to the shard's state. Sealed values are opened here, and those of erased users are missing.
+//! Gives the engine access to the shard's state. Sealed values are opened here, and those of erased
+//! users are missing.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -10,8 +11,9 @@ use cirrus_proto::cipher::{Cipher, is_sealed, no_cipher};
 use cirrus_proto::internal::v1::Table;
 use cirrus_storage::{InMemory, PinnedState, ShardState, StateSnapshot, StorageError};
 
-/// The newest state. Each single read or scan is consistent, but successive ones may see different states. This makes no difference to the
-/// executor, whose overlay already contains the effects that are applied between two reads.
+/// The newest state. Each single read or scan is consistent, but successive ones may see different
+/// states. This makes no difference to the executor, whose overlay already contains the effects
+/// that are applied between two reads.
 pub struct StateView<'a>(pub &'a ShardState);
 
 fn view_error(error: StorageError) -> ViewError {
@@ -96,8 +98,8 @@ impl View for StateView<'_> {
     }
 }
 
-/// The part of the newest state that is in memory. A disk that does not respond cannot delay its reads. If one of them would need the disk,
-/// it fails.
+/// The part of the newest state that is in memory. A disk that does not respond cannot delay its
+/// reads. If one of them would need the disk, it fails.
 pub struct MemoryView<'a> {
     state: &'a ShardState,
     needs_disk: Cell<bool>,
@@ -176,7 +178,8 @@ self_cell::self_cell!(
     }
 );
 
-/// A [`SnapshotView`] that borrows nothing, and so can be kept between requests. It keeps the state's old values from being deleted.
+/// A [`SnapshotView`] that borrows nothing, and so can be kept between requests. It keeps the
+/// state's old values from being deleted.
 pub struct OwnedSnapshot(SnapshotCell);
 
 impl OwnedSnapshot {

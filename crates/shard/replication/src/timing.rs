@@ -3,17 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a leader may be silent before it counts as gone, as a multiple of the maximum election timeout. A new leader is elected within
-/// two of these timeouts, or within four if the votes were split twice.
+/// How long a leader may be silent before it counts as gone, as a multiple of the maximum election
+/// timeout. A new leader is elected within two of these timeouts, or within four if the votes were
+/// split twice.
 const SILENT_ELECTIONS: u64 = 5;
 
 /// The settings for a group's time limits and log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Interval between a leader's heartbeats, in milliseconds. This is also the time limit for one RPC.
+    /// Interval between a leader's heartbeats, in milliseconds. This is also the time limit for one
+    /// RPC.
     pub heartbeat_ms: u64,
-    /// Minimum of the random time that a follower waits before it starts an election, in milliseconds. A follower that no longer hears from
-    /// its leader first waits until the leader's lease has expired (`election_max_ms`), and then for this random time.
+    /// Minimum of the random time that a follower waits before it starts an election, in
+    /// milliseconds. A follower that no longer hears from its leader first waits until the leader's
+    /// lease has expired (`election_max_ms`), and then for this random time.
     pub election_min_ms: u64,
     /// Maximum of that random time, and length of openraft's lease, in milliseconds.
     pub election_max_ms: u64,
@@ -21,28 +24,32 @@ pub struct Timing {
     pub idle_heartbeats: u32,
     /// Number of entries after which a shard takes a new snapshot.
     pub snapshot_log_entries: u64,
-    /// Total size of the entries after which a shard takes a new snapshot, in bytes. The snapshot is due as soon as one of the two limits
-    /// is reached.
+    /// Total size of the entries after which a shard takes a new snapshot, in bytes. The snapshot
+    /// is due as soon as one of the two limits is reached.
     pub snapshot_log_bytes: u64,
-    /// Number of entries that are kept although a snapshot covers them, for followers that lag slightly behind. The default is generous,
-    /// since sending such a follower a snapshot can trigger openraft issue #2116.
+    /// Number of entries that are kept although a snapshot covers them, for followers that lag
+    /// slightly behind. The default is generous, since sending such a follower a snapshot can
+    /// trigger openraft issue #2116.
     pub keep_log_entries: u64,
-    /// Total size of the entries that are kept although a snapshot covers them, in bytes. Of the two limits, the one that keeps fewer
-    /// entries applies.
+    /// Total size of the entries that are kept although a snapshot covers them, in bytes. Of the
+    /// two limits, the one that keeps fewer entries applies.
     pub keep_log_bytes: u64,
-    /// Maximum size of a shard's log that a leader keeps for reachable followers that are catching up, in bytes. A follower that needs more
-    /// gets a snapshot.
+    /// Maximum size of a shard's log that a leader keeps for reachable followers that are catching
+    /// up, in bytes. A follower that needs more gets a snapshot.
     pub catch_up_log_bytes: u64,
-    /// Maximum total size of the logs of all shards on a node, in bytes. Above this size, each shard is limited to an equal share.
+    /// Maximum total size of the logs of all shards on a node, in bytes. Above this size, each
+    /// shard is limited to an equal share.
     pub node_log_bytes: u64,
-    /// After a shard was hardly written for this long, its log shrinks and its deletions free their space. In milliseconds; 0: never.
+    /// After a shard was hardly written for this long, its log shrinks and its deletions free their
+    /// space. In milliseconds; 0: never.
     pub quiet_after_ms: u64,
 }
 
 impl Default for Timing {
     fn default() -> Self {
         Timing {
-            // With these defaults, a silent leader is replaced after 1.0 to 1.2 s, or after 1.8 s if the first votes were split.
+            // With these defaults, a silent leader is replaced after 1.0 to 1.2 s, or after 1.8 s
+            // if the first votes were split.
             heartbeat_ms: 100,
             election_min_ms: 400,
             election_max_ms: 600,
@@ -61,7 +68,8 @@ impl Default for Timing {
 /// Limits on the silence of a leader.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SilenceLimits {
-    /// How long a leader may be silent before it counts as gone. This is longer than an election takes.
+    /// How long a leader may be silent before it counts as gone. This is longer than an election
+    /// takes.
     pub(crate) silence_max: Duration,
     /// How often to check whether a silent leader has been heard from again.
     pub(crate) listen_interval: Duration,
@@ -77,10 +85,11 @@ impl Timing {
         }
     }
 
-    /// Returns how long a follower that has acknowledged a message needs no heartbeat, so that a busy group sends none.
+    /// Returns how long a follower that has acknowledged a message needs no heartbeat, so that a
+    /// busy group sends none.
     fn heartbeat_suppression_ms(&self) -> u64 {
-        // It must be shorter than the interval, or each heartbeat would suppress the next. And the heartbeat after a suppressed one must
-        // still arrive well before an election.
+        // It must be shorter than the interval, or each heartbeat would suppress the next. And the
+        // heartbeat after a suppressed one must still arrive well before an election.
         let slack_ms = self.election_min_ms.saturating_sub(self.heartbeat_ms);
         self.heartbeat_ms.min(slack_ms) / 2
     }
@@ -96,14 +105,15 @@ impl Timing {
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
             enable_pre_vote: Some(true),
-            // A restarted leader must not continue in its old term, since the overlay with its in-flight effects is lost.
+            // A restarted leader must not continue in its old term, since the overlay with its
+            // in-flight effects is lost.
             enable_leader_restore: Some(false),
             // `trimming` takes snapshots and purges the log instead.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             max_payload_entries: 4096,
-            // Repeat the value, so that all pauses are equal. openraft would keep doubling a single value, up to a second, and a returning
-            // follower would have to wait that long.
+            // Repeat the value, so that all pauses are equal. openraft would keep doubling a single
+            // value, up to a second, and a returning follower would have to wait that long.
             backoff: Some("50ms 50ms 50ms".to_owned()),
             ..openraft::Config::default()
         };

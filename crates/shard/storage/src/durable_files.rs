@@ -1,6 +1,7 @@
 //! File operations that return only after their effects are on disk.
 //!
-//! On POSIX systems, creating, renaming or removing a file is durable only after its directory has been fsynced.
+//! On POSIX systems, creating, renaming or removing a file is durable only after its directory has
+//! been fsynced.
 
 use std::path::Path;
 
@@ -75,7 +76,8 @@ pub(crate) fn sync_parent(disk: &dyn Disk, path: &Path) -> Result<(), StorageErr
     }
 }
 
-/// Replaces the contents of a small file. After a crash, the file has either the old or the new contents, never a mixture.
+/// Replaces the contents of a small file. After a crash, the file has either the old or the new
+/// contents, never a mixture.
 ///
 /// # Errors
 /// `Failed` if a file operation fails. The file still has either the old or the new contents.
@@ -86,7 +88,8 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, contents: &[u8]) -> Result<(),
             file.write_all_at(contents, 0)?;
             file.sync_all()
         })
-        // The caller gets the first error. If the file cannot be removed either, the next attempt overwrites it.
+        // The caller gets the first error. If the file cannot be removed either, the next attempt
+        // overwrites it.
         .inspect_err(|_| drop(disk.remove_file(&temporary)))
         .map_err(StorageError::file("write", &temporary))?;
     disk.rename(&temporary, path)

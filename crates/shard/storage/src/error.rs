@@ -6,13 +6,16 @@ use std::path::Path;
 /// The reason why a storage call failed. Programs check the variant; the text is for people.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
-    /// The disk or RocksDB failed. A write in progress may or may not have taken effect, so stop using this log or state.
+    /// The disk or RocksDB failed. A write in progress may or may not have taken effect, so stop
+    /// using this log or state.
     #[error("storage failed: {0}")]
     Failed(String),
-    /// The data on disk differs from the data that was written. Do not use it; rebuild the replica from the other replicas.
+    /// The data on disk differs from the data that was written. Do not use it; rebuild the replica
+    /// from the other replicas.
     #[error("stored data is damaged: {0}")]
     Damaged(String),
-    /// The request itself is wrong, for example because of a gap in the log or a broken checkpoint. Nothing was changed.
+    /// The request itself is wrong, for example because of a gap in the log or a broken checkpoint.
+    /// Nothing was changed.
     #[error("refused by storage: {0}")]
     Refused(String),
     /// The log was closed.

@@ -7,22 +7,25 @@
 //!                      └─ checkpoint (hard links) ─► a snapshot to send ─► ShardState::install on another node
 //! ```
 //!
-//! The Raft log is also the state's write-ahead log, so the state needs no separate one. This relies on three promises:
+//! The Raft log is also the state's write-ahead log, so the state needs no separate one. This
+//! relies on three promises:
 //!
-//! - **Acknowledged changes are on disk.** The log calls the `done` callback of a change after the fsync that covers the change, and after
-//!   the callbacks of all earlier changes to the node's log. So once a vote is durable, all earlier changes are durable, too.
-//! - **The state always consists of exactly the effects of the entries up to its applied id** (the id of the last entry applied to it),
-//!   even after a crash. Effects, applied id and membership are written to RocksDB in one batch, and RocksDB flushes all column families
-//!   atomically.
-//! - **The log is never purged past [`ShardState::flushed`]**, which the caller must ensure. After a power cut, everything that was only in
-//!   the state's memory is restored from the log.
+//! - **Acknowledged changes are on disk.** The log calls the `done` callback of a change after the
+//!   fsync that covers the change, and after the callbacks of all earlier changes to the node's
+//!   log. So once a vote is durable, all earlier changes are durable, too.
+//! - **The state always consists of exactly the effects of the entries up to its applied id** (the
+//!   id of the last entry applied to it), even after a crash. Effects, applied id and membership
+//!   are written to RocksDB in one batch, and RocksDB flushes all column families atomically.
+//! - **The log is never purged past [`ShardState::flushed`]**, which the caller must ensure. After
+//!   a power cut, everything that was only in the state's memory is restored from the log.
 //!
-//! This crate does not depend on Raft or the network. It treats an entry as an encoded `internal.v1.Entry` message with a term and an
-//! index. All methods are synchronous, and the comment on a method says whether it accesses the disk.
+//! This crate does not depend on Raft or the network. It treats an entry as an encoded
+//! `internal.v1.Entry` message with a term and an index. All methods are synchronous, and the
+//! comment on a method says whether it accesses the disk.
 //!
-//! This is the last stop on a request's path. Read [`log`](NodeLog) first, and its writer, which every write passes through. Then read
-//! [`state`](ShardState), where writes end and reads begin. `cirrus-replication` calls both, and `cirrus-kv` reads the state through
-//! its `View`.
+//! This is the last stop on a request's path. Read [`log`](NodeLog) first, and its writer, which
+//! every write passes through. Then read [`state`](ShardState), where writes end and reads begin.
+//! `cirrus-replication` calls both, and `cirrus-kv` reads the state through its `View`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 mod durable_files;

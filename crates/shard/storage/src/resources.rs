@@ -12,28 +12,34 @@ use rocksdb::{
 use crate::StorageError;
 use crate::log::LogConfig;
 
-/// The sizes of a node's caches and buffers. Unless stated otherwise, these are totals for all shards.
+/// The sizes of a node's caches and buffers. Unless stated otherwise, these are totals for all
+/// shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StorageConfig {
     /// Size of the cache for blocks of table files, in bytes.
     pub block_cache_bytes: usize,
-    /// Total size of the memtables of all RocksDB instances, in bytes. Above this size, an instance flushes early the next time it is
-    /// written to.
+    /// Total size of the memtables of all RocksDB instances, in bytes. Above this size, an instance
+    /// flushes early the next time it is written to.
     pub write_buffer_bytes: usize,
-    /// Size of the buffer for the latest changes to one shard's state, in bytes. A full buffer is written to RocksDB in the background.
+    /// Size of the buffer for the latest changes to one shard's state, in bytes. A full buffer is
+    /// written to RocksDB in the background.
     pub state_buffer_bytes: usize,
-    /// Size of the memtable of one shard's state, in bytes. When it is full, the state flushes in the background.
+    /// Size of the memtable of one shard's state, in bytes. When it is full, the state flushes in
+    /// the background.
     pub state_memtable_bytes: usize,
-    /// Maximum write rate of all flushes and compactions together, in bytes per second. Flushes take precedence. The log's writes are not
-    /// limited.
+    /// Maximum write rate of all flushes and compactions together, in bytes per second. Flushes
+    /// take precedence. The log's writes are not limited.
     pub background_bytes_per_second: u64,
-    /// Number of threads for flushes and compactions. All RocksDB instances in the process share them.
+    /// Number of threads for flushes and compactions. All RocksDB instances in the process share
+    /// them.
     pub background_threads: u16,
     /// Maximum number of table files that one shard's state keeps open.
     pub state_open_files_max: u16,
-    /// Whether files that consist largely of deletions are compacted at once. This frees the leftovers of a split without new writes.
+    /// Whether files that consist largely of deletions are compacted at once. This frees the
+    /// leftovers of a split without new writes.
     pub compacts_deletions: bool,
-    /// Free disk space below which the node stores no new data, in bytes. Flushes, compactions and the log need this reserve.
+    /// Free disk space below which the node stores no new data, in bytes. Flushes, compactions and
+    /// the log need this reserve.
     pub disk_reserve_bytes: u64,
     /// The settings of the node's log.
     pub log: LogConfig,
@@ -56,8 +62,8 @@ impl Default for StorageConfig {
     }
 }
 
-/// The disk, block cache, limit on write buffers, rate limiter and thread pool that all states of a node share. A clone refers to the same
-/// resources.
+/// The disk, block cache, limit on write buffers, rate limiter and thread pool that all states of a
+/// node share. A clone refers to the same resources.
 #[derive(Clone)]
 pub struct SharedResources {
     config: StorageConfig,
@@ -71,7 +77,8 @@ pub struct SharedResources {
 #[derive(Clone)]
 pub(crate) struct RocksDbResources {
     block_cache: Cache,
-    // Clones of these options share the rate limiter, the write-buffer manager, the environment and the logger.
+    // Clones of these options share the rate limiter, the write-buffer manager, the environment and
+    // the logger.
     options: Options,
 }
 
@@ -103,7 +110,8 @@ impl SharedResources {
         })
     }
 
-    /// Sets the cipher that readers need for the states' sealed values. Storage itself treats these like any other bytes.
+    /// Sets the cipher that readers need for the states' sealed values. Storage itself treats these
+    /// like any other bytes.
     #[must_use]
     pub fn with_cipher(self, cipher: Option<Arc<dyn Cipher>>) -> Self {
         Self { cipher, ..self }
@@ -141,8 +149,8 @@ impl RocksDbResources {
         let mut options = Options::default();
         options.set_env(&env);
         options.set_max_background_jobs(threads);
-        // Do not stall writes when the write buffers reach their limit: one shard's writes would have to wait for another shard's flush.
-        // The limit only triggers flushes.
+        // Do not stall writes when the write buffers reach their limit: one shard's writes would
+        // have to wait for another shard's flush. The limit only triggers flushes.
         let write_buffers =
             WriteBufferManager::new_write_buffer_manager(config.write_buffer_bytes, false);
         options.set_write_buffer_manager(&write_buffers);
@@ -154,11 +162,12 @@ impl RocksDbResources {
         options.create_missing_column_families(true);
         options.set_paranoid_checks(true);
         options.set_is_fd_close_on_exec(true);
-        // Every instance has only one writing thread, so concurrent inserts and spinning before a write would have no benefit.
+        // Every instance has only one writing thread, so concurrent inserts and spinning before a
+        // write would have no benefit.
         options.set_allow_concurrent_memtable_write(false);
         options.set_enable_write_thread_adaptive_yield(false);
-        // There are dozens of instances on one machine, so avoid statistics threads and log files, and keep manifests and table caches
-        // small.
+        // There are dozens of instances on one machine, so avoid statistics threads and log files,
+        // and keep manifests and table caches small.
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
         options.set_skip_stats_update_on_db_open(true);
@@ -187,8 +196,8 @@ impl RocksDbResources {
         self.options.clone()
     }
 
-    /// Sets the format of table files, including the shared block cache and fast compression. `filter` adds a Bloom filter, which speeds up
-    /// lookups of single keys.
+    /// Sets the format of table files, including the shared block cache and fast compression.
+    /// `filter` adds a Bloom filter, which speeds up lookups of single keys.
     pub(crate) fn set_table_format(&self, options: &mut Options, filter: bool) {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.block_cache);

@@ -1,14 +1,16 @@
-//! Protects small files against flipped bits. They would often still be readable, but say something else: a node could believe that it
-//! belongs to another cluster.
+//! Protects small files against flipped bits. They would often still be readable, but say something
+//! else: a node could believe that it belongs to another cluster.
 //!
-//! Most of these files are protobuf messages. Their checksum is a field, too, so that every version can read them. It always comes last.
+//! Most of these files are protobuf messages. Their checksum is a field, too, so that every version
+//! can read them. It always comes last.
 
 use prost::Message;
 
 use crate::StorageError;
 
-/// The encoded key of field 15,000,000 with the type `fixed32`. Messages that are stored in such files must not use this field. Its number
-/// is large, so that a file without a checksum does not seem to have one by chance.
+/// The encoded key of field 15,000,000 with the type `fixed32`. Messages that are stored in such
+/// files must not use this field. Its number is large, so that a file without a checksum does not
+/// seem to have one by chance.
 const KEY: [u8; 4] = [0x85, 0x9c, 0x9c, 0x39];
 const CHECKSUM_BYTES: usize = 4;
 
@@ -46,7 +48,8 @@ const TEXT_KEY: &str = " crc32c=";
 
 /// Returns a text that [`seal_text`] has sealed. Files from earlier versions have no checksum.
 ///
-/// If a bit has flipped in the mark between the text and the checksum, the result contains all three. Callers must refuse such a text.
+/// If a bit has flipped in the mark between the text and the checksum, the result contains all
+/// three. Callers must refuse such a text.
 pub(crate) fn unseal_text(bytes: &[u8]) -> Result<String, StorageError> {
     let sealed = String::from_utf8_lossy(bytes);
     let sealed = sealed.trim_end();
@@ -83,7 +86,8 @@ mod tests {
             let mut damaged = sealed.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             let read = unseal::<NodeIdentity>(&damaged);
-            // If the checksum's own key is damaged, the file looks like one without a checksum. Its contents are right.
+            // If the checksum's own key is damaged, the file looks like one without a checksum. Its
+            // contents are right.
             assert!(
                 read.is_err() || read.as_ref() == Ok(&identity),
                 "bit {bit}: {read:?}"

@@ -17,9 +17,11 @@ pub struct BenchArgs {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum BenchCommand {
-    /// Measure puts, gets, calls, queues, watchers or YCSB with many concurrent clients, on Cirrus or another system.
+    /// Measure puts, gets, calls, queues, watchers or YCSB with many concurrent clients, on Cirrus
+    /// or another system.
     Kv(KvArgs),
-    /// Fill a cluster with SQLite databases, and measure their size and the speed of reads and writes.
+    /// Fill a cluster with SQLite databases, and measure their size and the speed of reads and
+    /// writes.
     Sql(SqlArgs),
     /// Compare the JSON results of several runs in one table, with ratios to etcd.
     #[command(hide = true)]
@@ -50,19 +52,22 @@ pub struct KvArgs {
     /// Number of different keys. All are used equally often, except by YCSB's workloads.
     #[arg(long, default_value_t = 10_000, value_parser = RangedU64ValueParser::<u64>::new().range(1..=1_000_000_000_000))]
     pub keys: u64,
-    /// Do not store the keys first, since an earlier run with the same --keys and --value-bytes has.
+    /// Do not store the keys first, since an earlier run with the same --keys and --value-bytes
+    /// has.
     #[arg(long)]
     pub skip_load: bool,
     /// Keep this many watchers open on one node, of prefixes that nobody writes (Cirrus only).
     #[arg(long, default_value_t = 0, value_parser = RangedU64ValueParser::<usize>::new().range(0..=1_000_000))]
     pub idle_watchers: usize,
-    /// Keep this many live queries open on one node, each on the database of another user whom nobody writes (Cirrus only).
+    /// Keep this many live queries open on one node, each on the database of another user whom
+    /// nobody writes (Cirrus only).
     #[arg(long, default_value_t = 0, value_parser = RangedU64ValueParser::<usize>::new().range(0..=1_000_000))]
     pub idle_live_queries: usize,
     /// The share of gets in `--op mixed`, in percent.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub get_percent: u8,
-    /// The system to measure: cirrus://, etcd://, redis:// or memcached://, followed by host:port,… [default: Cirrus at --endpoints]
+    /// The system to measure: cirrus://, etcd://, redis:// or memcached://, followed by host:port,…
+    /// [default: Cirrus at --endpoints]
     #[arg(long)]
     pub target: Option<Target>,
     /// One request per call, or many over one stream (Cirrus only).
@@ -74,7 +79,8 @@ pub struct KvArgs {
     /// Number of gRPC connections to each endpoint of Cirrus or etcd, shared by all clients.
     #[arg(long, default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..=10_000))]
     pub connections: usize,
-    /// Number of threads of the load generator. If it shares a machine with the measured system, one thread disturbs that system least.
+    /// Number of threads of the load generator. If it shares a machine with the measured system,
+    /// one thread disturbs that system least.
     #[arg(long, default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..=1024))]
     pub threads: usize,
     /// How long to wait for the target to become ready, in seconds.
@@ -106,10 +112,12 @@ pub struct SqlArgs {
     /// Initial number of contacts in each database.
     #[arg(long, default_value_t = 10, value_parser = RangedU64ValueParser::<u32>::new().range(1..=1000))]
     pub rows: u32,
-    /// Number of clients that create the databases and write to them, each with one request in flight. Reads are sent one at a time.
+    /// Number of clients that create the databases and write to them, each with one request in
+    /// flight. Reads are sent one at a time.
     #[arg(long, default_value_t = 64, value_parser = RangedU64ValueParser::<usize>::new().range(1..=10_000))]
     pub clients: usize,
-    /// Number of databases to write to, in random order. If you give several numbers, each is measured in turn.
+    /// Number of databases to write to, in random order. If you give several numbers, each is
+    /// measured in turn.
     #[arg(long, value_delimiter = ',', value_name = "N,…", default_value = "100,10000,100000",
         value_parser = RangedU64ValueParser::<u32>::new().range(1..))]
     pub active: Vec<u32>,
@@ -119,14 +127,15 @@ pub struct SqlArgs {
     /// How long to write before measuring starts, in seconds.
     #[arg(long, default_value_t = 1.0, value_parser = seconds)]
     pub warmup_seconds: f64,
-    /// Measure a new three-node cluster instead of the one at --endpoints. After the databases are created, it is restarted, so that all
-    /// data is on disk and no database is open.
+    /// Measure a new three-node cluster instead of the one at --endpoints. After the databases are
+    /// created, it is restarted, so that all data is on disk and no database is open.
     #[arg(long, requires = "scratch_dir")]
     pub dev: bool,
     /// Also measure another kind of database in the same run, for comparison.
     #[arg(long, value_enum, requires = "scratch_dir")]
     pub compare: Option<Peer>,
-    /// Directory for the data of --dev and --compare; must be on a disk. The data goes into a new folder, which is removed at the end.
+    /// Directory for the data of --dev and --compare; must be on a disk. The data goes into a new
+    /// folder, which is removed at the end.
     #[arg(long, value_name = "DIR")]
     pub scratch_dir: Option<PathBuf>,
     /// Number of gRPC connections to each node, shared by all clients.
@@ -150,8 +159,8 @@ pub enum Peer {
 /// The arguments of `cirrus bench table`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct TableArgs {
-    /// Files with the output of `cirrus bench kv -o json`. If several runs measured the same work on the same system, their medians are
-    /// shown.
+    /// Files with the output of `cirrus bench kv -o json`. If several runs measured the same work
+    /// on the same system, their medians are shown.
     #[arg(required = true)]
     pub files: Vec<PathBuf>,
 }

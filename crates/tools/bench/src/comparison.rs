@@ -1,4 +1,5 @@
-//! Compares runs: takes the medians of repeated runs, and divides them by etcd's results for the same work.
+//! Compares runs: takes the medians of repeated runs, and divides them by etcd's results for the
+//! same work.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,8 +19,8 @@ pub(crate) fn parse(text: &str) -> serde_json::Result<Vec<Report>> {
         .collect()
 }
 
-/// Identifies the work of a run: what the clients did, and how many there were. Runs of different systems can be compared if their work
-/// keys are equal.
+/// Identifies the work of a run: what the clients did, and how many there were. Runs of different
+/// systems can be compared if their work keys are equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct WorkKey {
     mode: Mode,
@@ -58,8 +59,8 @@ pub(crate) struct Row {
     /// Total number of errors in all these runs.
     errors: u64,
     generator_processors: Option<f64>,
-    /// Throughput divided by etcd's for the same work. etcd has no pipeline, so a pipeline is compared with etcd's highest unary
-    /// throughput, whatever the number of clients.
+    /// Throughput divided by etcd's for the same work. etcd has no pipeline, so a pipeline is
+    /// compared with etcd's highest unary throughput, whatever the number of clients.
     throughput_to_etcd: Option<f64>,
     /// Median latency divided by etcd's for the same work.
     p50_to_etcd: Option<f64>,

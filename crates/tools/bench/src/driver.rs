@@ -1,4 +1,5 @@
-//! The load generator's interface to a system. Each system is implemented in its own file in `driver/`.
+//! The load generator's interface to a system. Each system is implemented in its own file in
+//! `driver/`.
 
 pub(crate) mod cirrus;
 pub(crate) mod etcd;
@@ -26,7 +27,8 @@ pub(crate) trait Driver: Sync {
     /// Opens one client's session. `client` counts from 0.
     fn session(&self, client: usize) -> impl Future<Output = anyhow::Result<Self::Session>> + Send;
 
-    /// Returns the processor time that the servers have used so far, or `None` if they do not report it.
+    /// Returns the processor time that the servers have used so far, or `None` if they do not
+    /// report it.
     fn processor_time(&self) -> impl Future<Output = Option<ServerTime>> + Send {
         async { None }
     }
@@ -50,8 +52,8 @@ impl ServerTime {
     }
 }
 
-/// One client's connection to the system, for one request at a time. It never repeats a request. After an error, it makes sure that the
-/// next request can be sent.
+/// One client's connection to the system, for one request at a time. It never repeats a request.
+/// After an error, it makes sure that the next request can be sent.
 pub(crate) trait Session: Send + 'static {
     fn put(
         &mut self,
@@ -68,7 +70,8 @@ pub(crate) trait Session: Send + 'static {
     /// Calls a procedure that adds one to the number stored under the key.
     fn call(&mut self, key: Bytes) -> impl Future<Output = Result<(), OperationError>> + Send;
 
-    /// Calls a procedure that subtracts one from the number under one key, and adds it to that under another.
+    /// Calls a procedure that subtracts one from the number under one key, and adds it to that
+    /// under another.
     fn transfer(
         &mut self,
         _from: Bytes,
@@ -109,7 +112,8 @@ pub(crate) trait Session: Send + 'static {
 
 /// One client's streams, for many requests at a time.
 pub(crate) trait PipelinedSession: Send + 'static {
-    /// Sends a request. `id` must be below the session's window, and must not belong to another request in flight.
+    /// Sends a request. `id` must be below the session's window, and must not belong to another
+    /// request in flight.
     fn submit(&mut self, id: usize, request: Request);
 
     /// Waits for the answer to any of the requests in flight. Never returns if there are none.
@@ -170,7 +174,8 @@ pub(crate) async fn perform<S: Session>(
     }
 }
 
-/// Repeats the attempt until it succeeds. Once `patience` has passed, returns the last attempt's error.
+/// Repeats the attempt until it succeeds. Once `patience` has passed, returns the last attempt's
+/// error.
 async fn patiently<T, A, F>(patience: Duration, what: &str, mut attempt: A) -> anyhow::Result<T>
 where
     A: FnMut() -> F,

@@ -13,7 +13,8 @@ pub(crate) fn thousands(number: f64) -> String {
     grouped
 }
 
-/// Formats microseconds with three significant digits: "93.1 µs", "882 µs", "7.31 ms", "18.5 ms", "1.20 s".
+/// Formats microseconds with three significant digits: "93.1 µs", "882 µs", "7.31 ms", "18.5 ms",
+/// "1.20 s".
 pub(crate) fn latency(us: f64) -> String {
     let (number, unit) = match us {
         us if us < 999.5 => (us, "µs"),

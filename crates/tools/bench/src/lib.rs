@@ -1,8 +1,9 @@
 //! The load generator, which compares the speed of Cirrus with that of other systems.
 //!
-//! This crate implements `cirrus bench`. `cirrus bench kv` sends requests from many clients to one target. Each client has one request in
-//! flight or, with `--mode pipeline`, a fixed number of them, and sends the next request when an answer arrives. A URL names the target, so
-//! that the same program can measure different systems on the same machine:
+//! This crate implements `cirrus bench`. `cirrus bench kv` sends requests from many clients to one
+//! target. Each client has one request in flight or, with `--mode pipeline`, a fixed number of
+//! them, and sends the next request when an answer arrives. A URL names the target, so that the
+//! same program can measure different systems on the same machine:
 //!
 //! | target | protocol | connections |
 //! | --- | --- | --- |
@@ -11,22 +12,24 @@
 //! | `redis://` | RESP | one for each client, as is usual for Redis |
 //! | `memcached://` | text | one for each client |
 //!
-//! Reads are linearizable, and writes are as durable as the target is configured to make them. etcd and Cirrus both use `--connections`, so
-//! neither gRPC target has more connections than the other.
+//! Reads are linearizable, and writes are as durable as the target is configured to make them. etcd
+//! and Cirrus both use `--connections`, so neither gRPC target has more connections than the other.
 //!
 //! Invariants:
-//! - Every target gets the same work: keys of equal length, drawn alike from the same set; incompressible values of the same size; and
-//!   the same number of clients. A client's sequence of requests depends only on its number.
-//! - Latency is measured from the moment when the driver gets the request until the answer has been decoded and checked. A read that finds
-//!   no value is an error.
-//! - No error is hidden: every error that a client's user would see is counted by kind, even during the warm-up, and shown. The bench
-//!   itself retries nothing.
+//! - Every target gets the same work: keys of equal length, drawn alike from the same set;
+//!   incompressible values of the same size; and the same number of clients. A client's sequence of
+//!   requests depends only on its number.
+//! - Latency is measured from the moment when the driver gets the request until the answer has been
+//!   decoded and checked. A read that finds no value is an error.
+//! - No error is hidden: every error that a client's user would see is counted by kind, even during
+//!   the warm-up, and shown. The bench itself retries nothing.
 //! - An operation counts if it ended inside the measured window, which starts after the warm-up.
 //!
-//! `cirrus bench sql` fills a cluster with databases, and compares them with plain SQLite: see `sql.rs`.
+//! `cirrus bench sql` fills a cluster with databases, and compares them with plain SQLite: see
+//! `sql.rs`.
 //!
-//! A request's path: `workload` creates it, `load` times it, a `driver` sends it to the target, `recorder` records how long it
-//! took, and `report` prints the results of all clients.
+//! A request's path: `workload` creates it, `load` times it, a `driver` sends it to the target,
+//! `recorder` records how long it took, and `report` prints the results of all clients.
 
 mod arguments;
 mod comparison;
@@ -58,11 +61,12 @@ pub use sql::{IdleSize, Reads, SqlReport, SystemReport, Writing};
 pub use target::{System, Target};
 pub use workload::Operation;
 
-/// Runs `cirrus bench` and prints its result to standard output: a table, or JSON if `json` is set. `endpoints` is the cluster to measure
-/// if the arguments name no other target.
+/// Runs `cirrus bench` and prints its result to standard output: a table, or JSON if `json` is set.
+/// `endpoints` is the cluster to measure if the arguments name no other target.
 ///
 /// # Errors
-/// Fails if the target cannot be reached or prepared, if it does not support the operation, or if no operation succeeded.
+/// Fails if the target cannot be reached or prepared, if it does not support the operation, or if
+/// no operation succeeded.
 pub async fn run(
     args: BenchArgs,
     endpoints: Vec<String>,
@@ -146,7 +150,8 @@ async fn on_own_threads<R: Send + 'static>(
         .spawn(move || {
             let outcome = runtime(threads).and_then(|runtime| {
                 let report = runtime.block_on(measuring);
-                // Connections that are still waiting for a hung peer must not keep the program from ending.
+                // Connections that are still waiting for a hung peer must not keep the program from
+                // ending.
                 runtime.shutdown_background();
                 report
             });
@@ -156,8 +161,8 @@ async fn on_own_threads<R: Send + 'static>(
     receiver.await.context("the load generator's thread died")?
 }
 
-/// Maximum number of blocking threads: enough for the maximum number of database clients, and a few more. They are only started when
-/// needed.
+/// Maximum number of blocking threads: enough for the maximum number of database clients, and a few
+/// more. They are only started when needed.
 const BLOCKING_THREADS: usize = 10_016;
 
 fn runtime(threads: usize) -> anyhow::Result<tokio::runtime::Runtime> {

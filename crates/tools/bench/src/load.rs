@@ -1,4 +1,5 @@
-//! The closed loop: for a measured time, each client sends a request, waits for the answer, records it, and repeats.
+//! The closed loop: for a measured time, each client sends a request, waits for the answer, records
+//! it, and repeats.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -101,7 +102,8 @@ pub(crate) async fn run_pipelined(
     .await
 }
 
-/// Runs any operation on Cirrus, beside the idle watchers and live queries that the arguments ask for.
+/// Runs any operation on Cirrus, beside the idle watchers and live queries that the arguments ask
+/// for.
 pub(crate) async fn run_on_cirrus(
     driver: &CirrusDriver,
     plan: &Plan,
@@ -162,10 +164,11 @@ async fn sessions<D: Driver>(driver: &D, count: usize) -> anyhow::Result<Vec<D::
         .context("connecting the clients")
 }
 
-/// How many clients store the keys: enough to benefit from group commit, even if fewer clients are measured afterwards.
+/// How many clients store the keys: enough to benefit from group commit, even if fewer clients are
+/// measured afterwards.
 const STORING_SESSIONS: usize = 64;
-/// Maximum number of attempts to store a key that is read later. The first attempts may fail, since a new target may still be electing its
-/// leaders.
+/// Maximum number of attempts to store a key that is read later. The first attempts may fail, since
+/// a new target may still be electing its leaders.
 const STORE_ATTEMPTS: u32 = 50;
 
 async fn store_all<D: Driver>(driver: &D, plan: &Plan) -> anyhow::Result<()> {
@@ -201,7 +204,8 @@ async fn store_all<D: Driver>(driver: &D, plan: &Plan) -> anyhow::Result<()> {
     outcome
 }
 
-/// The puts in flight while a pipeline stores the keys have up to this many bytes, or are this many.
+/// The puts in flight while a pipeline stores the keys have up to this many bytes, or are this
+/// many.
 const STORING_BYTES: usize = 4 << 20;
 const STORING_WINDOW_MAX: usize = 2048;
 
@@ -298,7 +302,8 @@ async fn ask_by_window<P: PipelinedSession>(mut session: P, mut work: Work, in_f
         match outcome {
             Ok(()) => failed_in_a_row = 0,
             Err(error) => {
-                // Pause only after a whole window of refused requests, so that a single one does not delay the others.
+                // Pause only after a whole window of refused requests, so that a single one does
+                // not delay the others.
                 failed_in_a_row += 1;
                 if failed_in_a_row >= in_flight {
                     failed_in_a_row = 0;
@@ -311,7 +316,8 @@ async fn ask_by_window<P: PipelinedSession>(mut session: P, mut work: Work, in_f
     }
 }
 
-/// Returns how long a client waits after an error, so that it does not flood a target that refuses its requests.
+/// Returns how long a client waits after an error, so that it does not flood a target that refuses
+/// its requests.
 pub(crate) fn pause_after(error: &OperationError) -> Duration {
     error
         .retry_after

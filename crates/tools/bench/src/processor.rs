@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
-/// Linux counts process times in hundredths of a second in /proc, whatever tick rate the kernel itself uses.
+/// Linux counts process times in hundredths of a second in /proc, whatever tick rate the kernel
+/// itself uses.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// Returns the user and system time of this process so far, or `None` if the system does not report it.
+/// Returns the user and system time of this process so far, or `None` if the system does not report
+/// it.
 pub(crate) fn time_used() -> Option<Duration> {
     parse(&std::fs::read_to_string("/proc/self/stat").ok()?)
 }
 
-/// Parses fields 14 and 15 of proc(5)'s stat: utime and stime. Field 2, the program's name, may contain spaces.
+/// Parses fields 14 and 15 of proc(5)'s stat: utime and stime. Field 2, the program's name, may
+/// contain spaces.
 fn parse(stat: &str) -> Option<Duration> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut times = after_name

@@ -19,8 +19,8 @@ pub struct ErrorTally {
 /// A failed operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OperationError {
-    /// The kind of error, in capitals: for example a reason, a status code, or a name that the bench itself defines. Errors are counted by
-    /// kind.
+    /// The kind of error, in capitals: for example a reason, a status code, or a name that the
+    /// bench itself defines. Errors are counted by kind.
     pub(crate) kind: Cow<'static, str>,
     /// The human-readable message.
     pub(crate) message: String,
@@ -66,10 +66,11 @@ pub(crate) struct Recorder {
     error_count: u64,
 }
 
-/// Maximum latency that can be recorded, in nanoseconds. Longer latencies are recorded as this value.
+/// Maximum latency that can be recorded, in nanoseconds. Longer latencies are recorded as this
+/// value.
 const LATENCY_NS_MAX: u64 = 600_000_000_000;
-/// With two digits, the error is below 1 %, and each client needs 15 KiB. The histograms of hundreds of clients therefore stay in the
-/// processor's cache.
+/// With two digits, the error is below 1 %, and each client needs 15 KiB. The histograms of
+/// hundreds of clients therefore stay in the processor's cache.
 const SIGNIFICANT_DIGITS: u8 = 2;
 
 impl Recorder {

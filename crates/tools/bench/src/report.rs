@@ -54,16 +54,19 @@ pub struct Report {
     pub latency_us: Latencies,
     /// Failed operations by kind, including those of the warm-up.
     pub errors: BTreeMap<String, ErrorTally>,
-    /// Number of processors that the load generator kept busy; absent if the system does not report it.
+    /// Number of processors that the load generator kept busy; absent if the system does not report
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub generator_processors: Option<f64>,
-    /// Processor time that all servers used per operation, in microseconds; absent if they do not report it.
+    /// Processor time that all servers used per operation, in microseconds; absent if they do not
+    /// report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server_cpu_us: Option<f64>,
     /// The part of `server_cpu_us` that scripts used; absent if the operation runs no script.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub script_cpu_us: Option<f64>,
-    /// The calls within one shard that were measured in the same run; absent unless the operation is `transfer`.
+    /// The calls within one shard that were measured in the same run; absent unless the operation
+    /// is `transfer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub baseline: Option<Baseline>,
 }
@@ -302,7 +305,8 @@ pub(crate) fn work(operation: Operation, mode: Mode, window: usize) -> String {
     }
 }
 
-/// Creates an empty table. The first `text_columns` columns contain text, and the other columns contain numbers.
+/// Creates an empty table. The first `text_columns` columns contain text, and the other columns
+/// contain numbers.
 pub(crate) fn table(header: &[&str], text_columns: usize) -> Table {
     let mut table = Table::new();
     table.load_preset(UTF8_FULL_CONDENSED).set_header(header);

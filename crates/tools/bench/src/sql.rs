@@ -1,12 +1,13 @@
-//! `cirrus bench sql`: measures a cluster in which each of many users has a database. With `--compare`, also measures plain SQLite, with
-//! one file for each user.
+//! `cirrus bench sql`: measures a cluster in which each of many users has a database. With
+//! `--compare`, also measures plain SQLite, with one file for each user.
 //!
 //! ```text
 //! create the databases ─► (with --dev: restart the cluster) ─► sizes on disk ─► first read of each database
 //!   ─► reads of a few open databases ─► writes, for each number of active databases
 //! ```
 //!
-//! Every system gets the same databases, rows, reads and writes, in the same loop (`databases.rs`). These differences remain:
+//! Every system gets the same databases, rows, reads and writes, in the same loop (`databases.rs`).
+//! These differences remain:
 //!
 //! | | Cirrus | plain SQLite |
 //! | --- | --- | --- |
@@ -44,8 +45,9 @@ use crate::target::Target;
 /// How long to wait for RocksDB's background work before the sizes are measured anyway.
 const SETTLE_BOUND: Duration = Duration::from_secs(60);
 
-/// Runs the measurements that the arguments ask for. Ends early with an error if the program is interrupted. Dropping the returned folder
-/// removes it, which may take a minute or more, so show the report first.
+/// Runs the measurements that the arguments ask for. Ends early with an error if the program is
+/// interrupted. Dropping the returned folder removes it, which may take a minute or more, so show
+/// the report first.
 pub(crate) async fn measure(
     args: &SqlArgs,
     endpoints: &[String],
@@ -288,7 +290,8 @@ async fn measure_plain(
     wal.connections_max = Some(kept.connections_max());
     measure_open_reads(args, &kept, &mut wal).await?;
     measure_writes(args, &kept, &mut wal).await?;
-    // Forget the connections. Closing them would copy each write-ahead log into its database, just before both files are removed.
+    // Forget the connections. Closing them would copy each write-ahead log into its database, just
+    // before both files are removed.
     std::mem::forget(kept);
     Ok([delete, wal])
 }

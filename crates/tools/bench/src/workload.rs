@@ -20,11 +20,13 @@ pub enum Operation {
     Mixed,
     /// Calls a procedure that reads a number, adds one and writes it back (Cirrus and Redis).
     Call,
-    /// Calls a procedure that moves an amount between two random users, of any shards. `call` is measured next, for comparison (Cirrus).
+    /// Calls a procedure that moves an amount between two random users, of any shards. `call` is
+    /// measured next, for comparison (Cirrus).
     Transfer,
     /// Calls a procedure that takes the first job of a queue, and appends a new one (Cirrus).
     Queue,
-    /// One put after the other, which every client watches. The latency is the time until a client sees it (Cirrus).
+    /// One put after the other, which every client watches. The latency is the time until a client
+    /// sees it (Cirrus).
     Watch,
     /// YCSB A: half reads, half updates, of Zipfian keys.
     YcsbA,
@@ -125,8 +127,8 @@ const ZIPF_EXPONENT: f64 = 0.99;
 const SCAN_PAIRS_MAX: u64 = 100;
 
 impl KeySpace {
-    /// Creates the keys for an operation. Procedures change numbers under separate keys, since they cannot add to the values that puts
-    /// store.
+    /// Creates the keys for an operation. Procedures change numbers under separate keys, since they
+    /// cannot add to the values that puts store.
     pub(crate) fn new(operation: Operation, count: u64) -> KeySpace {
         let prefix = match operation {
             Operation::Call => "bench/number/",
@@ -162,8 +164,8 @@ impl KeySpace {
     }
 }
 
-/// Random values, which cannot be compressed. They are slices of one random block at random offsets, so creating one takes a single random
-/// number and no copy.
+/// Random values, which cannot be compressed. They are slices of one random block at random
+/// offsets, so creating one takes a single random number and no copy.
 #[derive(Clone, Debug)]
 pub(crate) struct ValuePool {
     block: Bytes,
@@ -193,7 +195,8 @@ impl ValuePool {
     }
 }
 
-/// The endless sequence of one client's requests. The same client number always produces the same requests, on every target.
+/// The endless sequence of one client's requests. The same client number always produces the same
+/// requests, on every target.
 #[derive(Debug)]
 pub(crate) struct RequestSource {
     operation: Operation,
@@ -206,7 +209,8 @@ pub(crate) struct RequestSource {
     /// This client's number, below `clients`.
     client: u64,
     clients: u64,
-    /// Number of keys that this client has inserted. Each client has keys of its own, after those of the key space.
+    /// Number of keys that this client has inserted. Each client has keys of its own, after those
+    /// of the key space.
     inserted: u64,
 }
 
@@ -235,7 +239,8 @@ impl RequestSource {
         }
     }
 
-    /// Returns the next request. Its key is drawn uniformly from the key space, unless the operation is one of YCSB's.
+    /// Returns the next request. Its key is drawn uniformly from the key space, unless the
+    /// operation is one of YCSB's.
     pub(crate) fn next_request(&mut self) -> Request {
         let (operation, percent) = (self.operation, self.random.random_range(0..100));
         let (index, reads) = match operation {
@@ -310,7 +315,8 @@ impl RequestSource {
         }
     }
 
-    /// Returns the `nth` key to store before any is read, and a value for it. The keys come in no order, as an application's would.
+    /// Returns the `nth` key to store before any is read, and a value for it. The keys come in no
+    /// order, as an application's would.
     pub(crate) fn put_of(&mut self, nth: u64) -> (Bytes, Bytes) {
         (
             self.keys.key(self.keys.shuffled(nth)),
@@ -432,7 +438,8 @@ mod tests {
                 writes.abs_diff(100 * writes_percent) < 150,
                 "{operation:?}: {writes}"
             );
-            // Of 1,000 Zipfian keys, the first gets 13 % of the requests. In D, that is another key after each insert.
+            // Of 1,000 Zipfian keys, the first gets 13 % of the requests. In D, that is another key
+            // after each insert.
             let hottest_percent = 100 * reads.values().max().unwrap_or(&0) / (10_000 - writes);
             assert_eq!(
                 (11..15).contains(&hottest_percent),

@@ -1,8 +1,10 @@
-//! Fuzz targets for the decoders that see bytes from a network or a file. `scripts/ci/fuzz` runs them with cargo-fuzz.
+//! Fuzz targets for the decoders that see bytes from a network or a file. `scripts/ci/fuzz` runs
+//! them with cargo-fuzz.
 //!
-//! They are one program, because each program would take a minute to link. `CIRRUS_FUZZ_TARGET` selects the target. A decoder may refuse
-//! any input, but must not panic, hang or allocate without a bound. Targets add valid checksums, since a fuzzer cannot guess them. Private
-//! decoders are reached through the hidden `fuzz_…` functions of their crates.
+//! They are one program, because each program would take a minute to link. `CIRRUS_FUZZ_TARGET`
+//! selects the target. A decoder may refuse any input, but must not panic, hang or allocate without
+//! a bound. Targets add valid checksums, since a fuzzer cannot guess them. Private decoders are
+//! reached through the hidden `fuzz_…` functions of their crates.
 #![no_main]
 // The targets only look for crashes, so they ignore what the decoders return.
 #![allow(unused_must_use)]

@@ -1,4 +1,5 @@
-//! The libraries that come with Cirrus. To use one, upload it under its name, like any other library.
+//! The libraries that come with Cirrus. To use one, upload it under its name, like any other
+//! library.
 
 /// The names of these libraries.
 pub const NAMES: [&str; 1] = ["lightcloud"];

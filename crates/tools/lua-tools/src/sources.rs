@@ -31,9 +31,11 @@ pub struct Linker<'a> {
 /// A library as an upload would store it, with everything that it requires.
 #[derive(Clone, Debug)]
 pub struct Linked {
-    /// The library itself. Its version is the requested one, or 0 if none was requested; uploads never use 0.
+    /// The library itself. Its version is the requested one, or 0 if none was requested; uploads
+    /// never use 0.
     pub source: LibrarySource,
-    /// All libraries that it requires, directly or indirectly. Each comes after those that it requires itself.
+    /// All libraries that it requires, directly or indirectly. Each comes after those that it
+    /// requires itself.
     pub required: Vec<LibrarySource>,
     /// The results of inspecting the library's source.
     pub inspected: Inspected,
@@ -55,8 +57,8 @@ impl<'a> Linker<'a> {
 
     /// Returns the library with everything that it requires.
     ///
-    /// Fails for the same reasons as [`inspect`] and the sources. If libraries require each other in a cycle, fails with
-    /// [`Reason::LibraryInvalid`].
+    /// Fails for the same reasons as [`inspect`] and the sources. If libraries require each other
+    /// in a cycle, fails with [`Reason::LibraryInvalid`].
     pub fn find(&self, name: &str, version: Option<u64>) -> Result<Rc<Linked>, Failure> {
         let wanted = (name.to_owned(), version);
         if let Some(known) = self.known.borrow().get(&wanted) {

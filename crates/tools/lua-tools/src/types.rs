@@ -19,7 +19,8 @@ mod tests {
     use cirrus_lua::sandbox::compile;
     use cirrus_lua::sandbox::signatures;
 
-    /// Returns the declarations in [`TYPES`] by their full names, such as `kv.get`. For functions, also returns the parameters.
+    /// Returns the declarations in [`TYPES`] by their full names, such as `kv.get`. For functions,
+    /// also returns the parameters.
     fn declared() -> BTreeMap<String, Option<String>> {
         let mut names = BTreeMap::new();
         let mut table: Option<String> = None;
@@ -118,7 +119,8 @@ mod tests {
             "",
         );
         let luau = names(&Lua::new().globals(), "");
-        // Expect everything that the sandbox has and Luau does not, and `error`, which the sandbox replaces.
+        // Expect everything that the sandbox has and Luau does not, and `error`, which the sandbox
+        // replaces.
         let mut expected: BTreeSet<String> = sandbox.difference(&luau).cloned().collect();
         expected.insert("error".to_owned());
         let declared: BTreeSet<String> = declared().into_keys().collect();
@@ -136,7 +138,8 @@ mod tests {
                 .as_deref()
                 .unwrap_or_else(|| panic!("{full_name} is no function"));
             let (least, most) = count(parameters);
-            // The functions of `log` are declared with any number of arguments, but accept at most 64.
+            // The functions of `log` are declared with any number of arguments, but accept at
+            // most 64.
             let most = if table == Some("log") {
                 *arguments.end()
             } else {
@@ -150,7 +153,8 @@ mod tests {
         }
     }
 
-    /// Luau's compiler understands types, but not declarations. The test therefore turns each declaration into a type.
+    /// Luau's compiler understands types, but not declarations. The test therefore turns each
+    /// declaration into a type.
     #[test]
     fn the_definitions_are_in_luaus_syntax() {
         let mut source = String::new();

@@ -22,7 +22,8 @@ pub struct TypedLibrary<'l> {
     pub declarations: &'l [ProcedureDeclaration],
 }
 
-/// Returns a module with the interface `Procedures`. It leaves out the handlers of timers and messages, which no client may call.
+/// Returns a module with the interface `Procedures`. It leaves out the handlers of timers and
+/// messages, which no client may call.
 pub fn typescript_types<'l>(libraries: impl IntoIterator<Item = TypedLibrary<'l>>) -> String {
     let (mut module, undeclared) = (HEAD.to_owned(), ProcedureDeclaration::default());
     for TypedLibrary {

@@ -1,4 +1,5 @@
-//! Networks that break by halves, and the check that the nodes which are still connected serve all the same.
+//! Networks that break by halves, and the check that the nodes which are still connected serve all
+//! the same.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -72,8 +73,9 @@ impl Breakage {
     }
 }
 
-/// Writes to every shard through each of these nodes, singly and in a pipeline, until all have succeeded. Fails if that takes longer than
-/// `bound`, or if a request is not answered by its deadline.
+/// Writes to every shard through each of these nodes, singly and in a pipeline, until all have
+/// succeeded. Fails if that takes longer than `bound`, or if a request is not answered by its
+/// deadline.
 pub(crate) async fn check_all_serve(
     connector: Connector,
     token: Option<String>,
@@ -143,10 +145,12 @@ impl Interceptor for Token {
     }
 }
 
-/// Returns how long a client may wait for an answer. Requests state no deadline, since gRPC's own timers would then answer for the node.
+/// Returns how long a client may wait for an answer. Requests state no deadline, since gRPC's own
+/// timers would then answer for the node.
 fn answer_bound(may_meet_backpressure: bool) -> Duration {
     let deadline = Duration::from_millis(ServerConfig::default().limits.deadline_default_ms);
-    // A node does not read a pipeline while other requests use up its account's share, and a deadline begins when its request is read.
+    // A node does not read a pipeline while other requests use up its account's share, and a
+    // deadline begins when its request is read.
     let unread_for = if may_meet_backpressure {
         deadline
     } else {

@@ -24,15 +24,16 @@ use crate::world::Outcome;
 /// The environment variable that makes a run print its trace.
 pub(crate) const TRACE: &str = "CIRRUS_SIMULATOR_TRACE";
 
-/// How much processor time a run may take, in seconds, in addition to a tenth of its simulated time. A run that takes longer is stopped,
-/// and counts as failed.
+/// How much processor time a run may take, in seconds, in addition to a tenth of its simulated
+/// time. A run that takes longer is stopped, and counts as failed.
 const CPU_SECONDS_MAX: u64 = 300;
 
 /// One in this many seeds runs twice, to check that it repeats exactly.
 const REPEAT_EVERY: u64 = 100;
 
-/// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total` is not among them: openraft already
-/// refuses the proposals of a deposed leader, so that its fence is only a second barrier.
+/// Counters of rare events. Each should be reached by some seed. `cirrus_proposals_skipped_total`
+/// is not among them: openraft already refuses the proposals of a deposed leader, so that its fence
+/// is only a second barrier.
 const RARE_PATHS: [(&str, &str); 37] = [
     ("bank_transfers", "transfers in the bank"),
     ("bank_totals", "readings of the bank's total"),
@@ -181,7 +182,8 @@ pub(crate) fn new_seed() -> u64 {
 /// Limits the processor time of this process, which makes a run of this many simulated seconds.
 pub(crate) fn limit_processor_time(seconds: u64) -> Result<()> {
     let most = CPU_SECONDS_MAX + seconds / 10;
-    // The soft limit sends SIGXCPU, so the report names the cause. The hard one's SIGKILL would look like a lack of memory.
+    // The soft limit sends SIGXCPU, so the report names the cause. The hard one's SIGKILL would
+    // look like a lack of memory.
     Ok(setrlimit(Resource::RLIMIT_CPU, most, most + 1)?)
 }
 
@@ -217,8 +219,8 @@ pub(crate) fn print_result(seed: u64, outcome: &Outcome, observer: &Observer) ->
     })
 }
 
-/// Returns the command that runs one seed. The addresses in its memory are the same each time, since the order of some maps depends on
-/// them.
+/// Returns the command that runs one seed. The addresses in its memory are the same each time,
+/// since the order of some maps depends on them.
 fn child(arguments: &[String]) -> Command {
     // This is the running program, even if its file has been replaced by a newer one.
     let mut command = Command::new("/proc/self/exe");
@@ -287,7 +289,8 @@ fn run_one(seed: u64, kind: RunKind, faults: Option<&[usize]>) -> Result<RunResu
 }
 
 impl Campaign {
-    /// Runs all seeds, several at the same time, and prints the report. Fails if a promise was broken.
+    /// Runs all seeds, several at the same time, and prints the report. Fails if a promise was
+    /// broken.
     pub(crate) fn run(&self, format: Format) -> Result<ExitCode> {
         let started = Instant::now();
         let next = AtomicU64::new(0);
@@ -358,7 +361,8 @@ fn show_progress(report: &Report, seeds: u64) {
     }
 }
 
-/// Finds a small set of faults with which the seed still fails: leaves out one part of the faults after the other.
+/// Finds a small set of faults with which the seed still fails: leaves out one part of the faults
+/// after the other.
 fn shrink(seed: u64, kind: RunKind) -> Option<Vec<usize>> {
     // A run that ends without a result cannot be shrunk, since the number of its faults is unknown.
     let first = run_one(seed, kind, None).ok()?;

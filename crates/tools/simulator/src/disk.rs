@@ -1,8 +1,10 @@
 //! A simulated disk, which remembers what would survive a power cut.
 //!
-//! Each file has two versions: what the node reads and writes, and what is on the disk. An fsync copies the sectors that were written since
-//! the last one. A power cut keeps any part of the other sectors. If an fsync fails, the kernel forgets which sectors it had to write, like
-//! Linux does: a later fsync succeeds without writing them. Names become durable in the order in which they were changed.
+//! Each file has two versions: what the node reads and writes, and what is on the disk. An fsync
+//! copies the sectors that were written since the last one. A power cut keeps any part of the other
+//! sectors. If an fsync fails, the kernel forgets which sectors it had to write, like Linux does: a
+//! later fsync succeeds without writing them. Names become durable in the order in which they were
+//! changed.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -250,8 +252,9 @@ impl SimulatedDisk {
         }
     }
 
-    /// Flips a bit in one of the files. Returns the file's name. Spares the segment with the log's last record: if this record is damaged,
-    /// it looks like one that was never complete, which the log cannot distinguish. The segment after it may already exist.
+    /// Flips a bit in one of the files. Returns the file's name. Spares the segment with the log's
+    /// last record: if this record is damaged, it looks like one that was never complete, which the
+    /// log cannot distinguish. The segment after it may already exist.
     pub(crate) fn flip_bit(&self) -> Option<String> {
         let state = &mut *self.0.lock();
         let is_segment = |path: &Path| {

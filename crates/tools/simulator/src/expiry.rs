@@ -1,5 +1,5 @@
-//! Stores values that expire, and checks that each one is there until its time has passed, disappears soon afterwards, and never
-//! comes back.
+//! Stores values that expire, and checks that each one is there until its time has passed,
+//! disappears soon afterwards, and never comes back.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,8 +14,9 @@ use crate::observer::count_refusal;
 use crate::progress::Progress;
 use crate::time::now;
 
-/// By how much a value may expire too early or too late: the clocks of two leaders may differ from the median by half a second each,
-/// and their readings of the median are inexact on a slow network.
+/// By how much a value may expire too early or too late: the clocks of two leaders may differ from
+/// the median by half a second each, and their readings of the median are inexact on a slow
+/// network.
 const TOLERANCE: Duration = Duration::from_secs(2);
 
 /// If there is no answer for longer than this, the shard was not available.
@@ -44,8 +45,8 @@ impl Expiring {
                 unavailable += gap;
             }
             if *found {
-                // A shard's clock that was ahead runs at half speed, so that a value may live up to twice as long. While the shard has no
-                // leader, such a clock stands still.
+                // A shard's clock that was ahead runs at half speed, so that a value may live up to
+                // twice as long. While the shard has no leader, such a clock stands still.
                 ensure!(
                     gone.is_none(),
                     "{key} came back at {began:?}, after it had expired at {gone:?}"

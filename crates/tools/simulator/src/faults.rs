@@ -1,4 +1,5 @@
-//! The faults of a run. They are planned before the run begins, so that a run can be repeated without some of them.
+//! The faults of a run. They are planned before the run begins, so that a run can be repeated
+//! without some of them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -47,8 +48,9 @@ pub(crate) enum FaultKind {
     Kill { node: usize },
     /// Machines lose their power, and with it everything that was not synced.
     PowerCut { nodes: BTreeSet<usize> },
-    /// A node's disk stops in the middle of its work, after this many further operations. The process runs for another moment, in which it
-    /// can still send messages. Then it is killed, or its machine loses power.
+    /// A node's disk stops in the middle of its work, after this many further operations. The
+    /// process runs for another moment, in which it can still send messages. Then it is killed, or
+    /// its machine loses power.
     InterruptedDisk {
         node: usize,
         operations: u64,
@@ -56,12 +58,14 @@ pub(crate) enum FaultKind {
     },
     /// A node's process does not run for a while, although its machine does.
     Pause { node: usize },
-    /// The hosts in the set do not reach the others. If `one_way` is set, the others still reach them. Host 0 has the clients.
+    /// The hosts in the set do not reach the others. If `one_way` is set, the others still reach
+    /// them. Host 0 has the clients.
     Partition {
         hosts: BTreeSet<usize>,
         one_way: bool,
     },
-    /// A firewall blocks some of the connections between nodes. It drops their packets, unless it `rejects` them.
+    /// A firewall blocks some of the connections between nodes. It drops their packets, unless it
+    /// `rejects` them.
     Firewall { breakage: Breakage, rejects: bool },
     /// The nodes' addresses lead to the wrong nodes.
     StaleNames,
@@ -87,7 +91,8 @@ pub(crate) enum FaultKind {
     LateCopies,
 }
 
-/// Waits for the next message of a kind, and then strikes the node that has sent it, or the one that it is for.
+/// Waits for the next message of a kind, and then strikes the node that has sent it, or the one
+/// that it is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ambush {
     pub(crate) message: Message,
@@ -196,8 +201,8 @@ pub(crate) fn plan(dice: &mut Dice, nodes: usize, from: Duration, to: Duration) 
     }
 }
 
-/// Plans the faults that are aimed at transactions. If the bank runs alone, they are frequent, and short faults of all other kinds are
-/// among them.
+/// Plans the faults that are aimed at transactions. If the bank runs alone, they are frequent, and
+/// short faults of all other kinds are among them.
 pub(crate) fn plan_for_bank(
     seed: u64,
     nodes: usize,

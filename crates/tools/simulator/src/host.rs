@@ -1,7 +1,8 @@
 //! The simulated machines and their processes.
 //!
-//! Each process has a tokio runtime of its own, on the thread of the simulation. Its clock is paused, so time only passes when the world
-//! lets the process run. When a process dies, its runtime is dropped, and with it everything that the process was doing.
+//! Each process has a tokio runtime of its own, on the thread of the simulation. Its clock is
+//! paused, so time only passes when the world lets the process run. When a process dies, its
+//! runtime is dropped, and with it everything that the process was doing.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -62,7 +63,8 @@ impl Process {
         self.tasks.spawn_local(task);
     }
 
-    /// Lets the process run until the world's clock shows `until`. If it did not run for a while, its clock jumps first.
+    /// Lets the process run until the world's clock shows `until`. If it did not run for a while,
+    /// its clock jumps first.
     pub(crate) fn run(&self, until: Duration, jumps: bool) {
         let (started, epoch) = self.started;
         time::run_as(Some(self.started));
@@ -121,8 +123,8 @@ pub(crate) struct Settings {
     pub(crate) has_poison: bool,
     /// Whether a majority of the nodes is lost at the end.
     pub(crate) ends_in_disaster: bool,
-    /// Whether the run is a short one for transactions across shards, on machines that are never overloaded. If it has four nodes, an
-    /// operator drains one.
+    /// Whether the run is a short one for transactions across shards, on machines that are never
+    /// overloaded. If it has four nodes, an operator drains one.
     pub(crate) is_bank_only: bool,
     snapshot_log_entries: u64,
     idle_heartbeats: u32,
@@ -133,7 +135,8 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Returns the settings that a real cluster of three nodes has by default, with one data shard for each node to lead.
+    /// Returns the settings that a real cluster of three nodes has by default, with one data shard
+    /// for each node to lead.
     pub(crate) fn defaults() -> Settings {
         let config = ServerConfig::default();
         let (timing, storage) = (config.replication.timing(), config.storage.storage());
@@ -192,7 +195,8 @@ impl Settings {
             archives: dice.once_in(2),
             encrypts: dice.once_in(3),
             has_roles: dice.once_in(3),
-            // Seven shares no factor with the numbers that choose splits and resizing, so all combinations occur.
+            // Seven shares no factor with the numbers that choose splits and resizing, so all
+            // combinations occur.
             has_contention: seed % 7 == 4,
             has_poison: seed % 5 == 2,
             ends_in_disaster: dice.once_in(3),
@@ -245,7 +249,8 @@ pub(crate) struct Controls {
 }
 
 impl Controls {
-    /// Makes the node's replica of the catalog stand still until its process ends. If the node is off, this holds for its next process.
+    /// Makes the node's replica of the catalog stand still until its process ends. If the node is
+    /// off, this holds for its next process.
     pub(crate) fn stall_catalog(&self) {
         self.stall.notify_one();
     }
@@ -266,7 +271,8 @@ pub(crate) struct NodeHost {
     started: Arc<Mutex<Started>>,
     /// Stands for SIGTERM.
     shutdown: Arc<Notify>,
-    /// For each shard, the term that the node's voter had reported as durable when the node crashed.
+    /// For each shard, the term that the node's voter had reported as durable when the node
+    /// crashed.
     durable_terms: BTreeMap<u32, u64>,
     was_wiped: bool,
     services: Services,
@@ -485,7 +491,8 @@ async fn stall_catalog(node: Arc<ClusterNode>, stall: Arc<Notify>) {
     }
 }
 
-/// Checks that a restarted node remembers its votes. If it did not, it could vote twice in one term, although this rarely happens.
+/// Checks that a restarted node remembers its votes. If it did not, it could vote twice in one
+/// term, although this rarely happens.
 fn check_votes(node: &ClusterNode, durable_terms: &BTreeMap<u32, u64>) {
     for (shard_id, shard) in node.replication().shards() {
         if let Some(term) = durable_terms

@@ -1,4 +1,5 @@
-//! The faults that are aimed at transactions across shards: they strike when a transaction's message passes, or deliver it once more.
+//! The faults that are aimed at transactions across shards: they strike when a transaction's
+//! message passes, or deliver it once more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,7 +8,8 @@ use crate::faults::{Ambush, Blow, Fault, FaultKind};
 use crate::randomness::Dice;
 use crate::wiretap::Overheard;
 
-/// The messages of one in this many transactions are copied. Each late copy of Lock holds its users up for a second.
+/// The messages of one in this many transactions are copied. Each late copy of Lock holds its users
+/// up for a second.
 const COPIES_ONE_IN: u64 = 8;
 
 /// What the world must do.
@@ -77,7 +79,8 @@ impl Interference {
                 let at = now + Duration::from_millis(delay_ms);
                 self.plan(at, Action::Strike(Fault { at, kind, lasts }));
             }
-            // All messages of a transaction are about equally late, so that a copy of Release often follows that of Lock.
+            // All messages of a transaction are about equally late, so that a copy of Release often
+            // follows that of Lock.
             let mut dice = Dice::new(overheard.transaction_id, "copies");
             if now < self.copies_until && dice.once_in(COPIES_ONE_IN) {
                 let most_ms = dice.one_of(&[20, 300, 2_000]);

@@ -1,7 +1,8 @@
-//! Runs whole clusters in one thread, with simulated time, network and disks, and makes things go wrong.
+//! Runs whole clusters in one thread, with simulated time, network and disks, and makes things go
+//! wrong.
 //!
-//! A run depends only on its seed: the same seed gives exactly the same run, so every failure can be repeated. Each run has a process of
-//! its own, so that nothing is left over from earlier runs.
+//! A run depends only on its seed: the same seed gives exactly the same run, so every failure can
+//! be repeated. Each run has a process of its own, so that nothing is left over from earlier runs.
 //!
 //! | file | holds |
 //! | --- | --- |
@@ -65,7 +66,8 @@ struct Arguments {
     /// The first seed. Default: a new one, which is printed.
     #[arg(long, conflicts_with = "seed")]
     from: Option<u64>,
-    /// The distance between two seeds. Multiples of 2 split shards, and multiples of 3 resize the cluster.
+    /// The distance between two seeds. Multiples of 2 split shards, and multiples of 3 resize the
+    /// cluster.
     #[arg(long, default_value_t = 1, requires = "from", value_parser = clap::value_parser!(u16).range(1..))]
     step: u16,
     /// Begin no further runs after this many minutes.
@@ -77,16 +79,19 @@ struct Arguments {
     /// How long faults happen in each run, in simulated seconds.
     #[arg(long, default_value_t = 60, default_value_if("bank", "true", "6"))]
     seconds: u64,
-    /// Run only the bank, whose transactions span shards, with faults that are aimed at them. Each run has 6 seconds of faults by default.
+    /// Run only the bank, whose transactions span shards, with faults that are aimed at them. Each
+    /// run has 6 seconds of faults by default.
     #[arg(long, conflicts_with_all = ["timing", "cost"])]
     bank: bool,
     /// Let only the faults with these numbers happen. Without a number: none.
     #[arg(long, value_delimiter = ',', num_args = 0..)]
     faults: Option<Vec<usize>>,
-    /// Instead of random faults, cause this one in a healthy cluster, and check how long the cluster takes to get over it.
+    /// Instead of random faults, cause this one in a healthy cluster, and check how long the
+    /// cluster takes to get over it.
     #[arg(long, requires = "seed", conflicts_with_all = ["faults", "seconds"])]
     timing: Option<timing::Scenario>,
-    /// Instead of faults, repeat this request in a healthy cluster. `scripts/ci/cost` counts what that takes.
+    /// Instead of faults, repeat this request in a healthy cluster. `scripts/ci/cost` counts what
+    /// that takes.
     #[arg(long, hide = true, requires = "child", conflicts_with = "timing")]
     cost: Option<timing::cost::Request>,
     /// Also print the messages of the Raft library.

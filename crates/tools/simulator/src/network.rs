@@ -1,6 +1,7 @@
-//! A simulated network of byte streams, which behave like TCP connections: what arrives is complete and in order, but may arrive late.
-//! Links between hosts can be cut, in one direction or both, and connections can break. A firewall can block the connections that one
-//! host opens to another, and addresses can lead to the wrong hosts.
+//! A simulated network of byte streams, which behave like TCP connections: what arrives is complete
+//! and in order, but may arrive late. Links between hosts can be cut, in one direction or both, and
+//! connections can break. A firewall can block the connections that one host opens to another, and
+//! addresses can lead to the wrong hosts.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -49,7 +50,8 @@ struct State {
     hosts: BTreeMap<String, (usize, Presence)>,
     /// Pairs of hosts. What the first sends does not reach the second.
     cuts: BTreeSet<(usize, usize)>,
-    /// Pairs of hosts. The first cannot connect to the second, and what it sends on its open connections does not arrive.
+    /// Pairs of hosts. The first cannot connect to the second, and what it sends on its open
+    /// connections does not arrive.
     blocked: BTreeSet<(usize, usize)>,
     /// Whether blocked connections are refused and reset, instead of being silent.
     rejects: bool,
@@ -176,8 +178,8 @@ impl Network {
         self.wake_readers();
     }
 
-    /// Lets the nodes exchange their addresses, which breaks their connections, while the names are stale. Or sets the names right, which
-    /// leaves the connections to the wrong nodes open.
+    /// Lets the nodes exchange their addresses, which breaks their connections, while the names are
+    /// stale. Or sets the names right, which leaves the connections to the wrong nodes open.
     pub(crate) fn misdirect(&self, misdirects: bool) {
         self.0.lock().misdirects = misdirects;
         self.break_connections(|pipe| misdirects && pipe.from != CLIENTS && pipe.to != CLIENTS);

@@ -20,10 +20,11 @@ use crate::time;
 
 /// The host that runs now, for the trace. 0 stands for the clients and the world itself.
 static HOST: AtomicUsize = AtomicUsize::new(0);
-/// Whether a process is being killed. What it counts while its tasks are dropped would not happen in a real process.
+/// Whether a process is being killed. What it counts while its tasks are dropped would not happen
+/// in a real process.
 static IS_DYING: AtomicBool = AtomicBool::new(false);
-/// The first failure inside a node, such as a panic, or a Raft group that failed although its disk worked. Nodes recover from most of these
-/// failures, so that nothing else reveals them.
+/// The first failure inside a node, such as a panic, or a Raft group that failed although its disk
+/// worked. Nodes recover from most of these failures, so that nothing else reveals them.
 static FAILURE: Mutex<Option<String>> = Mutex::new(None);
 
 /// Everything that was observed. Clones refer to the same data.
@@ -39,8 +40,8 @@ struct Seen {
 }
 
 impl Observer {
-    /// Starts to observe all code in the process. If `prints` is set, the trace goes to standard output. `sees_raft` adds all messages of
-    /// openraft, which make the trace long.
+    /// Starts to observe all code in the process. If `prints` is set, the trace goes to standard
+    /// output. `sees_raft` adds all messages of openraft, which make the trace long.
     pub(crate) fn install(prints: bool, sees_raft: bool) -> anyhow::Result<Observer> {
         std::panic::set_hook(Box::new(|panic| fail(panic.to_string())));
         let observer = Observer(Arc::new(Seen {

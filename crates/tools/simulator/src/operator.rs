@@ -1,4 +1,5 @@
-//! The operator, who creates a cluster, or grows it from one node to three and five and shrinks it again while the faults go on.
+//! The operator, who creates a cluster, or grows it from one node to three and five and shrinks it
+//! again while the faults go on.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +19,8 @@ use crate::progress::{PATIENCE, Progress};
 
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Creates the cluster with three requests at once, which go to different nodes. Only one cluster may come of that.
+/// Creates the cluster with three requests at once, which go to different nodes. Only one cluster
+/// may come of that.
 pub(crate) async fn init(client: &Client) -> Result<()> {
     let request = || {
         within(PATIENCE, "the cluster is created", async || {
@@ -64,7 +66,8 @@ pub(crate) async fn resize(client: Client, progress: Arc<Progress>) {
     *operator.progress.operator_waits_for.lock() = None;
 }
 
-/// Asks for the splits of a run, and to drain one of four nodes, at random times until the world has healed. Does not wait for the results.
+/// Asks for the splits of a run, and to drain one of four nodes, at random times until the world
+/// has healed. Does not wait for the results.
 pub(crate) async fn rearrange(client: &Client, settings: &Settings, progress: &Progress) {
     let (mut shard_count, mut drains) = (settings.shards, settings.nodes == 4);
     let request = DrainNodeRequest {

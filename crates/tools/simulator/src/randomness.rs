@@ -1,8 +1,9 @@
 //! Makes every random number in the process depend on the seed.
 //!
-//! The standard library's hash maps, tokio, `rand` and openraft all get their randomness from the system call `getrandom`. This module
-//! replaces the C library's function for it. The random numbers of the simulated world itself come from [`Dice`], so that they do not
-//! depend on how many random numbers the nodes use.
+//! The standard library's hash maps, tokio, `rand` and openraft all get their randomness from the
+//! system call `getrandom`. This module replaces the C library's function for it. The random
+//! numbers of the simulated world itself come from [`Dice`], so that they do not depend on how many
+//! random numbers the nodes use.
 #![allow(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,7 +40,8 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
 pub(crate) struct Dice(SmallRng);
 
 impl Dice {
-    /// Creates dice for a part of the world. Different parts with the same seed get different numbers.
+    /// Creates dice for a part of the world. Different parts with the same seed get different
+    /// numbers.
     pub(crate) fn new(seed: u64, part: &str) -> Dice {
         let mixed = part.bytes().fold(seed, |mixed, byte| {
             (mixed ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)

@@ -1,4 +1,5 @@
-//! Sends requests again, as a network or an impatient client may, and checks that each takes effect once.
+//! Sends requests again, as a network or an impatient client may, and checks that each takes effect
+//! once.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +19,8 @@ use crate::time;
 /// A request that was sent several times.
 pub(crate) struct Repeated {
     key: String,
-    /// The sums that were answered. All attempts have the same request id, so there can only be one sum.
+    /// The sums that were answered. All attempts have the same request id, so there can only be one
+    /// sum.
     answers: Vec<i64>,
 }
 

@@ -21,7 +21,8 @@ use crate::workloads::checks::{check_replicas, check_writes};
 use crate::workloads::{Site, Workloads};
 use crate::{operator, splits, time};
 
-/// How long the clients use the same keys. Checking the history of a key takes much longer if it has many operations of unknown outcome.
+/// How long the clients use the same keys. Checking the history of a key takes much longer if it
+/// has many operations of unknown outcome.
 const ROUND: Duration = Duration::from_secs(120);
 
 /// How late the latest tick of a schedule may be, in milliseconds.
@@ -123,7 +124,8 @@ async fn attend(config: ClientConfig, site: &Site) -> Result<()> {
     while !progress.is_healed.load(Ordering::Relaxed) {
         rounds.push(round(&client, rounds.len(), progress).await?);
     }
-    // This comes first, since differences in sessions and in values with a time to live disappear by themselves.
+    // This comes first, since differences in sessions and in values with a time to live disappear
+    // by themselves.
     check_replicas(&client, settings.nodes.min(3)).await?;
     if let Some(splitting) = splitting {
         splitting.await??;
@@ -170,7 +172,8 @@ async fn attend_bank(config: ClientConfig, site: &Site) -> Result<()> {
     workloads.check().await
 }
 
-/// Lets the clients work with new keys until the round is over or the world has healed. Returns the keys, and what happened to them.
+/// Lets the clients work with new keys until the round is over or the world has healed. Returns the
+/// keys, and what happened to them.
 async fn round(
     client: &Client,
     number: usize,

@@ -19,7 +19,8 @@ fn kept() -> Vec<String> {
     (10..30).map(|nth| format!("{PREFIX}{nth}")).collect()
 }
 
-/// Writes keys that nobody changes afterwards, so that only a split can bring them into a new shard.
+/// Writes keys that nobody changes afterwards, so that only a split can bring them into a new
+/// shard.
 pub(crate) async fn prepare(client: &Client) -> Result<()> {
     for key in kept() {
         within(PATIENCE, "a key is written", async || {
@@ -30,7 +31,8 @@ pub(crate) async fn prepare(client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Asks for the splits at random times. Returns after the world has healed, and all splits are complete.
+/// Asks for the splits at random times. Returns after the world has healed, and all splits are
+/// complete.
 pub(crate) async fn run(client: Client, settings: Settings, progress: Arc<Progress>) -> Result<()> {
     let ask = |shard_count| {
         client.admin().split_shards(SplitShardsRequest {

@@ -1,7 +1,8 @@
-//! Simulated time. Every host has a tokio runtime with a paused clock, and the world lets one host after the other run for a moment.
+//! Simulated time. Every host has a tokio runtime with a paused clock, and the world lets one host
+//! after the other run for a moment.
 //!
-//! Some code measures processor time, or how long something takes, with the machine's own clocks. To make each run the same, this module
-//! replaces the C library's function for reading them.
+//! Some code measures processor time, or how long something takes, with the machine's own clocks.
+//! To make each run the same, this module replaces the C library's function for reading them.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -23,9 +24,11 @@ thread_local! {
     static DISK_HANGS_UNTIL: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// What the machine's clocks show, in nanoseconds. 0 means that the process does not simulate anything, and uses the real clocks.
+/// What the machine's clocks show, in nanoseconds. 0 means that the process does not simulate
+/// anything, and uses the real clocks.
 static MACHINE_NS: AtomicU64 = AtomicU64::new(0);
-/// How far the machine's clocks advance each time they are read, so that a loop that waits for a certain time ends.
+/// How far the machine's clocks advance each time they are read, so that a loop that waits for a
+/// certain time ends.
 const READ_NS: u64 = 100;
 
 /// Replaces the C library's function.
@@ -73,7 +76,8 @@ pub(crate) fn true_ms() -> u64 {
     BEGINS_MS + now().as_millis() as u64
 }
 
-/// Returns a machine's clock that is ahead of the right time by a number of milliseconds, which may change.
+/// Returns a machine's clock that is ahead of the right time by a number of milliseconds, which may
+/// change.
 pub(crate) fn clock(ahead_ms: Arc<AtomicI64>) -> SystemClock {
     SystemClock::new(move || true_ms().saturating_add_signed(ahead_ms.load(Ordering::Relaxed)))
 }
@@ -81,7 +85,8 @@ pub(crate) fn clock(ahead_ms: Arc<AtomicI64>) -> SystemClock {
 /// The longest time that blocking work takes while the disk works.
 pub(crate) const STALL_MAX: Duration = Duration::from_secs(10);
 
-/// Returns how long the next blocking work of the running host takes. Most of it is quick, unless the disk hangs.
+/// Returns how long the next blocking work of the running host takes. Most of it is quick, unless
+/// the disk hangs.
 pub(crate) fn of_blocking_work() -> Duration {
     let most_us = match rand::rng().random_range(0..300) {
         0 => STALL_MAX.as_micros() as u64,
@@ -94,7 +99,8 @@ pub(crate) fn of_blocking_work() -> Duration {
         + Duration::from_micros(rand::rng().random_range(0..=most_us))
 }
 
-/// Like [`of_blocking_work`], on a machine that is never overloaded. The promises about times assume such a machine.
+/// Like [`of_blocking_work`], on a machine that is never overloaded. The promises about times
+/// assume such a machine.
 pub(crate) fn of_steady_work() -> Duration {
     Duration::from_micros(rand::rng().random_range(100..=5_000))
 }

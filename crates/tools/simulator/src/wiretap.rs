@@ -1,4 +1,5 @@
-//! Overhears the Lock and Release commands that nodes send each other, so that faults can be aimed at transactions across shards.
+//! Overhears the Lock and Release commands that nodes send each other, so that faults can be aimed
+//! at transactions across shards.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use cirrus_proto::internal::v1::{Command, ExecuteRequest, command, execute_request};
@@ -46,7 +47,8 @@ impl Wiretap {
         }
     }
 
-    /// Takes the next bytes of the connection, and returns the commands that they complete. Misses those that take several frames.
+    /// Takes the next bytes of the connection, and returns the commands that they complete. Misses
+    /// those that take several frames.
     pub(crate) fn hear(&mut self, mut bytes: &[u8]) -> Vec<Overheard> {
         if let Some(rest) = bytes.strip_prefix(PREFACE) {
             (self.unread, bytes) = (Some(BytesMut::new()), rest);

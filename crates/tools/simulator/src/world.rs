@@ -1,4 +1,5 @@
-//! The simulated world: lets the hosts run one after the other, and makes things go wrong as planned.
+//! The simulated world: lets the hosts run one after the other, and makes things go wrong as
+//! planned.
 
 mod backstop;
 mod injection;
@@ -35,7 +36,8 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// How long the cluster may take to begin, and to recover after all faults have ended.
 const PATIENCE: Duration = Duration::from_secs(300);
 
-/// A run continues until there were at least this many operations and faults, but not longer than [`LONGEST`] times its planned time.
+/// A run continues until there were at least this many operations and faults, but not longer than
+/// [`LONGEST`] times its planned time.
 const OPERATIONS_MIN: usize = 1000;
 const FAULTS_MIN: u64 = 5;
 const LONGEST: u32 = 10;
@@ -340,7 +342,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that no shard has two leaders in one term and that no replica loses its data without a reason. Starts failed nodes again.
+    /// Checks that no shard has two leaders in one term and that no replica loses its data without
+    /// a reason. Starts failed nodes again.
     fn look(&mut self) -> Result<()> {
         let before = std::mem::replace(
             &mut self.lost_replicas,
@@ -382,7 +385,8 @@ impl World {
                             );
                         }
                     }
-                    // A node may be ready while it still has a damaged replica of a shard that has moved away.
+                    // A node may be ready while it still has a damaged replica of a shard that has
+                    // moved away.
                     if self.damaged.contains(&id)
                         && self.nodes[index].not_ready().is_none()
                         && node.replication().lost_replicas().is_empty()

@@ -1,11 +1,13 @@
-//! The promises about times. `src/timing` has the scenarios and their bounds. Each run needs a process of its own.
+//! The promises about times. `src/timing` has the scenarios and their bounds. Each run needs a
+//! process of its own.
 #![allow(clippy::unwrap_used)]
 
 use std::process::Command;
 
 use cirrus_tests::tier::size;
 
-/// Runs a scenario with a few seeds. They are always the same: any bound is exceeded if the votes are split often enough.
+/// Runs a scenario with a few seeds. They are always the same: any bound is exceeded if the votes
+/// are split often enough.
 fn holds(scenario: &str) {
     for seed in 1..=size(2, 10) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_cirrus-simulate"));

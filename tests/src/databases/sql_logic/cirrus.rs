@@ -22,14 +22,16 @@ pub struct CirrusDatabase {
 
 /// Cirrus' answer to a statement.
 pub(super) enum CirrusAnswer {
-    /// SQLite's answer, or the message of a Cirrus error other than `SQL_NOT_ALLOWED`. This message begins with the error's reason.
+    /// SQLite's answer, or the message of a Cirrus error other than `SQL_NOT_ALLOWED`. This message
+    /// begins with the error's reason.
     Answered(Answer),
     /// The message of a `SQL_NOT_ALLOWED` error.
     NotAllowed(String),
 }
 
 impl CirrusDatabase {
-    /// Creates a handle for the database, without sending a request. Its methods block, so they must not run on a thread of the runtime.
+    /// Creates a handle for the database, without sending a request. Its methods block, so they
+    /// must not run on a thread of the runtime.
     pub fn new(runtime: Handle, client: Client, database: SqlDatabase) -> CirrusDatabase {
         CirrusDatabase {
             runtime,
@@ -39,7 +41,8 @@ impl CirrusDatabase {
         }
     }
 
-    /// Runs a statement. Without a connection, sends one that `reads` as a Query, and as an Execute only if Query refuses it.
+    /// Runs a statement. Without a connection, sends one that `reads` as a Query, and as an Execute
+    /// only if Query refuses it.
     ///
     /// # Errors
     /// If the cluster does not answer, and the outcome is therefore unknown.
@@ -108,8 +111,8 @@ fn statement(sql: &str) -> SqlStatement {
     }
 }
 
-/// Whether Execute must run a query that Query refused. Execute treats a missing database as empty, and accepts the test files' queries
-/// that write.
+/// Whether Execute must run a query that Query refused. Execute treats a missing database as empty,
+/// and accepts the test files' queries that write.
 fn must_execute(error: &ClientError) -> bool {
     matches!(
         error.reason(),

@@ -1,4 +1,5 @@
-//! Runs the records (statements and queries) of a test file on Cirrus and on plain SQLite, and compares the answers.
+//! Runs the records (statements and queries) of a test file on Cirrus and on plain SQLite, and
+//! compares the answers.
 
 use std::fmt;
 use std::path::Path;
@@ -28,7 +29,8 @@ pub struct Report {
     pub not_compared: Notes,
     /// Records that Cirrus and SQLite answered differently.
     pub different: Notes,
-    /// Records to which Cirrus and SQLite gave the same answer, but not the one that the file expects.
+    /// Records to which Cirrus and SQLite gave the same answer, but not the one that the file
+    /// expects.
     pub unexpected: Notes,
 }
 
@@ -71,8 +73,9 @@ impl Notes {
     }
 }
 
-/// Runs the records of a file until its end, or until `stop` is set. While it runs, adds the number of finished records to `records`. In
-/// the notes, the file is called `name`. Removes the database afterwards unless `keep` is set.
+/// Runs the records of a file until its end, or until `stop` is set. While it runs, adds the number
+/// of finished records to `records`. In the notes, the file is called `name`. Removes the database
+/// afterwards unless `keep` is set.
 ///
 /// # Errors
 /// If the file cannot be read, or the cluster no longer answers.
@@ -157,7 +160,8 @@ impl Both {
             } => *sort_mode,
             _ => None,
         };
-        // A `query` record runs only its first SQL statement; a `statement` record runs all of them.
+        // A `query` record runs only its first SQL statement; a `statement` record runs all of
+        // them.
         let mut answer: Answer = Ok(Rows::default());
         let (mut next, mut rest) = self.first(sql);
         while let Some(one) = next {
@@ -192,8 +196,8 @@ impl Both {
         Ok(())
     }
 
-    /// Returns the first statement of a record, and the rest of the record. Most records have no semicolon inside, so SQLite need not
-    /// compile them to find where the first statement ends.
+    /// Returns the first statement of a record, and the rest of the record. Most records have no
+    /// semicolon inside, so SQLite need not compile them to find where the first statement ends.
     fn first<'t>(&self, sql: &'t str) -> (Option<&'t str>, &'t str) {
         if !sql
             .trim_end_matches(|letter: char| letter == ';' || letter.is_whitespace())
@@ -257,8 +261,8 @@ impl Both {
     }
 }
 
-/// Whether two answers are equal apart from an order that the record's sort mode ignores. `RowSort` ignores the order of the rows, and
-/// `ValueSort` ignores the order of all values.
+/// Whether two answers are equal apart from an order that the record's sort mode ignores. `RowSort`
+/// ignores the order of the rows, and `ValueSort` ignores the order of all values.
 fn are_equal_sorted(one: &Answer, other: &Answer, sort: Option<SortMode>) -> bool {
     let (Ok(one), Ok(other)) = (one, other) else {
         return false;

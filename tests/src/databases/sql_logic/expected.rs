@@ -83,8 +83,8 @@ fn values(
     Ok(values)
 }
 
-/// Returns the line with the hash of the values. A test file contains this line instead of the values if their number exceeds
-/// `hash-threshold`.
+/// Returns the line with the hash of the values. A test file contains this line instead of the
+/// values if their number exceeds `hash-threshold`.
 fn hash(values: &[String]) -> String {
     let mut digest = Md5::new();
     values

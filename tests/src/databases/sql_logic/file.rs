@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use sqllogictest::{Condition, DefaultColumnType, Record, parse_with_name};
 
-/// The name in the conditions `skipif` and `onlyif` that selects records for SQLite, and therefore for Cirrus.
+/// The name in the conditions `skipif` and `onlyif` that selects records for SQLite, and therefore
+/// for Cirrus.
 const ENGINE: &str = "sqlite";
 
-/// Returns the given files, and all `*.test` files in the given folders and their subfolders, sorted.
+/// Returns the given files, and all `*.test` files in the given folders and their subfolders,
+/// sorted.
 ///
 /// # Errors
 /// If a path does not exist or cannot be read.
@@ -44,7 +46,8 @@ fn below(folder: &Path, found: &mut Vec<PathBuf>) -> std::io::Result<()> {
 
 /// Returns the records of a file.
 pub(super) fn read(path: &Path, name: &str) -> Result<Vec<Record<DefaultColumnType>>> {
-    // Some files contain invalid UTF-8. It is replaced here, so that Cirrus and SQLite get the same text.
+    // Some files contain invalid UTF-8. It is replaced here, so that Cirrus and SQLite get the same
+    // text.
     let bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
     Ok(parse_with_name(
         &as_the_parser_wants_it(&String::from_utf8_lossy(&bytes)),
@@ -52,8 +55,8 @@ pub(super) fn read(path: &Path, name: &str) -> Result<Vec<Record<DefaultColumnTy
     )?)
 }
 
-/// Adapts a file's text to the parser, which does not accept white space at the end of a line, a comment after a condition, or a condition
-/// before `halt`. Line numbers stay the same.
+/// Adapts a file's text to the parser, which does not accept white space at the end of a line, a
+/// comment after a condition, or a condition before `halt`. Line numbers stay the same.
 fn as_the_parser_wants_it(text: &str) -> String {
     let mut lines: Vec<&str> = Vec::new();
     let mut is_ours = true;

@@ -20,8 +20,8 @@ impl Plain {
         Ok(Plain { connection })
     }
 
-    /// Splits `text` after its first statement, or returns `None` if it contains no statement. If the first statement does not compile,
-    /// returns the whole text as one statement.
+    /// Splits `text` after its first statement, or returns `None` if it contains no statement. If
+    /// the first statement does not compile, returns the whole text as one statement.
     pub(super) fn split<'t>(&self, text: &'t str) -> Option<(&'t str, &'t str)> {
         match Batch::new(&self.connection, text).next() {
             Ok(None) => None,
@@ -36,8 +36,8 @@ impl Plain {
         }
     }
 
-    /// Runs a statement. A statement that writes runs in a transaction, because each request to Cirrus does. If it fails, it changes
-    /// nothing, even with OR FAIL.
+    /// Runs a statement. A statement that writes runs in a transaction, because each request to
+    /// Cirrus does. If it fails, it changes nothing, even with OR FAIL.
     pub(super) fn run(&self, sql: &str) -> Answer {
         if !self.connection.is_autocommit()
             || !matches!(

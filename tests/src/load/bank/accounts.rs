@@ -10,7 +10,8 @@ use futures::{StreamExt as _, TryStreamExt as _};
 
 use super::history::{Books, OPENING_BALANCE, STEP, State, Transfer};
 
-/// The name of the bank's library. If the cluster checks rights, it needs a role that may read and write everything.
+/// The name of the bank's library. If the cluster checks rights, it needs a role that may read and
+/// write everything.
 pub const LIBRARY_NAME: &str = "bank";
 const LIBRARY: &str = include_str!("../../../lua/bank.lua");
 const RECEIPTS: &str = "receipt/{customer-";
@@ -164,7 +165,8 @@ impl Accounts {
         )
     }
 
-    /// Returns the new states of the sender and the receiver, or `None` if the transfer's comparisons have failed.
+    /// Returns the new states of the sender and the receiver, or `None` if the transfer's
+    /// comparisons have failed.
     pub(super) async fn transfer(
         &self,
         transfer: Transfer,

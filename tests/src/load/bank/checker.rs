@@ -20,7 +20,8 @@ pub enum AnomalyKind {
     LostUpdate,
     /// An account's state does not follow from its transfers.
     WrongBalance,
-    /// No order of the transactions explains their answers, and keeps those in order that did not overlap.
+    /// No order of the transactions explains their answers, and keeps those in order that did not
+    /// overlap.
     Cycle,
     /// Only one side of a transfer has happened.
     TornTransfer,
@@ -75,7 +76,8 @@ fn check_total(states: &[State], source: &dyn fmt::Display) -> Result<(), Anomal
     })
 }
 
-/// Checks that the answers are those of a bank with this many accounts, whose transactions are strictly serializable.
+/// Checks that the answers are those of a bank with this many accounts, whose transactions are
+/// strictly serializable.
 ///
 /// # Errors
 /// The first anomaly.
@@ -102,7 +104,8 @@ pub fn check_history(accounts: usize, events: &[Event]) -> Result<(), Anomaly> {
     })
 }
 
-/// Checks that each version of an account has one writer, and one balance. A transfer also tells the balance of the version before its own.
+/// Checks that each version of an account has one writer, and one balance. A transfer also tells
+/// the balance of the version before its own.
 fn check_versions(events: &[Event]) -> Result<(), Anomaly> {
     let mut writers: BTreeMap<(usize, i64), &Event> = BTreeMap::new();
     let mut balances: BTreeMap<(usize, i64), (i64, &Event)> = BTreeMap::new();
@@ -152,8 +155,9 @@ fn check_versions(events: &[Event]) -> Result<(), Anomaly> {
     Ok(())
 }
 
-/// Checks that the books have the bank as it was at one moment in a range of times: each transfer that was acknowledged before it,
-/// none that was refused or sent after it, and each other one once or not at all.
+/// Checks that the books have the bank as it was at one moment in a range of times: each transfer
+/// that was acknowledged before it, none that was refused or sent after it, and each other one once
+/// or not at all.
 ///
 /// # Errors
 /// The first anomaly.

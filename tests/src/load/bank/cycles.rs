@@ -1,9 +1,12 @@
-//! Searches for a cycle of transactions, each of which must precede the next, as Elle does (Kingsbury and Alvaro, "Elle: Inferring
-//! Isolation Anomalies from Experimental Observations", 2020).
+//! Searches for a cycle of transactions, each of which must precede the next, as Elle does
+//! (Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from Experimental Observations",
+//! 2020).
 //!
-//! The versions of an account order its transactions: the writer of a version, its readers, the next writer (wr, rw, and ww). A transaction
-//! also precedes all that began after it had ended (real time). To keep the graph small, a *barrier* node stands between two groups, each
-//! member of which would have an edge to each member of the other. It also bridges versions whose writers got no answer.
+//! The versions of an account order its transactions: the writer of a version, its readers, the
+//! next writer (wr, rw, and ww). A transaction also precedes all that began after it had ended
+//! (real time). To keep the graph small, a *barrier* node stands between two groups, each member of
+//! which would have an edge to each member of the other. It also bridges versions whose writers got
+//! no answer.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,9 +1,11 @@
-//! A bank: clients move money between accounts in different shards, and read them. It shows whether transactions are atomic, strictly
-//! serializable, and take effect once.
+//! A bank: clients move money between accounts in different shards, and read them. It shows whether
+//! transactions are atomic, strictly serializable, and take effect once.
 //!
-//! Each account belongs to a user of its own. Even accounts are keys, and odd ones are SQLite databases. An account counts its transfers,
-//! so every answer tells which [version](history::State) of the account it has seen or written. A transfer also leaves a receipt with both
-//! users, which tells in the end whether a transfer of unknown outcome has happened.
+//! Each account belongs to a user of its own. Even accounts are keys, and odd ones are SQLite
+//! databases. An account counts its transfers, so every answer tells which
+//! [version](history::State) of the account it has seen or written. A transfer also leaves a
+//! receipt with both users, which tells in the end whether a transfer of unknown outcome has
+//! happened.
 //!
 //! | file | holds |
 //! | --- | --- |
@@ -56,7 +58,8 @@ pub struct RunningBank {
 }
 
 impl Bank {
-    /// Uploads the library, opens the accounts, and starts the clients. `client` must use request ids.
+    /// Uploads the library, opens the accounts, and starts the clients. `client` must use request
+    /// ids.
     ///
     /// # Errors
     /// If a step still fails after [`PATIENCE`].
@@ -107,7 +110,8 @@ impl Bank {
     /// Sends a random request, and records it. Returns whether it has succeeded.
     async fn send_any(self, accounts: &Accounts, recorder: &Recorder) -> bool {
         let from = rand::random_range(0..self.accounts);
-        // A reading of all accounts holds all transfers up, so the larger the bank, the rarer it is.
+        // A reading of all accounts holds all transfers up, so the larger the bank, the rarer it
+        // is.
         if rand::random_range(0..self.accounts.max(10)) == 0 {
             let (invocation, scans) = (recorder.invoke(Request::ReadAll), rand::random());
             return recorder.finish(
@@ -208,7 +212,8 @@ impl RunningBank {
         Ok(())
     }
 
-    /// Stops the clients, reads all accounts once more in each way, and checks the history against itself and the cluster's data.
+    /// Stops the clients, reads all accounts once more in each way, and checks the history against
+    /// itself and the cluster's data.
     ///
     /// # Errors
     /// The first anomaly; or if the accounts cannot be read within [`PATIENCE`].
@@ -236,8 +241,9 @@ impl RunningBank {
             .await
     }
 
-    /// Checks that a cluster, such as a restored one, has the bank as it was at one moment. The range has the earliest and the latest time
-    /// of this moment, as in [`Recorder::elapsed`]. The clients must have stopped.
+    /// Checks that a cluster, such as a restored one, has the bank as it was at one moment. The
+    /// range has the earliest and the latest time of this moment, as in [`Recorder::elapsed`]. The
+    /// clients must have stopped.
     ///
     /// # Errors
     /// The first anomaly; or if the accounts cannot be read within [`PATIENCE`].

@@ -1,5 +1,5 @@
-//! The body of a gRPC request or answer that has exactly one message. Clients and nodes handle these without tonic, whose decoder and
-//! encoder are made for streams (docs/decisions/0069).
+//! The body of a gRPC request or answer that has exactly one message. Clients and nodes handle
+//! these without tonic, whose decoder and encoder are made for streams (docs/decisions/0069).
 //!
 //! Source: "gRPC over HTTP/2", Length-Prefixed-Message.
 //!
@@ -48,8 +48,8 @@ fn too_long(bytes: usize, bytes_max: usize) -> String {
     format!("the message has {bytes} bytes, above the limit of {bytes_max}")
 }
 
-/// Collects the parts of a body. It copies them, since a key that outlives its request would otherwise keep the connection's whole read
-/// buffer in memory.
+/// Collects the parts of a body. It copies them, since a key that outlives its request would
+/// otherwise keep the connection's whole read buffer in memory.
 pub struct OneMessage {
     bytes_max: usize,
     framed: Vec<u8>,
@@ -65,10 +65,12 @@ impl OneMessage {
         }
     }
 
-    /// Adds the body's next part. Once the prefix is there, this allocates memory for the whole message.
+    /// Adds the body's next part. Once the prefix is there, this allocates memory for the whole
+    /// message.
     ///
     /// # Errors
-    /// OUT_OF_RANGE if the message is too long; INTERNAL if it is compressed, or if more follows it.
+    /// OUT_OF_RANGE if the message is too long; INTERNAL if it is compressed, or if more follows
+    /// it.
     pub fn push(&mut self, part: &[u8]) -> Result<(), Status> {
         self.framed.extend_from_slice(part);
         let Some(length) = length(&self.framed) else {

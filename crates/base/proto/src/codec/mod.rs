@@ -1,9 +1,12 @@
-//! Encodes messages as gRPC bodies, like tonic's own codec, but with buffers that match the messages' size.
+//! Encodes messages as gRPC bodies, like tonic's own codec, but with buffers that match the
+//! messages' size.
 //!
-//! Most requests and answers are a few hundred bytes long, but tonic allocates 8 KiB for each of the four buffers of a call. Profiles
-//! showed that these allocations noticeably slowed down every put.
+//! Most requests and answers are a few hundred bytes long, but tonic allocates 8 KiB for each of
+//! the four buffers of a call. Profiles showed that these allocations noticeably slowed down every
+//! put.
 //!
-//! Before a request is decoded, the elements of its repeated fields are counted: see `request_shape`.
+//! Before a request is decoded, the elements of its repeated fields are counted: see
+//! `request_shape`.
 
 pub mod framing;
 
@@ -21,14 +24,16 @@ pub use crate::request_shape::Shaped;
 const BUFFER_BYTES: usize = 512;
 /// A shorter message is not checked for padding.
 const SHARED_ALWAYS_BYTES: usize = 1024;
-/// Messages of a stream that are ready at the same time are sent together, up to this total size in bytes. This is tonic's default.
+/// Messages of a stream that are ready at the same time are sent together, up to this total size in
+/// bytes. This is tonic's default.
 const YIELD_BYTES: usize = 32 * 1024;
 
 fn buffers() -> BufferSettings {
     BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
 }
 
-/// Decodes a request. Its fields share the memory of `message`, unless most of that is padding, which no limit would count.
+/// Decodes a request. Its fields share the memory of `message`, unless most of that is padding,
+/// which no limit would count.
 ///
 /// # Errors
 /// Fails if it is malformed, or if its repeated fields have too many elements.

@@ -1,4 +1,5 @@
-//! What the layout says about restores and recoveries, each of which begins a new branch of the cluster's history.
+//! What the layout says about restores and recoveries, each of which begins a new branch of the
+//! cluster's history.
 
 use crate::internal::v1::{StoredBranch, StoredLayout};
 use crate::v1::Origin;

@@ -1,4 +1,5 @@
-//! The rules that all readers of a shard's history share: which commands an entry holds, where a split leads, and what a moment includes.
+//! The rules that all readers of a shard's history share: which commands an entry holds, where a
+//! split leads, and what a moment includes.
 
 mod branch;
 
@@ -26,12 +27,14 @@ pub struct LoggedCommand<'e> {
 }
 
 impl LoggedCommand<'_> {
-    /// Whether the command applies the writes of a transaction that has committed in another shard. Its record then describes that request.
+    /// Whether the command applies the writes of a transaction that has committed in another shard.
+    /// Its record then describes that request.
     pub fn is_release(&self) -> bool {
         self.record.committed_at_ms != 0
     }
 
-    /// Returns the time at which the command's changes were decided. It is the same for all parts of a transaction.
+    /// Returns the time at which the command's changes were decided. It is the same for all parts
+    /// of a transaction.
     pub fn committed_at_ms(&self) -> u64 {
         if self.is_release() {
             self.record.committed_at_ms
@@ -89,7 +92,8 @@ impl LogSegment {
         }
     }
 
-    /// Adds the entries of another segment that come after this one's. The other segment must not begin after this one's end.
+    /// Adds the entries of another segment that come after this one's. The other segment must not
+    /// begin after this one's end.
     pub fn append(&mut self, next: LogSegment) {
         if next.last_index > self.last_index {
             self.entries.extend(
@@ -140,7 +144,8 @@ impl LogCursor {
         self.clock_ms = self.clock_ms.max(proposal.clock_ms);
     }
 
-    /// Moves the cursor past an entry. If the entry gives some of the followed slots to a new shard, returns the cursor for these.
+    /// Moves the cursor past an entry. If the entry gives some of the followed slots to a new
+    /// shard, returns the cursor for these.
     pub fn pass(&mut self, entry: &LoggedProposal) -> Option<LogCursor> {
         let proposal = entry.proposal.as_ref()?;
         self.fence = Some(StoredFence {
@@ -174,7 +179,8 @@ impl LogCursor {
 }
 
 impl Failure {
-    /// Whether a log no longer has the wanted entries, so that the archive may help. It cannot if the reader comes from another history.
+    /// Whether a log no longer has the wanted entries, so that the archive may help. It cannot if
+    /// the reader comes from another history.
     pub fn is_only_purged(&self) -> bool {
         self.reason == Reason::HistoryPurged && !self.metadata.contains_key(OTHER_HISTORY)
     }
@@ -198,7 +204,8 @@ impl ArchiveEnd {
         }
     }
 
-    /// Returns how far the archive reached before the gap at which a reader has arrived, if it has arrived at one.
+    /// Returns how far the archive reached before the gap at which a reader has arrived, if it has
+    /// arrived at one.
     pub fn before_gap(&self, shard_id: u32, index: u64) -> Option<ShardEnd> {
         let is_at = |gap: &&ArchiveGap| {
             gap.shard_id == shard_id
@@ -230,8 +237,9 @@ impl Moment {
         self.includes_commit(command.address, command.at_ms, command.committed_at_ms())
     }
 
-    /// Like [`Self::includes_change`], but a moment that is only a time has all parts of a transaction or none. Its users stay locked from
-    /// the commit until their parts arrive, so nothing else happens to them in between.
+    /// Like [`Self::includes_change`], but a moment that is only a time has all parts of a
+    /// transaction or none. Its users stay locked from the commit until their parts arrive, so
+    /// nothing else happens to them in between.
     pub fn includes_commit(
         &self,
         address: ChangeAddress,

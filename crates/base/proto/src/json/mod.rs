@@ -13,11 +13,12 @@ use crate::v1::{KeyValuePair, LuaValue};
 /// Bytes that are not UTF-8 become an object with only this field, which contains them as base64.
 const BASE64: &str = "base64";
 
-/// Converts a procedure's argument. A number with a fraction or an exponent becomes a double, and any other number becomes a 64-bit
-/// integer.
+/// Converts a procedure's argument. A number with a fraction or an exponent becomes a double, and
+/// any other number becomes a 64-bit integer.
 ///
 /// # Errors
-/// Fails with a description of the problem if a number does not fit in 64 bits, or if base64 is invalid.
+/// Fails with a description of the problem if a number does not fit in 64 bits, or if base64 is
+/// invalid.
 pub fn from_json(value: &Value) -> Result<LuaValue, String> {
     Ok(match value {
         Value::Null => LuaValue::nil(),
@@ -88,8 +89,8 @@ pub fn to_json(value: &LuaValue) -> Value {
     }
 }
 
-/// Maximum number of values in a request's JSON. Without a limit, a small request could fill the memory: an empty list takes 50 times as
-/// much memory as its two characters in JSON.
+/// Maximum number of values in a request's JSON. Without a limit, a small request could fill the
+/// memory: an empty list takes 50 times as much memory as its two characters in JSON.
 pub const VALUES_MAX: usize = 250_000;
 
 /// Returns an upper bound on the number of values in a JSON text, without parsing it.
@@ -107,7 +108,8 @@ pub fn count_values(json: &[u8]) -> usize {
     values
 }
 
-/// Adds bytes to an object: as text under `name` if they are UTF-8, otherwise as base64 under `name_base64`.
+/// Adds bytes to an object: as text under `name` if they are UTF-8, otherwise as base64 under
+/// `name_base64`.
 pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), Value::from(text)),
@@ -133,7 +135,8 @@ pub fn pair_to_json(pair: &KeyValuePair, keys_only: bool) -> Value {
     Value::from(object)
 }
 
-/// Formats a map's key as text. Bytes that are not UTF-8 are escaped, as in `\xff`, so that different keys remain different.
+/// Formats a map's key as text. Bytes that are not UTF-8 are escaped, as in `\xff`, so that
+/// different keys remain different.
 fn key_text(key: &[u8]) -> String {
     std::str::from_utf8(key).map_or_else(|_| key.escape_ascii().to_string(), str::to_owned)
 }

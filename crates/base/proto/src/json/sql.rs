@@ -31,7 +31,8 @@ pub fn cell_from_json(value: Value) -> Result<SqlCell, String> {
     Ok(SqlCell { kind: Some(kind) })
 }
 
-/// Returns `{"results": [{"columns": […], "rows": [[…], …], "affected_rows": …, "last_insert_rowid": …}, …]}`.
+/// Returns `{"results": [{"columns": […], "rows": [[…], …], "affected_rows": …,
+/// "last_insert_rowid": …}, …]}`.
 pub fn results_to_json(results: &[SqlResult]) -> Value {
     let object = |result: &SqlResult| {
         json!({

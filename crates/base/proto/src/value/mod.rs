@@ -7,7 +7,8 @@ use bytes::Bytes;
 use crate::v1::lua_value::Kind;
 use crate::v1::{LuaList, LuaMap, LuaMapEntry, LuaNil, LuaValue};
 
-/// Maximum nesting of lists and maps. protobuf allows 100 levels of nested messages; each list uses two of them, and each map three.
+/// Maximum nesting of lists and maps. protobuf allows 100 levels of nested messages; each list uses
+/// two of them, and each map three.
 pub const VALUE_DEPTH_MAX: usize = 24;
 
 impl LuaValue {
@@ -16,8 +17,8 @@ impl LuaValue {
         Kind::Nil(LuaNil {}).into()
     }
 
-    /// Returns how deeply lists and maps are nested in this value; 0 if it is neither. Returns `None` if some value has an unknown type,
-    /// which a newer version of the API may have added.
+    /// Returns how deeply lists and maps are nested in this value; 0 if it is neither. Returns
+    /// `None` if some value has an unknown type, which a newer version of the API may have added.
     pub fn depth(&self) -> Option<usize> {
         match self.kind.as_ref()? {
             Kind::List(list) => depth_above(list.values.iter().map(Some)),

@@ -1,4 +1,5 @@
-//! `cirrus backup create`: begins a backup, and waits for it. The cluster does the work, so ending this command does not end the backup.
+//! `cirrus backup create`: begins a backup, and waits for it. The cluster does the work, so ending
+//! this command does not end the backup.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! `cirrus backup list`, `verify` and `prune`. They work on the files themselves, so they also work when the cluster is gone.
+//! `cirrus backup list`, `verify` and `prune`. They work on the files themselves, so they also work
+//! when the cluster is gone.
 
 use cirrus_archive::{Archive, Pruned, Restorable, Span, Verified};
 use cirrus_client::v1::Retention;

@@ -44,7 +44,8 @@ pub(super) async fn run(global: &Global, founders: &[String], wait_ms: u64) -> O
     Ok(ExitCode::SUCCESS)
 }
 
-/// Checks that a node is ready. All shards then have leaders, and the cluster has stored its authority and its administrator.
+/// Checks that a node is ready. All shards then have leaders, and the cluster has stored its
+/// authority and its administrator.
 pub(in crate::commands) async fn check_ready(client: &Client) -> Result<(), ClientError> {
     match client.admin().status().await?.not_ready.is_empty() {
         true => Ok(()),

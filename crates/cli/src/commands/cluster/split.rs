@@ -30,7 +30,8 @@ pub(super) async fn run(global: &Global, args: SplitArgs) -> Outcome {
         dry_run: options.dry_run,
     };
     if shard.is_some() {
-        // With the new shard's id in it, the request splits only once, however often it has to be sent.
+        // With the new shard's id in it, the request splits only once, however often it has to be
+        // sent.
         let planned = client
             .admin()
             .split_shards(SplitShardsRequest {

@@ -32,8 +32,8 @@ pub(crate) async fn run(global: &Global, args: VerifyArgs) -> Outcome {
     verdict(&shards)
 }
 
-/// The exit status is 1 if replicas differ, since that is an answer. It is 2 if some could not be compared, since the answer is then
-/// unknown.
+/// The exit status is 1 if replicas differ, since that is an answer. It is 2 if some could not be
+/// compared, since the answer is then unknown.
 fn verdict(shards: &[VerifyResponse]) -> Outcome {
     let named = |outcome: VerifyOutcome| {
         let shards = shards

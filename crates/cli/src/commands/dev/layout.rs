@@ -35,7 +35,8 @@ pub(crate) fn certificates(args: &DevArgs) -> PathBuf {
 }
 
 impl NodePlan {
-    /// Plans the nodes, whose ids count up from 1. They share the machine's processors, and the limit on memory if there is one.
+    /// Plans the nodes, whose ids count up from 1. They share the machine's processors, and the
+    /// limit on memory if there is one.
     pub(crate) fn all(
         args: &DevArgs,
         processors: usize,

@@ -1,8 +1,9 @@
 //! `cirrus dev`: runs a local cluster, with a separate process for each node.
 //!
-//! The nodes are child processes that run `serve`. They stop when this process does: it sends them SIGTERM if it stops normally, and their
-//! standard input ends if it dies. A node that ends by itself is reported, but not restarted, so that you can observe how the cluster
-//! copes. `cirrus dev start-node` starts it again.
+//! The nodes are child processes that run `serve`. They stop when this process does: it sends them
+//! SIGTERM if it stops normally, and their standard input ends if it dies. A node that ends by
+//! itself is reported, but not restarted, so that you can observe how the cluster copes.
+//! `cirrus dev start-node` starts it again.
 
 mod layout;
 mod processes;
@@ -35,7 +36,8 @@ use crate::scheduling::processors;
 
 /// Number of lines to show from the end of a failed node's log.
 const LOG_LINES: usize = 10;
-/// How long a request to start a running node waits for its end, since it may have been killed just before.
+/// How long a request to start a running node waits for its end, since it may have been killed just
+/// before.
 const EXIT_WAIT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(mut args: DevArgs, format: Format) -> Outcome {
@@ -162,7 +164,8 @@ async fn start(plans: &[NodePlan], processes: &mut Processes, node_id: u64) -> S
     ))
 }
 
-/// Creates the certificates of a new secure cluster. A cluster that is resumed stays as it was. Returns the administrator's credentials.
+/// Creates the certificates of a new secure cluster. A cluster that is resumed stays as it was.
+/// Returns the administrator's credentials.
 fn prepare_security(args: &mut DevArgs) -> Result<Credentials, CommandError> {
     let (certificates, first_node) = (layout::certificates(args), args.data_dir.join("node-1"));
     args.encrypt |= first_node.join("keys").exists();
@@ -188,7 +191,8 @@ fn prepare_security(args: &mut DevArgs) -> Result<Credentials, CommandError> {
     })
 }
 
-/// Checks that all ports are free, since an error is easier to understand here than in a node's log.
+/// Checks that all ports are free, since an error is easier to understand here than in a node's
+/// log.
 fn check_ports(plans: &[NodePlan]) -> Result<(), CommandError> {
     for plan in plans {
         for address in [&plan.address, &plan.http_address]
@@ -296,7 +300,8 @@ fn describe(exit: &Exit) -> String {
 }
 
 fn report(text: &str) {
-    // Ignore errors. If standard error is closed, the message is lost, but the cluster keeps running.
+    // Ignore errors. If standard error is closed, the message is lost, but the cluster keeps
+    // running.
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 

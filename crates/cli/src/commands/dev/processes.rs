@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 
 use super::layout::NodePlan;
 
-/// How long a stopping node may take to hand over the leadership of its shards and flush its data. After that, it is killed.
+/// How long a stopping node may take to hand over the leadership of its shards and flush its data.
+/// After that, it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The process of a node.
@@ -22,8 +23,8 @@ struct Process {
     plan: NodePlan,
     pid: u32,
     child: Child,
-    /// The node's standard input, to which nothing is written. It closes when this process ends, however that happens, and the node then
-    /// stops.
+    /// The node's standard input, to which nothing is written. It closes when this process ends,
+    /// however that happens, and the node then stops.
     lifeline: Option<ChildStdin>,
 }
 
@@ -39,7 +40,8 @@ impl Process {
             .open(&plan.log)?;
         let mut child = Command::new(std::env::current_exe()?)
             .args(plan.command_line())
-            // These variables are meant for a single node. Here, all nodes would inherit them, and advertise the same address.
+            // These variables are meant for a single node. Here, all nodes would inherit them, and
+            // advertise the same address.
             .env_remove("CIRRUS_ADVERTISE")
             .env_remove("CIRRUS_JOIN")
             .env_remove("CIRRUS_HTTP_ADVERTISE")
@@ -58,7 +60,8 @@ impl Process {
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
             .stderr(log)
-            // Each node gets its own process group. Ctrl-C then reaches only this process, which shuts the nodes down cleanly.
+            // Each node gets its own process group. Ctrl-C then reaches only this process, which
+            // shuts the nodes down cleanly.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()?;
@@ -144,8 +147,8 @@ impl Processes {
         Some(exit)
     }
 
-    /// Asks all nodes to stop, and waits until they have stopped. Kills the remaining nodes after [`STOP_TIMEOUT`], or as soon as `hurry`
-    /// is ready.
+    /// Asks all nodes to stop, and waits until they have stopped. Kills the remaining nodes after
+    /// [`STOP_TIMEOUT`], or as soon as `hurry` is ready.
     pub(crate) async fn stop(mut self, hurry: impl Future<Output = ()>) {
         self.signal(Signal::SIGTERM);
         let graceful = tokio::time::timeout(STOP_TIMEOUT, async {

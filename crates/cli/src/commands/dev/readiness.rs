@@ -1,4 +1,5 @@
-//! Waits until a local cluster is ready: every node reports that every shard has a leader and all its voters.
+//! Waits until a local cluster is ready: every node reports that every shard has a leader and all
+//! its voters.
 
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Each shard must have this many voters, or one on each node if there are fewer nodes.
 const VOTERS: usize = 3;
 
-/// Waits until the cluster is ready, without a time limit. A progress line shows what is missing. Returns the number of data shards,
-/// and the cluster's id.
+/// Waits until the cluster is ready, without a time limit. A progress line shows what is missing.
+/// Returns the number of data shards, and the cluster's id.
 pub(crate) async fn wait(nodes: &[NodePlan], credentials: &Credentials) -> (u32, String) {
     let progress = ProgressBar::new_spinner()
         .with_style(ProgressStyle::default_spinner())
@@ -32,7 +33,8 @@ pub(crate) async fn wait(nodes: &[NodePlan], credentials: &Credentials) -> (u32,
     ready
 }
 
-/// Returns the number of data shards and the cluster's id if the cluster is ready. Otherwise, the error says what is missing.
+/// Returns the number of data shards and the cluster's id if the cluster is ready. Otherwise, the
+/// error says what is missing.
 async fn look(nodes: &[NodePlan], credentials: &Credentials) -> Result<(u32, String), String> {
     let config = ClientConfig {
         timeout: Duration::from_secs(1),

@@ -71,7 +71,8 @@ fn find(data_dir: Option<&Path>) -> Result<DevConnection, String> {
         .ok_or_else(|| "found no running `cirrus dev`".to_owned())
 }
 
-/// Succeeds once the node answers. It need not have a leader, because the other nodes may still be down.
+/// Succeeds once the node answers. It need not have a leader, because the other nodes may still be
+/// down.
 async fn check_ready(cluster: &DevCluster, node_id: u64) -> Result<(), String> {
     let address = cluster
         .endpoints

@@ -1,4 +1,5 @@
-//! Finds the users whom a request or a procedure has changed, and for each the moment before the first such change.
+//! Finds the users whom a request or a procedure has changed, and for each the moment before the
+//! first such change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,10 +20,12 @@ const SEARCHED_MS: u64 = 24 * 3600 * 1000;
 /// A data shard's clock may be behind the catalog's.
 const SKEW_MS: u64 = 10_000;
 
-/// Follows whether a user's data contains one of the changes that are to be undone. A restore may take them out, or bring them back.
+/// Follows whether a user's data contains one of the changes that are to be undone. A restore may
+/// take them out, or bring them back.
 #[derive(Default)]
 struct Damage {
-    /// The changes that have altered the answer, in their order, each with its time and the answer from then on.
+    /// The changes that have altered the answer, in their order, each with its time and the answer
+    /// from then on.
     turns: Vec<(ChangeAddress, u64, Option<Moment>)>,
 }
 
@@ -51,7 +54,8 @@ impl Damage {
     }
 }
 
-/// Unless users are named, leaves out those whom a restore has rid of these changes, so that a repetition undoes no new writes.
+/// Unless users are named, leaves out those whom a restore has rid of these changes, so that a
+/// repetition undoes no new writes.
 pub(super) async fn find_moments(
     client: &Client,
     named: &BTreeSet<Bytes>,
@@ -151,7 +155,8 @@ pub(super) async fn find_moments(
     Ok(users)
 }
 
-/// Returns when the version in "library@version" or "library@version.function" was uploaded; `None` if there is no such version.
+/// Returns when the version in "library@version" or "library@version.function" was uploaded; `None`
+/// if there is no such version.
 async fn upload_time(client: &Client, procedure: &str) -> Result<Option<u64>, ClientError> {
     let library = procedure
         .split_once('.')

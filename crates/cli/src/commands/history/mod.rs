@@ -85,7 +85,8 @@ pub(super) async fn run(global: &Global, args: HistoryArgs) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Passes on the changes from a time until now. Returns the time from which they are complete if that is later, and otherwise 0.
+/// Passes on the changes from a time until now. Returns the time from which they are complete if
+/// that is later, and otherwise 0.
 async fn read_since(
     client: &Client,
     request: FollowRequest,

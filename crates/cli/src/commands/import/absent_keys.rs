@@ -1,8 +1,10 @@
 //! Writes the keys that have no value yet, and leaves all other keys unchanged.
 //!
-//! When an interrupted import is repeated, the cluster already has the first keys, and lacks all later ones. For most batches, two
-//! transactions are therefore enough. The first writes the batch if none of its keys exists. If it wrote nothing, the second checks whether
-//! all of the keys exist. A batch that contains both kinds of keys is halved until each part contains only one kind, or is small.
+//! When an interrupted import is repeated, the cluster already has the first keys, and lacks all
+//! later ones. For most batches, two transactions are therefore enough. The first writes the batch
+//! if none of its keys exists. If it wrote nothing, the second checks whether all of the keys
+//! exist. A batch that contains both kinds of keys is halved until each part contains only one
+//! kind, or is small.
 
 use cirrus_client::v1::{
     Compare, PutRequest, TransactOperation, TransactRequest, compare, transact_operation,
@@ -45,7 +47,8 @@ pub(super) async fn store(client: &Client, pairs: Vec<Numbered>) -> Result<Store
     Ok(stored)
 }
 
-/// Writes all keys and returns true. If any key has a value or cannot be stored, writes none and returns false.
+/// Writes all keys and returns true. If any key has a value or cannot be stored, writes none and
+/// returns false.
 async fn put_if_all_are_absent(
     client: &Client,
     requests: &[PutRequest],
@@ -61,8 +64,8 @@ async fn are_all_present(client: &Client, requests: &[PutRequest]) -> Result<boo
     transact(client, compare::Operator::Greater, requests, Vec::new()).await
 }
 
-/// Compares the version of each key with 0, which is the version of a key without a value. If `operator` holds for all keys, runs the
-/// operations in `success`, and returns true.
+/// Compares the version of each key with 0, which is the version of a key without a value. If
+/// `operator` holds for all keys, runs the operations in `success`, and returns true.
 async fn transact(
     client: &Client,
     operator: compare::Operator,

@@ -1,4 +1,5 @@
-//! Imports databases from SQLite files, or from SPHiveDB's files, each of which contains many databases.
+//! Imports databases from SQLite files, or from SPHiveDB's files, each of which contains many
+//! databases.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
@@ -20,10 +21,12 @@ use crate::sqlite_file;
 
 /// Number of files sent at the same time. A node accepts this many by default (`sql.imports`).
 const IMPORTS_AT_ONCE: usize = 4;
-/// Number of attempts to send a file, and the pause after the first attempt. Later pauses are longer.
+/// Number of attempts to send a file, and the pause after the first attempt. Later pauses are
+/// longer.
 const ATTEMPTS: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(250);
-/// How long to wait for another import of the same database. After this time without progress, the cluster lets a new one replace it.
+/// How long to wait for another import of the same database. After this time without progress, the
+/// cluster lets a new one replace it.
 const BUSY_WAIT_MAX: Duration =
     Duration::from_millis(cirrus_proto::limits::IMPORT_ABANDONED_AFTER_MS);
 
@@ -46,7 +49,8 @@ impl Content for DatabaseFile {
     }
 }
 
-/// The databases below a directory, sorted by the paths of their files, so that a repeated import gives them the same numbers.
+/// The databases below a directory, sorted by the paths of their files, so that a repeated import
+/// gives them the same numbers.
 pub(super) struct DatabaseFiles {
     directory: PathBuf,
     pattern: PathPattern,
@@ -68,7 +72,8 @@ impl DatabaseFiles {
         migration: u64,
     ) -> Result<Self, String> {
         let (mut paths, mut others) = (Vec::new(), 0);
-        // Each folder comes with the real paths of those around it, since links may lead back to these.
+        // Each folder comes with the real paths of those around it, since links may lead back to
+        // these.
         let mut folders = vec![(PathBuf::new(), Vec::new())];
         while let Some((folder, mut around)) = folders.pop() {
             let place = directory.join(&folder);
@@ -198,7 +203,8 @@ impl Databases {
             file,
             migration,
         } = content;
-        // SQLite treats an empty file as an empty database, and Cirrus treats a missing database as empty. So there is nothing to send.
+        // SQLite treats an empty file as an empty database, and Cirrus treats a missing database as
+        // empty. So there is nothing to send.
         if file.is_empty() {
             return Ok(true);
         }

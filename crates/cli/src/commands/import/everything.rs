@@ -107,7 +107,8 @@ impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>, C: Sink<Collection>> S
     }
 }
 
-/// Only a cluster can check definitions, since they depend on each other. A dry run has checked their fields.
+/// Only a cluster can check definitions, since they depend on each other. A dry run has checked
+/// their fields.
 impl Sink<Line> for Checks {
     async fn store(&self, lines: Vec<(u64, Line)>) -> Result<Stored, ClientError> {
         Ok(Stored {

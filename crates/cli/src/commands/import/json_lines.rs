@@ -1,4 +1,5 @@
-//! Reads the JSON lines of `cirrus export` or `GET /v1/keys`, or the array of `cirrus scan -o json`, which has one element per line.
+//! Reads the JSON lines of `cirrus export` or `GET /v1/keys`, or the array of
+//! `cirrus scan -o json`, which has one element per line.
 
 use std::path::Path;
 
@@ -169,7 +170,8 @@ fn pair(value: Value) -> Result<Pair, String> {
     }
 }
 
-/// Removes the field `{name}`, which contains text, or the field `{name}_base64`, and returns the field's bytes.
+/// Removes the field `{name}`, which contains text, or the field `{name}_base64`, and returns the
+/// field's bytes.
 fn bytes(fields: &mut Map<String, Value>, name: &str) -> Result<Bytes, String> {
     let encoded_name = format!("{name}_base64");
     match (fields.remove(name), fields.remove(&encoded_name)) {

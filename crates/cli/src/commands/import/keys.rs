@@ -15,7 +15,8 @@ use super::source::{Content, Sink, Stored};
 use crate::moments::now_ms;
 use crate::output::cell;
 
-/// Maximum number of operations in a batch, and maximum total size of their keys and values. A larger pair gets its own batch.
+/// Maximum number of operations in a batch, and maximum total size of their keys and values. A
+/// larger pair gets its own batch.
 const BATCH_OPERATIONS: usize = 512;
 const BATCH_BYTES: usize = 512 * 1024;
 
@@ -96,7 +97,8 @@ impl Keys {
                         stored.refuse(number, &pair, error.clone());
                     }
                 }
-                // One of the pairs cannot be stored, so the cluster has stored none. Halve the batch until that pair is alone.
+                // One of the pairs cannot be stored, so the cluster has stored none. Halve the
+                // batch until that pair is alone.
                 Err(_) => {
                     let second = batch.split_off(batch.len() / 2);
                     batches.extend([second, batch]);
@@ -109,7 +111,8 @@ impl Keys {
     async fn put(&self, mut requests: Vec<PutRequest>) -> Result<(), ClientError> {
         match (requests.pop(), requests.is_empty()) {
             (None, _) => Ok(()),
-            // Send a single pair as a put. The error of a batch would also name the operation's number, which means nothing to the user.
+            // Send a single pair as a put. The error of a batch would also name the operation's
+            // number, which means nothing to the user.
             (Some(only), true) => self.client.raw().send(only).await.map(drop),
             (Some(last), false) => {
                 requests.push(last);
@@ -128,7 +131,8 @@ impl Keys {
         }
     }
 
-    /// Groups the pairs by shard, so that no batch needs locks, and writes to all shards in parallel.
+    /// Groups the pairs by shard, so that no batch needs locks, and writes to all shards in
+    /// parallel.
     async fn store_by_shard(&self, pairs: Vec<Numbered>) -> Result<Stored, ClientError> {
         let map = self
             .client
@@ -161,7 +165,8 @@ impl Sink<Pair> for Keys {
         if !self.if_absent {
             return self.store_by_shard(pairs).await;
         }
-        // If a key occurs several times, keep its first value that can be stored. Therefore store each repeated key in a later round.
+        // If a key occurs several times, keep its first value that can be stored. Therefore store
+        // each repeated key in a later round.
         let (mut stored, mut left) = (Stored::default(), pairs);
         while !left.is_empty() {
             let mut keys = HashSet::new();
@@ -177,7 +182,8 @@ impl Sink<Pair> for Keys {
 
 /// Returns whether the request itself is wrong. Sending it again would not help.
 pub(super) fn is_refused(error: &ClientError) -> bool {
-    // Below feature level 3, a split can separate a batch's keys. If it had been stored before that, it would have got its reply again.
+    // Below feature level 3, a split can separate a batch's keys. If it had been stored before
+    // that, it would have got its reply again.
     let had_no_effect = !error.outcome_unknown || error.reason() == Some(Reason::CrossShard);
     had_no_effect
         && error
@@ -203,7 +209,8 @@ pub(super) fn batches(pairs: Vec<Numbered>) -> Vec<Vec<Numbered>> {
     batches
 }
 
-/// Takes the next batch. If a split has separated its keys in the meantime, takes only those in the shard of the first.
+/// Takes the next batch. If a split has separated its keys in the meantime, takes only those in the
+/// shard of the first.
 pub(super) fn next_batch(
     batches: &mut Vec<Vec<Numbered>>,
     map: Option<ShardMap>,

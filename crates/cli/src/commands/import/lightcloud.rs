@@ -1,5 +1,6 @@
-//! Converts LightCloud's lists and counters from the format that its clients use to the format of the shipped library `lightcloud`, which
-//! is described in `crates/data/lua-tyrant/src/lightcloud.luau`.
+//! Converts LightCloud's lists and counters from the format that its clients use to the format of
+//! the shipped library `lightcloud`, which is described in
+//! `crates/data/lua-tyrant/src/lightcloud.luau`.
 //!
 //! | in LightCloud | here |
 //! | --- | --- |
@@ -92,7 +93,8 @@ fn place(kind: &str, name: &[u8]) -> Result<Vec<u8>, String> {
     Ok([b"lc.", kind.as_bytes(), b".{", name, b"}"].concat())
 }
 
-/// Converts a list, and removes duplicates. The library's lists have none, but some of LightCloud's do because of a bug.
+/// Converts a list, and removes duplicates. The library's lists have none, but some of LightCloud's
+/// do because of a bug.
 fn list(elements: &[u8]) -> Bytes {
     let mut known = HashSet::new();
     let mut out = vec![1];
@@ -109,7 +111,8 @@ fn list(elements: &[u8]) -> Bytes {
     out.into()
 }
 
-/// Converts a whole number. LightCloud wrote numbers of more than 14 digits as `1.2345678901235e+16`.
+/// Converts a whole number. LightCloud wrote numbers of more than 14 digits as
+/// `1.2345678901235e+16`.
 fn counter(text: &[u8]) -> Option<Bytes> {
     let text = std::str::from_utf8(text).ok()?;
     if let Ok(whole) = text.parse::<i64>() {

@@ -1,13 +1,15 @@
-//! `cirrus import …` imports data from the files of other systems, and from exports of other clusters.
+//! `cirrus import …` imports data from the files of other systems, and from exports of other
+//! clusters.
 //!
 //! ```text
 //! Source ──► windows ──► Sink
 //! a thread that reads    stores a window at a time, and says what it refuses
 //! ```
 //!
-//! Each kind of source has its own module. A window is a group of consecutive entries. Windows limit memory use, and make progress easy to
-//! describe: everything up to the end of the last stored window is done, and `--skip` continues from there. An import that was killed
-//! cannot report how far it got. It must be repeated from the start, which writes the same values again.
+//! Each kind of source has its own module. A window is a group of consecutive entries. Windows
+//! limit memory use, and make progress easy to describe: everything up to the end of the last
+//! stored window is done, and `--skip` continues from there. An import that was killed cannot
+//! report how far it got. It must be repeated from the start, which writes the same values again.
 
 mod absent_keys;
 mod checks;

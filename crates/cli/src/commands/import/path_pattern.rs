@@ -13,8 +13,9 @@ pub(super) struct PathPattern {
     pub(super) of_tokyo_cabinet: bool,
 }
 
-/// The regular expression for each field of a pattern. No field contains a slash. If a path matches in several ways, the fields on the left
-/// are as short as possible, except that a dbfile gets as many digits as possible.
+/// The regular expression for each field of a pattern. No field contains a slash. If a path matches
+/// in several ways, the fields on the left are as short as possible, except that a dbfile gets as
+/// many digits as possible.
 const FIELDS: [(&str, &str); 4] = [
     (r"\{user\}", "(?<user>[^/]+?)"),
     (r"\{dbname\}", "(?<dbname>[^/]+?)"),
@@ -71,7 +72,8 @@ impl PathPattern {
         })
     }
 
-    /// Returns the database at a path, or `None` if the path does not match the pattern. The user is empty if the pattern has none.
+    /// Returns the database at a path, or `None` if the path does not match the pattern. The user
+    /// is empty if the pattern has none.
     pub(super) fn database(&self, path: &[u8]) -> Option<Result<SqlDatabase, String>> {
         self.expression
             .captures(path)

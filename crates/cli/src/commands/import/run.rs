@@ -1,4 +1,5 @@
-//! Stores a source's windows in a sink, one after the other, until the source ends, an error occurs, or a signal arrives.
+//! Stores a source's windows in a sink, one after the other, until the source ends, an error
+//! occurs, or a signal arrives.
 
 use std::process::ExitCode;
 
@@ -52,7 +53,8 @@ pub(super) async fn run<S: Source>(
     })
 }
 
-/// Stores a window. The first Ctrl-C or SIGTERM does not interrupt this, so that the import can report how far it got. The second one does.
+/// Stores a window. The first Ctrl-C or SIGTERM does not interrupt this, so that the import can
+/// report how far it got. The second one does.
 async fn store<T>(
     sink: &impl Sink<T>,
     entries: Vec<(u64, T)>,

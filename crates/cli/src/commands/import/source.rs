@@ -1,10 +1,12 @@
-//! The interfaces between an import's source, from which it reads, and its sink, to which it writes.
+//! The interfaces between an import's source, from which it reads, and its sink, to which it
+//! writes.
 
 use cirrus_client::ClientError;
 
 use crate::failure::CommandError;
 
-/// Maximum size of a line, record or file that is read into memory, in bytes. No cluster stores anything that large.
+/// Maximum size of a line, record or file that is read into memory, in bytes. No cluster stores
+/// anything that large.
 pub(super) const ENTRY_BYTES_MAX: u64 = 128 * 1024 * 1024;
 
 /// Reads entries.
@@ -17,16 +19,19 @@ pub(super) trait Source: Send + 'static {
     /// Returns the word to use for an entry in messages, such as "line".
     fn unit(&self) -> &'static str;
 
-    /// Returns the next entry, or `None` after the last one. Fails if the rest of the source cannot be read.
+    /// Returns the next entry, or `None` after the last one. Fails if the rest of the source cannot
+    /// be read.
     fn next(&mut self) -> Result<Option<Entry<Self::Content>>, String>;
 
-    /// Returns how much has been read, and the total if it is known. Only the progress line uses this.
+    /// Returns how much has been read, and the total if it is known. Only the progress line uses
+    /// this.
     fn progress(&self) -> (u64, Option<u64>);
 }
 
 /// A line, a record or a file.
 pub(super) struct Entry<T> {
-    /// The entry's number, counted from 1. Some numbers may be missing, for example those of empty lines.
+    /// The entry's number, counted from 1. Some numbers may be missing, for example those of empty
+    /// lines.
     pub(super) number: u64,
     /// The content, or the reason why it cannot be read.
     pub(super) content: Result<T, String>,
@@ -43,7 +48,8 @@ pub(super) trait Content: Send + 'static {
 
 /// Stores entries.
 pub(super) trait Sink<T> {
-    /// Stores numbered entries. Fails if the cluster cannot store them now. Even then, some of them may have been stored.
+    /// Stores numbered entries. Fails if the cluster cannot store them now. Even then, some of them
+    /// may have been stored.
     async fn store(&self, entries: Vec<(u64, T)>) -> Result<Stored, ClientError>;
 }
 

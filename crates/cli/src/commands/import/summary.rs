@@ -1,4 +1,5 @@
-//! Counts what an import does, and reports it: the progress, the refused entries, the totals, and how far an interrupted import got.
+//! Counts what an import does, and reports it: the progress, the refused entries, the totals, and
+//! how far an interrupted import got.
 
 use std::time::Instant;
 
@@ -40,7 +41,8 @@ impl Summary {
         }
     }
 
-    /// Counts a window, and reports its refused entries. Without `--keep-going`, fails with the last of them.
+    /// Counts a window, and reports its refused entries. Without `--keep-going`, fails with the
+    /// last of them.
     pub(super) fn add(
         &mut self,
         mut stored: Stored,

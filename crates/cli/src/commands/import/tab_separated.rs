@@ -98,7 +98,8 @@ fn unescaped(bytes: &[u8]) -> Result<Vec<u8>, String> {
     Ok(out)
 }
 
-/// Decodes bytes that are written as two hexadecimal digits each, with any number of spaces between them.
+/// Decodes bytes that are written as two hexadecimal digits each, with any number of spaces between
+/// them.
 fn from_hex(text: &[u8]) -> Result<Vec<u8>, String> {
     let mut out = Vec::with_capacity(text.len() / 2);
     for run in text.split(|byte| *byte == b' ') {

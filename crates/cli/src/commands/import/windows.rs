@@ -26,7 +26,8 @@ pub(super) struct Window<T> {
     pub(super) end: Option<Result<(), String>>,
 }
 
-/// Starts a thread that reads the entries after number `skip`. Without `keep_going`, an entry that cannot be read ends its window.
+/// Starts a thread that reads the entries after number `skip`. Without `keep_going`, an entry that
+/// cannot be read ends its window.
 pub(super) fn read<S: Source>(
     mut source: S,
     skip: u64,

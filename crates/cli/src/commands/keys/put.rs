@@ -49,7 +49,8 @@ pub(super) fn condition_failed(found_version: u64) -> CommandError {
     CommandError::from(ClientError::from(Failure::condition_failed(found_version))).into_answer()
 }
 
-/// Returns the value for an argument. `-` stands for standard input, and `@FILE` for the contents of a file.
+/// Returns the value for an argument. `-` stands for standard input, and `@FILE` for the contents
+/// of a file.
 fn value(argument: Bytes) -> Result<Bytes, CommandError> {
     if argument == "-" {
         let mut value = Vec::new();

@@ -12,7 +12,8 @@ use crate::arguments::{Format, Global, ScanArgs};
 use crate::failure::Outcome;
 use crate::output::{self, argument_bytes, shell_cell};
 
-/// Maximum number of pairs whose columns are aligned together. The limit keeps long scans from using too much memory.
+/// Maximum number of pairs whose columns are aligned together. The limit keeps long scans from
+/// using too much memory.
 const TABLE_ROWS: usize = 1000;
 
 pub(crate) async fn run(global: &Global, args: ScanArgs) -> Outcome {
@@ -69,7 +70,8 @@ fn row(pair: &KeyValuePair, keys_only: bool) -> Vec<String> {
     row
 }
 
-/// Prints the pairs as one JSON array, one element per line, as they arrive. After an error, the array is incomplete.
+/// Prints the pairs as one JSON array, one element per line, as they arrive. After an error, the
+/// array is incomplete.
 async fn print_array(mut pairs: Pairs, keys_only: bool) -> Outcome {
     let mut stdout = io::BufWriter::new(io::stdout());
     let mut separator = "[\n";

@@ -90,8 +90,8 @@ impl Api {
 
     /// Creates an object. Fails if it exists with other contents.
     ///
-    /// A role can limit this server-side apply to one name, which it cannot do for a plain POST. Since each request has a new field
-    /// manager, it conflicts with every earlier one.
+    /// A role can limit this server-side apply to one name, which it cannot do for a plain POST.
+    /// Since each request has a new field manager, it conflicts with every earlier one.
     pub(super) async fn create(&self, object: &Value) -> Result<Value, ApiError> {
         self.patch(
             object,
@@ -111,7 +111,8 @@ impl Api {
         .await
     }
 
-    /// Changes the given fields of an object, and removes those that are null. With a `resourceVersion`, fails if that is outdated.
+    /// Changes the given fields of an object, and removes those that are null. With a
+    /// `resourceVersion`, fails if that is outdated.
     pub(super) async fn merge(&self, object: &Value) -> Result<Value, ApiError> {
         self.patch(object, "", "merge-patch+json").await
     }

@@ -1,4 +1,5 @@
-//! The two objects with a cluster's credentials. Helm owns neither, so they outlive `helm uninstall`, as the volumes do.
+//! The two objects with a cluster's credentials. Helm owns neither, so they outlive
+//! `helm uninstall`, as the volumes do.
 //!
 //! | object | files | for |
 //! | --- | --- | --- |
@@ -68,8 +69,9 @@ pub(super) fn decode(secret: &Value) -> io::Result<TempDir> {
     Ok(directory)
 }
 
-/// Whether a node answers at one of the endpoints, whatever it thinks of this command's credentials. A proxy that only accepts the
-/// connection does not count, so this trusts a made-up authority, and sees whether a handshake fails over the node's certificate.
+/// Whether a node answers at one of the endpoints, whatever it thinks of this command's
+/// credentials. A proxy that only accepts the connection does not count, so this trusts a made-up
+/// authority, and sees whether a handshake fails over the node's certificate.
 pub(super) async fn any_node_runs(global: &Global) -> Result<bool, CommandError> {
     let directory = TempDir::new()?;
     let files = Files::at(directory.path());
@@ -96,7 +98,8 @@ pub(super) fn refused(stateful_set: &str, problem: &str) -> CommandError {
     ))
 }
 
-/// Prints both objects with a new certificate, for after a rotation of the authority, or the loss of the Secret.
+/// Prints both objects with a new certificate, for after a rotation of the authority, or the loss
+/// of the Secret.
 pub(super) async fn print(global: &Global, stateful_set: &str) -> Result<(), CommandError> {
     let (key, directory) = (NewKey::generate()?, TempDir::new()?);
     let (account, public_key) = (ADMINISTRATOR.to_owned(), key.public.clone());

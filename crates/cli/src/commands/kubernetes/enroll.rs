@@ -1,4 +1,5 @@
-//! `cirrus kubernetes enroll`: prepares a pod's volume, so that `cirrus serve` needs neither an id nor a secret.
+//! `cirrus kubernetes enroll`: prepares a pod's volume, so that `cirrus serve` needs neither an id
+//! nor a secret.
 //!
 //! | the volume | the Secret | what happens |
 //! | --- | --- | --- |
@@ -34,7 +35,8 @@ pub(super) async fn run(global: &Global, pod: &Pod, data_dir: &Path) -> Result<(
     let administrator = Tls::load(Files::at(&secret))?.certificate();
     let expected = administrator.as_ref().and_then(Certificate::cluster_id);
     match cirrus_server::directory_owner(data_dir)? {
-        // Either of the two may be the wrong one, so the node starts. Nodes of different clusters refuse each other.
+        // Either of the two may be the wrong one, so the node starts. Nodes of different clusters
+        // refuse each other.
         Some((cluster_id, node_id)) if Some(cluster_id.as_str()) != expected => {
             return Ok(output::line(format!(
                 "This volume has node {node_id} of cluster {cluster_id}, but the Secret is for \
@@ -79,7 +81,8 @@ async fn removed_node_ids(client: &Client) -> Result<Vec<u64>, ClientError> {
         .removed_node_ids)
 }
 
-/// Whether the cluster says so. A removed node that starts anyway does no harm: the others refuse it.
+/// Whether the cluster says so. A removed node that starts anyway does no harm: the others refuse
+/// it.
 async fn was_removed(global: &Global, node_id: u64) -> bool {
     let asked = tokio::time::timeout(CHECK_TIMEOUT, async {
         removed_node_ids(&global.client().await?).await
@@ -95,7 +98,8 @@ async fn was_removed(global: &Global, node_id: u64) -> bool {
     false
 }
 
-/// Keeps the last removed node's files, since a node that a recovery has given up may have writes that no other has.
+/// Keeps the last removed node's files, since a node that a recovery has given up may have writes
+/// that no other has.
 fn set_aside(data_dir: &Path, node_id: u64) -> io::Result<()> {
     let aside = data_dir.with_extension("removed");
     remove_directory(&aside)?;

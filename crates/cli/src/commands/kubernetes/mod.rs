@@ -1,4 +1,5 @@
-//! `cirrus kubernetes`: what a StatefulSet cannot do by itself (docs/decisions/0072). The Helm chart only calls these commands.
+//! `cirrus kubernetes`: what a StatefulSet cannot do by itself (docs/decisions/0072). The Helm
+//! chart only calls these commands.
 //!
 //! ```text
 //! helm install ─► Job: setup ─► Secret NAME-admin, with the authority's key
@@ -11,7 +12,8 @@
 //!
 //! Invariants:
 //! - Every command may be interrupted and repeated.
-//! - A cluster is only created while the Secret has the authority's key, so one set of credentials never serves two clusters.
+//! - A cluster is only created while the Secret has the authority's key, so one set of credentials
+//!   never serves two clusters.
 //! - No command deletes the data of a node that the cluster still counts on.
 
 mod api;
@@ -54,7 +56,8 @@ pub(super) async fn run(global: &Global, command: KubernetesCommand) -> Outcome 
     Ok(ExitCode::SUCCESS)
 }
 
-/// Repeats a step until it succeeds, and says why it has not. If the command failed instead, Kubernetes would pause for up to five minutes.
+/// Repeats a step until it succeeds, and says why it has not. If the command failed instead,
+/// Kubernetes would pause for up to five minutes.
 async fn persist<T>(attempt: impl AsyncFn() -> Result<T, CommandError>) -> Result<T, CommandError> {
     retry_while(
         |_| true,

@@ -1,6 +1,7 @@
 //! The pods of a StatefulSet, and the ids of their nodes.
 //!
-//! The pod with ordinal 3 is node 4. If that node was removed, its id cannot be used again, so the pod's next node is 104, and then 204.
+//! The pod with ordinal 3 is node 4. If that node was removed, its id cannot be used again, so the
+//! pod's next node is 104, and then 204.
 
 use crate::failure::CommandError;
 

@@ -1,6 +1,8 @@
-//! `cirrus kubernetes pre-stop`: holds a pod's end back until it does no harm. Kubernetes waits for this until the grace period is over.
+//! `cirrus kubernetes pre-stop`: holds a pod's end back until it does no harm. Kubernetes waits for
+//! this until the grace period is over.
 //!
-//! A readiness probe cannot do that: a StatefulSet replaces its last pod even while an earlier one is down, and removes pods unasked.
+//! A readiness probe cannot do that: a StatefulSet replaces its last pod even while an earlier one
+//! is down, and removes pods unasked.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -23,7 +25,8 @@ use crate::output;
 use crate::target::DEFAULT_ENDPOINT;
 
 const PAUSE: Duration = Duration::from_millis(500);
-/// A node that has not been ready for this long stops without further checks. It serves nobody, and its restart may be the repair.
+/// A node that has not been ready for this long stops without further checks. It serves nobody, and
+/// its restart may be the repair.
 const UNREADY_MAX: Duration = Duration::from_secs(10);
 
 /// The state of one pod's end.
@@ -74,7 +77,8 @@ impl Stop<'_> {
         match self.replicas().await {
             Ok(0) => return None,
             Ok(replicas) => self.is_surplus = self.pod.ordinal >= replicas,
-            // Without an answer, a shrinking StatefulSet looks like a restart, after which several pods would be gone for good.
+            // Without an answer, a shrinking StatefulSet looks like a restart, after which several
+            // pods would be gone for good.
             Err(error) => {
                 return Some(format!(
                     "Kubernetes does not say whether it returns: {}",
@@ -108,7 +112,8 @@ impl Stop<'_> {
         }
     }
 
-    /// Returns how many pods there will be. If the StatefulSet or the pod's rights are gone, the chart is being uninstalled.
+    /// Returns how many pods there will be. If the StatefulSet or the pod's rights are gone, the
+    /// chart is being uninstalled.
     async fn replicas(&self) -> Result<u64, ApiError> {
         match self.api.get("StatefulSet", &self.pod.stateful_set).await {
             Ok(Some(set)) if set["metadata"]["deletionTimestamp"].is_null() => {

@@ -1,6 +1,8 @@
-//! `cirrus kubernetes pre-upgrade`: runs with the new version before Helm changes anything. If it fails, Helm gives up.
+//! `cirrus kubernetes pre-upgrade`: runs with the new version before Helm changes anything. If it
+//! fails, Helm gives up.
 //!
-//! Helm may also fail after this. So a node that runs is only drained here, which can be undone, and its pod removes it when it ends.
+//! Helm may also fail after this. So a node that runs is only drained here, which can be undone,
+//! and its pod removes it when it ends.
 
 use std::path::Path;
 
@@ -44,7 +46,8 @@ pub(super) async fn run(
         Err(error) if credentials::any_node_runs(global).await? => {
             return Err(credentials::refused(name, &error.message));
         }
-        // The upgrade may be what repairs the cluster. Each pod still checks for itself before it stops.
+        // The upgrade may be what repairs the cluster. Each pod still checks for itself before it
+        // stops.
         other => {
             let problem = other.map_or_else(|error| error.message, |(status, _)| status.not_ready);
             return Ok(output::line(format!(
@@ -74,7 +77,8 @@ pub(super) async fn run(
     Ok(output::line("The upgrade can begin.")?)
 }
 
-/// The cluster itself would only refuse the node that is one too many, after it has begun to drain the others.
+/// The cluster itself would only refuse the node that is one too many, after it has begun to drain
+/// the others.
 async fn check_enough(client: &Client, staying: usize) -> Result<(), CommandError> {
     let settings = client
         .admin()

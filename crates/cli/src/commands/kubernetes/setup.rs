@@ -1,4 +1,5 @@
-//! `cirrus kubernetes setup`: creates the credentials and the cluster once, and keeps the backups as the chart's values say.
+//! `cirrus kubernetes setup`: creates the credentials and the cluster once, and keeps the backups
+//! as the chart's values say.
 
 use cirrus_client::Client;
 use cirrus_client::v1::{BackupSchedule, CreateBackupRequest, InitClusterRequest};
@@ -43,7 +44,8 @@ pub(super) async fn run(
                 .await?;
             output::line(format!("Created cluster {}.", cluster.cluster_id))?;
         }
-        // Applications can only trust the cluster from here on, when no second one can have its authority any more.
+        // Applications can only trust the cluster from here on, when no second one can have its
+        // authority any more.
         api.apply(&credentials::config_map(name, directory.path())?)
             .await?;
         match &backups.backup_url {
@@ -87,7 +89,8 @@ async fn set_up_backups(
         url: url.to_owned(),
         ..Default::default()
     };
-    // The cluster has written to the new place by the time it answers, so a wrong URL does not cost it the old archive.
+    // The cluster has written to the new place by the time it answers, so a wrong URL does not cost
+    // it the old archive.
     if !client
         .admin()
         .create_backup(request.clone())

@@ -1,7 +1,9 @@
-//! Lets pods that are deleted together stop one after the other. Otherwise, each would find all others healthy, and all would stop.
+//! Lets pods that are deleted together stop one after the other. Otherwise, each would find all
+//! others healthy, and all would stop.
 //!
-//! The Lease `NAME-stop` names the last pod that was allowed to stop. It is held for as long as that pod terminates, so it needs no clock.
-//! A pod finds it free, checks the cluster, and then takes it, which fails if another pod has done so in between.
+//! The Lease `NAME-stop` names the last pod that was allowed to stop. It is held for as long as
+//! that pod terminates, so it needs no clock. A pod finds it free, checks the cluster, and then
+//! takes it, which fails if another pod has done so in between.
 
 use serde_json::{Value, json};
 

@@ -20,7 +20,8 @@ use crate::failure::{CommandError, Outcome};
 use crate::json_arguments;
 use crate::output::{self, argument_bytes, cell, insert_bytes};
 
-/// Calls a procedure. With text output, only the result goes to standard output; the details of a dry run or trace go to standard error.
+/// Calls a procedure. With text output, only the result goes to standard output; the details of a
+/// dry run or trace go to standard error.
 pub(super) async fn run(global: &Global, arguments: CallArguments) -> Outcome {
     let (dry_run, traced) = (arguments.dry_run, arguments.trace);
     let answer = global
@@ -253,7 +254,8 @@ fn effects(dry_run: &DryRun) -> Table {
     table
 }
 
-/// Returns the library version that ran, the CPU time and memory that the call used, and the call's steps if they were requested.
+/// Returns the library version that ran, the CPU time and memory that the call used, and the call's
+/// steps if they were requested.
 fn details(answer: &CallResponse, with_steps: bool) -> Map<String, Value> {
     let mut object = Map::new();
     object.insert(

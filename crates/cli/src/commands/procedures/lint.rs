@@ -85,8 +85,8 @@ pub(super) fn run(format: Format, paths: &[PathBuf]) -> Outcome {
     })
 }
 
-/// Lints a source, and returns the warnings. If the syntax is valid but an upload would refuse the source, adds a warning that gives the
-/// reason.
+/// Lints a source, and returns the warnings. If the syntax is valid but an upload would refuse the
+/// source, adds a warning that gives the reason.
 fn warnings(name: &str, source: &[u8]) -> Vec<Warning> {
     if is_test(name) {
         return cirrus_lua_tools::lint_test(source);
@@ -98,8 +98,8 @@ fn warnings(name: &str, source: &[u8]) -> Vec<Warning> {
     {
         return warnings;
     }
-    // An upload also needs the sources of required libraries, which only a server has. Ignore failures that occur because these are
-    // missing.
+    // An upload also needs the sources of required libraries, which only a server has. Ignore
+    // failures that occur because these are missing.
     let resolve = |name: &str, _: Option<u64>| -> Result<Vec<LibrarySource>, Failure> {
         Err(Failure::new(
             Reason::LibraryNotFound,

@@ -35,7 +35,8 @@ pub(super) async fn run(global: &Global, args: LogsArgs) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints log lines, and how many were dropped, to standard output; explanations go to standard error.
+/// Prints log lines, and how many were dropped, to standard output; explanations go to standard
+/// error.
 fn print(event: LogEvent, lost: &mut BTreeSet<u64>) -> std::io::Result<()> {
     match event {
         LogEvent::Line(line) => output::line(text(&line))?,

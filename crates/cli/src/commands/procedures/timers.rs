@@ -95,7 +95,8 @@ async fn change(
     while left > 0 {
         request.page_size = left.min(PAGE_SIZE) as u32;
         let mut page = client.admin().list_timers(request.clone()).await?;
-        // A timer that keeps setting itself is a new one by the time of the change. It is still meant, unless its state was.
+        // A timer that keeps setting itself is a new one by the time of the change. It is still
+        // meant, unless its state was.
         if action == TimerAction::Drop && request.state() == TimerState::Unspecified {
             let is_timer =
                 |timer: &&mut Timer| timer.id.as_ref().is_some_and(|id| id.receiver.is_empty());

@@ -1,4 +1,5 @@
-//! `cirrus proc types`: type definitions for editors and for the TypeScript client. They are the same for every output format.
+//! `cirrus proc types`: type definitions for editors and for the TypeScript client. They are the
+//! same for every output format.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

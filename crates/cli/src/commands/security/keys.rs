@@ -78,7 +78,8 @@ pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
                 .await?
         }
         KeyCommand::Forget { id } => {
-            // The cluster accepts an unknown id, so that a request can be repeated. Here it is probably a typing mistake.
+            // The cluster accepts an unknown id, so that a request can be repeated. Here it is
+            // probably a typing mistake.
             let client = global.client().await?;
             let listed = client
                 .admin()

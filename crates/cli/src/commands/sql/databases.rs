@@ -15,7 +15,8 @@ use crate::failure::{CommandError, Outcome};
 use crate::output::{self, cell, insert_bytes, time};
 use crate::sqlite_file;
 
-/// Maximum size of a file to import, in bytes. The cluster has its own limit. SQLite cannot hold a much larger file in memory.
+/// Maximum size of a file to import, in bytes. The cluster has its own limit. SQLite cannot hold a
+/// much larger file in memory.
 const FILE_BYTES_MAX: u64 = 2_000_000_000;
 
 pub(super) async fn list(

@@ -1,7 +1,8 @@
 //! Writes a database as SQL text, like `.dump` in SQLite's shell.
 //!
-//! A virtual table is written as its row of the schema, and the tables behind it as ordinary ones. Inserting its rows would not give the
-//! same table: a full-text index may have no content, or one that has changed since.
+//! A virtual table is written as its row of the schema, and the tables behind it as ordinary ones.
+//! Inserting its rows would not give the same table: a full-text index may have no content, or one
+//! that has changed since.
 
 use std::io::Write;
 
@@ -11,7 +12,8 @@ use rusqlite::{Connection, MAIN_DB, Params, Row};
 
 use super::literals::{self, Encoding};
 
-/// Begins a comment in the dump's COMMIT with the number of the last migration that the database has had.
+/// Begins a comment in the dump's COMMIT with the number of the last migration that the database
+/// has had.
 pub(super) const MIGRATION_COMMENT: &str = "/* last migration:";
 
 /// Writes the statements that recreate the database that `file` contains.
@@ -20,7 +22,8 @@ pub(super) fn dump(file: &[u8], migration: u64, out: &mut dyn Write) -> Result<(
 }
 
 fn write_statements(file: &[u8], migration: u64, out: &mut dyn Write) -> Result<()> {
-    // SQLite's shell recognises a dump by exactly these two lines, and only then lets it write to the schema.
+    // SQLite's shell recognises a dump by exactly these two lines, and only then lets it write to
+    // the schema.
     writeln!(out, "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;")?;
     if !file.is_empty() {
         let mut connection = Connection::open_in_memory()?;
@@ -123,7 +126,8 @@ impl Dump<'_> {
             self.rows("sqlite_sequence", None)?;
         }
         others.iter().try_for_each(|object| self.create(object))?;
-        // Statistics decide in which order a query finds its rows. The first ANALYZE creates their table, and the second reads it.
+        // Statistics decide in which order a query finds its rows. The first ANALYZE creates their
+        // table, and the second reads it.
         if internal.iter().any(|table| table.name == "sqlite_stat1") {
             writeln!(self.out, "ANALYZE sqlite_master;")?;
             self.rows("sqlite_stat1", None)?;
@@ -199,7 +203,8 @@ impl Dump<'_> {
             "{sql}{}",
             end.with_context(|| format!("the statement of {name} has no end"))?
         )?;
-        // Its strings may have lost invalid bytes, and SQLite's shell drops carriage returns at the ends of lines.
+        // Its strings may have lost invalid bytes, and SQLite's shell drops carriage returns at the
+        // ends of lines.
         if sql.contains('\'') && (sql.contains('\u{fffd}') || sql.contains("\r\n")) {
             let (exact, name) = (
                 literals::text(&object.stored_sql, self.encoding),
@@ -232,7 +237,8 @@ impl Dump<'_> {
             .into_iter()
             .chain(columns.iter().map(|name| quoted(name)))
             .collect();
-        // Reading UTF-16 as text would convert it, and lose what is not valid. So text is read as a blob, and a blob as its literal.
+        // Reading UTF-16 as text would convert it, and lose what is not valid. So text is read as a
+        // blob, and a blob as its literal.
         let value = |name| {
             format!(
                 "CASE typeof({name}) WHEN 'text' THEN CAST({name} AS BLOB) WHEN 'blob' THEN \
@@ -265,7 +271,8 @@ impl Dump<'_> {
         Ok(())
     }
 
-    /// Returns the names in some rows of a pragma. A user's table could take the name of a function like `pragma_table_list`.
+    /// Returns the names in some rows of a pragma. A user's table could take the name of a function
+    /// like `pragma_table_list`.
     fn names(
         &self,
         pragma: &str,

@@ -2,7 +2,8 @@
 
 use cirrus_sql::text::behind_comments;
 
-/// Whether a statement probably only reads, judging by its first word. A statement that begins with WITH may still write.
+/// Whether a statement probably only reads, judging by its first word. A statement that begins with
+/// WITH may still write.
 pub(super) fn may_only_read(sql: &str) -> bool {
     let word = behind_comments(sql)
         .split(|letter: char| !letter.is_ascii_alphabetic())
@@ -13,7 +14,8 @@ pub(super) fn may_only_read(sql: &str) -> bool {
         .any(|reading| reading.eq_ignore_ascii_case(word))
 }
 
-/// Returns whether the text is DDL, not the name of a file. DDL begins with the word CREATE and white space.
+/// Returns whether the text is DDL, not the name of a file. DDL begins with the word CREATE and
+/// white space.
 pub(super) fn creates(text: &str) -> bool {
     let (word, rest) = behind_comments(text)
         .split_at_checked("CREATE".len())

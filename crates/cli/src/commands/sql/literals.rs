@@ -1,4 +1,5 @@
-//! Writes values as SQL expressions that give exactly the same values, on one line, in old and new versions of SQLite.
+//! Writes values as SQL expressions that give exactly the same values, on one line, in old and new
+//! versions of SQLite.
 
 /// The encoding of a database's text.
 #[derive(Clone, Copy, PartialEq)]
@@ -7,8 +8,9 @@ pub(super) enum Encoding {
     Utf16 { big_endian: bool },
 }
 
-/// Old versions of SQLite read numbers inexactly if their exponents are extreme. Numbers beyond this magnitude, or below its inverse, are
-/// therefore written as a product with `SCALE`, which is a power of two and so changes no digit.
+/// Old versions of SQLite read numbers inexactly if their exponents are extreme. Numbers beyond
+/// this magnitude, or below its inverse, are therefore written as a product with `SCALE`, which is
+/// a power of two and so changes no digit.
 const MAGNITUDE_MAX: f64 = 1e250;
 const SCALE: f64 = f64::from_bits((1023 + 600) << 52);
 
@@ -23,7 +25,8 @@ pub(super) fn real(value: f64) -> String {
     }
 }
 
-/// Whether the shortest decimal form of a positive number still stands for it after the small errors with which SQLite reads decimals.
+/// Whether the shortest decimal form of a positive number still stands for it after the small
+/// errors with which SQLite reads decimals.
 fn has_margin(size: f64) -> bool {
     let shortest = format!("{size:e}");
     let Some((digits, exponent)) = shortest.split_once('e') else {
@@ -51,7 +54,8 @@ pub(super) fn blob(bytes: &[u8]) -> String {
 
 /// `stored` is the text in the database's encoding, in which it need not be valid.
 pub(super) fn text(stored: &[u8], encoding: Encoding) -> String {
-    // SQLite replaces the last two of these characters when it converts a statement's text to UTF-16.
+    // SQLite replaces the last two of these characters when it converts a statement's text to
+    // UTF-16.
     let is_plain = |letter: char| {
         (!letter.is_control() || "\t\n\r".contains(letter))
             && !matches!(letter, '\u{feff}' | '\u{fffe}' | '\u{ffff}')

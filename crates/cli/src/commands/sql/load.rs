@@ -1,5 +1,5 @@
-//! Builds a database's file from a dump. Stored as an import, a dump is one request of any size, and can fill the tables behind full-text
-//! indexes, which statements on a node must not write.
+//! Builds a database's file from a dump. Stored as an import, a dump is one request of any size,
+//! and can fill the tables behind full-text indexes, which statements on a node must not write.
 
 use anyhow::{Context as _, Result};
 use cirrus_proto::limits::SqlLimits;

@@ -29,7 +29,8 @@ pub(super) fn print(format: Format, results: &[SqlResult]) -> io::Result<()> {
     }
 }
 
-/// Prints a query's results as they arrive. After an error, the output is incomplete, and JSON output is not valid.
+/// Prints a query's results as they arrive. After an error, the output is incomplete, and JSON
+/// output is not valid.
 pub(super) async fn print_parts(
     format: Format,
     mut parts: impl Stream<Item = Result<SqlQueryStreamResponse, ClientError>> + Unpin,
@@ -45,12 +46,14 @@ pub(super) async fn print_parts(
     Ok(Ok(()))
 }
 
-/// Prints results part by part. The output is like that of [`print`], except that a column's width depends only on the rows printed so far.
+/// Prints results part by part. The output is like that of [`print`], except that a column's width
+/// depends only on the rows printed so far.
 pub(super) struct Printer {
     format: Format,
     /// The widths of the current table's columns so far.
     widths: Vec<u16>,
-    /// The index of the statement whose result is being printed, and, for JSON, the number of its rows so far.
+    /// The index of the statement whose result is being printed, and, for JSON, the number of its
+    /// rows so far.
     begun: Option<(u32, usize)>,
 }
 
@@ -173,8 +176,8 @@ fn table(result: &SqlResult) -> Table {
     table
 }
 
-/// Formats a value for a table. NULL is printed as a word, so that it differs from empty text. On a terminal, it is also dimmed, so that it
-/// differs from the text "NULL".
+/// Formats a value for a table. NULL is printed as a word, so that it differs from empty text. On a
+/// terminal, it is also dimmed, so that it differs from the text "NULL".
 fn table_cell(value: &SqlCell) -> Cell {
     Cell::new(match &value.kind {
         None | Some(sql_cell::Kind::Null(_)) => {

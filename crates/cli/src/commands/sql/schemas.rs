@@ -210,7 +210,8 @@ async fn import(global: &Global, path: &Path) -> Outcome {
         };
         imported.push((dbname, client.admin().put_schema(request).await?));
     }
-    // Store these settings last, since they make POST /sphivedb serve databases. By then, every dbname should have its schema.
+    // Store these settings last, since they make POST /sphivedb serve databases. By then, every
+    // dbname should have its schema.
     client
         .admin()
         .put_sphivedb_settings(*config.dbfiles.start(), *config.dbfiles.end())

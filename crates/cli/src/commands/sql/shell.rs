@@ -283,7 +283,8 @@ impl Shell {
         Ok(())
     }
 
-    /// Prints the rows of a query as they arrive, however many there are. Returns false if it must run on the connection.
+    /// Prints the rows of a query as they arrive, however many there are. Returns false if it must
+    /// run on the connection.
     async fn stream(&mut self, sql: &str) -> Result<bool, CommandError> {
         let state = self.connection.state();
         let asks_connection = |name: &str| {
@@ -306,8 +307,8 @@ impl Shell {
         };
         match results::print_parts(self.format, self.client.raw().stream_sql(request)).await? {
             Ok(()) => {}
-            // The statement writes after all, or the database does not exist yet. A transaction treats a missing database as empty.
-            // Nothing has been printed so far.
+            // The statement writes after all, or the database does not exist yet. A transaction
+            // treats a missing database as empty. Nothing has been printed so far.
             Err(error)
                 if matches!(
                     error.reason(),

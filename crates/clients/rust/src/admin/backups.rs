@@ -40,8 +40,8 @@ impl Admin<'_> {
         self.raw.send(v1::StopBackupsRequest { url }).await
     }
 
-    /// Fills this empty cluster from an archive. The client's timeout applies to the time between two reports of progress. Dropping the
-    /// future cancels the restore.
+    /// Fills this empty cluster from an archive. The client's timeout applies to the time between
+    /// two reports of progress. Dropping the future cancels the restore.
     pub async fn restore(
         self,
         request: RestoreRequest,
@@ -59,8 +59,8 @@ impl Admin<'_> {
         })
     }
 
-    /// Returns users to a past moment, or copies them. Calls `received` with their partners, and then for each finished user. The client's
-    /// timeout applies to the node's silence.
+    /// Returns users to a past moment, or copies them. Calls `received` with their partners, and
+    /// then for each finished user. The client's timeout applies to the node's silence.
     pub async fn restore_users(
         self,
         request: RestoreUsersRequest,

@@ -112,7 +112,8 @@ impl Admin<'_> {
         self.raw.send(request).await
     }
 
-    /// Makes shards that have lost their majority for good go on with the surviving replicas, or only reports what that would lose.
+    /// Makes shards that have lost their majority for good go on with the surviving replicas, or
+    /// only reports what that would lose.
     pub async fn recover_cluster(
         self,
         request: v1::RecoverRequest,
@@ -120,7 +121,8 @@ impl Admin<'_> {
         self.raw.send(request).await
     }
 
-    /// Lets quarantined code run again. The incident's id is in the status, and in the metadata `incident` of the error QUARANTINED.
+    /// Lets quarantined code run again. The incident's id is in the status, and in the metadata
+    /// `incident` of the error QUARANTINED.
     pub async fn lift_quarantine(
         self,
         incident_id: impl Into<String>,
@@ -137,9 +139,10 @@ impl Admin<'_> {
         self.raw.send(v1::FinalizeUpgradeRequest {}).await
     }
 
-    /// Compares the replicas of each shard, and calls `found` with each result as soon as it is known. The client's timeout applies to the
-    /// time between two messages, and not to the whole comparison. The node sends several messages per second. If the node is lost, the
-    /// caller must start again.
+    /// Compares the replicas of each shard, and calls `found` with each result as soon as it is
+    /// known. The client's timeout applies to the time between two messages, and not to the whole
+    /// comparison. The node sends several messages per second. If the node is lost, the caller must
+    /// start again.
     pub async fn verify(
         self,
         request: VerifyRequest,

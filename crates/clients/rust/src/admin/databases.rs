@@ -111,8 +111,9 @@ impl Admin<'_> {
         self.raw.send(request).await.map(drop)
     }
 
-    /// Upgrades the databases of a dbname to its schema's version, and reports progress. If called again, it continues with the databases
-    /// that are still outdated. The client's timeout only limits the time for connecting.
+    /// Upgrades the databases of a dbname to its schema's version, and reports progress. If called
+    /// again, it continues with the databases that are still outdated. The client's timeout only
+    /// limits the time for connecting.
     pub async fn migrate_databases(
         self,
         request: SqlMigrateDatabasesRequest,
@@ -134,8 +135,8 @@ impl Admin<'_> {
         ))
     }
 
-    /// Runs a statement on the databases of all users. The results are complete if the stream ends without an error. The client's timeout
-    /// applies to the time between two messages.
+    /// Runs a statement on the databases of all users. The results are complete if the stream ends
+    /// without an error. The client's timeout applies to the time between two messages.
     pub async fn query_all(
         self,
         request: SqlQueryAllRequest,
@@ -156,7 +157,8 @@ impl Admin<'_> {
         Ok(messages.boxed())
     }
 
-    /// Exports a database as a file for SQLite's own tools. If the node is lost during the export, the export starts again on another node.
+    /// Exports a database as a file for SQLite's own tools. If the node is lost during the export,
+    /// the export starts again on another node.
     pub async fn export_database(self, request: SqlExportRequest) -> Result<Bytes, ClientError> {
         let mut retry = self.raw.retry(false, true);
         let route = user(request.database.as_ref());
@@ -174,7 +176,8 @@ impl Admin<'_> {
         }
     }
 
-    /// Stores a SQLite file as a new database. Makes only one attempt; if its outcome is unknown, check with [`Admin::describe_database`].
+    /// Stores a SQLite file as a new database. Makes only one attempt; if its outcome is unknown,
+    /// check with [`Admin::describe_database`].
     pub async fn import_database(
         self,
         database: SqlDatabase,
@@ -183,7 +186,8 @@ impl Admin<'_> {
         self.import_migrated_database(database, file, 0).await
     }
 
-    /// Like [`Admin::import_database`], for a file that has had its schema's migrations up to this number.
+    /// Like [`Admin::import_database`], for a file that has had its schema's migrations up to this
+    /// number.
     pub async fn import_migrated_database(
         self,
         database: SqlDatabase,

@@ -58,7 +58,8 @@ impl Admin<'_> {
         self.raw.send(request).await
     }
 
-    /// Changes the limits on a library's calls on each node. Limits that the request omits stay the same. Returns the new limits.
+    /// Changes the limits on a library's calls on each node. Limits that the request omits stay the
+    /// same. Returns the new limits.
     pub async fn set_library_limits(
         self,
         request: SetLibraryLimitsRequest,
@@ -103,7 +104,8 @@ impl Admin<'_> {
             .await
     }
 
-    /// Removes a version of a library, or the whole library if `version` is 0. Returns false if it did not exist.
+    /// Removes a version of a library, or the whole library if `version` is 0. Returns false if it
+    /// did not exist.
     pub async fn delete_library(
         self,
         name: impl Into<String>,
@@ -133,7 +135,8 @@ impl Admin<'_> {
             .killed)
     }
 
-    /// Creates a schedule that calls a procedure periodically. Creating the same schedule again changes nothing.
+    /// Creates a schedule that calls a procedure periodically. Creating the same schedule again
+    /// changes nothing.
     pub async fn schedule_procedure(
         self,
         request: ScheduleProcedureRequest,
@@ -141,8 +144,8 @@ impl Admin<'_> {
         self.raw.send(request).await
     }
 
-    /// Reads the log lines of procedures on all nodes. This client's timeout only limits the search for a node that serves the stream, not
-    /// the stream itself.
+    /// Reads the log lines of procedures on all nodes. This client's timeout only limits the search
+    /// for a node that serves the stream, not the stream itself.
     pub fn follow_logs(self, request: FollowLogsRequest) -> Logs {
         Logs::new(self.raw.clone(), request)
     }
@@ -152,7 +155,8 @@ impl Admin<'_> {
         self.raw.send(ListSchedulesRequest {}).await
     }
 
-    /// Returns one page of the timers that have not run yet, and of the messages that have not been delivered.
+    /// Returns one page of the timers that have not run yet, and of the messages that have not been
+    /// delivered.
     pub async fn list_timers(
         self,
         request: ListTimersRequest,
@@ -160,7 +164,8 @@ impl Admin<'_> {
         self.raw.send(request).await
     }
 
-    /// Retries or drops timers and messages from [`Admin::list_timers`]. Returns how many it has changed.
+    /// Retries or drops timers and messages from [`Admin::list_timers`]. Returns how many it has
+    /// changed.
     pub async fn change_timers(self, request: ChangeTimersRequest) -> Result<u32, ClientError> {
         Ok(self.raw.send(request).await?.changed)
     }

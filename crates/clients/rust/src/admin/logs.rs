@@ -1,4 +1,5 @@
-//! Follows the log lines of procedures. If the node that serves the stream is lost, another one continues it.
+//! Follows the log lines of procedures. If the node that serves the stream is lost, another one
+//! continues it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,17 +30,19 @@ const FOLLOW_LOGS: &str = "/cirrus.v1.Procedures/FollowLogs";
 pub enum LogEvent {
     /// A line that a call logged.
     Line(LogLine),
-    /// Lines that a node did not send, because there were too many of them or this reader was too slow.
+    /// Lines that a node did not send, because there were too many of them or this reader was too
+    /// slow.
     Dropped(DroppedLogLines),
-    /// Reports that a node is now being followed, or was lost. The server keeps trying to reach a lost node.
+    /// Reports that a node is now being followed, or was lost. The server keeps trying to reach a
+    /// lost node.
     Node(FollowedNode),
-    /// The node that served this stream was lost, for this reason. Another node serves it from now on, but the lines logged in between are
-    /// missing.
+    /// The node that served this stream was lost, for this reason. Another node serves it from now
+    /// on, but the lines logged in between are missing.
     Interrupted(String),
 }
 
-/// Events in the order in which they arrive. The stream ends after an error. If the request does not set `follow`, it also ends once the
-/// nodes have sent the log lines that they keep in memory.
+/// Events in the order in which they arrive. The stream ends after an error. If the request does
+/// not set `follow`, it also ends once the nodes have sent the log lines that they keep in memory.
 pub struct Logs {
     events: BoxStream<'static, Result<LogEvent, ClientError>>,
 }

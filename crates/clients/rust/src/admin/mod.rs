@@ -1,7 +1,8 @@
-//! Administration: nodes and shards, backups, rights, procedure libraries, schemas and whole databases.
+//! Administration: nodes and shards, backups, rights, procedure libraries, schemas and whole
+//! databases.
 //!
-//! These requests have many fields, and gain more with each release. Therefore they use the protocol's messages ([`v1`](crate::v1)), which
-//! `proto/cirrus/v1` documents.
+//! These requests have many fields, and gain more with each release. Therefore they use the
+//! protocol's messages ([`v1`](crate::v1)), which `proto/cirrus/v1` documents.
 
 mod backups;
 mod cluster;
@@ -14,7 +15,8 @@ use crate::raw::RawClient;
 
 pub use logs::{LogEvent, Logs};
 
-/// What [`Client::admin`](crate::Client::admin) returns. It uses that client's connections, credentials and timeout.
+/// What [`Client::admin`](crate::Client::admin) returns. It uses that client's connections,
+/// credentials and timeout.
 #[derive(Clone, Copy)]
 pub struct Admin<'a> {
     raw: &'a RawClient,

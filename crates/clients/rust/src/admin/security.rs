@@ -118,7 +118,8 @@ impl Admin<'_> {
         self.raw.send(request).await
     }
 
-    /// Passes the decisions of one node to `received`, until the stream ends. The first empty list follows the kept decisions.
+    /// Passes the decisions of one node to `received`, until the stream ends. The first empty list
+    /// follows the kept decisions.
     pub async fn follow_audit(
         self,
         address: &str,

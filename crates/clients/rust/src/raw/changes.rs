@@ -1,4 +1,5 @@
-//! Follows the changes of keys and databases. If the node that serves the stream is lost, another one goes on at the same position.
+//! Follows the changes of keys and databases. If the node that serves the stream is lost, another
+//! one goes on at the same position.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use crate::transport::request::Route;
 
 const FOLLOW: &str = "/cirrus.v1.Changes/Follow";
 const WATCH: &str = "/cirrus.v1.KeyValue/Watch";
-/// A node with many watchers sends a message only every 30 s. The connection's pings notice much sooner if the node has stopped.
+/// A node with many watchers sends a message only every 30 s. The connection's pings notice much
+/// sooner if the node has stopped.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
 
 /// An open stream of changes.
@@ -35,7 +37,8 @@ enum Messages {
 }
 
 impl RawClient {
-    /// Follows the changes of keys and databases. The stream is established once [`Changes::next`] has returned its first message.
+    /// Follows the changes of keys and databases. The stream is established once [`Changes::next`]
+    /// has returned its first message.
     pub fn follow(&self, request: FollowRequest) -> Changes {
         Changes {
             client: self.clone(),
@@ -66,8 +69,9 @@ impl RawClient {
 }
 
 impl Changes {
-    /// Returns the next message, which has no changes if there were none for a while. Returns `None` at the end of a stream with
-    /// `until_now`. Fails if no node serves the stream for as long as the client's timeout. A later call tries again from there.
+    /// Returns the next message, which has no changes if there were none for a while. Returns
+    /// `None` at the end of a stream with `until_now`. Fails if no node serves the stream for as
+    /// long as the client's timeout. A later call tries again from there.
     pub async fn next(&mut self) -> Result<Option<FollowResponse>, ClientError> {
         let mut retry: Option<Retry> = None;
         loop {

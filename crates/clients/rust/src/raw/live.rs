@@ -58,11 +58,12 @@ impl RawClient {
 }
 
 impl LiveResults {
-    /// Returns the current result at first, and then waits until it differs. Dropping the future loses nothing.
+    /// Returns the current result at first, and then waits until it differs. Dropping the future
+    /// loses nothing.
     ///
     /// # Errors
-    /// The query's failure, or that no node has served it for as long as the client's timeout. Unless [`Self::has_ended`], a later call
-    /// waits for the next outcome.
+    /// The query's failure, or that no node has served it for as long as the client's timeout.
+    /// Unless [`Self::has_ended`], a later call waits for the next outcome.
     pub async fn next(&mut self) -> Result<LiveResult, ClientError> {
         let mut retry: Option<Retry> = None;
         loop {
@@ -140,7 +141,8 @@ impl LiveResults {
         }
     }
 
-    /// Whether no further result can come, for example since the query is invalid, or the right to it is gone.
+    /// Whether no further result can come, for example since the query is invalid, or the right to
+    /// it is gone.
     pub fn has_ended(&self) -> bool {
         self.ended.is_some()
     }

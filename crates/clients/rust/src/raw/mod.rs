@@ -1,7 +1,9 @@
-//! The level below the everyday API: sends the protocol's own messages ([`v1`](crate::v1)), with routing, request ids and retries.
+//! The level below the everyday API: sends the protocol's own messages ([`v1`](crate::v1)), with
+//! routing, request ids and retries.
 //!
-//! It is for programs that need what [`Client`](crate::Client) leaves out, such as their own request ids, dry runs, reads of the past or
-//! pipelines, or that must not copy a value. A failed condition is a flag in the answer here, as it is in the protocol.
+//! It is for programs that need what [`Client`](crate::Client) leaves out, such as their own
+//! request ids, dry runs, reads of the past or pipelines, or that must not copy a value. A failed
+//! condition is a flag in the answer here, as it is in the protocol.
 
 mod changes;
 mod live;
@@ -33,10 +35,12 @@ pub use pipeline::{PipelineReceiver, PipelineSender};
 pub use scan::Pairs;
 pub use sql_parts::SqlParts;
 
-/// Do not begin an attempt if less time is left. It would probably time out, and hide the reason for which the previous one failed.
+/// Do not begin an attempt if less time is left. It would probably time out, and hide the reason
+/// for which the previous one failed.
 const ATTEMPT_MIN: Duration = Duration::from_millis(10);
 
-/// What [`Client::raw`](crate::Client::raw) returns. Clones are cheap and share connections, the shard map and the request ids.
+/// What [`Client::raw`](crate::Client::raw) returns. Clones are cheap and share connections, the
+/// shard map and the request ids.
 #[derive(Clone)]
 pub struct RawClient {
     shared: Arc<Shared>,
@@ -47,7 +51,8 @@ struct Shared {
     config: Arc<ClientConfig>,
     router: Arc<Router>,
     request_ids: Option<RequestIds>,
-    /// The deadline header for an attempt that may use the full attempt timeout, which is the usual case.
+    /// The deadline header for an attempt that may use the full attempt timeout, which is the usual
+    /// case.
     attempt_deadline: HeaderValue,
 }
 
@@ -91,12 +96,14 @@ impl RawClient {
         self.shared.router.shard_count()
     }
 
-    /// Returns the shards' slots, as far as this client knows them. Keys without a common hash tag may be separated at any time.
+    /// Returns the shards' slots, as far as this client knows them. Keys without a common hash tag
+    /// may be separated at any time.
     pub fn shard_map(&self) -> Option<ShardMap> {
         self.shared.router.shard_map()
     }
 
-    /// Returns the gRPC address of the node that leads the key's shard, as far as this client knows.
+    /// Returns the gRPC address of the node that leads the key's shard, as far as this client
+    /// knows.
     pub fn leader_address(&self, key: &[u8]) -> Option<String> {
         self.shared.router.leader_address(key)
     }
@@ -129,14 +136,15 @@ impl RawClient {
         }
     }
 
-    /// Returns the pairs of all shards in key order. If a node is lost, the scan continues after the last pair read. The client's timeout
-    /// applies to each page, not to the whole scan.
+    /// Returns the pairs of all shards in key order. If a node is lost, the scan continues after
+    /// the last pair read. The client's timeout applies to each page, not to the whole scan.
     pub fn scan(&self, request: ScanRequest) -> Pairs {
         Pairs::new(self.clone(), request)
     }
 
-    /// Sends a request, repeatedly if necessary, until it is answered, cannot be retried, or runs out of time. A write that has no request
-    /// id gets one, unless [`ClientConfig::request_ids`] is off.
+    /// Sends a request, repeatedly if necessary, until it is answered, cannot be retried, or runs
+    /// out of time. A write that has no request id gets one, unless [`ClientConfig::request_ids`]
+    /// is off.
     pub async fn send<R: UnaryRequest>(&self, mut request: R) -> Result<R::Response, ClientError> {
         let (mutates, resendable, mut ticket) = match request.request_id() {
             None => (false, true, None),
@@ -171,7 +179,8 @@ impl RawClient {
                     if !clock_ms.is_some_and(|now_ms| {
                         self.renew_id(&mut retry, &mut request, &mut ticket, now_ms)
                     }) {
-                        // Boxed, since the future of every request would otherwise be as large as this one.
+                        // Boxed, since the future of every request would otherwise be as large as
+                        // this one.
                         node = Box::pin(self.recover(&mut retry, request.route(), &node, cause))
                             .await?;
                     }
@@ -180,7 +189,8 @@ impl RawClient {
         }
     }
 
-    /// If a shard refused the time in a request id, corrects the time for all later ids. Returns the shard's time.
+    /// If a shard refused the time in a request id, corrects the time for all later ids. Returns
+    /// the shard's time.
     fn correct_clock(&self, cause: &AttemptError) -> Option<u64> {
         let (ids, clock_ms) = (
             self.shared.request_ids.as_ref()?,
@@ -194,8 +204,8 @@ impl RawClient {
         Some(clock_ms)
     }
 
-    /// Gives the request a new id, if this client created the old one. Does this at most once, and only if no attempt can have taken
-    /// effect. Returns whether the request should be sent again.
+    /// Gives the request a new id, if this client created the old one. Does this at most once, and
+    /// only if no attempt can have taken effect. Returns whether the request should be sent again.
     fn renew_id<R: UnaryRequest>(
         &self,
         retry: &mut Retry,
@@ -212,14 +222,16 @@ impl RawClient {
         let Some(field) = request.request_id() else {
             return false;
         };
-        // Use the shard's own time. The clocks of two shards may differ, and another request may just have set the time to the other clock.
+        // Use the shard's own time. The clocks of two shards may differ, and another request may
+        // just have set the time to the other clock.
         let (request_id, next_ticket) = ids.begin_at(clock_ms);
         (*field, *ticket) = (Some(request_id), next_ticket);
         retry.id_renewed = true;
         true
     }
 
-    /// Returns the time limit for an attempt. If a later attempt is possible, the limit leaves time for it, unless the request is slow.
+    /// Returns the time limit for an attempt. If a later attempt is possible, the limit leaves time
+    /// for it, unless the request is slow.
     fn attempt_limit(&self, retry: &Retry, is_slow: bool) -> (Duration, HeaderValue) {
         let remaining = retry.deadline.saturating_duration_since(Instant::now());
         let attempt = self.shared.config.attempt_timeout;
@@ -229,7 +241,8 @@ impl RawClient {
         (remaining, deadline_header(remaining))
     }
 
-    /// Handles a failed attempt: pauses if necessary and returns the node for the next attempt, or returns the final error.
+    /// Handles a failed attempt: pauses if necessary and returns the node for the next attempt, or
+    /// returns the final error.
     pub(crate) async fn recover(
         &self,
         retry: &mut Retry,
@@ -244,7 +257,8 @@ impl RawClient {
             None if cause.suggests_stale_map() => router.refresh_soon(),
             None => {}
         }
-        // A large change may still be running, and be what has used up the share. Giving up would leave its outcome unknown.
+        // A large change may still be running, and be what has used up the share. Giving up would
+        // leave its outcome unknown.
         let awaits_itself = retry.outcome_unknown
             && matches!(&cause, AttemptError::Failed(failure) if failure.reason == cirrus_proto::Reason::ShareExceeded);
         let decision = if awaits_itself {
@@ -254,7 +268,8 @@ impl RawClient {
         };
         let pause = retry.backoff.pause(&cause);
         if decision == Decision::GiveUp || Instant::now() + pause + ATTEMPT_MIN >= retry.deadline {
-            // The last attempt gets what is left of the time, which may be a few milliseconds. That it ran out says less than the refusal.
+            // The last attempt gets what is left of the time, which may be a few milliseconds. That
+            // it ran out says less than the refusal.
             let refusal = retry
                 .refusal
                 .take()
@@ -288,14 +303,17 @@ impl RawClient {
 /// The state of one request's attempts.
 pub(crate) struct Retry {
     mutates: bool,
-    /// Whether the request can safely be sent twice. True for reads, and for writes with a request id.
+    /// Whether the request can safely be sent twice. True for reads, and for writes with a request
+    /// id.
     resendable: bool,
     pub(crate) deadline: Instant,
     backoff: Backoff,
-    /// Whether some attempt may have taken effect. That remains possible even if a later attempt fails.
+    /// Whether some attempt may have taken effect. That remains possible even if a later attempt
+    /// fails.
     outcome_unknown: bool,
     /// Whether the request already got a new id, because a shard refused the time in its first one.
     id_renewed: bool,
-    /// The cluster's latest reason for a refusal, if less than the usual time for an attempt was left after it.
+    /// The cluster's latest reason for a refusal, if less than the usual time for an attempt was
+    /// left after it.
     refusal: Option<AttemptError>,
 }

@@ -1,8 +1,9 @@
 //! Sends many requests over one stream to one node (`KeyValue.Pipeline`).
 //!
-//! The caller numbers the requests, and uses these numbers to match the answers. The client adds no request ids, and retries nothing: if
-//! the stream breaks, requests without an answer may have taken effect. To save a hop, open the stream to the node that leads the shard of
-//! the requests' keys ([`RawClient::leader_address`]). Other nodes forward the requests.
+//! The caller numbers the requests, and uses these numbers to match the answers. The client adds no
+//! request ids, and retries nothing: if the stream breaks, requests without an answer may have
+//! taken effect. To save a hop, open the stream to the node that leads the shard of the requests'
+//! keys ([`RawClient::leader_address`]). Other nodes forward the requests.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -84,15 +85,16 @@ async fn open(
     }
 }
 
-/// The sending half of a stream. Dropping all its clones ends the stream, after all answers have arrived.
+/// The sending half of a stream. Dropping all its clones ends the stream, after all answers have
+/// arrived.
 #[derive(Clone)]
 pub struct PipelineSender {
     requests: mpsc::Sender<PipelineRequest>,
 }
 
 impl PipelineSender {
-    /// Queues a request. If the queue is full, waits until there is room. Fails if the stream has ended. In that case, the request was not
-    /// sent.
+    /// Queues a request. If the queue is full, waits until there is room. Fails if the stream has
+    /// ended. In that case, the request was not sent.
     pub async fn send(&self, request: PipelineRequest) -> Result<(), ClientError> {
         self.requests
             .send(request)
@@ -101,14 +103,16 @@ impl PipelineSender {
     }
 }
 
-/// The receiving half of a stream. Dropping it ends the stream, and discards all answers that have not arrived.
+/// The receiving half of a stream. Dropping it ends the stream, and discards all answers that have
+/// not arrived.
 pub struct PipelineReceiver {
     responses: Streaming<PipelineResponse>,
     address: String,
 }
 
 impl PipelineReceiver {
-    /// Waits for the next answer. Answers may arrive in any order. Returns `None` after the last one. An error ends the stream.
+    /// Waits for the next answer. Answers may arrive in any order. Returns `None` after the last
+    /// one. An error ends the stream.
     pub async fn receive(&mut self) -> Result<Option<PipelineResponse>, ClientError> {
         self.responses
             .message()

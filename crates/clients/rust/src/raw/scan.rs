@@ -1,4 +1,5 @@
-//! A scan as a stream of pairs. If the node that serves it is lost, another node continues the scan.
+//! A scan as a stream of pairs. If the node that serves it is lost, another node continues the
+//! scan.
 
 use std::pin::Pin;
 use std::sync::Arc;

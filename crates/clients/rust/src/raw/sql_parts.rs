@@ -20,16 +20,19 @@ use crate::transport::request::user;
 
 const QUERY_STREAM: &str = "/cirrus.v1.Sql/QueryStream";
 
-/// A stream of the parts of a query's results. It ends after an error. If it ends without one, the results are complete.
+/// A stream of the parts of a query's results. It ends after an error. If it ends without one, the
+/// results are complete.
 pub struct SqlParts {
     parts: BoxStream<'static, Result<SqlQueryStreamResponse, ClientError>>,
 }
 
 impl RawClient {
-    /// Runs read-only statements whose results may have any size. If the caller stops reading parts, the node waits. The client's timeout
-    /// applies to each part; the node limits the time of the whole query, and how long a part may stay unread. If a node is lost before the
-    /// first part, another one replaces it. If it is lost later, the stream ends with an error, since the caller already has some parts. An
-    /// unread stream occupies up to 4 MiB of its connection's flow-control window of 16 MiB, which other requests of this client share.
+    /// Runs read-only statements whose results may have any size. If the caller stops reading
+    /// parts, the node waits. The client's timeout applies to each part; the node limits the time
+    /// of the whole query, and how long a part may stay unread. If a node is lost before the first
+    /// part, another one replaces it. If it is lost later, the stream ends with an error, since the
+    /// caller already has some parts. An unread stream occupies up to 4 MiB of its connection's
+    /// flow-control window of 16 MiB, which other requests of this client share.
     pub fn stream_sql(&self, request: SqlQueryStreamRequest) -> SqlParts {
         let progress = Progress {
             client: self.clone(),

@@ -39,7 +39,8 @@ impl RawClient {
         }
     }
 
-    /// Runs a long job on some node, and calls `received` with each message. The client's timeout applies to the time between two messages.
+    /// Runs a long job on some node, and calls `received` with each message. The client's timeout
+    /// applies to the time between two messages.
     pub(crate) async fn run_job<R, M>(
         &self,
         path: &'static str,

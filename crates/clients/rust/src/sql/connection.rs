@@ -9,8 +9,9 @@ use super::statement::{Statement, StatementResult};
 use super::value::Value;
 use crate::{Client, ClientError, Params, Result};
 
-/// Runs statements one by one, as a connection to SQLite does: BEGIN and COMMIT work, and it remembers pragmas, temporary tables and
-/// `last_insert_rowid()`. It belongs to no node, and costs nothing while it is idle. Dropping it rolls back an open transaction.
+/// Runs statements one by one, as a connection to SQLite does: BEGIN and COMMIT work, and it
+/// remembers pragmas, temporary tables and `last_insert_rowid()`. It belongs to no node, and costs
+/// nothing while it is idle. Dropping it rolls back an open transaction.
 #[derive(Debug)]
 pub struct Connection {
     client: Client,
@@ -57,7 +58,8 @@ impl Connection {
         self.state.transaction != 0
     }
 
-    /// Fails with TRANSACTION_ABORTED outside a transaction, where the next statement would commit by itself.
+    /// Fails with TRANSACTION_ABORTED outside a transaction, where the next statement would commit
+    /// by itself.
     pub fn check_in_transaction(&self) -> Result<()> {
         let ended = || {
             Failure::new(
@@ -78,7 +80,8 @@ impl Connection {
         &self.state
     }
 
-    /// Sets what `last_insert_rowid()` returns. Does nothing while there is a transaction or a temporary table.
+    /// Sets what `last_insert_rowid()` returns. Does nothing while there is a transaction or a
+    /// temporary table.
     pub fn set_last_insert_rowid(&mut self, rowid: i64) {
         if self.state.handle.is_empty() {
             self.state.last_insert_rowid = rowid;
@@ -137,13 +140,15 @@ impl Drop for Connection {
     }
 }
 
-/// A transaction that spans requests, from [`Database::begin`](super::Database::begin). Dropping it rolls it back.
+/// A transaction that spans requests, from [`Database::begin`](super::Database::begin). Dropping it
+/// rolls it back.
 #[derive(Debug)]
 #[must_use]
 pub struct Transaction(pub(super) Connection);
 
 impl Transaction {
-    /// Runs a statement. If it fails, the transaction stays open, unless the reason is TRANSACTION_ABORTED.
+    /// Runs a statement. If it fails, the transaction stays open, unless the reason is
+    /// TRANSACTION_ABORTED.
     pub async fn execute(
         &mut self,
         sql: &str,
@@ -158,7 +163,8 @@ impl Transaction {
         Ok(self.execute(sql, params).await?.rows)
     }
 
-    /// Commits once, even through a failover. After an error, nothing is written, unless [`ClientError::outcome_unknown`] is set.
+    /// Commits once, even through a failover. After an error, nothing is written, unless
+    /// [`ClientError::outcome_unknown`] is set.
     pub async fn commit(mut self) -> Result<()> {
         self.execute("COMMIT", ()).await.map(drop)
     }

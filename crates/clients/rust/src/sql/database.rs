@@ -12,7 +12,8 @@ use super::value::Value;
 use crate::entry::owned;
 use crate::{Client, Live, Params, Result};
 
-/// One of a user's databases. This is only a name and a client, so it is cheap to create and to clone.
+/// One of a user's databases. This is only a name and a client, so it is cheap to create and to
+/// clone.
 #[derive(Clone, Debug)]
 pub struct Database {
     client: Client,
@@ -20,7 +21,8 @@ pub struct Database {
 }
 
 impl Client {
-    /// Names a database of a user. The first write creates it, with the schema of its `dbname` if there is one.
+    /// Names a database of a user. The first write creates it, with the schema of its `dbname` if
+    /// there is one.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
@@ -41,7 +43,8 @@ impl Client {
 }
 
 impl Database {
-    /// Names the database with the same user and dbname in another of SPHiveDB's dbfiles. The default is 0.
+    /// Names the database with the same user and dbname in another of SPHiveDB's dbfiles. The
+    /// default is 0.
     #[must_use]
     pub fn in_dbfile(mut self, dbfile: u32) -> Database {
         self.name.dbfile = dbfile;
@@ -67,7 +70,8 @@ impl Database {
         StatementResult::only(self.client.raw().send(request).await?.results)
     }
 
-    /// Runs statements as one transaction, and returns a result for each. If one fails, none has any effect.
+    /// Runs statements as one transaction, and returns a result for each. If one fails, none has
+    /// any effect.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
@@ -103,8 +107,9 @@ impl Database {
             .collect())
     }
 
-    /// Begins a transaction that spans requests. The database's other writers wait for it. It fails with TRANSACTION_ABORTED, and writes
-    /// nothing, after a failover, or if it is idle for a minute, or for 5 s (the default) while another writer waits.
+    /// Begins a transaction that spans requests. The database's other writers wait for it. It fails
+    /// with TRANSACTION_ABORTED, and writes nothing, after a failover, or if it is idle for a
+    /// minute, or for 5 s (the default) while another writer waits.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {
@@ -139,8 +144,9 @@ impl Database {
         Connection::new(self.client.clone(), self.name.clone())
     }
 
-    /// Runs a statement that only reads, with the client's consistency, and returns its rows. They must fit into one answer;
-    /// [`RawClient::stream_sql`](crate::raw::RawClient::stream_sql) has no such limit.
+    /// Runs a statement that only reads, with the client's consistency, and returns its rows. They
+    /// must fit into one answer; [`RawClient::stream_sql`](crate::raw::RawClient::stream_sql) has
+    /// no such limit.
     ///
     /// ```
     /// # async fn example(client: cirrus_client::Client) -> cirrus_client::Result<()> {

@@ -1,4 +1,5 @@
-//! SQL: each user has small SQLite databases, which [`Client::database`](crate::Client::database) names.
+//! SQL: each user has small SQLite databases, which [`Client::database`](crate::Client::database)
+//! names.
 
 mod connection;
 mod database;

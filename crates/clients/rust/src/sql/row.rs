@@ -20,8 +20,9 @@ impl Row {
         Row { columns, values }
     }
 
-    /// Returns the value in the first column with this name, in any case. Fails with `INVALID_FIELD` if there is no such column, or if the
-    /// value is no `T`. Ask for an `Option` if it may be NULL.
+    /// Returns the value in the first column with this name, in any case. Fails with
+    /// `INVALID_FIELD` if there is no such column, or if the value is no `T`. Ask for an `Option`
+    /// if it may be NULL.
     pub fn get<T: FromValue>(&self, column: &str) -> Result<T> {
         match self
             .columns

@@ -28,7 +28,8 @@ impl Statement {
         })
     }
 
-    /// Adds the value of a named parameter. The name includes its prefix, as in ":name". A statement cannot have both kinds of parameters.
+    /// Adds the value of a named parameter. The name includes its prefix, as in ":name". A
+    /// statement cannot have both kinds of parameters.
     pub fn bind(mut self, name: impl Into<String>, value: impl Into<Value>) -> Self {
         self.0.named_parameters.push(SqlNamedParameter {
             name: name.into(),
@@ -48,7 +49,8 @@ impl Statement {
 pub struct StatementResult {
     /// The rows of a SELECT or of a RETURNING clause.
     pub rows: Vec<Row>,
-    /// The number of rows that an INSERT, UPDATE or DELETE changed, without those that triggers and foreign keys changed.
+    /// The number of rows that an INSERT, UPDATE or DELETE changed, without those that triggers and
+    /// foreign keys changed.
     pub affected_rows: u64,
     /// The row id of the request's last INSERT. 0 before the first one.
     pub last_insert_rowid: i64,

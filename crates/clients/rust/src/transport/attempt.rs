@@ -18,8 +18,8 @@ use crate::transport::request::UnaryRequest;
 
 const LEADER: HeaderName = HeaderName::from_static(LEADER_METADATA);
 
-/// Maximum size of an answer. It exceeds tonic's default of 4 MiB, since a call's result alone may take 4 MiB by default, and more if
-/// configured.
+/// Maximum size of an answer. It exceeds tonic's default of 4 MiB, since a call's result alone may
+/// take 4 MiB by default, and more if configured.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Creates tonic's gRPC client for a connection.
@@ -35,7 +35,8 @@ pub(crate) struct Answer<R> {
     pub(crate) leader: Option<HeaderValue>,
 }
 
-/// Sends a request, and waits for its answer for at most `limit`. `deadline` is the [`deadline_header`] for that limit.
+/// Sends a request, and waits for its answer for at most `limit`. `deadline` is the
+/// [`deadline_header`] for that limit.
 pub(crate) async fn attempt<R: UnaryRequest>(
     node: &Node,
     request: &R,
@@ -64,13 +65,14 @@ pub(crate) async fn attempt<R: UnaryRequest>(
     })
 }
 
-/// Returns the `grpc-timeout` for an attempt. It is a little shorter than the limit, so that the node's own error arrives before the client
-/// stops waiting.
+/// Returns the `grpc-timeout` for an attempt. It is a little shorter than the limit, so that the
+/// node's own error arrives before the client stops waiting.
 pub(crate) fn deadline_header(limit: Duration) -> HeaderValue {
     let limit = limit - (limit / 10).min(Duration::from_millis(50));
     let (amount, unit) = match limit.as_micros() {
         micros @ 0..100_000 => (micros as u64, 'u'),
-        // Whole milliseconds repeat from request to request, so HTTP/2 sends them as one byte. gRPC allows at most 8 digits.
+        // Whole milliseconds repeat from request to request, so HTTP/2 sends them as one byte. gRPC
+        // allows at most 8 digits.
         _ => (limit.as_millis().min(99_999_999) as u64, 'm'),
     };
     HeaderValue::try_from(format!("{amount}{unit}"))

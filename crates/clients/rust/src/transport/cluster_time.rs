@@ -1,13 +1,15 @@
 //! The time that request ids state.
 //!
-//! A shard refuses a new request if the time in its id is too far from the shard's clock. This machine's clock may be wrong, so the client
-//! remembers how far the shard's clock was ahead of it, and adds this difference from then on.
+//! A shard refuses a new request if the time in its id is too far from the shard's clock. This
+//! machine's clock may be wrong, so the client remembers how far the shard's clock was ahead of it,
+//! and adds this difference from then on.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use cirrus_platform::SystemClock;
 
-/// The cluster's time, as far as this client knows. Initially, this is the time on the system's clock.
+/// The cluster's time, as far as this client knows. Initially, this is the time on the system's
+/// clock.
 pub(crate) struct ClusterTime {
     system: SystemClock,
     /// How far the cluster's clock is ahead of the system's clock, in milliseconds.
@@ -22,7 +24,8 @@ impl ClusterTime {
         }
     }
 
-    /// Returns the current time in Unix milliseconds. It is at least 1, since 0 in a request id means that the time is not stated.
+    /// Returns the current time in Unix milliseconds. It is at least 1, since 0 in a request id
+    /// means that the time is not stated.
     pub(crate) fn now_ms(&self) -> u64 {
         self.system
             .now_ms()

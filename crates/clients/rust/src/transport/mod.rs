@@ -1,4 +1,5 @@
-//! How a request reaches a node: the choice of the node, the connections, request ids, and what follows a failed attempt.
+//! How a request reaches a node: the choice of the node, the connections, request ids, and what
+//! follows a failed attempt.
 
 pub(crate) mod attempt;
 mod cluster_time;

@@ -1,4 +1,5 @@
-//! A node from this client's point of view: its address, its connections, and whether it seems to be up.
+//! A node from this client's point of view: its address, its connections, and whether it seems to
+//! be up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -10,7 +11,8 @@ use tokio::time::{Instant, timeout};
 use crate::ClientConfig;
 use crate::transport::connection::{ClusterName, Connection};
 
-/// After a failed attempt to connect, requests fail immediately for this long, instead of trying to connect again.
+/// After a failed attempt to connect, requests fail immediately for this long, instead of trying to
+/// connect again.
 pub(crate) const REDIAL_PAUSE: Duration = Duration::from_millis(50);
 
 /// A node of the cluster, or an endpoint that the caller named.
@@ -19,7 +21,8 @@ pub(crate) struct Node {
     slots: Box<[Slot]>,
     /// Picks the slot for the next request. Requests use the slots in turn.
     next: AtomicUsize,
-    /// Whether the node could not be reached, or stopped answering. Other nodes are preferred until it answers again.
+    /// Whether the node could not be reached, or stopped answering. Other nodes are preferred until
+    /// it answers again.
     suspect: Arc<AtomicBool>,
     /// Whether a connection to it has ever worked.
     was_reached: AtomicBool,
@@ -31,7 +34,8 @@ pub(crate) struct Node {
 #[derive(Default)]
 struct Slot {
     connection: RwLock<Option<Connection>>,
-    /// Locked by the caller that connects, while others wait for its result. Contains the time and the text of the last failure.
+    /// Locked by the caller that connects, while others wait for its result. Contains the time and
+    /// the text of the last failure.
     dialing: tokio::sync::Mutex<Option<(Instant, String)>>,
 }
 
@@ -78,7 +82,8 @@ impl Node {
         self.suspect.store(false, Ordering::Relaxed);
     }
 
-    /// Returns an open connection, after connecting within `limit` if necessary. An error means that nothing was sent.
+    /// Returns an open connection, after connecting within `limit` if necessary. An error means
+    /// that nothing was sent.
     pub(crate) async fn connection(&self, limit: Duration) -> Result<Connection, String> {
         let slot = match &*self.slots {
             [only] => only,

@@ -1,4 +1,5 @@
-//! Decides whether a failed attempt is repeated, and on which node. These are pure functions without I/O.
+//! Decides whether a failed attempt is repeated, and on which node. These are pure functions
+//! without I/O.
 //!
 //! "Elsewhere" means on another node. The advice comes from [`Failure::advice`].
 //!
@@ -21,8 +22,9 @@ use tonic::{Code, Status};
 
 use crate::ClientError;
 
-/// Maximum pause that the client accepts from a node. A longer pause, such as that of a suspended procedure, would leave little time for
-/// the next attempt. In that case, the caller gets the error immediately, and can decide whether to wait.
+/// Maximum pause that the client accepts from a node. A longer pause, such as that of a suspended
+/// procedure, would leave little time for the next attempt. In that case, the caller gets the error
+/// immediately, and can decide whether to wait.
 const REQUESTED_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Why an attempt failed.
@@ -36,7 +38,8 @@ pub(crate) enum AttemptError {
     TimedOut(Duration),
     /// The cluster answered with a failure.
     Failed(Failure),
-    /// A status without a reason that this client knows: from a proxy, from tonic itself, or from a newer server.
+    /// A status without a reason that this client knows: from a proxy, from tonic itself, or from a
+    /// newer server.
     Foreign(Code, String),
 }
 
@@ -50,7 +53,8 @@ pub(crate) enum Decision {
     Elsewhere,
 }
 
-/// Decides what follows a failed attempt. `resendable` means that the request can safely be sent twice.
+/// Decides what follows a failed attempt. `resendable` means that the request can safely be sent
+/// twice.
 pub(crate) fn decide(cause: &AttemptError, resendable: bool) -> Decision {
     let if_resendable = if resendable {
         Decision::Elsewhere
@@ -88,7 +92,8 @@ impl AttemptError {
         if was_never_sent(status) {
             return AttemptError::NotSent(status.message().to_owned());
         }
-        // If a status stands for a transport error, this error is its source. A status that a server sent has no source.
+        // If a status stands for a transport error, this error is its source. A status that a
+        // server sent has no source.
         let mut source = std::error::Error::source(status);
         while let Some(error) = source {
             if let Some(error) = error.downcast_ref::<h2::Error>() {
@@ -114,7 +119,8 @@ impl AttemptError {
         match self {
             AttemptError::NotSent(_) => false,
             AttemptError::Lost(_) | AttemptError::TimedOut(_) => true,
-            // A node may also report INTERNAL, whose advice is `Report`, for a request that may still take effect.
+            // A node may also report INTERNAL, whose advice is `Report`, for a request that may
+            // still take effect.
             AttemptError::Failed(failure) => {
                 matches!(failure.advice(), Advice::OutcomeUnknown | Advice::Report)
             }
@@ -130,8 +136,8 @@ impl AttemptError {
         }
     }
 
-    /// Whether the shard map may be out of date. A cluster below feature level 3 answers CROSS_SHARD if the caller has grouped its keys
-    /// by a map from before a split.
+    /// Whether the shard map may be out of date. A cluster below feature level 3 answers
+    /// CROSS_SHARD if the caller has grouped its keys by a map from before a split.
     pub(crate) fn suggests_stale_map(&self) -> bool {
         match self {
             AttemptError::NotSent(_) | AttemptError::Lost(_) | AttemptError::TimedOut(_) => true,
@@ -157,7 +163,8 @@ impl AttemptError {
         }
     }
 
-    /// If a shard refused the time in the request's id, returns the shard's clock, in Unix milliseconds.
+    /// If a shard refused the time in the request's id, returns the shard's clock, in Unix
+    /// milliseconds.
     pub(crate) fn refused_by_clock_ms(&self) -> Option<u64> {
         match self {
             AttemptError::Failed(failure) => failure.refused_by_clock_ms(),
@@ -173,8 +180,8 @@ impl AttemptError {
         }
     }
 
-    /// Whether the next attempt needs no pause, because it is likely to succeed: it goes to the leader that the answer named, or avoids a
-    /// node that could not be reached.
+    /// Whether the next attempt needs no pause, because it is likely to succeed: it goes to the
+    /// leader that the answer named, or avoids a node that could not be reached.
     pub(crate) fn needs_no_pause(&self) -> bool {
         matches!(self, AttemptError::NotSent(_)) || self.leader().is_some()
     }
@@ -208,8 +215,8 @@ impl AttemptError {
     }
 }
 
-/// Determines the pauses between attempts. They grow exponentially. Each one is randomly shortened by up to half, so that clients that
-/// failed at the same time do not all retry at the same time.
+/// Determines the pauses between attempts. They grow exponentially. Each one is randomly shortened
+/// by up to half, so that clients that failed at the same time do not all retry at the same time.
 pub(crate) struct Backoff {
     next: Duration,
     max: Duration,
@@ -218,7 +225,8 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     pub(crate) fn new(min: Duration, max: Duration) -> Self {
-        // Allow two attempts without a pause, so that a request does not wait even if the first hint about the leader was outdated.
+        // Allow two attempts without a pause, so that a request does not wait even if the first
+        // hint about the leader was outdated.
         Backoff {
             next: min,
             max,
@@ -257,7 +265,8 @@ mod tests {
                     .retry_after(Duration::from_secs(seconds)),
             )
         };
-        // The cause; the decision for a read, or a write with a request id; the decision for a write without one.
+        // The cause; the decision for a read, or a write with a request id; the decision for a
+        // write without one.
         let table = [
             (AttemptError::NotSent(String::new()), Elsewhere, Elsewhere),
             (AttemptError::Lost(String::new()), Elsewhere, GiveUp),

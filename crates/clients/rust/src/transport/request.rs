@@ -34,7 +34,8 @@ pub enum Route<'a> {
     Any,
 }
 
-/// A request of the protocol that gets exactly one answer. [`RawClient::send`](crate::raw::RawClient::send) takes any of them.
+/// A request of the protocol that gets exactly one answer.
+/// [`RawClient::send`](crate::raw::RawClient::send) takes any of them.
 pub trait UnaryRequest: prost::Message + Clone + 'static {
     /// The answer.
     type Response: prost::Message + Default + 'static;
@@ -168,12 +169,14 @@ unary!(write SqlPutSphivedbSettingsRequest => SqlPutSphivedbSettingsResponse, "/
 });
 unary!(read SqlListRequest => SqlListResponse, "/cirrus.v1.Sql/List", |_| Route::Any);
 
-/// Routes a request by the database's user, since a database is in the same shard as its user's keys.
+/// Routes a request by the database's user, since a database is in the same shard as its user's
+/// keys.
 pub(crate) fn user(database: Option<&SqlDatabase>) -> Route<'_> {
     database.map_or(Route::Any, |database| Route::User(&database.user))
 }
 
-/// Routes a request by its first key, since a node accepts only requests whose keys are all in one shard.
+/// Routes a request by its first key, since a node accepts only requests whose keys are all in one
+/// shard.
 fn first_key(key: Option<&Bytes>) -> Route<'_> {
     key.map_or(Route::Any, |key| Route::Key(key))
 }

@@ -1,8 +1,9 @@
 //! Request ids, which make it safe to send a mutating request again.
 //!
-//! A lane is one client session. It has a random client id, and gives each request a sequence number. Its window limits how many requests
-//! may wait for replies. Each request carries the lowest sequence that is still waiting for a reply (`acknowledged_below`), so that shards
-//! can forget the replies below it.
+//! A lane is one client session. It has a random client id, and gives each request a sequence
+//! number. Its window limits how many requests may wait for replies. Each request carries the
+//! lowest sequence that is still waiting for a reply (`acknowledged_below`), so that shards can
+//! forget the replies below it.
 //!
 //! ```text
 //! sequences   1  2  3  4  5  6  7
@@ -10,9 +11,11 @@
 //!                   └─ the window ends WINDOW sequences after this one
 //! ```
 //!
-//! One slow request delays the acknowledgement of all later requests in its lane, and a shard refuses a session that has too many
-//! unacknowledged replies (`SESSION_FULL`). Therefore, if a lane's window is full, the next request uses another lane that has room, or a
-//! new one. The number of lanes never exceeds the number of slow requests, plus one for every `WINDOW` concurrent requests.
+//! One slow request delays the acknowledgement of all later requests in its lane, and a shard
+//! refuses a session that has too many unacknowledged replies (`SESSION_FULL`). Therefore, if a
+//! lane's window is full, the next request uses another lane that has room, or a new one. The
+//! number of lanes never exceeds the number of slow requests, plus one for every `WINDOW`
+//! concurrent requests.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,8 +30,9 @@ use rand::rngs::OsRng;
 
 use crate::transport::cluster_time::ClusterTime;
 
-/// The size of a lane's window: the maximum number of sequences, counted from the lowest one that is still waiting for a reply. This is a
-/// quarter of the replies that a shard keeps for a session by default.
+/// The size of a lane's window: the maximum number of sequences, counted from the lowest one that
+/// is still waiting for a reply. This is a quarter of the replies that a shard keeps for a session
+/// by default.
 const WINDOW: usize = 1024;
 
 /// Creates the request ids of one client.
@@ -60,7 +64,8 @@ impl RequestIds {
         self.begin_at(self.time.now_ms())
     }
 
-    /// Sets the clock for all later request ids, after a shard has refused the time in one. `clock_ms` is the shard's clock.
+    /// Sets the clock for all later request ids, after a shard has refused the time in one.
+    /// `clock_ms` is the shard's clock.
     pub(crate) fn set_clock(&self, clock_ms: u64) {
         self.time.set(clock_ms);
     }
@@ -99,13 +104,15 @@ struct Lane {
 struct Sequences {
     /// The lowest sequence that is waiting for a reply, or the next sequence if none is.
     lowest: u64,
-    /// Element `i` is true if the ticket of the sequence `lowest + i` was dropped. The first element is always false.
+    /// Element `i` is true if the ticket of the sequence `lowest + i` was dropped. The first
+    /// element is always false.
     settled: VecDeque<bool>,
 }
 
 impl Lane {
     fn new() -> Self {
-        // Do not use the thread's random number generator: after a fork, the child would generate the same ids as its parent.
+        // Do not use the thread's random number generator: after a fork, the child would generate
+        // the same ids as its parent.
         let mut client_id = [0_u8; 16];
         OsRng
             .try_fill_bytes(&mut client_id)
@@ -156,7 +163,8 @@ impl Lane {
     }
 }
 
-/// A sequence that is waiting for its reply. Drop it when the caller has the reply, or has given up and will never send the request again.
+/// A sequence that is waiting for its reply. Drop it when the caller has the reply, or has given up
+/// and will never send the request again.
 pub(crate) struct Ticket {
     lane: Arc<Lane>,
     sequence: u64,

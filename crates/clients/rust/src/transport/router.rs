@@ -1,11 +1,14 @@
-//! Chooses the node for each request. To do this, it keeps the shard map current, and avoids nodes that are down.
+//! Chooses the node for each request. To do this, it keeps the shard map current, and avoids nodes
+//! that are down.
 //!
-//! The client learns the shards' leaders from `Cluster.Status` and, between refreshes, from hints in the nodes' answers. This information
-//! need not be correct, since every node forwards requests to the leader that it knows. If the client has the wrong leader, the request
-//! takes one more hop. If the client knows no leader, it picks any node that seems to be up.
+//! The client learns the shards' leaders from `Cluster.Status` and, between refreshes, from hints
+//! in the nodes' answers. This information need not be correct, since every node forwards requests
+//! to the leader that it knows. If the client has the wrong leader, the request takes one more hop.
+//! If the client knows no leader, it picks any node that seems to be up.
 //!
-//! Behind a container's published port, the addresses that nodes advertise may lead nowhere, or to another cluster. So the client prefers
-//! nodes that it has reached before, and reaches a cluster's only node where it first did.
+//! Behind a container's published port, the addresses that nodes advertise may lead nowhere, or to
+//! another cluster. So the client prefers nodes that it has reached before, and reaches a cluster's
+//! only node where it first did.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,11 +37,12 @@ const FURTHER_ANSWERS: Duration = Duration::from_millis(30);
 
 pub(crate) struct Router {
     config: Arc<ClientConfig>,
-    /// The id of the client's cluster. It never changes once it is known, so that the client notices if a node of another cluster takes
-    /// over an address.
+    /// The id of the client's cluster. It never changes once it is known, so that the client
+    /// notices if a node of another cluster takes over an address.
     cluster: ClusterName,
     table: RwLock<Table>,
-    /// Picks the node for the next request whose shard has no known leader. Such requests use the nodes in turn.
+    /// Picks the node for the next request whose shard has no known leader. Such requests use the
+    /// nodes in turn.
     next: AtomicUsize,
     /// Whether a refresh is running or scheduled.
     refreshing: AtomicBool,
@@ -56,7 +60,8 @@ struct Table {
     nodes: BTreeMap<String, Arc<Node>>,
     /// The same nodes as a list, to use them in turn.
     order: Vec<Arc<Node>>,
-    /// If the cluster has one node: the address that it advertises, and the node that stands for it.
+    /// If the cluster has one node: the address that it advertises, and the node that stands for
+    /// it.
     only_node: Option<(String, Arc<Node>)>,
 }
 
@@ -190,7 +195,8 @@ impl Router {
         {
             let node = table.node(address, &self.config, &self.cluster);
             table.leaders[shard] = Some(node);
-            // If the hints contradict each other, the shard has probably been split, and its halves have different leaders.
+            // If the hints contradict each other, the shard has probably been split, and its halves
+            // have different leaders.
             if !table.hinted.insert(shard) {
                 self.refresh_soon();
             }
@@ -232,7 +238,8 @@ impl Router {
         self.table.read().map.clone()
     }
 
-    /// Starts to refresh the shard map in the background, unless a refresh is already pending. Keeps a minimum time between refreshes.
+    /// Starts to refresh the shard map in the background, unless a refresh is already pending.
+    /// Keeps a minimum time between refreshes.
     pub(crate) fn refresh_soon(self: &Arc<Self>) {
         if self.refreshing.swap(true, Ordering::AcqRel) {
             return;
@@ -265,8 +272,8 @@ impl Router {
         .await
     }
 
-    /// Asks all endpoints for the first shard map. Gives nodes that are only slow as long as any request may take, but fails at once if all
-    /// of them refuse the connection or the request.
+    /// Asks all endpoints for the first shard map. Gives nodes that are only slow as long as any
+    /// request may take, but fails at once if all of them refuse the connection or the request.
     pub(crate) async fn connect(&self) -> Result<(), ClientError> {
         let deadline = Instant::now() + self.config.timeout;
         loop {
@@ -345,7 +352,8 @@ impl Router {
         }
     }
 
-    /// Whether the answer is from this client's cluster. If the cluster is not known yet, the first answer determines it.
+    /// Whether the answer is from this client's cluster. If the cluster is not known yet, the first
+    /// answer determines it.
     fn is_of_cluster(&self, answer: &StatusResponse) -> bool {
         match HeaderValue::from_str(&answer.cluster_id) {
             Ok(found) if !found.is_empty() => *self.cluster.get_or_init(|| found.clone()) == found,
@@ -365,7 +373,8 @@ impl Router {
         for address in &view.addresses {
             table.node(address, &self.config, &self.cluster);
         }
-        // If a shard has no leader at the moment, keep the last known one. This does no harm, since that node forwards or refuses requests.
+        // If a shard has no leader at the moment, keep the last known one. This does no harm, since
+        // that node forwards or refuses requests.
         let leaders = (0..=map.shard_count() as usize)
             .map(|shard| match &view.leaders[shard] {
                 Some(address) => Some(table.node(address, &self.config, &self.cluster)),

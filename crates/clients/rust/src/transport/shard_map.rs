@@ -8,7 +8,8 @@ use cirrus_proto::v1::StatusResponse;
 /// The shard map, merged from several nodes' answers to `Cluster.Status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ShardMapView {
-    /// The slots of the data shards. `None` if none of the answering nodes belongs to a cluster yet.
+    /// The slots of the data shards. `None` if none of the answering nodes belongs to a cluster
+    /// yet.
     pub(crate) map: Option<ShardMap>,
     /// The address of each shard's leader, the catalog shard (0) first.
     pub(crate) leaders: Vec<Option<String>>,
@@ -17,8 +18,9 @@ pub(crate) struct ShardMapView {
 }
 
 impl ShardMapView {
-    /// Merges answers. Nodes may disagree on a shard's leader, since a deposed leader may not know its successor yet. The leader with the
-    /// highest term is the right one, since each term has at most one leader.
+    /// Merges answers. Nodes may disagree on a shard's leader, since a deposed leader may not know
+    /// its successor yet. The leader with the highest term is the right one, since each term has at
+    /// most one leader.
     pub(crate) fn merge(answers: &[StatusResponse]) -> ShardMapView {
         let mut view = ShardMapView::default();
         let mut address_of = BTreeMap::new();
@@ -51,7 +53,8 @@ impl ShardMapView {
     }
 }
 
-/// Returns a node's map. If its slots make no sense, even ones will do, since a wrong guess only costs a hop.
+/// Returns a node's map. If its slots make no sense, even ones will do, since a wrong guess only
+/// costs a hop.
 fn map_of(answer: &StatusResponse) -> Option<ShardMap> {
     let shard_count = answer
         .shards

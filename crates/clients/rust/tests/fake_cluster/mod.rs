@@ -1,5 +1,5 @@
-//! A cluster of scripted nodes. Each is a real gRPC server with its own runtime, so that one of them can be killed or frozen like a
-//! process.
+//! A cluster of scripted nodes. Each is a real gRPC server with its own runtime, so that one of
+//! them can be killed or frozen like a process.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -120,7 +120,8 @@ impl Drop for FakeNode {
     }
 }
 
-/// Forms a cluster from these nodes, with one data shard. The node with the index `leader` leads all shards.
+/// Forms a cluster from these nodes, with one data shard. The node with the index `leader` leads
+/// all shards.
 pub(crate) fn form_cluster(nodes: &[&FakeNode], leader: usize) {
     let status = StatusResponse {
         nodes: nodes
@@ -273,7 +274,8 @@ impl KeyValue for Service {
             let Some(pipeline_request::Request::Put(put)) = request.request else {
                 return Err(Status::unimplemented("only puts"));
             };
-            // The answers are as large as the requests, so that flow control limits both directions.
+            // The answers are as large as the requests, so that flow control limits both
+            // directions.
             let answer = GetResponse {
                 found: true,
                 value: put.value,

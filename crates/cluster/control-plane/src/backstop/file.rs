@@ -1,4 +1,5 @@
-//! The file QUARANTINE, which only exists after an incident. A node reads it before it runs any code, and needs no quorum for that.
+//! The file QUARANTINE, which only exists after an incident. A node reads it before it runs any
+//! code, and needs no quorum for that.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,8 @@ pub struct QuarantineFile {
 }
 
 impl QuarantineFile {
-    /// Puts the stored incidents into force. A damaged file does not keep the node from starting, since the other nodes have copies.
+    /// Puts the stored incidents into force. A damaged file does not keep the node from starting,
+    /// since the other nodes have copies.
     pub fn open(
         disk: Arc<dyn Disk>,
         data_dir: &Path,
@@ -45,7 +47,8 @@ impl QuarantineFile {
         }
     }
 
-    /// Says what a stopped node's file holds, or what is wrong with it. Returns `None` if there is no file.
+    /// Says what a stopped node's file holds, or what is wrong with it. Returns `None` if there is
+    /// no file.
     pub(crate) fn examine(disk: &dyn Disk, data_dir: &Path) -> Option<Result<String, String>> {
         let path = data_dir.join(FILE_NAME);
         disk.exists(&path).then(|| {

@@ -2,9 +2,11 @@
 //!
 //! 1. While the code's thread waits, the node stores the incident, and warns the other nodes.
 //! 2. The request fails with QUARANTINED, as do its repetitions on any node.
-//! 3. The node waits until no other one is restarting. It then stops in the usual steps, and starts again.
+//! 3. The node waits until no other one is restarting. It then stops in the usual steps, and starts
+//!    again.
 //!
-//! Nodes that have missed the warning learn of the incident later, since all who know of any keep exchanging their lists.
+//! Nodes that have missed the warning learn of the incident later, since all who know of any keep
+//! exchanging their lists.
 
 mod file;
 
@@ -31,12 +33,15 @@ use cirrus_routing::ClusterView;
 use cirrus_routing::PeerClient;
 use cirrus_routing::unexpected;
 
-/// How long the thread of aborted code waits for the disk and the other nodes. It may be the one that sends heartbeats.
+/// How long the thread of aborted code waits for the disk and the other nodes. It may be the one
+/// that sends heartbeats.
 const ALARM_TIMEOUT: Duration = Duration::from_millis(300);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause between exchanges while an incident is in force. A node that is new, or has lost its file, does not know that it should ask.
+/// The pause between exchanges while an incident is in force. A node that is new, or has lost its
+/// file, does not know that it should ask.
 const ACTIVE_EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
-/// A node restarts after this time even if it has not had its turn, since its memory cannot be trusted.
+/// A node restarts after this time even if it has not had its turn, since its memory cannot be
+/// trusted.
 const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Nodes that claim the turn at the same time all give way, each for a random time.
 const TURN_BACKOFF_MS: std::ops::Range<u64> = 100..600;
@@ -98,7 +103,8 @@ impl Backstop {
         backstop
     }
 
-    /// Stores and spreads an incident without the node's runtime, whose only thread may be the interrupted one.
+    /// Stores and spreads an incident without the node's runtime, whose only thread may be the
+    /// interrupted one.
     fn raise_alarm(self: Arc<Self>, incident: &Incident) {
         let description = describe(incident);
         let (done, finished) = mpsc::channel::<()>();
@@ -112,7 +118,8 @@ impl Backstop {
             }
         };
 
-        // If there is no thread, as in a simulation, or if it is slow, `Gossip` does the same a little later.
+        // If there is no thread, as in a simulation, or if it is slow, `Gossip` does the same a
+        // little later.
         if threads::spawn("alarm", alarm).is_ok() {
             let _ = finished.recv_timeout(ALARM_TIMEOUT);
         }
@@ -129,7 +136,8 @@ impl Backstop {
         })
     }
 
-    /// Does both at once, so that a slow disk delays no warning. Only the disk can make it fail, since exchanges are repeated anyway.
+    /// Does both at once, so that a slow disk delays no warning. Only the disk can make it fail,
+    /// since exchanges are repeated anyway.
     async fn store_and_spread(&self, peers: &PeerClient) -> Result<(), Failure> {
         let (stored, _) = join(self.store(), self.exchange(peers)).await;
         stored
@@ -192,7 +200,8 @@ impl Backstop {
         })
     }
 
-    /// Puts another node's incidents into force, and answers with all that are known. They are stored in the background.
+    /// Puts another node's incidents into force, and answers with all that are known. They are
+    /// stored in the background.
     pub fn answer_exchange(&self, list: IncidentList) -> IncidentListAnswer {
         self.quarantine
             .change(|incidents| incidents.merge(list.incidents));
@@ -203,7 +212,8 @@ impl Backstop {
         }
     }
 
-    /// Returns a warning for each incident in force. They name callers and users, so they are only for operators.
+    /// Returns a warning for each incident in force. They name callers and users, so they are only
+    /// for operators.
     pub fn warnings(&self) -> Vec<String> {
         self.quarantine.incidents().active().map(describe).collect()
     }
@@ -268,7 +278,8 @@ impl Backstop {
         })
     }
 
-    /// The claim comes before the question, so of two nodes that do this at once, at least one sees the other's claim.
+    /// The claim comes before the question, so of two nodes that do this at once, at least one sees
+    /// the other's claim.
     async fn try_claim_turn(&self) -> bool {
         self.has_claimed_turn.store(true, Ordering::SeqCst);
         let peers = self.exchange(&self.peers).await;

@@ -1,9 +1,11 @@
 //! Changes procedure libraries. Once a change is acknowledged, every call sees it.
 //!
-//! An upload, activation, rollback or change of limits is committed to the catalog's log, at some index. Before the change is acknowledged,
-//! every data shard commits an entry to its own log that makes later calls require the catalog up to that index. Any leader of the shard
-//! applies this entry before it evaluates such a call, and waits until its node's copy of the catalog has caught up. After the
-//! acknowledgement, therefore, no node runs an older version, and calls need no extra round trip.
+//! An upload, activation, rollback or change of limits is committed to the catalog's log, at some
+//! index. Before the change is acknowledged, every data shard commits an entry to its own log that
+//! makes later calls require the catalog up to that index. Any leader of the shard applies this
+//! entry before it evaluates such a call, and waits until its node's copy of the catalog has caught
+//! up. After the acknowledgement, therefore, no node runs an older version, and calls need no extra
+//! round trip.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,12 +31,14 @@ use tokio::time::Instant;
 use super::Definitions;
 
 impl Definitions {
-    /// Stores a source as the next version of its library, and activates it unless the request says otherwise. Afterwards, this node lints
-    /// the source for probable mistakes. Since linting is not part of the command, it does not block the catalog's executor, cannot make
-    /// the upload fail, and gives the same warnings if the upload is repeated.
+    /// Stores a source as the next version of its library, and activates it unless the request says
+    /// otherwise. Afterwards, this node lints the source for probable mistakes. Since linting is
+    /// not part of the command, it does not block the catalog's executor, cannot make the upload
+    /// fail, and gives the same warnings if the upload is repeated.
     ///
     /// # Errors
-    /// LIBRARY_INVALID, LIBRARY_TOO_LARGE, and those of [`Router::command`](cirrus_routing::Router::command).
+    /// LIBRARY_INVALID, LIBRARY_TOO_LARGE, and those of
+    /// [`Router::command`](cirrus_routing::Router::command).
     pub async fn upload_library(
         &self,
         request: UploadLibraryRequest,
@@ -102,7 +106,8 @@ impl Definitions {
     /// Undoes the last activation.
     ///
     /// # Errors
-    /// LIBRARY_NOT_FOUND, NOTHING_TO_ROLL_BACK, and those of [`Router::command`](cirrus_routing::Router::command).
+    /// LIBRARY_NOT_FOUND, NOTHING_TO_ROLL_BACK, and those of
+    /// [`Router::command`](cirrus_routing::Router::command).
     pub async fn rollback_library(
         &self,
         request: RollbackLibraryRequest,
@@ -217,7 +222,8 @@ impl Definitions {
     }
 }
 
-/// Allows one lint run at a time, since each needs several megabytes of memory and keeps a processor busy.
+/// Allows one lint run at a time, since each needs several megabytes of memory and keeps a
+/// processor busy.
 static LINTING: Semaphore = Semaphore::const_new(1);
 
 /// The linter cannot be stopped. It counts as stalled after this much processor time.

@@ -1,4 +1,5 @@
-//! Changes and lists what users define in the catalog: procedure libraries, schemas and schedules. Also runs the schedules.
+//! Changes and lists what users define in the catalog: procedure libraries, schemas and schedules.
+//! Also runs the schedules.
 
 mod libraries;
 mod schedule_metrics;

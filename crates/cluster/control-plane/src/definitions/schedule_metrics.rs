@@ -1,4 +1,5 @@
-//! Metrics for scheduled runs, and log lines for failed ticks. A tick is one planned run of a schedule.
+//! Metrics for scheduled runs, and log lines for failed ticks. A tick is one planned run of a
+//! schedule.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -8,7 +9,8 @@ use cirrus_proto::v1::{Schedule, ScheduleRun};
 use metrics::Unit;
 use tokio::time::Instant;
 
-/// Maximum number of schedules for which a node keeps separate metrics. It counts all further schedules together.
+/// Maximum number of schedules for which a node keeps separate metrics. It counts all further
+/// schedules together.
 const SCHEDULES_MAX: usize = 256;
 
 /// The label that all schedules beyond the limit share.
@@ -55,9 +57,10 @@ struct Failing {
 }
 
 impl ScheduleMetrics {
-    /// Records the result of a turn: a command that runs the schedule's due tick, if there is one. If the reply is lost because the
-    /// leadership changed, the turn is not counted. That is acceptable, since these counters are only meant for graphs. The shard itself
-    /// stores exact counters.
+    /// Records the result of a turn: a command that runs the schedule's due tick, if there is one.
+    /// If the reply is lost because the leadership changed, the turn is not counted. That is
+    /// acceptable, since these counters are only meant for graphs. The shard itself stores exact
+    /// counters.
     pub(crate) fn record(&mut self, schedule: &Schedule, turn: &ScheduleTurn) {
         let Some(run) = &turn.run else { return };
         let label = self.label(&schedule.name);
@@ -100,7 +103,8 @@ impl ScheduleMetrics {
         OTHER.to_owned()
     }
 
-    /// Logs a schedule's first failure, and a failure with a new reason, immediately. Repeated failures are logged at most once per minute.
+    /// Logs a schedule's first failure, and a failure with a new reason, immediately. Repeated
+    /// failures are logged at most once per minute.
     fn log_failure(&mut self, schedule: &Schedule, run: &ScheduleRun, reason: &str, message: &str) {
         let now = Instant::now();
         let failures = match self.failing.get_mut(&schedule.id) {

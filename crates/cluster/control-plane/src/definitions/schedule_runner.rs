@@ -1,11 +1,14 @@
-//! Runs the schedules of the shards that this node leads. A schedule belongs to the shard that holds its key.
+//! Runs the schedules of the shards that this node leads. A schedule belongs to the shard that
+//! holds its key.
 //!
-//! A tick is one planned run of a schedule. A turn is a command that runs a schedule's due tick, if there is one. The runner only decides
-//! when to propose a turn. Whether a tick runs is decided when the command is evaluated, based on the shard's own record
-//! (`evaluator/scheduled.rs` of `cirrus-evaluator`). Therefore a tick cannot run twice, even if its turn is proposed twice, too early, or
-//! by a deposed node.
+//! A tick is one planned run of a schedule. A turn is a command that runs a schedule's due tick, if
+//! there is one. The runner only decides when to propose a turn. Whether a tick runs is decided
+//! when the command is evaluated, based on the shard's own record (`evaluator/scheduled.rs` of
+//! `cirrus-evaluator`). Therefore a tick cannot run twice, even if its turn is proposed twice, too
+//! early, or by a deposed node.
 //!
-//! Each turn runs at most one tick, so a schedule that catches up on missed ticks does not block the shard's other commands.
+//! Each turn runs at most one tick, so a schedule that catches up on missed ticks does not block
+//! the shard's other commands.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -32,10 +35,12 @@ use super::schedule_metrics::ScheduleMetrics;
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long a schedule pauses after a failed turn.
 const BACKOFF: Duration = Duration::from_millis(200);
-/// Maximum number of concurrent turns in one shard. No user gets them all, since its turns may wait for its own open transaction.
+/// Maximum number of concurrent turns in one shard. No user gets them all, since its turns may wait
+/// for its own open transaction.
 const TURNS_PER_SHARD: usize = 64;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a shard keeps the progress of a deleted schedule, so that the delete request can return it.
+/// How long a shard keeps the progress of a deleted schedule, so that the delete request can return
+/// it.
 const KEEP_FORGOTTEN: Duration = Duration::from_secs(5);
 
 /// The task that runs the due schedules of the shards that this node leads.
@@ -46,7 +51,8 @@ pub struct ScheduleRunner {
     known: KnownSchedules,
     /// When each schedule is checked next, by the schedule's id.
     checks: HashMap<u64, Instant>,
-    /// The running turns and sweeps. Each is a task of its own, so one that waits for a lock holds up no other.
+    /// The running turns and sweeps. Each is a task of its own, so one that waits for a lock holds
+    /// up no other.
     jobs: JoinSet<Ended>,
     /// The ids of the schedules with a running turn.
     running: HashSet<u64>,
@@ -78,7 +84,8 @@ impl KnownSchedules {
     }
 }
 
-/// The search for deleted schedules in one shard. It starts over when the shard's leader or the schedules change.
+/// The search for deleted schedules in one shard. It starts over when the shard's leader or the
+/// schedules change.
 struct Swept {
     term: u64,
     edition: u64,
@@ -158,7 +165,8 @@ impl ScheduleRunner {
         let Some(replica) = self.replication.shard(CATALOG_SHARD) else {
             return Ok(());
         };
-        // Read the index first, so that the next refresh notices entries that are applied in the meantime.
+        // Read the index first, so that the next refresh notices entries that are applied in the
+        // meantime.
         let (applied_next, shard_count) = (replica.applied_next(), self.router.shard_count());
         if (applied_next, shard_count) == (self.known.applied_next, self.known.shard_count)
             || shard_count == 0
@@ -193,7 +201,8 @@ impl ScheduleRunner {
     fn begin_jobs(&mut self) -> Instant {
         let now = Instant::now();
         let mut wake = now + Self::CADENCE.period();
-        // A restore loads the progress of schedules before the schedules, and these before other definitions.
+        // A restore loads the progress of schedules before the schedules, and these before other
+        // definitions.
         if self.cluster.check_not_restoring(None).is_err() {
             self.swept.clear();
             return wake;
@@ -296,7 +305,8 @@ impl ScheduleRunner {
                 }
             }
             Err(error) => {
-                // It is unknown which job this was, so treat none as running. Proposing a turn twice does no harm.
+                // It is unknown which job this was, so treat none as running. Proposing a turn
+                // twice does no harm.
                 tracing::error!(%error, "running a schedule panicked");
                 self.running.clear();
                 self.sweeping.clear();
@@ -304,8 +314,8 @@ impl ScheduleRunner {
         }
     }
 
-    /// Whether it is time to search the shard for deleted schedules. This happens once, some time after the schedules or the leader have
-    /// changed.
+    /// Whether it is time to search the shard for deleted schedules. This happens once, some time
+    /// after the schedules or the leader have changed.
     fn is_sweep_due(&mut self, shard: &Shard, now: Instant) -> bool {
         let (term, edition) = (shard.leader().borrow().term, self.known.edition);
         let anew = || Swept {
@@ -378,8 +388,8 @@ async fn propose(shard: &Shard, user: &[u8], turn: RunSchedule) -> Result<Schedu
     }
 }
 
-/// Makes the shard drop the progress of deleted schedules. Returns whether it has dropped all of it. Usually there is nothing to drop,
-/// since deleting a schedule already does this.
+/// Makes the shard drop the progress of deleted schedules. Returns whether it has dropped all of
+/// it. Usually there is nothing to drop, since deleting a schedule already does this.
 async fn forget_gone(shard: &Shard, there: &HashSet<u64>) -> bool {
     let gone = match schedules::recorded(&shard.view()) {
         Ok(recorded) => recorded.into_iter().filter(|(_, id)| !there.contains(id)),

@@ -1,8 +1,9 @@
 //! Creates, lists and deletes schedules.
 //!
-//! A schedule is stored in the catalog, and the leader of its key's shard runs it (`schedule_runner.rs`). Once a deletion is
-//! acknowledged, the schedule no longer runs. To ensure this, its shard first deletes the schedule's progress and, as for an upload
-//! (`libraries.rs`), records in its log which catalog index later leaders need.
+//! A schedule is stored in the catalog, and the leader of its key's shard runs it
+//! (`schedule_runner.rs`). Once a deletion is acknowledged, the schedule no longer runs. To ensure
+//! this, its shard first deletes the schedule's progress and, as for an upload (`libraries.rs`),
+//! records in its log which catalog index later leaders need.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,8 +35,9 @@ impl Definitions {
     /// Creates a schedule, or returns an identical existing one.
     ///
     /// # Errors
-    /// INVALID_FIELD, LIBRARY_NOT_FOUND, FUNCTION_NOT_FOUND, SCHEDULE_EXISTS, SCHEDULES_FULL, CROSS_SHARD before feature level 3, and those
-    /// of [`Router::command`](cirrus_routing::Router::command).
+    /// INVALID_FIELD, LIBRARY_NOT_FOUND, FUNCTION_NOT_FOUND, SCHEDULE_EXISTS, SCHEDULES_FULL,
+    /// CROSS_SHARD before feature level 3, and those of
+    /// [`Router::command`](cirrus_routing::Router::command).
     pub async fn schedule_procedure(
         &self,
         request: ScheduleProcedureRequest,
@@ -118,8 +120,9 @@ impl Definitions {
         })
     }
 
-    /// Makes the schedule's shard forget the schedule, so that it no longer runs. If the schedule had already been deleted, its shard is
-    /// unknown. In that case, makes every shard wait for a catalog that no longer contains the schedule.
+    /// Makes the schedule's shard forget the schedule, so that it no longer runs. If the schedule
+    /// had already been deleted, its shard is unknown. In that case, makes every shard wait for a
+    /// catalog that no longer contains the schedule.
     async fn end_schedule(
         &self,
         name: String,
@@ -168,7 +171,8 @@ impl Definitions {
         }
     }
 
-    /// Returns every schedule, with its progress if its shard reports the progress before the deadline.
+    /// Returns every schedule, with its progress if its shard reports the progress before the
+    /// deadline.
     ///
     /// # Errors
     /// Those of [`Router::query`](cirrus_routing::Router::query), for the catalog.

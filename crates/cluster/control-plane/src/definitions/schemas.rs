@@ -1,5 +1,6 @@
-//! Requests about schemas. A schema defines the tables of all databases with the same dbname. Like the upload of a library
-//! (`libraries.rs`), a change is acknowledged once every shard requires a catalog that contains it.
+//! Requests about schemas. A schema defines the tables of all databases with the same dbname. Like
+//! the upload of a library (`libraries.rs`), a change is acknowledged once every shard requires a
+//! catalog that contains it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +28,8 @@ const FAILURES_TOLD: usize = 100;
 /// Time limit for listing a page of databases.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Progress of a migration, which examines all databases of a dbname and upgrades the outdated ones.
+/// Progress of a migration, which examines all databases of a dbname and upgrades the outdated
+/// ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MigrationProgress {
     /// Number of databases examined, including those that were up to date.
@@ -42,7 +44,8 @@ impl Definitions {
     /// Stores the next version of a dbname's schema.
     ///
     /// # Errors
-    /// SCHEMA_INVALID, INVALID_FIELD, and those of [`Router::command`](cirrus_routing::Router::command).
+    /// SCHEMA_INVALID, INVALID_FIELD, and those of
+    /// [`Router::command`](cirrus_routing::Router::command).
     pub async fn put_schema(
         &self,
         request: SqlPutSchemaRequest,
@@ -107,7 +110,8 @@ impl Definitions {
         }
     }
 
-    /// Counts a dbname's databases by schema version. To do so, every shard reads the entries of all its databases.
+    /// Counts a dbname's databases by schema version. To do so, every shard reads the entries of
+    /// all its databases.
     ///
     /// # Errors
     /// SCHEMA_NOT_FOUND, and those of [`Router::query`](cirrus_routing::Router::query).
@@ -172,12 +176,13 @@ impl Definitions {
             .and_then(|schema| schema.rollout))
     }
 
-    /// Upgrades the outdated databases of a dbname to its schema's version, at most `databases_per_second`. Calls `progress` at least once
-    /// per page, and stops if it returns false.
+    /// Upgrades the outdated databases of a dbname to its schema's version, at most
+    /// `databases_per_second`. Calls `progress` at least once per page, and stops if it returns
+    /// false.
     ///
     /// # Errors
-    /// SCHEMA_NOT_FOUND, and those of [`Router::query`](cirrus_routing::Router::query). A database whose upgrade fails is only counted, and the
-    /// failure is recorded in the database's entry.
+    /// SCHEMA_NOT_FOUND, and those of [`Router::query`](cirrus_routing::Router::query). A database
+    /// whose upgrade fails is only counted, and the failure is recorded in the database's entry.
     pub async fn migrate_databases(
         &self,
         dbname: &str,
@@ -228,8 +233,8 @@ impl Definitions {
                 ticks.tick().await;
                 match self.databases.upgrade(database, false).await {
                     Ok(()) => made.upgraded += 1,
-                    // The database was removed in the meantime, or is being imported. In the latter case, the first request after the
-                    // import upgrades it.
+                    // The database was removed in the meantime, or is being imported. In the latter
+                    // case, the first request after the import upgrades it.
                     Err(failure)
                         if matches!(
                             failure.reason,
@@ -254,7 +259,8 @@ impl Definitions {
         }
     }
 
-    /// Sets which dbfiles clients may use through SPHiveDB's protocol. A dbfile is the number in a database's name.
+    /// Sets which dbfiles clients may use through SPHiveDB's protocol. A dbfile is the number in a
+    /// database's name.
     ///
     /// # Errors
     /// Those of [`Router::command`](cirrus_routing::Router::command).
@@ -273,8 +279,9 @@ impl Definitions {
         }
     }
 
-    /// Returns whether clients may use this dbfile through SPHiveDB's protocol, and whether they may use this dbname. If this node's copy
-    /// of the catalog does not allow both, asks the catalog's leader, whose copy may be newer.
+    /// Returns whether clients may use this dbfile through SPHiveDB's protocol, and whether they
+    /// may use this dbname. If this node's copy of the catalog does not allow both, asks the
+    /// catalog's leader, whose copy may be newer.
     ///
     /// # Errors
     /// Those of [`Router::query`](cirrus_routing::Router::query).

@@ -1,4 +1,5 @@
-//! Brings a node into a cluster: the node returns to its own cluster, creates a new one, or joins an existing one.
+//! Brings a node into a cluster: the node returns to its own cluster, creates a new one, or joins
+//! an existing one.
 //!
 //! | the node's data directory | its command line | what the node does |
 //! | --- | --- | --- |
@@ -8,7 +9,8 @@
 //! | belongs to none | `--expect N --join A,…` | joins the cluster of those nodes, or creates one with them after all N have answered |
 //! | belongs to none | `--join A,…` | joins the cluster of those nodes, or waits until an operator creates it (`init`) |
 //!
-//! The last command line serves for a node's first start, for every restart, and for the start after any nodes have lost their disks.
+//! The last command line serves for a node's first start, for every restart, and for the start
+//! after any nodes have lost their disks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,15 +29,17 @@ use super::discovery::Discovery;
 use super::founding::OPENED_AT_ONCE;
 use super::registrar::{COMMAND_TIMEOUT, GREET_TIMEOUT, HOLDER_ANSWERS, TAKEN_ID};
 
-/// How long a node keeps trying to join while its id seems to be in use. The id may belong to an earlier process of this node: after that
-/// process was killed, the cluster may need a few seconds to notice.
+/// How long a node keeps trying to join while its id seems to be in use. The id may belong to an
+/// earlier process of this node: after that process was killed, the cluster may need a few seconds
+/// to notice.
 const REFUSED_MAX: Duration = Duration::from_secs(20);
 
 impl Membership {
     /// Starts the replicas in the data directory, if it belongs to a cluster.
     ///
     /// # Errors
-    /// INTERNAL if a replica cannot be opened; NODE_CONFLICT if the directory's cluster does not fit the configuration.
+    /// INTERNAL if a replica cannot be opened; NODE_CONFLICT if the directory's cluster does not
+    /// fit the configuration.
     pub async fn resume(
         self: &Arc<Self>,
         identity: NodeIdentity,
@@ -80,8 +84,9 @@ impl Membership {
         });
     }
 
-    /// Refuses a configuration for several nodes if the directory belongs to a cluster of one node that no other can join. Otherwise this
-    /// node would continue alone, and the others would wait for it.
+    /// Refuses a configuration for several nodes if the directory belongs to a cluster of one node
+    /// that no other can join. Otherwise this node would continue alone, and the others would wait
+    /// for it.
     fn check_is_not_alone(&self, data_dir: &Path) -> Result<(), Failure> {
         let config = &self.config;
         if config.closed || (config.join.is_empty() && config.expected_nodes <= 1) {
@@ -129,7 +134,8 @@ impl Membership {
         feature_level::MAX - u32::from(self.config.preserve_downgrade)
     }
 
-    /// Creates a cluster with the nodes that answered, if all expected ones did and this node has the lowest id.
+    /// Creates a cluster with the nodes that answered, if all expected ones did and this node has
+    /// the lowest id.
     async fn found_with(self: &Arc<Self>, found: &Discovery) -> Result<(), Failure> {
         let (own, expected) = (self.replication.node(), self.config.expected_nodes);
         let (silent, hint) = (found.silent(), found.tls_hint());
@@ -187,7 +193,8 @@ impl Membership {
             .await
     }
 
-    /// Asks the nodes, one by one, to register this node. If all fail, a refusal takes precedence over a failure to connect.
+    /// Asks the nodes, one by one, to register this node. If all fail, a refusal takes precedence
+    /// over a failure to connect.
     async fn ask_to_join(
         &self,
         addresses: impl Iterator<Item = &str>,
@@ -216,14 +223,16 @@ impl Membership {
             shard_count,
         } = joined;
         identity.store_cluster(&cluster_id, shard_count, None)?;
-        // The catalog's leader then finds this node in the catalog and sends it entries, which starts its replica.
+        // The catalog's leader then finds this node in the catalog and sends it entries, which
+        // starts its replica.
         self.cluster.belong(&cluster_id, shard_count);
         tracing::info!(cluster = cluster_id, "joined a cluster");
         Ok(())
     }
 
-    /// Registers in the catalog that this node has started, and at which address. First greets the nodes of `--join`: if the addresses of
-    /// all nodes have changed, they have no other way to find each other.
+    /// Registers in the catalog that this node has started, and at which address. First greets the
+    /// nodes of `--join`: if the addresses of all nodes have changed, they have no other way to
+    /// find each other.
     async fn register_start(&self) -> Result<(), Failure> {
         let greeting = || Some(self.replication.greeting());
         for address in &self.config.join {
@@ -254,8 +263,9 @@ impl Membership {
     }
 }
 
-/// Creates or joins a cluster, retrying until that works. Gives up if another node keeps running under the same id. Otherwise, this node
-/// would take that node's place as soon as that node stopped.
+/// Creates or joins a cluster, retrying until that works. Gives up if another node keeps running
+/// under the same id. Otherwise, this node would take that node's place as soon as that node
+/// stopped.
 struct Joining {
     membership: Arc<Membership>,
     refused_since: Option<Instant>,

@@ -49,7 +49,8 @@ impl Discovery {
             .collect()
     }
 
-    /// Returns the end of a message about silent nodes: the reason if that is TLS, and otherwise nothing.
+    /// Returns the end of a message about silent nodes: the reason if that is TLS, and otherwise
+    /// nothing.
     pub(super) fn tls_hint(&self) -> String {
         let mut failures = self
             .0
@@ -68,7 +69,8 @@ impl Discovery {
             .map(|(address, _)| address)
     }
 
-    /// Returns the id of the nodes' cluster, if one of them has any. `encrypts` is this node's setting.
+    /// Returns the id of the nodes' cluster, if one of them has any. `encrypts` is this node's
+    /// setting.
     ///
     /// # Errors
     /// NODE_CONFLICT if they and this node cannot be in one cluster.

@@ -1,9 +1,10 @@
 //! Creates a cluster from nodes that have no data yet.
 //!
-//! The node with the lowest id is the first to record the cluster's id with the list of these nodes, the founders ([`Founding`]). The
-//! others store the same record. Each shard thus begins with all its replicas, and even its first write needs a majority of them, so losing
-//! any one node never loses an acknowledged write. Since all nodes start the same groups with the same members, any of them can finish what
-//! another node has begun.
+//! The node with the lowest id is the first to record the cluster's id with the list of these
+//! nodes, the founders ([`Founding`]). The others store the same record. Each shard thus begins
+//! with all its replicas, and even its first write needs a majority of them, so losing any one node
+//! never loses an acknowledged write. Since all nodes start the same groups with the same members,
+//! any of them can finish what another node has begun.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,11 +23,14 @@ use crate::planning::first_voters_max;
 
 const GREET_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause between two rounds once a founding takes long, which usually means that a founder is down.
+/// The pause between two rounds once a founding takes long, which usually means that a founder is
+/// down.
 const SLOW_PAUSE: Duration = Duration::from_secs(1);
-/// For each shard, one founder is responsible for starting the Raft group. The others wait this long before they start it themselves.
+/// For each shard, one founder is responsible for starting the Raft group. The others wait this
+/// long before they start it themselves.
 const TAKE_OVER_DELAY: Duration = Duration::from_secs(3);
-/// Maximum number of replicas whose state is opened at the same time. Opening one mostly means waiting for the disk.
+/// Maximum number of replicas whose state is opened at the same time. Opening one mostly means
+/// waiting for the disk.
 pub(crate) const OPENED_AT_ONCE: usize = 8;
 /// How long to wait for links to the other founders before starting the groups anyway.
 const LINKS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,7 +52,8 @@ fn holders(founders: &[Node], shard_id: u32) -> &[Node] {
 }
 
 impl Membership {
-    /// Returns the plan for a cluster of these nodes, which must include this one and be sorted by id.
+    /// Returns the plan for a cluster of these nodes, which must include this one and be sorted by
+    /// id.
     pub(super) fn founding(
         &self,
         nodes: Vec<Node>,
@@ -109,7 +114,8 @@ impl Membership {
         }
         self.cluster
             .belong(&founding.cluster_id, founding.shard_count);
-        // Do the rest in the background, since the caller may not wait long enough for this node's disk.
+        // Do the rest in the background, since the caller may not wait long enough for this node's
+        // disk.
         self.complete(founding);
         Ok(())
     }
@@ -177,7 +183,8 @@ impl Membership {
         while began.elapsed() < LINKS_TIMEOUT && !others.clone().all(|other| linked(&other)) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        // A shard that was split off has its members already, even if its replica here is still empty.
+        // A shard that was split off has its members already, even if its replica here is still
+        // empty.
         for (shard_id, shard) in self
             .replication
             .shards()
@@ -208,7 +215,8 @@ impl Membership {
     }
 }
 
-/// Repeats the remaining steps until every group on this node has a leader and the catalog describes the cluster.
+/// Repeats the remaining steps until every group on this node has a leader and the catalog
+/// describes the cluster.
 struct Completion {
     membership: Arc<Membership>,
     founding: Founding,

@@ -1,5 +1,6 @@
-//! Creates a cluster at an operator's request (docs/decisions/0071). Nothing in the nodes' configuration asks for that, so they never
-//! create a second one, even if all of them lose their disks.
+//! Creates a cluster at an operator's request (docs/decisions/0071). Nothing in the nodes'
+//! configuration asks for that, so they never create a second one, even if all of them lose their
+//! disks.
 
 use std::sync::Arc;
 
@@ -16,10 +17,12 @@ use crate::placement::check_address;
 const FOUNDERS_MAX: usize = 100;
 
 impl Membership {
-    /// Creates a cluster from this node and the founders, unless a node that it knows belongs to one.
+    /// Creates a cluster from this node and the founders, unless a node that it knows belongs to
+    /// one.
     ///
     /// # Errors
-    /// INVALID_FIELD; NOT_READY while a founder does not answer; NODE_CONFLICT if the nodes' settings or certificates do not fit.
+    /// INVALID_FIELD; NOT_READY while a founder does not answer; NODE_CONFLICT if the nodes'
+    /// settings or certificates do not fit.
     pub async fn init_cluster(
         self: &Arc<Self>,
         request: InitClusterRequest,
@@ -47,7 +50,8 @@ impl Membership {
             founding,
         };
 
-        // The other nodes in `--join` need not answer, but one that does may show that the cluster exists.
+        // The other nodes in `--join` need not answer, but one that does may show that the cluster
+        // exists.
         let others = config
             .join
             .iter()
@@ -79,7 +83,8 @@ impl Membership {
             return Err(Failure::new(Reason::NodeConflict, text));
         }
 
-        // The founder with the lowest id gets the plan first, and passes it on. It accepts only one, even if several requests run at once.
+        // The founder with the lowest id gets the plan first, and passes it on. It accepts only
+        // one, even if several requests run at once.
         let first = nodes[0].clone();
         let founding = self.founding(nodes, false, found.feature_level(self.founding_level()))?;
         let cluster_id = founding.cluster_id.clone();

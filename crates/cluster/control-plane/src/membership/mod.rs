@@ -1,7 +1,8 @@
 //! Brings this node into a cluster, and admits others.
 //!
-//! `bootstrap` decides what a starting node does, and `init` serves an operator's request for a new cluster. Both ask the other nodes
-//! (`discovery`), and then create the cluster (`founding`). `registrar` is the cluster's side of a join.
+//! `bootstrap` decides what a starting node does, and `init` serves an operator's request for a new
+//! cluster. Both ask the other nodes (`discovery`), and then create the cluster (`founding`).
+//! `registrar` is the cluster's side of a join.
 
 mod bootstrap;
 mod discovery;
@@ -34,7 +35,8 @@ pub trait CertifiedCluster: Send + Sync {
 pub struct MembershipConfig {
     /// gRPC addresses of nodes whose cluster this node joins, or with which it creates one.
     pub join: Vec<String>,
-    /// Number of nodes that create a cluster together, including this one; 0 if it takes an operator's request.
+    /// Number of nodes that create a cluster together, including this one; 0 if it takes an
+    /// operator's request.
     pub expected_nodes: u32,
     /// Whether to create a one-node cluster that no other node can join.
     pub closed: bool,
@@ -59,7 +61,8 @@ pub struct Membership {
     identity: Arc<IdentityFile>,
     registrar: Arc<Registrar>,
     tasks: Arc<Tasks>,
-    /// The ids of the nodes that this one has discovered so far, and with which it can create a cluster.
+    /// The ids of the nodes that this one has discovered so far, and with which it can create a
+    /// cluster.
     found_nodes: Mutex<Vec<u64>>,
 }
 
@@ -86,8 +89,9 @@ impl Membership {
         })
     }
 
-    /// Answers another node's greeting with this node's identity, and stores the caller's address. If the caller is creating a cluster that
-    /// includes this node, this node takes part in creating it.
+    /// Answers another node's greeting with this node's identity, and stores the caller's address.
+    /// If the caller is creating a cluster that includes this node, this node takes part in
+    /// creating it.
     ///
     /// # Errors
     /// NODE_CONFLICT if the two nodes cannot belong to the same cluster.
@@ -101,12 +105,13 @@ impl Membership {
             }
             self.adopt(founding).await?;
         } else if let Some(greeting) = request.from
-            // The greeting may come from this node itself, since its `--join` may contain its own address.
+            // The greeting may come from this node itself, since its `--join` may contain its own
+            // address.
             && greeting.node.as_ref().is_some_and(|node| node.node_id != self.cluster.node_id())
             && self.cluster.info().is_some_and(|membership| membership.cluster_id == greeting.cluster_id)
         {
-            // Only log a refusal, and answer anyway. A greeting just reports an address; nodes check each other's identity when they open
-            // links.
+            // Only log a refusal, and answer anyway. A greeting just reports an address; nodes
+            // check each other's identity when they open links.
             if let Err(failure) = self.replication.admit(&greeting) {
                 tracing::warn!(
                     why = failure.message,

@@ -1,4 +1,5 @@
-//! The cluster's side of a node's start: checks who wants to join, and registers the node in the catalog.
+//! The cluster's side of a node's start: checks who wants to join, and registers the node in the
+//! catalog.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use crate::wording::named_shards;
 
 /// The metadata field in which a failure names the node id that is already taken.
 pub(super) const TAKEN_ID: &str = "taken_node_id";
-/// The field that is set if the holder of the id has just answered. The node then gives up at once, since that one has not ended.
+/// The field that is set if the holder of the id has just answered. The node then gives up at once,
+/// since that one has not ended.
 pub(super) const HOLDER_ANSWERS: &str = "holder_answers";
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of an address, in bytes. A host name is at most 253 bytes long.
@@ -51,12 +53,12 @@ impl Registrar {
         })
     }
 
-    /// Admits a node to the cluster, or stores a member's new address. A node that lost its data keeps its id, but counts as a new
-    /// incarnation and gets new replicas.
+    /// Admits a node to the cluster, or stores a member's new address. A node that lost its data
+    /// keeps its id, but counts as a new incarnation and gets new replicas.
     ///
     /// # Errors
-    /// NODE_CONFLICT if the id is in use elsewhere, the node belongs to another cluster, or it does not answer at its stated address; those
-    /// of a catalog command.
+    /// NODE_CONFLICT if the id is in use elsewhere, the node belongs to another cluster, or it does
+    /// not answer at its stated address; those of a catalog command.
     pub async fn join(&self, request: JoinRequest) -> Result<JoinResponse, Failure> {
         let membership = self.cluster.require_info()?;
         let greeting = request.from.unwrap_or_default();
@@ -81,8 +83,8 @@ impl Registrar {
         })
     }
 
-    /// Verifies a registration, since anybody may claim to be a node: greets the node at its stated address, and checks that no other
-    /// running node has its id.
+    /// Verifies a registration, since anybody may claim to be a node: greets the node at its stated
+    /// address, and checks that no other running node has its id.
     ///
     /// # Errors
     /// NODE_CONFLICT.
@@ -99,13 +101,15 @@ impl Registrar {
                 .remove(&joining.node_id)
                 .map(|known| known.node),
         );
-        // The joining node may be this one, since the catalog's leader registers its own start through another node.
+        // The joining node may be this one, since the catalog's leader registers its own start
+        // through another node.
         let is_own = joining == self.replication.node();
         let has_the_id =
             |holder: &&Node| !is_own && holder.node_id == joining.node_id && *holder != joining;
         for holder in holders.iter().filter(has_the_id) {
-            // Also ask the other nodes, since the holder of the id may be running although this node cannot reach it. If the holder has the
-            // joining node's data, it is an earlier process of that node. Such a process has ended, unless somebody has started a copy of
+            // Also ask the other nodes, since the holder of the id may be running although this
+            // node cannot reach it. If the holder has the joining node's data, it is an earlier
+            // process of that node. Such a process has ended, unless somebody has started a copy of
             // the data.
             let answers = holder.node_id == self.cluster.node_id()
                 || self
@@ -143,8 +147,8 @@ impl Registrar {
         }
     }
 
-    /// Checks that every shard can do without a node's earlier data, which is refused for good once the node is admitted without it. Its
-    /// disk may only be unmounted.
+    /// Checks that every shard can do without a node's earlier data, which is refused for good once
+    /// the node is admitted without it. Its disk may only be unmounted.
     async fn check_data_may_be_given_up(&self, node_id: u64) -> Result<(), Failure> {
         let shard_ids = self
             .surveyor

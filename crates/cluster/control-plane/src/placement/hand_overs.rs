@@ -1,4 +1,5 @@
-//! Spaces out the hand-overs to nodes that have failed to take over. Each failure stalls a shard's writes for about a second.
+//! Spaces out the hand-overs to nodes that have failed to take over. Each failure stalls a shard's
+//! writes for about a second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,8 +14,8 @@ const HAND_OVER_PAUSE: Duration = Duration::from_secs(8);
 /// The same for a shard whose leader has broken links.
 const STEP_ASIDE_PAUSE: Duration = Duration::from_secs(2);
 
-/// The nodes whose latest hand-over failed. This is kept by node, not by shard, since a failure usually costs the leadership, and the node
-/// would fail with other shards as well.
+/// The nodes whose latest hand-over failed. This is kept by node, not by shard, since a failure
+/// usually costs the leadership, and the node would fail with other shards as well.
 #[derive(Default)]
 pub(super) struct FailedHandOvers {
     handed_over: BTreeMap<u64, Backoff>,
@@ -44,7 +45,8 @@ impl FailedHandOvers {
         }
     }
 
-    /// Returns the nodes that get no [`Step::HandOver`] for now, and those that get no [`Step::Resign`].
+    /// Returns the nodes that get no [`Step::HandOver`] for now, and those that get no
+    /// [`Step::Resign`].
     pub(super) fn paused(&self, now: Instant) -> (BTreeSet<u64>, BTreeSet<u64>) {
         let pausing = |failed: &BTreeMap<u64, Backoff>| {
             failed

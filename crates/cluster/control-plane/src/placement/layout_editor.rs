@@ -1,7 +1,8 @@
 //! Changes the layout, and raises the feature level.
 //!
-//! Any node may compute a change. The catalog accepts it only if the layout is still the one on which it was based. Two operators therefore
-//! cannot each remove a node that the other one counts on.
+//! Any node may compute a change. The catalog accepts it only if the layout is still the one on
+//! which it was based. Two operators therefore cannot each remove a node that the other one counts
+//! on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +34,8 @@ pub struct LayoutEditor {
     replication: Arc<Replication>,
     surveyor: Arc<Surveyor>,
     watcher: Arc<CatalogWatcher>,
-    /// Locked while a plan is computed for a request, so that such requests use at most one processor.
+    /// Locked while a plan is computed for a request, so that such requests use at most one
+    /// processor.
     forecasting: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -107,8 +109,9 @@ impl LayoutEditor {
         Ok(())
     }
 
-    /// Checks a change that another node has sent. Only the planner on the catalog's leader may move replicas and complete removals, since
-    /// it acts on what the shards' leaders have reported to it.
+    /// Checks a change that another node has sent. Only the planner on the catalog's leader may
+    /// move replicas and complete removals, since it acts on what the shards' leaders have reported
+    /// to it.
     pub(crate) fn check_forwarded_change(&self, change: &ChangeLayout) -> Result<(), Failure> {
         let shard = self
             .replication
@@ -142,7 +145,8 @@ impl LayoutEditor {
         Ok(())
     }
 
-    /// Lets `change` edit the current layout, and stores the result unless this is a dry run. Begins again if another change came first.
+    /// Lets `change` edit the current layout, and stores the result unless this is a dry run.
+    /// Begins again if another change came first.
     pub(crate) async fn change_layout<T: Send + 'static>(
         &self,
         dry_run: bool,
@@ -157,14 +161,16 @@ impl LayoutEditor {
                 Draft::new((*before).clone(), self.surveyor.observe(&survey)),
                 change.clone(),
             );
-            // A forecast for many shards takes too long for the runtime's thread, so it gets another one.
+            // A forecast for many shards takes too long for the runtime's thread, so it gets
+            // another one.
             let permit = self.forecasting.clone().lock_owned().await;
             let changing = threads::spawn_blocking(move || {
                 let _permit = permit;
                 change(&mut draft).map(|answer| (answer, draft))
             });
             let result = match changing.await.map_err(Failure::internal)? {
-                // Store even a layout that has not changed. Only the catalog's leader can confirm that it is the current one.
+                // Store even a layout that has not changed. Only the catalog's leader can confirm
+                // that it is the current one.
                 Ok((answer, mut draft)) if !dry_run => {
                     // In a new cluster, leave it to the planner to enter the shards.
                     draft.layout.shards.clone_from(&before.shards);
@@ -211,7 +217,8 @@ impl LayoutEditor {
     }
 }
 
-/// Applies the limits of operators' requests. A layout that somebody has filled to its maximum size could never be changed again.
+/// Applies the limits of operators' requests. A layout that somebody has filled to its maximum size
+/// could never be changed again.
 fn check_sizes(layout: &StoredLayout) -> Result<(), String> {
     let reason_bytes = layout
         .planned_splits

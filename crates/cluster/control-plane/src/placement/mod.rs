@@ -1,4 +1,5 @@
-//! Decides where replicas belong, and brings them there. The decisions themselves are the pure functions in `planning`.
+//! Decides where replicas belong, and brings them there. The decisions themselves are the pure
+//! functions in `planning`.
 //!
 //! ```text
 //! operators ─► Placement ─┐                                        each shard's leader
@@ -106,7 +107,8 @@ impl Placement {
         })
     }
 
-    /// Hands over the leadership of every shard that has another reachable voter. This node continues as a follower.
+    /// Hands over the leadership of every shard that has another reachable voter. This node
+    /// continues as a follower.
     pub async fn hand_over(&self, bound: Duration) {
         let layout = self.cluster.layout();
         let preferred = |shard_id, voters: &_| {

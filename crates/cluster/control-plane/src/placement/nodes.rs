@@ -1,4 +1,5 @@
-//! Operators' requests to add, drain and remove nodes, to split shards, and to see or pause the moves.
+//! Operators' requests to add, drain and remove nodes, to split shards, and to see or pause the
+//! moves.
 
 use std::collections::BTreeSet;
 
@@ -15,11 +16,13 @@ use super::Placement;
 use crate::membership::registrar::ADDRESS_BYTES_MAX;
 use crate::planning::{Departure, Draft, NodeFacts, check_zone};
 
-/// Maximum number of ids that are reserved for nodes which have not joined. Beyond it, the lowest reservation is dropped.
+/// Maximum number of ids that are reserved for nodes which have not joined. Beyond it, the lowest
+/// reservation is dropped.
 pub(super) const EXPECTED_NODES_MAX: usize = 64;
 
 impl Placement {
-    /// Reserves an id for the node at an address. If that node is already expected, or runs, returns its id.
+    /// Reserves an id for the node at an address. If that node is already expected, or runs,
+    /// returns its id.
     ///
     /// # Errors
     /// INVALID_FIELD; CHANGE_REFUSED if no node can join the cluster.
@@ -46,7 +49,8 @@ impl Placement {
         let cluster = self.cluster.clone();
         self.editor
             .change_layout(dry_run, deadline, move |draft| {
-                // The expected node may join at any moment, which ends its reservation. So the members must be newer than the draft.
+                // The expected node may join at any moment, which ends its reservation. So the
+                // members must be newer than the draft.
                 let mut running: Vec<Node> = cluster.members().into_values().collect();
                 running.retain(|node| {
                     let facts = draft.observed.nodes.get(&node.node_id);

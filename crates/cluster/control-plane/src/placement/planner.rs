@@ -31,7 +31,8 @@ pub struct Planner {
     surveyor: Arc<Surveyor>,
     watcher: Arc<CatalogWatcher>,
     editor: Arc<LayoutEditor>,
-    /// A new leader begins to count anew, so that a restart of the whole cluster declares no node dead.
+    /// A new leader begins to count anew, so that a restart of the whole cluster declares no node
+    /// dead.
     silent_since: BTreeMap<u64, Instant>,
     /// When the next survey follows if the catalog does not change.
     due: Instant,
@@ -62,7 +63,8 @@ impl Planner {
         }
     }
 
-    /// Returns how far the catalog is applied, if this node leads it and the cluster has been created.
+    /// Returns how far the catalog is applied, if this node leads it and the cluster has been
+    /// created.
     fn leading(&self) -> Option<u64> {
         let shard = self
             .replication

@@ -25,7 +25,8 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a shard keeps its leader before the leadership is handed over to the preferred leader.
 const LEADER_SETTLE: Duration = Duration::from_secs(3);
 
-/// The task that adds, moves and replaces replicas, and moves leadership, in the shards that this node leads.
+/// The task that adds, moves and replaces replicas, and moves leadership, in the shards that this
+/// node leads.
 pub struct Reconciler {
     cluster: Arc<ClusterView>,
     router: Arc<Router>,
@@ -60,8 +61,8 @@ impl Reconciler {
 
     fn observe_nodes(&mut self, known: &CatalogSnapshot) -> Surroundings {
         let (own_id, members) = (self.cluster.node_id(), self.cluster.learn_members());
-        // Connect even if no shard needs the link. Nodes report their last log records over links, which reveals a node that runs on an
-        // older copy of its data.
+        // Connect even if no shard needs the link. Nodes report their last log records over links,
+        // which reveals a node that runs on an older copy of its data.
         let reached = members
             .values()
             .filter(|member| member.node_id != own_id && self.replication.connect(member));
@@ -124,7 +125,8 @@ impl Reconciler {
             &self.goal(shard.id(), &report, known, around),
             around,
         )?;
-        // A leader whose catalog lags would undo what an earlier leader has done. Reading the head rarely needs the disk.
+        // A leader whose catalog lags would undo what an earlier leader has done. Reading the head
+        // rarely needs the disk.
         let in_memory = ShardHead::load(&MemoryView::new(shard.state()));
         let head = match in_memory {
             Ok(head) => Ok(head),

@@ -26,7 +26,8 @@ fn refused(text: String) -> Result<(), Failure> {
 }
 
 impl Draft {
-    /// Marks the node as leaving. Repeating the request changes nothing. After a failure, the draft must be dropped.
+    /// Marks the node as leaving. Repeating the request changes nothing. After a failure, the draft
+    /// must be dropped.
     pub(crate) fn depart(&mut self, departure: Departure) -> Result<(), Failure> {
         let Departure {
             node_id,
@@ -88,8 +89,8 @@ impl Draft {
         Ok(())
     }
 
-    /// The first half of a recovery: takes all replicas from the lost nodes, and begins a new branch of the history.
-    /// The catalog then stops all backups.
+    /// The first half of a recovery: takes all replicas from the lost nodes, and begins a new
+    /// branch of the history. The catalog then stops all backups.
     pub(crate) fn give_up(&mut self, lost: &LostNodes) {
         let node_ids = &lost.node_ids;
         let known: Vec<u64> = node_ids
@@ -129,8 +130,8 @@ impl Draft {
         self.cancel_splits();
         let branch = self.layout.branch_mut();
         branch.running_recovery = Some(lost.clone());
-        // A database that has the number of a lost schema would skip the upgrade to another one with that number. And a new schedule would
-        // go on at the tick of a lost one.
+        // A database that has the number of a lost schema would skip the upgrade to another one
+        // with that number. And a new schedule would go on at the tick of a lost one.
         branch.number_floor += if lost.catalog_is_behind {
             LOST_NUMBERS_MAX
         } else {

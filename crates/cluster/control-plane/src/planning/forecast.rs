@@ -6,7 +6,8 @@ use cirrus_proto::v1::{Move, Plan};
 use super::Draft;
 use crate::wording::named_shards;
 
-/// The time that a move takes apart from copying, in milliseconds: for its steps, and for the reports about them.
+/// The time that a move takes apart from copying, in milliseconds: for its steps, and for the
+/// reports about them.
 const MOVE_OVERHEAD_MS: u64 = 1500;
 /// The time that a split takes, including the reports about it, in milliseconds.
 const SPLIT_MS: u64 = 600;
@@ -173,7 +174,8 @@ impl Draft {
         })
     }
 
-    /// At the end of a forecast: describes the shards that still have too few replicas, if there are any.
+    /// At the end of a forecast: describes the shards that still have too few replicas, if there
+    /// are any.
     fn short_of_replicas(&self) -> Option<String> {
         let short = self
             .layout
@@ -192,7 +194,8 @@ impl Draft {
         })
     }
 
-    /// At the end of a forecast: describes the replicas that could not be moved off a node, if there are any.
+    /// At the end of a forecast: describes the replicas that could not be moved off a node, if
+    /// there are any.
     pub(super) fn stranded_on(&self, node_id: u64) -> Option<String> {
         let mut shard_ids = self.shards_on(node_id);
         shard_ids.retain(|id| self.facts(*id).is_some());

@@ -17,8 +17,8 @@ impl Draft {
                 self.set_leader(shard_id, leader.unwrap_or(shard.leader));
             }
         }
-        // Wait until the replicas have settled, since every hand-over briefly holds up writes. In a new cluster, the counts also lack
-        // the shards that have not reported yet.
+        // Wait until the replicas have settled, since every hand-over briefly holds up writes. In a
+        // new cluster, the counts also lack the shards that have not reported yet.
         let lacks_shards = self
             .observed
             .shards
@@ -50,7 +50,8 @@ impl Draft {
             .filter(move |id| self.is_active(*id) && Some(*id) != arriving)
     }
 
-    /// Returns the number of data shards that each node should lead. Nodes without any are left out.
+    /// Returns the number of data shards that each node should lead. Nodes without any are left
+    /// out.
     fn leader_counts(&self) -> BTreeMap<u64, usize> {
         let mut counts = BTreeMap::new();
         for (_, shard) in self.layout.shards.range(CATALOG_SHARD + 1..) {
@@ -59,8 +60,9 @@ impl Draft {
         counts
     }
 
-    /// Finds hand-overs that pass one leadership from some node to a node with at least two fewer. These nodes may share no shard, so the
-    /// search goes through others, each of which takes one shard and gives up another.
+    /// Finds hand-overs that pass one leadership from some node to a node with at least two fewer.
+    /// These nodes may share no shard, so the search goes through others, each of which takes one
+    /// shard and gives up another.
     fn evening_chain(&self) -> Option<Vec<(u32, u64)>> {
         let counts = self.leader_counts();
         let mut busiest: Vec<(&u64, &usize)> = counts.iter().collect();

@@ -1,7 +1,9 @@
-//! Decides which nodes should hold and lead each shard. Everything here is a pure function of the layout and of what the nodes report.
+//! Decides which nodes should hold and lead each shard. Everything here is a pure function of the
+//! layout and of what the nodes report.
 //!
-//! The catalog's leader regularly calls [`Draft::advance`] and stores the result. Each shard's leader then brings its group in line with
-//! the layout (`steps`). Plans and dry runs come from the same code, which `forecast` runs ahead on a copy.
+//! The catalog's leader regularly calls [`Draft::advance`] and stores the result. Each shard's
+//! leader then brings its group in line with the layout (`steps`). Plans and dry runs come from the
+//! same code, which `forecast` runs ahead on a copy.
 
 mod departures;
 mod forecast;
@@ -42,7 +44,8 @@ pub(crate) fn first_voters_max(shard_id: u32) -> usize {
     }
 }
 
-/// Returns the voter that should lead if the layout names none. The choice spreads the leaders over the nodes.
+/// Returns the voter that should lead if the layout names none. The choice spreads the leaders over
+/// the nodes.
 pub(crate) fn default_leader(shard_id: u32, voters: &BTreeSet<u64>) -> Option<u64> {
     voters
         .iter()
@@ -80,7 +83,8 @@ pub(crate) struct Observed {
     pub(crate) nodes: BTreeMap<u64, NodeFacts>,
     /// `None` for a shard whose leader did not report.
     pub(crate) shards: BTreeMap<u32, Option<ShardFacts>>,
-    /// Whether the feature level allows transactions across shards. Until then, a split can make requests fail.
+    /// Whether the feature level allows transactions across shards. Until then, a split can make
+    /// requests fail.
     pub(crate) has_transactions: bool,
     /// Empty once the cluster has transactions.
     pub(crate) schedules: Arc<[SpreadSchedule]>,
@@ -152,7 +156,8 @@ pub(crate) struct Draft {
 }
 
 impl Draft {
-    /// Begins a change. Adds the nodes and shards that the layout does not contain yet, as they are.
+    /// Begins a change. Adds the nodes and shards that the layout does not contain yet, as they
+    /// are.
     pub(crate) fn new(mut layout: StoredLayout, observed: Observed) -> Draft {
         let mut events = Vec::new();
         for (node_id, facts) in observed
@@ -210,7 +215,8 @@ impl Draft {
         self.end_moves();
         self.release_nodes();
         self.advance_splits();
-        // A move in a shard without a leader uses no bandwidth, and must not keep the other shards from being repaired.
+        // A move in a shard without a leader uses no bandwidth, and must not keep the other shards
+        // from being repaired.
         while !self.layout.paused
             && (self
                 .running()

@@ -1,4 +1,5 @@
-//! Chooses the next move. Repairs come first, then the spread over zones, and then the balance between the nodes.
+//! Chooses the next move. Repairs come first, then the spread over zones, and then the balance
+//! between the nodes.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,8 @@ use cirrus_proto::v1::Move;
 
 use super::{CATALOG_VOTERS_MAX, Draft, ShardFacts};
 
-/// The weight of an empty, idle replica. A replica of average size weighs as much again, and so does one with an average load.
+/// The weight of an empty, idle replica. A replica of average size weighs as much again, and so
+/// does one with an average load.
 const UNIT: f64 = 1000.0;
 /// Smaller averages count as these, so that differences between small or quiet shards move nothing.
 const AVERAGE_BYTES_MIN: f64 = (64 << 20) as f64;
@@ -95,7 +97,8 @@ impl Candidate<'_> {
 impl Draft {
     pub(super) fn next_move(&self) -> Option<Move> {
         let weights = Weights::of(self);
-        // A shard that is being split stays on its nodes, since each of them has to begin the new shard.
+        // A shard that is being split stays on its nodes, since each of them has to begin the new
+        // shard.
         let splitting = self.layout.running_split().map(|split| split.shard_id);
         let idle = self
             .layout
@@ -125,7 +128,8 @@ impl Draft {
         {
             return Some(repair);
         }
-        // The other moves can wait, so they leave weakened shards alone. The weights need all reports, and shards without leftovers.
+        // The other moves can wait, so they leave weakened shards alone. The weights need all
+        // reports, and shards without leftovers.
         shards.retain(|shard| working(shard) == shard.voters.len());
         if self.needs_repair()
             || splitting.is_some()
@@ -162,7 +166,8 @@ impl Draft {
         {
             *zones.entry(&node.zone).or_default() += 1;
         }
-        // With three zones, the catalog must survive the loss of one. Four voters survive no more failures than three.
+        // With three zones, the catalog must survive the loss of one. Four voters survive no more
+        // failures than three.
         let per_zone_max = if zones.len() >= 3 {
             CATALOG_VOTERS_MAX / 2
         } else {
@@ -234,8 +239,8 @@ impl Draft {
         })
     }
 
-    /// Moves a replica from a heavy node to a light one, if this clearly evens them out. The margin keeps replicas from moving back and
-    /// forth as sizes and loads vary.
+    /// Moves a replica from a heavy node to a light one, if this clearly evens them out. The margin
+    /// keeps replicas from moving back and forth as sizes and loads vary.
     fn balance(&self, shards: &[Candidate<'_>], weights: &Weights) -> Option<Move> {
         let mut best: Option<(u64, Candidate<'_>, u64, u64)> = None;
         for shard in shards {
@@ -263,7 +268,8 @@ impl Draft {
         })
     }
 
-    /// Returns the best node for the replica that is now on `from`, or for a further replica if `from` is 0.
+    /// Returns the best node for the replica that is now on `from`, or for a further replica if
+    /// `from` is 0.
     fn destination(&self, shard: Candidate<'_>, from: u64, weights: &Weights) -> Option<u64> {
         let replacement = self
             .layout

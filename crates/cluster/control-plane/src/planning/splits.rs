@@ -7,7 +7,8 @@ use cirrus_proto::{Failure, Reason, SHARDS_MAX, counted};
 
 use super::{Draft, ShardFacts};
 
-/// Maximum number of entries that a voter may lack when a split begins. One that is further behind might need copies of both shards.
+/// Maximum number of entries that a voter may lack when a split begins. One that is further behind
+/// might need copies of both shards.
 const LAG_MAX: u64 = 1000;
 pub(crate) const SPLIT_REASON_BYTES_MAX: usize = 64;
 const UPGRADE_REMEDY: &str =
@@ -112,7 +113,8 @@ impl Draft {
         );
     }
 
-    /// During a recovery: makes a split that has happened the running one, unless another one is running or it is known.
+    /// During a recovery: makes a split that has happened the running one, unless another one is
+    /// running or it is known.
     pub(crate) fn adopt_split(&mut self, split: Split) {
         let Split {
             shard_id,
@@ -257,7 +259,8 @@ impl Draft {
                 .layout
                 .shard_map(self.observed.first_shard_count, 0)
                 .ok()?;
-            // The report may be older than the shard's last split. And at the limit, shards just keep growing.
+            // The report may be older than the shard's last split. And at the limit, shards just
+            // keep growing.
             let split = (map.slots_of(shard_id) == facts.slots)
                 .then(|| map.split(shard_id))?
                 .ok()?;

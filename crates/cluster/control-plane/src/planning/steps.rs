@@ -1,7 +1,8 @@
 //! Chooses the next step by which a shard's leader brings its group in line with the layout.
 //!
-//! A replica moves in three steps: the new node gets a learner; once that has caught up, one joint change makes it a voter and the old
-//! replica a learner; then the old replica is removed. Each step follows from the group's present members, so any new leader can go on.
+//! A replica moves in three steps: the new node gets a learner; once that has caught up, one joint
+//! change makes it a voter and the old replica a learner; then the old replica is removed. Each
+//! step follows from the group's present members, so any new leader can go on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,8 @@ use cirrus_replication::{Connectivity, Node, ShardReport};
 
 use super::{default_leader, first_voters_max};
 
-/// Maximum number of log entries that a learner (a replica without a vote) may lack when it becomes a voter.
+/// Maximum number of log entries that a learner (a replica without a vote) may lack when it becomes
+/// a voter.
 const PROMOTION_LAG_MAX: u64 = 1000;
 /// The same for a voter that becomes the leader.
 const HAND_OVER_LAG_MAX: u64 = 100;
@@ -22,7 +24,8 @@ pub(crate) enum Step {
     /// Completes an interrupted change of voters.
     CompleteChange,
     AddLearner(u64),
-    /// Makes the node's learner a voter. If the node lost an earlier replica that could vote, the learner replaces it.
+    /// Makes the node's learner a voter. If the node lost an earlier replica that could vote, the
+    /// learner replaces it.
     Promote(u64),
     /// Makes a voter a learner, and the successor's learner a voter.
     Demote {
@@ -47,8 +50,9 @@ pub(crate) struct Surroundings {
     pub(crate) members: BTreeMap<u64, Node>,
     /// The nodes with a working link, and this one.
     pub(crate) reached: BTreeSet<u64>,
-    /// Those of them that have been reached for some seconds. A node that has just returned is still busy catching up. Nodes
-    /// that do not connect to this one, or have just failed to take over, are left out.
+    /// Those of them that have been reached for some seconds. A node that has just returned is
+    /// still busy catching up. Nodes that do not connect to this one, or have just failed to take
+    /// over, are left out.
     pub(crate) settled: BTreeSet<u64>,
     /// The nodes that should not lead, because of their disks or because they are leaving.
     pub(crate) unfit: BTreeSet<u64>,
@@ -72,7 +76,8 @@ impl Goal {
         }
     }
 
-    /// Returns the goal at the first feature level, at which a shard grows to the first nodes and stays there.
+    /// Returns the goal at the first feature level, at which a shard grows to the first nodes and
+    /// stays there.
     pub(crate) fn first_nodes(shard_id: u32, report: &ShardReport, around: &Surroundings) -> Goal {
         let mut voters = Goal::unchanged(report).voters;
         for node_id in report.learners.iter().chain(around.members.keys()) {
@@ -117,7 +122,8 @@ pub(crate) fn next_step(
     if report.has_idle_learners {
         return Some(Step::RemoveIdleLearners);
     }
-    // Only a goal with a leader is a decision. Without one, the node does not know the current layout.
+    // Only a goal with a leader is a decision. Without one, the node does not know the current
+    // layout.
     let is_surplus = |id: &&u64| {
         goal.leader.is_some()
             && (!should_hold(id) || shard_id == CATALOG_SHARD && !around.members.contains_key(id))
@@ -184,8 +190,8 @@ fn change_of_voters(report: &ShardReport, goal: &Goal, around: &Surroundings) ->
         })
 }
 
-/// Rates a leader that is cut off from these nodes. Less is better. The shard's replicas count first, since they fall behind, whereas other
-/// nodes only need a detour for their requests.
+/// Rates a leader that is cut off from these nodes. Less is better. The shard's replicas count
+/// first, since they fall behind, whereas other nodes only need a detour for their requests.
 fn handicap(report: &ShardReport, cut_off: &BTreeSet<u64>) -> (usize, usize) {
     (
         cut_off
@@ -225,7 +231,8 @@ fn best_of(
     )
 }
 
-/// Returns a voter that is known to have fewer broken links than this node, and can win an election.
+/// Returns a voter that is known to have fewer broken links than this node, and can win an
+/// election.
 fn better_connected(
     shard_id: u32,
     report: &ShardReport,

@@ -55,7 +55,8 @@ fn silent(mut draft: Draft, node_id: u64, seconds: u64) -> Draft {
     draft
 }
 
-/// Returns the difference between the highest and the lowest number of data shards that count for a node.
+/// Returns the difference between the highest and the lowest number of data shards that count for a
+/// node.
 fn spread(draft: &Draft, counts: impl Fn(&ShardLayout, &u64) -> bool) -> usize {
     let per_node = || {
         draft.layout.nodes.keys().map(|id| {

@@ -1,10 +1,13 @@
 //! Makes a cluster go on after some shards have lost the majority of their replicas for good
 //! ([decision 49](../../../../../docs/decisions/0049-a-recovery-begins-a-new-branch.md)).
 //!
-//! 1. If the catalog has no majority, its most complete survivor makes the survivors its only members.
-//! 2. The catalog removes the lost nodes, so that they cannot return, and stops the archive, whose log indexes may now be used again.
+//! 1. If the catalog has no majority, its most complete survivor makes the survivors its only
+//!    members.
+//! 2. The catalog removes the lost nodes, so that they cannot return, and stops the archive, whose
+//!    log indexes may now be used again.
 //! 3. Once all nodes know that, the data shards follow, like the catalog.
-//! 4. The catalog and the data shards are made to agree (`reconciliation`), and every shard takes a write.
+//! 4. The catalog and the data shards are made to agree (`reconciliation`), and every shard takes a
+//!    write.
 
 pub(crate) mod peers;
 pub(crate) mod reconciliation;
@@ -36,7 +39,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// A shard without a majority.
 struct Broken {
     shard_id: u32,
-    /// The node with the most complete replica, that replica, and the members with which it goes on.
+    /// The node with the most complete replica, that replica, and the members with which it goes
+    /// on.
     best: Option<(u64, Survivor, Membership)>,
 }
 
@@ -69,7 +73,8 @@ impl Findings {
     }
 }
 
-/// Returns how a shard can go on; `None` if a majority of its voters has survived. `survivors` has each replica with its node.
+/// Returns how a shard can go on; `None` if a majority of its voters has survived. `survivors` has
+/// each replica with its node.
 fn assess(shard_id: u32, survivors: &[(u64, Survivor)]) -> Option<Broken> {
     // Only a leader notices that it has no majority. Its followers still hear from it.
     let position = |(_, survivor): &&(u64, Survivor)| {
@@ -175,7 +180,8 @@ impl Recovery {
     /// Reports which shards have no majority and, with consent, makes them go on.
     ///
     /// # Errors
-    /// CHANGE_REFUSED if the consent does not match the cluster's state, or a shard has no survivor; NO_LEADER, DEADLINE_EXCEEDED.
+    /// CHANGE_REFUSED if the consent does not match the cluster's state, or a shard has no
+    /// survivor; NO_LEADER, DEADLINE_EXCEEDED.
     pub async fn recover(
         &self,
         request: RecoverRequest,
@@ -239,7 +245,8 @@ impl Recovery {
         self.survivors
             .await_nodes(deadline, |answer| answer.recoveries > recoveries)
             .await;
-        // Any step may have to wait for an election or for the catalog, and a shard that gets a leader may still apply a split.
+        // Any step may have to wait for an election or for the catalog, and a shard that gets a
+        // leader may still apply a split.
         while let Err(failure) = self.finish_recovery(deadline).await {
             if Instant::now() + ANSWER_TIMEOUT >= deadline {
                 let message = format!(
@@ -389,7 +396,8 @@ impl Recovery {
             }
         };
         let archive_url = target.map(|target| target.url).unwrap_or_default();
-        // Until the layout records the recovery, only the catalog's voters show that its first step was taken.
+        // Until the layout records the recovery, only the catalog's voters show that its first step
+        // was taken.
         let layout = self.cluster.layout();
         let ShardLayout {
             mut voters, moving, ..

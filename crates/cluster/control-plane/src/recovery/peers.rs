@@ -46,7 +46,8 @@ impl RecoveryPeers {
     /// Takes a step of a recovery for the node that runs it.
     ///
     /// # Errors
-    /// NOT_LEADER or NO_LEADER if the catalog's leader must take it; CHANGE_REFUSED; those of a catalog command.
+    /// NOT_LEADER or NO_LEADER if the catalog's leader must take it; CHANGE_REFUSED; those of a
+    /// catalog command.
     pub async fn answer_recovery(
         &self,
         shard_id: u32,
@@ -150,7 +151,8 @@ impl RecoveryPeers {
         futures::future::join_all(nodes.into_iter().map(ask).collect::<Vec<_>>()).await
     }
 
-    /// Waits until every node that answers knows a change of the layout, but not beyond the deadline.
+    /// Waits until every node that answers knows a change of the layout, but not beyond the
+    /// deadline.
     pub(super) async fn await_nodes(
         &self,
         deadline: Instant,
@@ -171,7 +173,8 @@ impl RecoveryPeers {
         }
     }
 
-    /// Runs in a task of its own, since a group that has been stopped must be started again even if the caller leaves.
+    /// Runs in a task of its own, since a group that has been stopped must be started again even if
+    /// the caller leaves.
     async fn force_members(&self, shard_id: u32, members: Membership) -> Result<(), Failure> {
         let replication = self.replication.clone();
         tokio::spawn(async move { replication.force_members(shard_id, members).await })
@@ -179,7 +182,8 @@ impl RecoveryPeers {
             .map_err(Failure::internal)?
     }
 
-    /// On the catalog's leader: removes the lost nodes. That takes two changes, since only a node without replicas can be removed.
+    /// On the catalog's leader: removes the lost nodes. That takes two changes, since only a node
+    /// without replicas can be removed.
     async fn give_up(&self, lost: &LostNodes, deadline: Instant) -> Result<(), Failure> {
         if lost.node_ids.contains(&self.cluster.node_id()) {
             return Err(refused(format!(

@@ -1,6 +1,7 @@
 //! Makes the catalog and the data shards agree after a recovery.
 //!
-//! Each shard goes on from its own best replica, so the data shards may know of changes that the catalog has lost:
+//! Each shard goes on from its own best replica, so the data shards may know of changes that the
+//! catalog has lost:
 //!
 //! | a data shard has | if nothing were done | so |
 //! | --- | --- | --- |
@@ -43,7 +44,8 @@ impl Heads {
         }
     }
 
-    /// Returns the number of data shards after the latest split that any of them knows; 0 if there was none.
+    /// Returns the number of data shards after the latest split that any of them knows; 0 if there
+    /// was none.
     pub(super) fn shard_count(&self) -> u32 {
         self.slots
             .values()
@@ -52,7 +54,8 @@ impl Heads {
             .unwrap_or(0)
     }
 
-    /// Returns the splits that a map lacks, in their order. A new shard keeps its first slot for ever, which tells where it came from.
+    /// Returns the splits that a map lacks, in their order. A new shard keeps its first slot for
+    /// ever, which tells where it came from.
     pub(super) fn splits_after(&self, mut map: ShardMap) -> Result<Vec<Split>, Failure> {
         let first_unknown = map.shard_count() + 1;
         let split = |shard_id: u32| {
@@ -74,10 +77,12 @@ impl Heads {
 
 /// What a recovery needs from the node's rights and keys.
 pub trait SecurityRecovery: Send + Sync {
-    /// Repeats the erasures that only the data shards still know. Fails while the node lacks its key ring.
+    /// Repeats the erasures that only the data shards still know. Fails while the node lacks its
+    /// key ring.
     fn repeat_lost_erasures(&self) -> BoxFuture<'_, Result<(), Failure>>;
 
-    /// Puts all acknowledged changes of rights into force on this node, and returns the catalog's index.
+    /// Puts all acknowledged changes of rights into force on this node, and returns the catalog's
+    /// index.
     fn learn_rights(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, Failure>>;
 }
 
@@ -108,7 +113,8 @@ impl Reconciliation {
         })
     }
 
-    /// Fails until this node's map has all splits, and begins the next one that the catalog lacks. The planner completes it.
+    /// Fails until this node's map has all splits, and begins the next one that the catalog lacks.
+    /// The planner completes it.
     pub(super) async fn adopt_splits(&self, heads: &Heads) -> Result<(), Failure> {
         let layout = self.cluster.layout();
         let begun = usize::from(layout.running_split().is_some());
@@ -127,7 +133,8 @@ impl Reconciliation {
         }
     }
 
-    /// Checks that the shards' leaders, which have applied all that they will, have exactly the slots in the map.
+    /// Checks that the shards' leaders, which have applied all that they will, have exactly the
+    /// slots in the map.
     pub(super) async fn check_slots(&self) -> Result<(), Failure> {
         for (shard_id, slots) in self.router.shard_map()?.shards().collect::<Vec<_>>() {
             if self.reader.log_end(shard_id).await?.slots != Some(slots) {

@@ -1,7 +1,7 @@
 //! Closes the cluster for a restore, and opens it again.
 //!
-//! While the layout has a restore's token, no shard splits, and all shards refuse requests without that token
-//! ([`ClusterView::check_not_restoring`]).
+//! While the layout has a restore's token, no shard splits, and all shards refuse requests without
+//! that token ([`ClusterView::check_not_restoring`]).
 
 use std::sync::Arc;
 
@@ -38,7 +38,8 @@ impl RestoreLock {
         })
     }
 
-    /// Returns the token of the restore that holds the lock, or has been interrupted; 0 if there is none.
+    /// Returns the token of the restore that holds the lock, or has been interrupted; 0 if there is
+    /// none.
     ///
     /// # Errors
     /// NOT_READY, DEADLINE_EXCEEDED.
@@ -49,10 +50,12 @@ impl RestoreLock {
         Ok(self.cluster.layout().restore_token())
     }
 
-    /// Replaces the token in the layout, and waits until the nodes know it. 0 stands for none. `origin` records a complete restore.
+    /// Replaces the token in the layout, and waits until the nodes know it. 0 stands for none.
+    /// `origin` records a complete restore.
     ///
     /// # Errors
-    /// CHANGE_REFUSED if the layout has neither token, or splits are planned; those of a catalog command.
+    /// CHANGE_REFUSED if the layout has neither token, or splits are planned; those of a catalog
+    /// command.
     pub async fn change_token(
         &self,
         from: u64,

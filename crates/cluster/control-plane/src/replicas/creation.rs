@@ -1,4 +1,5 @@
-//! Creates the replicas that leaders ask for, and remembers why that failed, so that the planner can choose another node.
+//! Creates the replicas that leaders ask for, and remembers why that failed, so that the planner
+//! can choose another node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +45,8 @@ impl ReplicaCreator {
     async fn create_all(self: Arc<Self>, mut wanted: mpsc::Receiver<WantedReplica>) {
         while let Some(replica) = wanted.recv().await {
             let shard_id = replica.shard_id();
-            // An outdated node, which runs on an older copy of its data, must not take part. This has already been logged.
+            // An outdated node, which runs on an older copy of its data, must not take part. This
+            // has already been logged.
             if self.replication.outdated().is_some() || !self.router.accepts_empty_replica(shard_id)
             {
                 continue;

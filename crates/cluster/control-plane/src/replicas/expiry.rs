@@ -14,7 +14,8 @@ use cirrus_replication::{Replication, Shard};
 use cirrus_routing::ClusterView;
 use tokio::time::Instant;
 
-/// A sleeping shard is only checked at one of this many rounds. Reads hide its expired values all the same.
+/// A sleeping shard is only checked at one of this many rounds. Reads hide its expired values all
+/// the same.
 const SLEEPING_ROUNDS: u64 = 6;
 /// Maximum number of removals in one sweep, so that it never blocks a shard for long.
 const SWEEP_LIMIT: u32 = 1000;
@@ -47,7 +48,8 @@ impl Task for ExpirySweep {
         self.round += 1;
         let (mut shards, limits) = (self.replication.shards(), self.cluster.limits());
         shards.retain(|_, shard| checks_all || !shard.is_asleep());
-        // Check all shards on one thread, since changing threads costs more than checking an idle shard. `sweep` reports any failure.
+        // Check all shards on one thread, since changing threads costs more than checking an idle
+        // shard. `sweep` reports any failure.
         let due = threads::spawn_blocking(move || {
             shards.retain(|_, shard| shard.leads() && is_due(shard, &limits).unwrap_or(true));
             shards
@@ -81,8 +83,8 @@ fn sweep_command(limit: u32) -> Command {
     Command::own(Kind::SweepExpired(SweepExpired { limit }))
 }
 
-/// Whether a sweep would remove anything. Evaluates a sweep of one item on the applied state, and discards its effects.
-/// This keeps sweeps out of an idle shard's log. It may wait for the disk.
+/// Whether a sweep would remove anything. Evaluates a sweep of one item on the applied state, and
+/// discards its effects. This keeps sweeps out of an idle shard's log. It may wait for the disk.
 fn is_due(shard: &Shard, limits: &Limits) -> Result<bool, Failure> {
     let view = shard.view();
     let mut transaction = Transaction::new(&view, shard.clock().head_now(&view)?, limits);

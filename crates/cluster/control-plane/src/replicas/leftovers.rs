@@ -1,5 +1,5 @@
-//! Deletes the data that a split has left in the wrong shard, and the pages that no database or collection uses. Each shard's leader
-//! proposes the deletions.
+//! Deletes the data that a split has left in the wrong shard, and the pages that no database or
+//! collection uses. Each shard's leader proposes the deletions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +44,8 @@ impl LeftoverSweep {
     }
 
     async fn sweep_pages(&self, shard: &Arc<Shard>) -> Result<(), Failure> {
-        // A restore of the cluster loads sets that look abandoned, before the entries that publish them.
+        // A restore of the cluster loads sets that look abandoned, before the entries that publish
+        // them.
         while self.cluster.check_not_restoring(None).is_ok() {
             // Trying the sweep on the applied state first keeps it out of an idle shard's log.
             let (began, tried, limits) = (Instant::now(), shard.clone(), self.cluster.limits());

@@ -1,4 +1,5 @@
-//! Finds this node's replicas that their shards may have removed, and asks other nodes for proof, so that their data can be deleted.
+//! Finds this node's replicas that their shards may have removed, and asks other nodes for proof,
+//! so that their data can be deleted.
 
 use std::sync::Arc;
 
@@ -53,7 +54,8 @@ impl Task for ReplicaRemoval {
         }
         let layout = self.cluster.layout();
         for shard_id in self.replication.stored_shards() {
-            // A shard may have left and returned while this node was down. The old replica is then in the way of the new one.
+            // A shard may have left and returned while this node was down. The old replica is then
+            // in the way of the new one.
             let is_abandoned = self
                 .replication
                 .shard(shard_id)

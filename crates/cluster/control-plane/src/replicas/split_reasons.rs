@@ -1,7 +1,8 @@
-//! Finds out which of the shards that this node leads are too large or too busy. The planner reads the result in the node's status.
+//! Finds out which of the shards that this node leads are too large or too busy. The planner reads
+//! the result in the node's status.
 //!
-//! A shard is only worth splitting if both halves of its slots have a share of its data or its load. Otherwise, one large or busy hash tag
-//! would cause split after split, none of which helps.
+//! A shard is only worth splitting if both halves of its slots have a share of its data or its
+//! load. Otherwise, one large or busy hash tag would cause split after split, none of which helps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,13 +36,15 @@ struct Measurements {
 }
 
 struct Size {
-    /// The size of the files and buffers. It is cheap to read, but includes overwritten and deleted data.
+    /// The size of the files and buffers. It is cheap to read, but includes overwritten and deleted
+    /// data.
     stored_bytes: u64,
     /// The size of the keys, values and pages in each half.
     live_bytes: [u64; 2],
 }
 
-/// Whether the halves together are above the limit, and each has at least a tenth. A limit of 0 is never exceeded.
+/// Whether the halves together are above the limit, and each has at least a tenth. A limit of 0 is
+/// never exceeded.
 fn exceeds([lower, upper]: [u64; 2], limit: u64) -> bool {
     limit > 0 && lower + upper > limit && lower.min(upper) >= (lower + upper) / 10
 }
@@ -125,7 +128,8 @@ impl SplitReasons {
             .collect();
     }
 
-    /// Measures the shards whose files are above the limit. Repeats that whenever their size has changed by a tenth.
+    /// Measures the shards whose files are above the limit. Repeats that whenever their size has
+    /// changed by a tenth.
     async fn measure_sizes(&self) {
         let mut large = Vec::new();
         for shard_id in 1..=self.router.shard_count() {
@@ -174,8 +178,9 @@ impl SplitReasons {
             .retain(|key, _| large.contains(key));
     }
 
-    /// Returns a shard and its halves, if this node leads it and it may split by itself. The only shard of a cluster may not, since scripts
-    /// may rely on what they have put into the stash, and on `@reach shard` for all users.
+    /// Returns a shard and its halves, if this node leads it and it may split by itself. The only
+    /// shard of a cluster may not, since scripts may rely on what they have put into the stash, and
+    /// on `@reach shard` for all users.
     fn candidate(&self, shard_id: u32) -> Option<(Arc<Shard>, Halves)> {
         let shard = self
             .replication
@@ -194,7 +199,8 @@ impl SplitReasons {
             .then_some((shard, slots.halves()?))
     }
 
-    /// Reads the whole shard, with pauses. Returns `None` if it is split or gets another leader in the meantime.
+    /// Reads the whole shard, with pauses. Returns `None` if it is split or gets another leader in
+    /// the meantime.
     async fn measure(&self, shard_id: u32, halves: Halves) -> Result<Option<[u64; 2]>, Failure> {
         let (mut bytes, mut position) = ([0; 2], Some(StatePosition::default()));
         while let Some(from) = position {

@@ -1,4 +1,5 @@
-//! Measures what only shows over time: the load of this node's replicas, and how fast its disk fills.
+//! Measures what only shows over time: the load of this node's replicas, and how fast its disk
+//! fills.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use crate::health::HealthSource;
 
 /// A load is averaged over about this many ticks, which are five minutes.
 const LOAD_TICKS: f64 = 60.0;
-/// A forecast looks back for up to an hour. It needs ten minutes, since compactions make the free space vary.
+/// A forecast looks back for up to an hour. It needs ten minutes, since compactions make the free
+/// space vary.
 const DISK_TICKS: std::ops::Range<usize> = 120..720;
 
 /// The load of this node's replicas, and how fast its disk fills.

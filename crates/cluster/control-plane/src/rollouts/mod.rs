@@ -1,4 +1,5 @@
-//! Takes a schema's version to all its databases in a controlled way. The catalog has the state, and its leader does the work (`runner`).
+//! Takes a schema's version to all its databases in a controlled way. The catalog has the state,
+//! and its leader does the work (`runner`).
 
 pub(crate) mod runner;
 
@@ -72,7 +73,8 @@ impl Rollouts {
         }
     }
 
-    /// Upgrades private copies of some databases to a schema that is not stored. Begins none in the last quarter of its time.
+    /// Upgrades private copies of some databases to a schema that is not stored. Begins none in the
+    /// last quarter of its time.
     ///
     /// # Errors
     /// Those of [`Definitions::put_schema`] and [`Router::query`].

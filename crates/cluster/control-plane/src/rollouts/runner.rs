@@ -1,4 +1,5 @@
-//! The task with which the catalog's leader upgrades the databases of the running rollouts, a page at a time.
+//! The task with which the catalog's leader upgrades the databases of the running rollouts, a page
+//! at a time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -153,7 +154,8 @@ impl RolloutRunner {
             ) {
                 match outcome {
                     Ok(()) => page.upgraded += 1,
-                    // A database in a long transaction is upgraded by its first request after the rollout.
+                    // A database in a long transaction is upgraded by its first request after the
+                    // rollout.
                     Err(failure)
                         if matches!(
                             failure.reason,

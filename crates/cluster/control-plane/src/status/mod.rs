@@ -1,7 +1,7 @@
 //! Reports the cluster's status from this node's point of view.
 //!
-//! `readiness` says whether the node can serve, `survey` combines the answers of all nodes, `warnings` finds what is wrong in them, and
-//! `metrics` records the health of the shards.
+//! `readiness` says whether the node can serve, `survey` combines the answers of all nodes,
+//! `warnings` finds what is wrong in them, and `metrics` records the health of the shards.
 
 pub(crate) mod metrics;
 mod readiness;
@@ -70,7 +70,8 @@ impl LocalStatus {
         })
     }
 
-    /// Returns the cluster's nodes and shards. Both lists are empty until the node belongs to a cluster.
+    /// Returns the cluster's nodes and shards. Both lists are empty until the node belongs to a
+    /// cluster.
     pub fn status(&self) -> StatusResponse {
         let own_id = self.cluster.node_id();
         let membership = self.cluster.info();
@@ -217,7 +218,8 @@ impl LocalStatus {
         let layout = self.cluster.layout();
         let (report, sizes) = (shard.report(), shard.state().statistics());
         let view = shard.leader().borrow().clone();
-        // A leader that has lost its quorum still considers itself the leader. Report it as a candidate, since it does not work.
+        // A leader that has lost its quorum still considers itself the leader. Report it as a
+        // candidate, since it does not work.
         let role = if view.is_overdue && report.role == "leader" {
             "candidate"
         } else {

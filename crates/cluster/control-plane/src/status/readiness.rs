@@ -12,12 +12,14 @@ use super::LocalStatus;
 use crate::planning::{FIRST_DATA_VOTERS_MAX, first_voters_max};
 use crate::wording::{listed, named_nodes};
 
-/// How long a node that has lost its data waits for further replicas after it has rejoined the cluster.
+/// How long a node that has lost its data waits for further replicas after it has rejoined the
+/// cluster.
 const REPLICAS_BEGIN_WITHIN: Duration = Duration::from_secs(15);
 
 impl LocalStatus {
-    /// Returns `None` if the node is ready: it belongs to a cluster, none of its replicas is lost or without a leader, and it can call
-    /// the leaders. Otherwise returns the reason as readable text.
+    /// Returns `None` if the node is ready: it belongs to a cluster, none of its replicas is lost
+    /// or without a leader, and it can call the leaders. Otherwise returns the reason as readable
+    /// text.
     pub fn not_ready(&self) -> Option<String> {
         let failed = || {
             self.replication
@@ -38,7 +40,8 @@ impl LocalStatus {
         let counts = |shard_id: &u32| {
             match layout.shards.get(shard_id) {
                 Some(shard) => *shard_id == CATALOG_SHARD || self.must_vote(&layout, shard),
-                // The first election in a new shard must not take all its nodes out of a load balancer.
+                // The first election in a new shard must not take all its nodes out of a load
+                // balancer.
                 None => self
                     .cluster
                     .info()
@@ -80,7 +83,8 @@ impl LocalStatus {
                     true => self.missing_voter(&layout, &shards),
                     false => self.still_filling(&shards, self.cluster.members().len()),
                 })
-                // Without the catalog in force, the node would refuse backups, restores and changes of roles.
+                // Without the catalog in force, the node would refuse backups, restores and changes
+                // of roles.
                 .or_else(|| {
                     (!self.cluster.has_read_catalog())
                         .then(|| "has not put the catalog into force yet".to_owned())
@@ -115,8 +119,9 @@ impl LocalStatus {
         Some(describe(&leaderless, shards.len(), &unreached))
     }
 
-    /// Returns why the node is not ready if it hears from leaders, but cannot send them requests. This only counts if it cannot call half
-    /// of the running nodes. Otherwise the fault is the leader's, and all its followers would leave their load balancer at once.
+    /// Returns why the node is not ready if it hears from leaders, but cannot send them requests.
+    /// This only counts if it cannot call half of the running nodes. Otherwise the fault is the
+    /// leader's, and all its followers would leave their load balancer at once.
     fn cannot_call(&self, shards: &BTreeMap<u32, Arc<Shard>>) -> Option<String> {
         let others = self.replication.running_nodes();
         let unreached: Vec<u64> = others
@@ -136,8 +141,9 @@ impl LocalStatus {
             .then(|| format!("cannot connect to {}", named_nodes(&unreached)))
     }
 
-    /// Whether a shard is short of a voter unless this node votes in it. A replica that moves here from another node does not count, so
-    /// that load balancers keep using the node during the move.
+    /// Whether a shard is short of a voter unless this node votes in it. A replica that moves here
+    /// from another node does not count, so that load balancers keep using the node during the
+    /// move.
     fn must_vote(&self, layout: &StoredLayout, shard: &ShardLayout) -> bool {
         let own_id = self.cluster.node_id();
         if shard.voters.contains(&own_id) {
@@ -154,8 +160,9 @@ impl LocalStatus {
                 .is_some_and(|node| node.state().is_leaving())
     }
 
-    /// If some of this node's replicas are missing or cannot vote yet, returns this as the reason why the node is not ready. Until they can
-    /// vote, the shards depend on the other nodes, so none of those should be stopped.
+    /// If some of this node's replicas are missing or cannot vote yet, returns this as the reason
+    /// why the node is not ready. Until they can vote, the shards depend on the other nodes, so
+    /// none of those should be stopped.
     fn missing_voter(
         &self,
         layout: &StoredLayout,
@@ -170,7 +177,8 @@ impl LocalStatus {
             .shards
             .iter()
             .find(|(shard_id, shard)| self.must_vote(layout, shard) && !votes(shard_id));
-        // The layout lists a new shard only once it has a leader. Until then, it needs the nodes of its parent.
+        // The layout lists a new shard only once it has a leader. Until then, it needs the nodes of
+        // its parent.
         let missing_child = || {
             let own = shards
                 .get(&layout.running_split()?.shard_id)?
@@ -210,8 +218,9 @@ impl LocalStatus {
             .count();
         let missing = (membership.first_shard_count as usize).saturating_sub(held);
         let holds_every_shard = node_count <= FIRST_DATA_VOTERS_MAX;
-        // In a larger cluster, this node does not know which shards it should hold. If it has lost its data, it gets all its new replicas
-        // within seconds of rejoining. It may have been restarted before it got the first one.
+        // In a larger cluster, this node does not know which shards it should hold. If it has lost
+        // its data, it gets all its new replicas within seconds of rejoining. It may have been
+        // restarted before it got the first one.
         let may_get_more = || {
             let is_new = held == 0 || self.replication.node().starts == 1;
             is_new && membership.since.elapsed() < REPLICAS_BEGIN_WITHIN && self.has_lost_data()

@@ -20,7 +20,8 @@ use super::warnings::{has_hung_disk, warnings};
 use crate::catalog_watcher::CatalogWatcher;
 use crate::planning::{Draft, NodeFacts, Observed, ShardFacts, SpreadSchedule};
 
-/// How long to wait for a node. A client's attempt takes up to two seconds, and must have time left to act on the answers.
+/// How long to wait for a node. A client's attempt takes up to two seconds, and must have time left
+/// to act on the answers.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The nodes' answers.
@@ -30,7 +31,8 @@ pub struct Survey {
     others: BTreeMap<u64, StatusResponse>,
 }
 
-/// Asks all nodes for their status. The surveys for clients' requests run one at a time, so that a flood cannot keep all nodes busy.
+/// Asks all nodes for their status. The surveys for clients' requests run one at a time, so that a
+/// flood cannot keep all nodes busy.
 pub struct Surveyor {
     cluster: Arc<ClusterView>,
     replication: Arc<Replication>,
@@ -81,8 +83,9 @@ impl Surveyor {
         }
     }
 
-    /// Surveys the nodes, and waits until this node's layout includes every change that the catalog's leader has acknowledged. If the
-    /// catalog has no leader, the layout stays as it is, so that operators can still look at it.
+    /// Surveys the nodes, and waits until this node's layout includes every change that the
+    /// catalog's leader has acknowledged. If the catalog has no leader, the layout stays as it is,
+    /// so that operators can still look at it.
     pub async fn catch_up(&self, deadline: Instant) -> Result<Arc<Survey>, Failure> {
         self.cluster.check_speaks_for_cluster()?;
         let survey = self.shared_survey().await;
@@ -101,7 +104,8 @@ impl Surveyor {
         }
     }
 
-    /// Returns a survey that begins after this call. All callers that wait at the same time get the same one.
+    /// Returns a survey that begins after this call. All callers that wait at the same time get the
+    /// same one.
     pub(crate) async fn shared_survey(&self) -> Arc<Survey> {
         let too_old = self.begun.load(Ordering::SeqCst);
         let mut last = self.last.lock().await;
@@ -122,7 +126,8 @@ impl Surveyor {
             .into_values()
             .filter(|node| self.replication.can_call(node.node_id));
         let asked = linked.map(|node| async move {
-            // The survey shows that an answer is missing. The reason makes no difference to its users.
+            // The survey shows that an answer is missing. The reason makes no difference to its
+            // users.
             let answer = tokio::time::timeout(ANSWER_TIMEOUT, self.peers.status(&(&node).into()))
                 .await
                 .ok()?
@@ -141,9 +146,11 @@ impl Surveyor {
         }
     }
 
-    /// Returns the ids of the members that are registered with this address, and do not answer there.
+    /// Returns the ids of the members that are registered with this address, and do not answer
+    /// there.
     ///
-    /// A survey cannot tell them from a node that has just joined, since nobody has a link to that one yet.
+    /// A survey cannot tell them from a node that has just joined, since nobody has a link to that
+    /// one yet.
     pub(crate) async fn absent_from(&self, address: &str) -> Vec<u64> {
         let members = self.cluster.members().into_values();
         let mut node_ids: Vec<u64> = members
@@ -215,7 +222,8 @@ impl Survey {
             .find(|answer| answer.answering_node_id == node_id)
     }
 
-    /// Returns a shard's status from its leader, unless that leader has been replaced or is still replaying its log.
+    /// Returns a shard's status from its leader, unless that leader has been replaced or is still
+    /// replaying its log.
     pub(crate) fn led(&self, shard_id: u32) -> Option<&ShardStatus> {
         let replicas = self
             .answers()
@@ -226,13 +234,15 @@ impl Survey {
         newest.filter(|shard| shard.role == "leader")
     }
 
-    /// Whether a change of the catalog that was based on this survey, and has failed, may work after another one.
+    /// Whether a change of the catalog that was based on this survey, and has failed, may work
+    /// after another one.
     pub fn may_pass(&self, failure: &Failure) -> bool {
         failure.reason == Reason::NotReady
             || failure.reason == Reason::ChangeRefused && !self.is_complete()
     }
 
-    /// Whether every reachable node has answered, and every shard has a leader. If not, another survey may soon show more.
+    /// Whether every reachable node has answered, and every shard has a leader. If not, another
+    /// survey may soon show more.
     fn is_complete(&self) -> bool {
         let has_answered = |node_id| {
             self.answer_of(node_id)
@@ -249,7 +259,8 @@ impl Survey {
                 .all(|shard| self.led(shard.shard_id).is_some())
     }
 
-    /// Returns the shards in which a node votes, and which have no leader with a majority of working replicas on other nodes.
+    /// Returns the shards in which a node votes, and which have no leader with a majority of
+    /// working replicas on other nodes.
     pub(crate) fn shards_that_need(&self, node_id: u64) -> Vec<u32> {
         let counts = |shard: &ShardStatus| {
             shard.voters.contains(&node_id) || shard.lost_voters.contains(&node_id)
@@ -280,7 +291,8 @@ impl Survey {
             .collect()
     }
 
-    /// Returns this node's status, completed with what the other nodes and the shards' leaders report.
+    /// Returns this node's status, completed with what the other nodes and the shards' leaders
+    /// report.
     pub(crate) fn merged(&self) -> StatusResponse {
         let shard = |own: &ShardStatus| match self.led(own.shard_id) {
             Some(led) if own.role == "none" => ShardStatus {
@@ -333,7 +345,8 @@ impl Survey {
         }
     }
 
-    /// Returns the median of the loads that a shard's voters report. A replica that has just started does not know the load yet.
+    /// Returns the median of the loads that a shard's voters report. A replica that has just
+    /// started does not know the load yet.
     fn load(&self, led: &ShardStatus) -> f64 {
         let replicas = led
             .voters

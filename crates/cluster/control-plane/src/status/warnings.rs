@@ -11,10 +11,12 @@ use cirrus_replication::DiskHealth;
 
 use crate::wording::{listed, named_nodes, named_shards};
 
-/// A node whose system clock differs by more than this from the median of all nodes' clocks uses a corrected time.
+/// A node whose system clock differs by more than this from the median of all nodes' clocks uses a
+/// corrected time.
 const CLOCK_SKEW_MAX_MS: u64 = 500;
 const LAG_ENTRIES_MAX: u64 = 10_000;
-/// A lock that is older has outlived its transaction's time, and waits for a shard that does not answer.
+/// A lock that is older has outlived its transaction's time, and waits for a shard that does not
+/// answer.
 const LOCK_AGE_MAX_MS: u64 = 5000;
 /// A disk that will be full sooner than this is reported.
 const DISK_FULL_IN_SECONDS_MIN: u64 = 24 * 60 * 60;

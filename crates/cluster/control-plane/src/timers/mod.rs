@@ -1,4 +1,5 @@
-//! Runs the timers and messages of the shards that this node leads (`runner`, `worker`), and serves operators' requests about them.
+//! Runs the timers and messages of the shards that this node leads (`runner`, `worker`), and serves
+//! operators' requests about them.
 
 pub(crate) mod runner;
 mod time_slices;
@@ -43,7 +44,8 @@ impl Timers {
         })
     }
 
-    /// Returns one page. All shards list from the same key on, so a token stays valid through splits.
+    /// Returns one page. All shards list from the same key on, so a token stays valid through
+    /// splits.
     ///
     /// # Errors
     /// INVALID_FIELD, CHANGE_REFUSED before feature level 3, and those of [`Router::query`].
@@ -98,7 +100,8 @@ impl Timers {
         }
     }
 
-    /// Retries or drops timers and messages, those of each user atomically. After a failure, some may have changed.
+    /// Retries or drops timers and messages, those of each user atomically. After a failure, some
+    /// may have changed.
     ///
     /// # Errors
     /// INVALID_FIELD, CHANGE_REFUSED before feature level 3, and those of [`Router::command`].

@@ -1,7 +1,7 @@
 //! Waits until a shard that this node leads has something due, and then starts a worker for it.
 //!
-//! It reads only the shards' heads, so waiting timers cost nothing, however many there are. An executor wakes it if a timer falls due
-//! before its next round.
+//! It reads only the shards' heads, so waiting timers cost nothing, however many there are. An
+//! executor wakes it if a timer falls due before its next round.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

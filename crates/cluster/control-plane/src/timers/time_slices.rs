@@ -1,5 +1,6 @@
-//! Lets users take turns. In each pass through the due index, a user's handlers get one slice of time, and the rest of them wait for the
-//! next pass. So one user's thousands of slow timers delay another's by a slice, and not by their sum.
+//! Lets users take turns. In each pass through the due index, a user's handlers get one slice of
+//! time, and the rest of them wait for the next pass. So one user's thousands of slow timers delay
+//! another's by a slice, and not by their sum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,7 +38,8 @@ pub(super) fn averaged(estimate: Option<Duration>, took: Duration) -> Duration {
 }
 
 impl TimeSlices {
-    /// Begins a pass. `reading` is how long the last one has read the index; a shorter slice would spend most of the time on that.
+    /// Begins a pass. `reading` is how long the last one has read the index; a shorter slice would
+    /// spend most of the time on that.
     pub(super) fn begin_pass(&mut self, reading: Duration, now: Instant) {
         self.slice = reading.max(SLICE_MIN);
         let is_paused = |user: &User| user.paused_until.is_some_and(|until| until > now);

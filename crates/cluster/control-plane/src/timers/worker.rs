@@ -1,10 +1,11 @@
 //! Proposes the due timers and messages of one shard, until none is left.
 //!
-//! The worker only decides when to propose a command. Whether a handler runs is decided when the command is evaluated, so it does no harm
-//! to propose one twice, too early, or on a deposed node.
+//! The worker only decides when to propose a command. Whether a handler runs is decided when the
+//! command is evaluated, so it does no harm to propose one twice, too early, or on a deposed node.
 //!
-//! Commands are proposed in rounds, so that they share log entries. A round is as large as the shard can evaluate in [`ROUND_TIME`], since
-//! clients' commands queue behind it. The next round does not wait for commands that wait for a lock, or for another shard.
+//! Commands are proposed in rounds, so that they share log entries. A round is as large as the
+//! shard can evaluate in [`ROUND_TIME`], since clients' commands queue behind it. The next round
+//! does not wait for commands that wait for a lock, or for another shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,14 +38,17 @@ const ROUND_COMMANDS_MAX: u128 = 256;
 const FIRST_ESTIMATE: Duration = Duration::from_millis(1);
 /// How much longer than expected a round may take, before the next one begins.
 const PATIENCE: Duration = Duration::from_millis(25);
-/// Maximum number of commands without a reply. No user gets them all, since its commands may wait for its own open transaction.
+/// Maximum number of commands without a reply. No user gets them all, since its commands may wait
+/// for its own open transaction.
 const RUNNING_MAX: usize = 1024;
 /// Maximum number of one queue's messages in a round.
 const QUEUE_COMMANDS_MAX: u64 = 32;
-/// Maximum number of one user's running messages to other shards. They commit one after another, and the user's clients queue with them.
+/// Maximum number of one user's running messages to other shards. They commit one after another,
+/// and the user's clients queue with them.
 const CROSSING_MAX: usize = 8;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// A user who is over a quota is tried again after this time at the latest, since the quota may have been raised.
+/// A user who is over a quota is tried again after this time at the latest, since the quota may
+/// have been raised.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long the shard is left alone after a failure.
 const BACKOFF: Duration = Duration::from_millis(200);
@@ -125,7 +129,8 @@ impl Worker {
                 .await?
             else {
                 if self.running.is_empty() {
-                    // Without this pause, a head that is never in memory would keep the runner busy.
+                    // Without this pause, a head that is never in memory would keep the runner
+                    // busy.
                     if !has_worked {
                         tokio::time::sleep(PATIENCE).await;
                     }
@@ -141,7 +146,8 @@ impl Worker {
             while !scan.has_ended() {
                 has_started |= self.run_round(&mut scan).await?;
             }
-            // If only commands that wait are left, the time cannot advance, and trying would only fill the log.
+            // If only commands that wait are left, the time cannot advance, and trying would only
+            // fill the log.
             if has_started || (self.running.is_empty() && self.slices.skipped().is_empty()) {
                 self.shard
                     .execute(
@@ -195,7 +201,8 @@ impl Worker {
         Ok(count > 0)
     }
 
-    /// Starts up to `count` commands for a timer or a queue, unless some are running. Returns their number.
+    /// Starts up to `count` commands for a timer or a queue, unless some are running. Returns their
+    /// number.
     fn start(&mut self, id: TimerId, mut count: usize) -> Result<usize, Failure> {
         let crosses =
             !id.receiver.is_empty() && self.router.shard_of(&id.receiver)? != self.shard.id();
@@ -235,7 +242,8 @@ impl Worker {
         Ok(count)
     }
 
-    /// Takes up to `count` permits. A user who gets fewer is left out for a moment, so that its timers keep their order.
+    /// Takes up to `count` permits. A user who gets fewer is left out for a moment, so that its
+    /// timers keep their order.
     fn acquire(&mut self, user: &Bytes, count: usize) -> Vec<Permit> {
         let tenant = Tenant::of_user(user);
         let permits: Vec<Permit> = (0..count)
@@ -322,7 +330,8 @@ async fn turn(shard: Arc<Shard>, id: TimerId, _permit: Permit) -> Result<TimerTu
         Err(failure) if failure.reason == Reason::ShuttingDown => return Err(failure),
         // It may be only this user's share that is used up.
         Err(failure) if failure.reason == Reason::MailboxFull => return Ok(paused()),
-        // The cause may be in another shard, or in this timer alone. It must make way for the others.
+        // The cause may be in another shard, or in this timer alone. It must make way for the
+        // others.
         Err(failure) => match propose(
             &shard,
             RunTimer {

@@ -65,7 +65,8 @@ impl Archiver {
         Ok(archive.clone())
     }
 
-    /// Records how a round of a task has ended. A shard that has no leader, or has another one, is no problem of the archive.
+    /// Records how a round of a task has ended. A shard that has no leader, or has another one, is
+    /// no problem of the archive.
     pub(super) fn note_outcome(&self, work: &'static str, outcome: Result<(), Failure>) {
         let mut problems = self.problems.lock();
         match outcome {
@@ -218,7 +219,8 @@ impl Archivers {
                         .iter()
                         .map(|problem| format!("node {node_id}: {problem}")),
                 );
-                // If a deposed leader still reports, either of the two may be the one that has noticed a loss.
+                // If a deposed leader still reports, either of the two may be the one that has
+                // noticed a loss.
                 let until = Some(report.restorable_until_ms).filter(|until_ms| *until_ms > 0);
                 all.restorable_until_ms = all.restorable_until_ms.into_iter().chain(until).min();
                 for shard in report.shards {

@@ -1,8 +1,9 @@
 //! Copies the states of the shards that this node leads, for a running backup.
 //!
-//! Each chunk is read from a snapshot of its own, and is noted in the shard once it is written. No snapshot stays open, and any leader can
-//! write the next chunk. The chunks show different moments, but effects are plain puts and deletes: applying the log from before the first
-//! chunk to after the last one makes them exactly the state at the end.
+//! Each chunk is read from a snapshot of its own, and is noted in the shard once it is written. No
+//! snapshot stays open, and any leader can write the next chunk. The chunks show different moments,
+//! but effects are plain puts and deletes: applying the log from before the first chunk to after
+//! the last one makes them exactly the state at the end.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,8 @@ use tokio::time::Instant;
 
 use super::archiver::{Archiver, Archivers, note};
 
-/// Returns the base if the archived log continues it. It does not after a gap, nor if the shard has inherited the base in a split.
+/// Returns the base if the archived log continues it. It does not after a gap, nor if the shard has
+/// inherited the base in a split.
 pub(super) fn continued_by(base: Option<Base>, log: &ArchivedLogProgress) -> Option<Base> {
     let shard_id = log.end.unwrap_or_default().shard_id;
     base.filter(|base| {
@@ -36,8 +38,8 @@ pub(super) fn bytes_of(base: &Base) -> u64 {
     base.chunks.iter().map(|chunk| chunk.bytes).sum()
 }
 
-/// Whether a base will do for the target's last backup. An older one does until the log after it is larger than itself, or a
-/// user is erased.
+/// Whether a base will do for the target's last backup. An older one does until the log after it is
+/// larger than itself, or a user is erased.
 pub(super) fn serves(base: &Base, log: &ArchivedLogProgress, target: &BackupTarget) -> bool {
     let may_be_older = !target.running.is_some_and(|running| running.full)
         && !base.precedes_erasure

@@ -1,4 +1,5 @@
-//! On the catalog's leader: records how far an archive reaches, begins the backups that are due, and completes the running one.
+//! On the catalog's leader: records how far an archive reaches, begins the backups that are due,
+//! and completes the running one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use super::coverage::Coverage;
 use super::cut::Cut;
 use super::requests::{Backups, begin_backup};
 
-/// The time between two rounds while no backup is running, unless the archive's interval is shorter.
+/// The time between two rounds while no backup is running, unless the archive's interval is
+/// shorter.
 const QUIET_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const RECENT_KEPT: usize = 8;
 
@@ -116,7 +118,8 @@ impl Coordinator {
         let every_ms = target.schedule.map_or(0, |schedule| schedule.every_ms);
         let is_scheduled = every_ms > 0
             && self.cluster.now_ms() >= target.last_begun_at_ms.saturating_add(every_ms);
-        // Until a new shard has a copy, a restore reaches it through its parent's log. So one backup after several splits is enough.
+        // Until a new shard has a copy, a restore reaches it through its parent's log. So one
+        // backup after several splits is enough.
         let lacks_base = reports.shards.values().any(|shard| shard.needs_base)
             && self.cluster.layout().planned_splits.is_empty();
         let remedy = self.coverage.remedy();
@@ -160,7 +163,8 @@ impl Coordinator {
         );
         let numbers = archive.backup_numbers().await?;
         let earlier = match numbers.into_iter().rfind(|earlier| *earlier < number) {
-            // The earlier manifest only serves a figure for people, so damage to it must not stop new backups.
+            // The earlier manifest only serves a figure for people, so damage to it must not stop
+            // new backups.
             Some(earlier) => archive.manifest(earlier).await.unwrap_or_default(),
             None => Manifest::default(),
         };

@@ -1,7 +1,8 @@
 //! Keeps the archive's file END current, and knows up to which moment the archive can be restored.
 //!
-//! What the shards have written says too little: the log may have a gap, and the store may have lost files. So the catalog's leader also
-//! *audits* the archive: it follows the files from the newest backup on, as a restore would.
+//! What the shards have written says too little: the log may have a gap, and the store may have
+//! lost files. So the catalog's leader also *audits* the archive: it follows the files from the
+//! newest backup on, as a restore would.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,9 +18,11 @@ use super::archiver::{Archiver, Restorable};
 use super::cut::AHEAD_MS_MAX;
 
 const GAPS_KEPT: usize = 1024;
-/// Writes of the file END only conflict while the leader changes. More conflicts in a row are shown to operators.
+/// Writes of the file END only conflict while the leader changes. More conflicts in a row are shown
+/// to operators.
 const EXPECTED_CONFLICTS_MAX: u32 = 3;
-/// The time between two audits, unless something suggests a loss. It is longer for each shard, since a store may charge for listings.
+/// The time between two audits, unless something suggests a loss. It is longer for each shard,
+/// since a store may charge for listings.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 const AUDIT_INTERVAL_PER_SHARD: Duration = Duration::from_secs(1);
 
@@ -31,7 +34,8 @@ pub(super) struct Coverage {
     audits_at: Option<Instant>,
     /// The backup that the last audit has found to be necessary.
     remedy: Option<RunningBackup>,
-    /// The first moment that the newest backup restores. A clock that is behind can leave the archive's end before it.
+    /// The first moment that the newest backup restores. A clock that is behind can leave the
+    /// archive's end before it.
     restorable_from_ms: u64,
     /// The number of writes in a row that found the file END changed.
     conflicts: u32,
@@ -69,8 +73,8 @@ impl Coverage {
         let known = self.end.as_ref().map(|(end, _)| end);
         let combined = merged(stored.end.clone(), known);
 
-        // The clock is read after the file, which may take long. And only the current leader may take times back: for a deposed one,
-        // they may be its successor's progress.
+        // The clock is read after the file, which may take long. And only the current leader may
+        // take times back: for a deposed one, they may be its successor's progress.
         let plausible = without_future(combined.clone(), cluster.now_ms());
         if plausible != combined {
             catalog
@@ -145,7 +149,8 @@ impl Coverage {
     }
 }
 
-/// Returns the failure for the last of `count` conflicts in a row. Either way, the next round tries again.
+/// Returns the failure for the last of `count` conflicts in a row. Either way, the next round tries
+/// again.
 fn conflict(url: &str, count: u32) -> Failure {
     if count <= EXPECTED_CONFLICTS_MAX {
         return Failure::new(
@@ -190,7 +195,8 @@ fn merged(mut end: ArchiveEnd, known: Option<&ArchiveEnd>) -> ArchiveEnd {
     }
 }
 
-/// Forgets the times from a clock that was ahead. Otherwise, the archive would claim to reach into the future until that has come.
+/// Forgets the times from a clock that was ahead. Otherwise, the archive would claim to reach into
+/// the future until that has come.
 fn without_future(mut end: ArchiveEnd, now_ms: u64) -> ArchiveEnd {
     let times = end
         .shards
@@ -211,7 +217,8 @@ fn advanced(mut end: ArchiveEnd, reports: &BTreeMap<u32, ShardArchiving>) -> Arc
             .as_ref()
             .and_then(|backup| backup.log)
             .unwrap_or_default();
-        // A new shard may have purged the beginning of its log. If not, this gap lies before the split, where no reader comes.
+        // A new shard may have purged the beginning of its log. If not, this gap lies before the
+        // split, where no reader comes.
         let unknown = (end.until_ms > 0).then(|| ShardEnd {
             until_ms: end.until_ms,
             ..ShardEnd::default()
@@ -264,7 +271,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the reports of the catalog, and of data shards with their slots and the beginnings of their logs.
+    /// Returns the reports of the catalog, and of data shards with their slots and the beginnings
+    /// of their logs.
     fn reports(until_ms: u64, shards: &[(SlotRange, u64)]) -> BTreeMap<u32, ShardArchiving> {
         let report = |(slots, unbroken_after)| {
             let end = Some(LogCursor {

@@ -5,7 +5,8 @@
 //! shard 1  ──base──────────┼─────────────┊────────┤
 //! shard 2  ─────────base────────────┼────┊──────┤
 //! ```
-//! The moment lies after what each shard had archived when all were ready. The backup exists only once every shard is archived past it.
+//! The moment lies after what each shard had archived when all were ready. The backup exists only
+//! once every shard is archived past it.
 
 use cirrus_archive::end_of;
 use cirrus_proto::internal::v1::{LogCursor, Manifest, ShardBackup};
@@ -29,7 +30,8 @@ impl Cut {
         let times = parts
             .iter()
             .flat_map(|part| [until_ms(part), end_of(part).clock_ms]);
-        // Even the shard with the latest clock is archived once more. It may have committed what another shard's base already shows.
+        // Even the shard with the latest clock is archived once more. It may have committed what
+        // another shard's base already shows.
         let at_ms = times
             .filter(|time_ms| *time_ms <= now_ms + AHEAD_MS_MAX)
             .max()
@@ -42,7 +44,8 @@ impl Cut {
         }
     }
 
-    /// Whether these later parts can still show the moment. They cannot if a shard was split or copied again since.
+    /// Whether these later parts can still show the moment. They cannot if a shard was split or
+    /// copied again since.
     pub(super) fn fits(&self, number: u64, parts: &[ShardBackup], now_ms: u64) -> bool {
         let continues = |(part, included): (&ShardBackup, &LogCursor)| {
             let copied_until = part.base.as_ref().map_or(u64::MAX, |base| base.last_index);
@@ -60,7 +63,8 @@ impl Cut {
             return None;
         }
         for (part, included) in shards.iter_mut().zip(&self.included) {
-            // If the shard's clock is far ahead, the times of its changes do not tell which of them came before the moment.
+            // If the shard's clock is far ahead, the times of its changes do not tell which of them
+            // came before the moment.
             part.included = Some(if included.clock_ms > self.at_ms {
                 end_of(part)
             } else {

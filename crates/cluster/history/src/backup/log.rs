@@ -1,7 +1,7 @@
 //! Writes the log of the shards that this node leads to one archive.
 //!
-//! A segment is written first, and then noted in the shard. If the leader fails in between, the next one finds the segment in a listing,
-//! and goes on after it.
+//! A segment is written first, and then noted in the shard. If the leader fails in between, the
+//! next one finds the segment in a listing, and goes on after it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,8 @@ use super::archiver::{Archiver, Archivers, RETRY_PAUSE, is_problem, note};
 use super::base;
 
 const SHARDS_AT_ONCE: usize = 4;
-/// So many entries without changes may stay unarchived. One of them is the last note, which would otherwise cause the next one.
+/// So many entries without changes may stay unarchived. One of them is the last note, which would
+/// otherwise cause the next one.
 const IDLE_ENTRIES_MAX: u64 = 2;
 
 /// What the task remembers about a shard during one term.
@@ -281,7 +282,8 @@ impl Round<'_> {
     /// Begins a new unbroken run of the log at the present.
     async fn begin(&self, shard: &Shard, bytes: u64) -> Result<ArchivedLogProgress, Failure> {
         let until_ms = self.cluster.now_ms();
-        // This takes two notes. The first one makes all replicas stop purging, so they keep what follows the second position.
+        // This takes two notes. The first one makes all replicas stop purging, so they keep what
+        // follows the second position.
         self.begin_at(shard, shard.position(), bytes, until_ms)
             .await?;
         self.begin_at(shard, shard.position(), bytes, until_ms)
@@ -328,7 +330,8 @@ impl Round<'_> {
         Ok(segment)
     }
 
-    /// Returns entries that an earlier leader has archived, but not noted. Once there are none, remembers the small segments at the end.
+    /// Returns entries that an earlier leader has archived, but not noted. Once there are none,
+    /// remembers the small segments at the end.
     async fn unnoted(
         &self,
         shard: &Shard,
@@ -345,7 +348,8 @@ impl Round<'_> {
                 (true, cirrus_archive::small_end(&segments));
             return Ok(None);
         };
-        // If the nodes were started from old copies of their directories, the archive has other entries under the same indexes.
+        // If the nodes were started from old copies of their directories, the archive has other
+        // entries under the same indexes.
         if archived.last_index
             <= self
                 .reader

@@ -1,7 +1,8 @@
-//! Writes backups and the archive ([decision 47](../../../../../docs/decisions/0047-a-backup-is-a-base-and-the-log.md)).
+//! Writes backups and the archive
+//! ([decision 47](../../../../../docs/decisions/0047-a-backup-is-a-base-and-the-log.md)).
 //!
-//! The catalog names the URLs, which operators change through `requests`. For each URL, every node runs three tasks, which share an
-//! `archiver`:
+//! The catalog names the URLs, which operators change through `requests`. For each URL, every node
+//! runs three tasks, which share an `archiver`:
 //!
 //! | file | on | does |
 //! | --- | --- | --- |
@@ -9,7 +10,8 @@
 //! | `base` | each shard's leader | while a backup is running, copies the shard's state, unless an earlier copy will do |
 //! | `coordinator` | the catalog's leader | begins backups that are due, and completes them at one moment (`cut`); records what can be restored (`coverage`) |
 //!
-//! Progress is stored in the shards (`cirrus_kv::archiving`) and in the catalog, so a later leader goes on where the last one stopped.
+//! Progress is stored in the shards (`cirrus_kv::archiving`) and in the catalog, so a later leader
+//! goes on where the last one stopped.
 
 pub(crate) mod archiver;
 mod base;
@@ -119,7 +121,8 @@ impl BackupSupervisor {
         };
         let until_ms = archive.and_then(|target| {
             let archiver = self.archivers.archiver(target);
-            // The shards may go on archiving while nothing new becomes restorable. Only the catalog's leader knows that.
+            // The shards may go on archiving while nothing new becomes restorable. Only the
+            // catalog's leader knows that.
             let restorable_ms = archiver
                 .restorable
                 .lock()

@@ -156,7 +156,8 @@ impl Backups {
                 is_archive,
                 ..known
             };
-            // An automatic backup gives way. It may lack the latest writes, and pruning does not count it.
+            // An automatic backup gives way. It may lack the latest writes, and pruning does not
+            // count it.
             let was_running = target
                 .running
                 .is_some_and(|running| !running.automatic && (running.full || !full));
@@ -188,7 +189,8 @@ impl Backups {
         .await
     }
 
-    /// Lets `change` edit the current record and add events, and stores the result. Begins again if another change came first.
+    /// Lets `change` edit the current record and add events, and stores the result. Begins again if
+    /// another change came first.
     pub(super) async fn change_backups<T>(
         &self,
         deadline: Instant,
@@ -199,7 +201,8 @@ impl Backups {
             self.cluster.check_feature_level(feature_level::LAYOUT)?;
             let (mut backups, mut events) =
                 (StoredBackups::clone(&self.cluster.backups()), Vec::new());
-            // Store even a record that has not changed. Only the catalog's leader can confirm that it is the current one.
+            // Store even a record that has not changed. Only the catalog's leader can confirm that
+            // it is the current one.
             let failure = match change(&mut backups, &mut events) {
                 Ok(answer) => {
                     let command = Kind::ChangeBackups(ChangeBackups {
@@ -225,14 +228,16 @@ impl Backups {
         }
     }
 
-    /// Makes a place this cluster's, unless it is already. Returns the archive's id, and the number of its last backup.
+    /// Makes a place this cluster's, unless it is already. Returns the archive's id, and the number
+    /// of its last backup.
     async fn claim(&self, url: &str, may_be_emptied: bool) -> Result<(u64, u64), Failure> {
         let archive = self.stores.open(url).await?;
         let (cluster_id, (history_id, recoveries)) = (
             self.cluster.require_info()?.cluster_id.clone(),
             self.cluster.history_id_and_recoveries()?,
         );
-        // Reading a place that hangs blocks a thread, even after the request has ended. So the task keeps its permit until then.
+        // Reading a place that hangs blocks a thread, even after the request has ended. So the task
+        // keeps its permit until then.
         let (permit, read) = (self.claims.clone().acquire_owned().await, archive.clone());
         let marker = tokio::spawn(async move { (read.marker().await, permit).0 });
         match marker.await.map_err(Failure::internal)?? {

@@ -54,8 +54,9 @@ impl Feeds {
         }
     }
 
-    /// Subscribes to a shard's feed, which begins at the cursor if it does not run yet. The cursor must be a replica's own position,
-    /// never a client's: a forged one would decide what all later subscribers see. `branch` is the present one.
+    /// Subscribes to a shard's feed, which begins at the cursor if it does not run yet. The cursor
+    /// must be a replica's own position, never a client's: a forged one would decide what all later
+    /// subscribers see. `branch` is the present one.
     pub(super) fn subscribe(
         &self,
         branch: &str,
@@ -94,7 +95,8 @@ pub(super) fn recovered() -> Failure {
     )
 }
 
-/// Where a feed's entries come from: from this node's replica as it applies them, or else from the log of another one.
+/// Where a feed's entries come from: from this node's replica as it applies them, or else from the
+/// log of another one.
 struct Source {
     reader: Arc<ReplicaReader>,
     cursor: LogCursor,

@@ -19,7 +19,8 @@ pub(super) enum Interest {
     Database(DatabaseId),
 }
 
-/// Only this much of a prefix is indexed. A key needs a lookup for each length that prefixes have, in a task that all users share.
+/// Only this much of a prefix is indexed. A key needs a lookup for each length that prefixes have,
+/// in a task that all users share.
 const INDEXED_BYTES_MAX: usize = 128;
 
 type Ids = BTreeSet<u64>;

@@ -51,12 +51,14 @@ impl ChangeFeed {
         })
     }
 
-    /// Begins a stream of changes. Without `has_databases`, it has only the changes of keys. If the request is for one user, `holder_of`
-    /// may name that user: the stream then leaves out everything from before the name's last erasure. While `has_room` returns false, the
-    /// stream's messages are small, and large changes wait.
+    /// Begins a stream of changes. Without `has_databases`, it has only the changes of keys. If the
+    /// request is for one user, `holder_of` may name that user: the stream then leaves out
+    /// everything from before the name's last erasure. While `has_room` returns false, the stream's
+    /// messages are small, and large changes wait.
     ///
     /// # Errors
-    /// INVALID_FIELD, HISTORY_PURGED, NO_LEADER, DEADLINE_EXCEEDED, ARCHIVE_UNAVAILABLE; CHANGE_REFUSED at the first feature level.
+    /// INVALID_FIELD, HISTORY_PURGED, NO_LEADER, DEADLINE_EXCEEDED, ARCHIVE_UNAVAILABLE;
+    /// CHANGE_REFUSED at the first feature level.
     pub async fn follow(
         &self,
         request: FollowRequest,
@@ -123,7 +125,8 @@ impl ChangeFeed {
         ))
     }
 
-    /// Returns cursors before all changes from a time on, as far as the history reaches, and the time from which they miss nothing.
+    /// Returns cursors before all changes from a time on, as far as the history reaches, and the
+    /// time from which they miss nothing.
     async fn cursors_before(
         &self,
         since_ms: u64,

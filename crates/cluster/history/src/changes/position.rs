@@ -27,7 +27,8 @@ pub(super) fn encode(
     )
 }
 
-/// Reads a position of this branch. Its cursors must cover `needed` without overlapping, or changes would be lost or doubled.
+/// Reads a position of this branch. Its cursors must cover `needed` without overlapping, or changes
+/// would be lost or doubled.
 pub(super) fn decode(
     text: &str,
     branch: &str,

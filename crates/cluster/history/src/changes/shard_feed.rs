@@ -6,7 +6,8 @@
 //!                            keeps 17, 19        └─► subscriber: has fallen behind, and reads the log
 //! ```
 //!
-//! The feed never waits for a subscriber. It keeps a bounded number of bytes for all of them together; whoever needs more reads the log.
+//! The feed never waits for a subscriber. It keeps a bounded number of bytes for all of them
+//! together; whoever needs more reads the log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -41,7 +42,8 @@ struct State {
 }
 
 struct Inbox {
-    /// `pending` has all entries after this one that concern the subscriber, unless it has passed them.
+    /// `pending` has all entries after this one that concern the subscriber, unless it has passed
+    /// them.
     after_index: u64,
     pending: VecDeque<u64>,
     waker: Option<Waker>,
@@ -153,7 +155,8 @@ impl Inbox {
 }
 
 impl State {
-    /// Returns a subscriber's inbox without the entries up to `index`. Returns `None` if it lacks some of the later ones.
+    /// Returns a subscriber's inbox without the entries up to `index`. Returns `None` if it lacks
+    /// some of the later ones.
     fn inbox_after(&mut self, id: u64, index: u64) -> Option<&mut Inbox> {
         let (inbox, oldest) = (
             self.inboxes.get_mut(&id)?,
@@ -195,7 +198,8 @@ impl Subscriber {
         })
     }
 
-    /// Returns the entries after a cursor that concern the subscriber; `None` if it has fallen behind.
+    /// Returns the entries after a cursor that concern the subscriber; `None` if it has fallen
+    /// behind.
     ///
     /// # Errors
     /// The failure that has ended the feed.

@@ -1,8 +1,9 @@
 //! Follows the data shards for one client.
 //!
-//! On each shard, a subscription reads the log or the archive until it has caught up, and then takes its entries from the shard's feed. It
-//! waits for all its shards at once, but only takes entries when its client has taken the last message. A slow client therefore holds
-//! nobody up: it falls behind, and reads the log again.
+//! On each shard, a subscription reads the log or the archive until it has caught up, and then
+//! takes its entries from the shard's feed. It waits for all its shards at once, but only takes
+//! entries when its client has taken the last message. A slow client therefore holds nobody up: it
+//! falls behind, and reads the log again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,12 +36,15 @@ const SMALL_BATCH_BYTES: usize = 2048;
 /// How often a subscription without changes reports its position.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// The interval is this long for each subscription on the node, so that a node sends a few hundred of these reports a second.
+/// The interval is this long for each subscription on the node, so that a node sends a few hundred
+/// of these reports a second.
 const PROGRESS_INTERVAL_EACH: Duration = Duration::from_millis(3);
 
-/// About the processor time that reading and decoding the log takes, for each byte of its entries in memory.
+/// About the processor time that reading and decoding the log takes, for each byte of its entries
+/// in memory.
 const READ_BYTE_NS: u64 = 4;
-/// After this much of it, a message is sent even without changes, so that the stream's user pays before it goes on.
+/// After this much of it, a message is sent even without changes, so that the stream's user pays
+/// before it goes on.
 const UNPAID_MAX: Duration = Duration::from_millis(4);
 
 /// Tells whether the client's connection has room for a large message.
@@ -182,18 +186,21 @@ impl Subscription {
         subscription
     }
 
-    /// Returns after how long without changes the stream reports its position: a second, or up to 30 on a node with many streams.
+    /// Returns after how long without changes the stream reports its position: a second, or up to
+    /// 30 on a node with many streams.
     pub fn progress_interval(&self) -> Duration {
         let interval = PROGRESS_INTERVAL_EACH * self.sources.subscriptions.load(Ordering::Relaxed);
         interval.clamp(PROGRESS_INTERVAL_MIN, PROGRESS_INTERVAL_MAX)
     }
 
-    /// Returns about the processor time that other tasks and nodes have spent on reading the log for this stream since the last call.
+    /// Returns about the processor time that other tasks and nodes have spent on reading the log
+    /// for this stream since the last call.
     pub fn take_read_time(&mut self) -> Duration {
         std::mem::take(&mut self.unpaid)
     }
 
-    /// Returns the next message, which has no changes if there were none for [`Self::progress_interval`]. Returns `None` at the end.
+    /// Returns the next message, which has no changes if there were none for
+    /// [`Self::progress_interval`]. Returns `None` at the end.
     ///
     /// # Errors
     /// HISTORY_PURGED, ARCHIVE_DAMAGED; NO_LEADER or ARCHIVE_UNAVAILABLE if that lasts.
@@ -311,7 +318,8 @@ impl Subscription {
                 .map(move |()| (shard_id, Ready::Feed))
                 .boxed(),
             _ => {
-                // The first read needs no new entry. It checks that the cursor fits the log, which a feed cannot.
+                // The first read needs no new entry. It checks that the cursor fits the log, which
+                // a feed cannot.
                 let index = cursor.index + u64::from(subscriber.is_some() || last_index.is_some());
                 let (reader, cursor, needs_end) = (
                     self.sources.reader.clone(),
@@ -413,7 +421,8 @@ impl Subscription {
         Ok(Some(segment.into()))
     }
 
-    /// Takes the next changes from entries that were read, and moves their shard's cursor past them. `size` is theirs, if it is known.
+    /// Takes the next changes from entries that were read, and moves their shard's cursor past
+    /// them. `size` is theirs, if it is known.
     fn take_changes(
         &mut self,
         mut unsent: Entries,

@@ -1,7 +1,9 @@
-//! Keeps the entries that subscriptions have read and not sent yet, within one bound for the whole node.
+//! Keeps the entries that subscriptions have read and not sent yet, within one bound for the whole
+//! node.
 //!
-//! A subscription leaves them here while its client takes a message. If the client takes too long, others push them out, and the
-//! subscription reads them again. Ten thousand clients that do not read therefore cost no more memory than a few.
+//! A subscription leaves them here while its client takes a message. If the client takes too long,
+//! others push them out, and the subscription reads them again. Ten thousand clients that do not
+//! read therefore cost no more memory than a few.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -14,12 +14,14 @@ use cirrus_proto::{Failure, Reason};
 
 use crate::transactions::ledger::Ledger;
 
-/// An excerpt may hold this many of the largest databases, since a large change leaves a second set of pages for a while.
+/// An excerpt may hold this many of the largest databases, since a large change leaves a second set
+/// of pages for a while.
 const DATABASES_MAX: usize = 8;
 const BYTES_MIN: usize = 256 << 20;
 const PAIR_BYTES: usize = 128;
 
-/// The data of some owners, each at its own moment. An owner is the routing key of keys, and the user of databases.
+/// The data of some owners, each at its own moment. An owner is the routing key of keys, and the
+/// user of databases.
 pub(crate) struct Excerpt {
     /// If set, only the keys of this table that begin with one of these.
     only: Option<(Table, Vec<Vec<u8>>)>,
@@ -146,7 +148,8 @@ impl Excerpt {
         self.owners.values().any(|owner| slots.covers(owner.slot))
     }
 
-    /// Whether a transaction that has committed by the excerpt's moments may still have to apply its writes to an owner.
+    /// Whether a transaction that has committed by the excerpt's moments may still have to apply
+    /// its writes to an owner.
     pub(crate) fn awaits_release(&self, ledger: &Ledger, cursor: &LogCursor) -> bool {
         ledger
             .locks_on(

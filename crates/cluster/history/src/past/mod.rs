@@ -1,4 +1,5 @@
-//! Fills excerpts, from a backup for the past and from the shards' leaders for the present, and answers reads of the past.
+//! Fills excerpts, from a backup for the past and from the shards' leaders for the present, and
+//! answers reads of the past.
 
 pub(crate) mod excerpt;
 
@@ -58,7 +59,8 @@ impl Past {
     /// Returns a key's value at a past moment.
     ///
     /// # Errors
-    /// INVALID_FIELD, HISTORY_PURGED, ARCHIVE_UNAVAILABLE, ARCHIVE_DAMAGED, NO_LEADER, DEADLINE_EXCEEDED.
+    /// INVALID_FIELD, HISTORY_PURGED, ARCHIVE_UNAVAILABLE, ARCHIVE_DAMAGED, NO_LEADER,
+    /// DEADLINE_EXCEEDED.
     pub async fn get_past(
         &self,
         request: HistoryGetRequest,
@@ -84,8 +86,8 @@ impl Past {
         })
     }
 
-    /// Reads a database as it was at a past moment, with the schema that it had then. Returns a function that runs the query on it, and
-    /// blocks its thread.
+    /// Reads a database as it was at a past moment, with the schema that it had then. Returns a
+    /// function that runs the query on it, and blocks its thread.
     ///
     /// # Errors
     /// Like [`Self::get_past`], and the query's own errors.
@@ -195,7 +197,8 @@ impl Past {
         Ok(())
     }
 
-    /// Fills an excerpt of whole users, whose moments must lie after everything. Returns the cursors from which [`Self::replay`] goes on.
+    /// Fills an excerpt of whole users, whose moments must lie after everything. Returns the
+    /// cursors from which [`Self::replay`] goes on.
     pub(crate) async fn read_present(
         &self,
         excerpt: &mut Excerpt,
@@ -259,7 +262,8 @@ impl Past {
             .is_some_and(|before| at_ms <= before.until_ms))
     }
 
-    /// Applies the log after these cursors, through splits, up to all acknowledged changes. Returns the new cursors.
+    /// Applies the log after these cursors, through splits, up to all acknowledged changes. Returns
+    /// the new cursors.
     pub(crate) async fn replay(
         &self,
         excerpt: &mut Excerpt,
@@ -275,8 +279,8 @@ impl Past {
         .await
     }
 
-    /// Like [`Self::replay`], but stops after the excerpt's moments, once the owners' locks from before them are released. Each cursor
-    /// comes with its shard's locks.
+    /// Like [`Self::replay`], but stops after the excerpt's moments, once the owners' locks from
+    /// before them are released. Each cursor comes with its shard's locks.
     async fn replay_with(
         &self,
         excerpt: &mut Excerpt,

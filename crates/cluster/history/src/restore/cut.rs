@@ -1,12 +1,14 @@
-//! Decides where a restore ends in each shard's log, so that it has every transaction completely or not at all.
+//! Decides where a restore ends in each shard's log, so that it has every transaction completely or
+//! not at all.
 //!
 //! ```text
 //! home           ───────────commit───────────────forget──
 //!                          ↗      ↘             ↗
 //! another shard  ──────lock────────────release───────────
 //! ```
-//! A cut that has a step must have the steps that point to it. A cut at one time nearly always does, since the steps pass their clocks on.
-//! What remains open at such a cut is then finished from the commit records. All of this is pure.
+//! A cut that has a step must have the steps that point to it. A cut at one time nearly always
+//! does, since the steps pass their clocks on. What remains open at such a cut is then finished
+//! from the commit records. All of this is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +27,8 @@ pub(super) fn next_address(cursor: &LogCursor) -> ChangeAddress {
     }
 }
 
-/// For each shard, the index and the number of the first command that is left out. Of other shards, everything is left out.
+/// For each shard, the index and the number of the first command that is left out. Of other shards,
+/// everything is left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ends(BTreeMap<u32, (u64, u32)>);
 
@@ -69,7 +72,8 @@ pub(super) struct Cut {
 }
 
 impl Cut {
-    /// Returns the cut that is nearest to the wanted one. It adds the causes that are available, and leaves out the effects of the others.
+    /// Returns the cut that is nearest to the wanted one. It adds the causes that are available,
+    /// and leaves out the effects of the others.
     pub(super) fn new(wanted: &Ends, mut available: Ends, dependencies: &[Dependency]) -> Cut {
         until_stable(dependencies, |dependency| {
             let (effect, _) = dependency
@@ -112,13 +116,15 @@ impl Cut {
     }
 }
 
-/// Goes through the dependencies until `mend` has nothing to do. It moves ends in one direction only, so this comes to an end.
+/// Goes through the dependencies until `mend` has nothing to do. It moves ends in one direction
+/// only, so this comes to an end.
 fn until_stable(dependencies: &[Dependency], mut mend: impl FnMut(&Dependency) -> Option<()>) {
     while dependencies.iter().filter_map(&mut mend).count() > 0 {}
 }
 
-/// Returns the writes of committed transactions that their shards have not applied at the cut, with their slots. They are still sealed.
-/// A shard has not applied them if it holds a lock with one of the record's tokens. All other locks belong to no commit, and just vanish.
+/// Returns the writes of committed transactions that their shards have not applied at the cut, with
+/// their slots. They are still sealed. A shard has not applied them if it holds a lock with one of
+/// the record's tokens. All other locks belong to no commit, and just vanish.
 pub(super) fn unreleased_writes<'l>(
     shards: &[(SlotRange, &'l Ledger)],
 ) -> Vec<(SlotRange, &'l Effect)> {

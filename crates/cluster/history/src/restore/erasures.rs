@@ -1,4 +1,5 @@
-//! Finds the latest erasures in an archive, so that a restore of an earlier moment with an old copy of the key ring does not undo them.
+//! Finds the latest erasures in an archive, so that a restore of an earlier moment with an old copy
+//! of the key ring does not undo them.
 
 use cirrus_archive::{Archive, ArchivedLog, base_of};
 use cirrus_proto::internal::v1::effect::Change;
@@ -6,7 +7,8 @@ use cirrus_proto::internal::v1::{Effect, Manifest, SecurityRecord, StoredEncrypt
 use cirrus_proto::{CATALOG_SHARD, Failure, Reason};
 use prost::Message as _;
 
-/// Returns the newest record about erasures that can be read. An old backup must be restorable even if later files are damaged.
+/// Returns the newest record about erasures that can be read. An old backup must be restorable even
+/// if later files are damaged.
 pub(super) async fn latest_erasures(archive: &Archive) -> Result<StoredEncryption, Failure> {
     let mut latest = StoredEncryption::default();
     for manifest in archive.manifests().await?.0.iter().rev() {
@@ -26,7 +28,8 @@ pub(super) async fn latest_erasures(archive: &Archive) -> Result<StoredEncryptio
     Ok(latest)
 }
 
-/// Reads the catalog's base in a backup, and its log from there to the end of the archive. After a failure, `latest` keeps what was found.
+/// Reads the catalog's base in a backup, and its log from there to the end of the archive. After a
+/// failure, `latest` keeps what was found.
 async fn read_from(
     archive: &Archive,
     manifest: &Manifest,

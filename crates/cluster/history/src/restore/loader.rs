@@ -14,7 +14,8 @@ use cirrus_routing::{REQUEST_TIMEOUT, Router};
 use prost::Message as _;
 use tokio::time::Instant;
 
-/// A command takes no further effect once it has this size. Each effect counts as a little more than its size.
+/// A command takes no further effect once it has this size. Each effect counts as a little more
+/// than its size.
 const COMMAND_BYTES: usize = 512 << 10;
 const EFFECT_BYTES: usize = 64;
 /// How long a shard may refuse a command, for example because it has no leader.
@@ -64,7 +65,8 @@ impl<'n> Loader<'n> {
         Ok(())
     }
 
-    /// Sends a shard its waiting effects, and makes it continue above a revision. Returns the entry's index.
+    /// Sends a shard its waiting effects, and makes it continue above a revision. Returns the
+    /// entry's index.
     pub(super) async fn send(&mut self, shard_id: u32, revision: u64) -> Result<u64, Failure> {
         let (effects, _) = self.waiting.remove(&shard_id).unwrap_or_default();
         self.sequence += 1;

@@ -1,10 +1,12 @@
 //! Fills an empty cluster from an archive, whatever the numbers of nodes and shards on either side.
 //!
-//! Keys and pages go to the shards that have their slots now, as they are read. Sessions, the progress of schedules and the catalog's
-//! definitions are collected in memory, and loaded last. While the layout names a restore, the shards refuse all other requests.
+//! Keys and pages go to the shards that have their slots now, as they are read. Sessions, the
+//! progress of schedules and the catalog's definitions are collected in memory, and loaded last.
+//! While the layout names a restore, the shards refuse all other requests.
 //!
-//! No transaction is cut in half. The logs are loaded up to just before the wanted moment, `survey` reads what follows, and `cut` decides
-//! where each log ends, and which writes of committed transactions must still be applied.
+//! No transaction is cut in half. The logs are loaded up to just before the wanted moment, `survey`
+//! reads what follows, and `cut` decides where each log ends, and which writes of committed
+//! transactions must still be applied.
 
 mod cut;
 mod erasures;
@@ -45,7 +47,8 @@ use crate::token::new_token;
 use crate::transactions::ledger::Ledger;
 
 const SHARDS_AT_ONCE: usize = 4;
-/// For the sessions of one shard. It is far above their usual size, since a backup that exceeds it cannot be restored.
+/// For the sessions of one shard. It is far above their usual size, since a backup that exceeds it
+/// cannot be restored.
 const COLLECTED_BYTES_MAX: usize = 2 << 30;
 const TORN_IDS_MAX: usize = 100;
 
@@ -78,7 +81,8 @@ pub trait SecurityRestore: Send + Sync {
     /// Whether the cluster checks rights.
     fn checks_rights(&self) -> bool;
 
-    /// Takes over the erasures and the cluster keys of the former cluster, if that had the same key ring.
+    /// Takes over the erasures and the cluster keys of the former cluster, if that had the same key
+    /// ring.
     fn inherit_key_ring<'s>(
         &'s self,
         theirs: &'s StoredEncryption,
@@ -125,10 +129,12 @@ impl ClusterRestore {
         })
     }
 
-    /// Restores an archive. If that fails, or `cancelled` completes first, empties the cluster again.
+    /// Restores an archive. If that fails, or `cancelled` completes first, empties the cluster
+    /// again.
     ///
     /// # Errors
-    /// CHANGE_REFUSED if the cluster is not empty; INVALID_FIELD, HISTORY_PURGED, ARCHIVE_UNAVAILABLE, ARCHIVE_DAMAGED; those of commands.
+    /// CHANGE_REFUSED if the cluster is not empty; INVALID_FIELD, HISTORY_PURGED,
+    /// ARCHIVE_UNAVAILABLE, ARCHIVE_DAMAGED; those of commands.
     pub async fn restore(
         &self,
         request: RestoreRequest,
@@ -185,11 +191,13 @@ impl ClusterRestore {
         Ok(origin)
     }
 
-    /// Makes the cluster refuse other requests, and returns the restore's token. Removes what an interrupted restore has left.
+    /// Makes the cluster refuse other requests, and returns the restore's token. Removes what an
+    /// interrupted restore has left.
     async fn close_for_restore(&self) -> Result<u64, Failure> {
         let (earlier, token) = (self.lock.token().await?, new_token());
         if earlier == 0 {
-            // A cluster with data must not be closed even for a moment. But a client may write just before it closes.
+            // A cluster with data must not be closed even for a moment. But a client may write just
+            // before it closes.
             self.check_empty().await?;
             self.lock.change_token(0, token, None).await?;
             if let Err(failure) = self.check_empty().await {
@@ -205,7 +213,8 @@ impl ClusterRestore {
         Ok(token)
     }
 
-    /// Empties the cluster between two tokens. It uses a third one, so that no late command loads or clears something afterwards.
+    /// Empties the cluster between two tokens. It uses a third one, so that no late command loads
+    /// or clears something afterwards.
     async fn clear(&self, from: u64, to: u64) -> Result<(), Failure> {
         let clearing = new_token();
         self.lock.change_token(from, clearing, None).await?;
@@ -284,7 +293,8 @@ impl ClusterRestore {
                 SlotRange::of_key(&schedule.key),
                 Some(schedule.name.as_bytes()),
             );
-            // Both halves of a split keep a schedule's progress, but only the half with its key updates it.
+            // Both halves of a split keep a schedule's progress, but only the half with its key
+            // updates it.
             let meta = collected
                 .iter()
                 .find(|shard| shard.cursor.follows(slot))
@@ -342,7 +352,8 @@ impl ClusterRestore {
         Ok(origin)
     }
 
-    /// Loads the bases and the logs. Returns the old shards at the cut, and what the cut amounts to.
+    /// Loads the bases and the logs. Returns the old shards at the cut, and what the cut amounts
+    /// to.
     async fn load_to_cut(
         &self,
         plan: &RestorePlan,
@@ -430,8 +441,8 @@ impl ClusterRestore {
         .await
     }
 
-    /// Loads a shard's log, and those of the shards that were split off it. `test_for` returns a test for a shard's commands with their
-    /// times. The log ends at the first one that fails it.
+    /// Loads a shard's log, and those of the shards that were split off it. `test_for` returns a
+    /// test for a shard's commands with their times. The log ends at the first one that fails it.
     async fn load_log<Includes: Fn(ChangeAddress, u64) -> bool>(
         &self,
         plan: &RestorePlan,
@@ -463,7 +474,8 @@ impl ClusterRestore {
                             .map(|needs| needs.add_release(&command, None))
                             .transpose()?;
                     }
-                    // The last effect stores the head, whose revision also counts the values that were deleted since.
+                    // The last effect stores the head, whose revision also counts the values that
+                    // were deleted since.
                     let effects = entry
                         .proposal
                         .as_ref()
@@ -488,7 +500,8 @@ impl ClusterRestore {
         Ok(done)
     }
 
-    /// Applies the writes that committed transactions had not released at the cut. Returns the highest of their versions.
+    /// Applies the writes that committed transactions had not released at the cut. Returns the
+    /// highest of their versions.
     async fn finish_transactions(
         &self,
         collected: &[Collected],
@@ -554,7 +567,8 @@ impl Collected {
                 ),
             };
             let opened = keys.open_effect(effect).map_err(with_key_ring)?;
-            // Nothing says whose a plain reply is, so no erasure would reach it. Its request id still prevents a repetition.
+            // Nothing says whose a plain reply is, so no erasure would reach it. Its request id
+            // still prevents a repetition.
             let is_unerasable = keys.encrypts()
                 && effect.table() == Table::Sessions
                 && sessions::is_reply_key(&effect.key)

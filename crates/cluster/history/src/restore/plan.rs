@@ -1,4 +1,5 @@
-//! Chooses the backup with which a restore begins, and the place at which it stops in each shard's log.
+//! Chooses the backup with which a restore begins, and the place at which it stops in each shard's
+//! log.
 
 use cirrus_archive::{Archive, ArchivedLog, Stores, end_of, included_by};
 use cirrus_proto::history::LoggedCommand;
@@ -7,8 +8,8 @@ use cirrus_proto::v1::restore_request::Until;
 use cirrus_proto::v1::{ChangeAddress, Moment, Origin, RequestId, RestoreRequest};
 use cirrus_proto::{Failure, Reason, time_with_ms};
 
-/// How far a restore may move its cut from the wanted moment, in either direction, to keep transactions whole. This is well above the
-/// distance between the clocks of two nodes.
+/// How far a restore may move its cut from the wanted moment, in either direction, to keep
+/// transactions whole. This is well above the distance between the clocks of two nodes.
 pub(super) const LEEWAY_MS: u64 = 5000;
 
 pub(super) struct RestorePlan {
@@ -63,7 +64,8 @@ impl RestorePlan {
             );
             return Err(Failure::invalid_field("backup_number", problem));
         }
-        // A backup has all that its own moment needs. Those of earlier programs did not, and have no `included`.
+        // A backup has all that its own moment needs. Those of earlier programs did not, and have
+        // no `included`.
         let is_complete = manifest.shards.iter().all(|shard| shard.included.is_some());
         let stop = match stop {
             Stop::At(moment) if moment == Moment::at(manifest.at_ms) && is_complete => {
@@ -106,7 +108,8 @@ impl RestorePlan {
             .map_or(0, |end| end.index)
     }
 
-    /// Returns the place in a shard's log up to which the backup cannot leave anything out. A shard that was split off later has none.
+    /// Returns the place in a shard's log up to which the backup cannot leave anything out. A shard
+    /// that was split off later has none.
     pub(super) fn backed_up(&self, shard_id: u32) -> Option<LogCursor> {
         self.manifest
             .shards
@@ -115,12 +118,14 @@ impl RestorePlan {
             .find(|included| included.shard_id == shard_id)
     }
 
-    /// Returns the time up to which every shard's changes are restored, wherever the transactions make the cut lie.
+    /// Returns the time up to which every shard's changes are restored, wherever the transactions
+    /// make the cut lie.
     pub(super) fn settled_ms(&self) -> u64 {
         self.origin.at_ms.saturating_sub(LEEWAY_MS)
     }
 
-    /// Returns a test for the commands of one shard, with their times, that are before the wanted moment and not after `latest_ms`.
+    /// Returns a test for the commands of one shard, with their times, that are before the wanted
+    /// moment and not after `latest_ms`.
     pub(super) fn includes(
         &self,
         shard_id: u32,
@@ -153,7 +158,8 @@ impl RestorePlan {
         }
     }
 
-    /// Returns the next entries after a cursor; `None` if the log ends there, and has all that the wanted moment needs.
+    /// Returns the next entries after a cursor; `None` if the log ends there, and has all that the
+    /// wanted moment needs.
     pub(super) async fn read(
         &self,
         log: &mut ArchivedLog,
@@ -245,7 +251,8 @@ fn not_reached(archive: &Archive, until_ms: u64) -> Failure {
     Failure::new(Reason::HistoryPurged, text)
 }
 
-/// Searches the archived log for a request, from the newest backup to the oldest. For a transaction across shards, finds its commit.
+/// Searches the archived log for a request, from the newest backup to the oldest. For a transaction
+/// across shards, finds its commit.
 async fn moment_before(archive: &Archive, id: &RequestId) -> Result<Moment, Failure> {
     cirrus_kv::sessions::check_request_id(id)?;
     let mut searched: Vec<LogCursor> = Vec::new();

@@ -1,4 +1,5 @@
-//! Counts the timers and messages that a restore has loaded, and pauses them if it is asked to. They may have run in the old cluster since.
+//! Counts the timers and messages that a restore has loaded, and pauses them if it is asked to.
+//! They may have run in the old cluster since.
 
 use bytes::Bytes;
 use cirrus_encryption::Keys;

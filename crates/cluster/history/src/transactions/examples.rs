@@ -1,4 +1,5 @@
-//! Writes the logs of two shards for tests. Ada is in shard 1, which is the home of all transactions, and bob in shard 2.
+//! Writes the logs of two shards for tests. Ada is in shard 1, which is the home of all
+//! transactions, and bob in shard 2.
 
 use std::collections::BTreeMap;
 
@@ -107,7 +108,8 @@ impl Logs {
         });
     }
 
-    /// Adds a transaction that writes to both users, with the times of its lock, commit, release and forget.
+    /// Adds a transaction that writes to both users, with the times of its lock, commit, release
+    /// and forget.
     pub(crate) fn transfer(
         &mut self,
         id: u64,

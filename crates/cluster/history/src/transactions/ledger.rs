@@ -13,7 +13,8 @@ use cirrus_proto::v1::SlotRange;
 /// A lock's transaction, and its token.
 pub(crate) type LockId = (u64, u64);
 
-/// It has only the transactions that are open, so it is as small as these records were in the shard.
+/// It has only the transactions that are open, so it is as small as these records were in the
+/// shard.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ledger {
     /// Both by their keys in `TABLE_META`.
@@ -77,7 +78,8 @@ impl Ledger {
             .map(|lock| (lock.transaction_id, lock.token))
     }
 
-    /// Returns the locks that were taken up to a time on users in the wanted slots. Nobody writes under a lock on a range alone.
+    /// Returns the locks that were taken up to a time on users in the wanted slots. Nobody writes
+    /// under a lock on a range alone.
     pub(crate) fn locks_on(
         &self,
         is_wanted: impl Fn(SlotRange) -> bool,
@@ -97,7 +99,8 @@ impl Ledger {
             .map(|lock| (lock.transaction_id, lock.token))
     }
 
-    /// Returns the commit records of a shard with these slots. The copies that it has inherited in a split do not count.
+    /// Returns the commit records of a shard with these slots. The copies that it has inherited in
+    /// a split do not count.
     pub(crate) fn own_commits(
         &self,
         slots: Option<SlotRange>,

@@ -25,7 +25,8 @@ pub(crate) fn users_of(effects: &[Effect]) -> BTreeSet<Bytes> {
     owners_of(effects, |_| false)
 }
 
-/// Like [`users_of`], but also those whose timers or messages they change. A delivery may change nothing else in its sender's shard.
+/// Like [`users_of`], but also those whose timers or messages they change. A delivery may change
+/// nothing else in its sender's shard.
 pub(crate) fn users_with_timers_of(effects: &[Effect]) -> BTreeSet<Bytes> {
     owners_of(effects, |effect| {
         is_timer_entry(effect.table(), &effect.key)

@@ -1,4 +1,5 @@
-//! Waits for the releases of transactions. A client gets its answer at the commit, before the other shards' logs have their parts.
+//! Waits for the releases of transactions. A client gets its answer at the commit, before the other
+//! shards' logs have their parts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,8 +18,8 @@ use super::ledger::Ledger;
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// Waits until the locks on users in the wanted slots are gone that exist now, and were taken up to a time. Later locks do not matter.
-/// Fails with DEADLINE_EXCEEDED if one of them stays.
+/// Waits until the locks on users in the wanted slots are gone that exist now, and were taken up to
+/// a time. Later locks do not matter. Fails with DEADLINE_EXCEEDED if one of them stays.
 pub(crate) async fn await_releases(
     cluster: &ClusterView,
     reader: &ReplicaReader,

@@ -1,7 +1,8 @@
-//! Finds the transactions of which a recovery has lost a part, by comparing what is left in the shards' logs.
+//! Finds the transactions of which a recovery has lost a part, by comparing what is left in the
+//! shards' logs.
 //!
-//! Each shard goes on from its own best replica. So a commit may name writes that their shard never applies, and a shard may have applied
-//! the writes of a commit that is lost.
+//! Each shard goes on from its own best replica. So a commit may name writes that their shard never
+//! applies, and a shard may have applied the writes of a commit that is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,10 +23,12 @@ use crate::past::Past;
 
 const TRANSACTIONS_SHOWN: usize = 1000;
 const USERS_SHOWN: usize = 10;
-/// For the transactions in all logs. Each part, and each of its users, counts as `ENTRY_BYTES` more than its names.
+/// For the transactions in all logs. Each part, and each of its users, counts as `ENTRY_BYTES` more
+/// than its names.
 const COMPARED_BYTES_MAX: usize = 256 << 20;
 const ENTRY_BYTES: usize = 128;
-/// The search ends this long before the request's deadline, since the operator must learn that the recovery is complete.
+/// The search ends this long before the request's deadline, since the operator must learn that the
+/// recovery is complete.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
 /// A busy shard may purge the beginning of its log before that is read.
 const ATTEMPTS_MAX: usize = 3;
@@ -45,8 +48,8 @@ impl TornSearch {
         })
     }
 
-    /// Returns the transactions that a complete recovery has torn. If the search fails, or the logs do not reach back far enough, the
-    /// answer says so.
+    /// Returns the transactions that a complete recovery has torn. If the search fails, or the logs
+    /// do not reach back far enough, the answer says so.
     pub async fn find(&self, recovery: &RecoverResponse, deadline: Instant) -> TornTransactions {
         let data_shards = recovery
             .shards
@@ -85,7 +88,8 @@ impl TornSearch {
     }
 
     async fn search(&self, lost_since_ms: u64) -> Result<TornTransactions, Failure> {
-        // Clients write again. Only the transactions with a part before these ends are judged, and they get time to finish.
+        // Clients write again. Only the transactions with a part before these ends are judged, and
+        // they get time to finish.
         let ends = self.reader.log_ends(|_| true).await?;
         self.past.await_releases(|_| true, u64::MAX).await?;
         let mut starts = Vec::new();
@@ -185,7 +189,8 @@ impl Comparison {
         }
     }
 
-    /// `starts` has the places at which the logs begin. A part that belongs before them was purged, and not lost.
+    /// `starts` has the places at which the logs begin. A part that belongs before them was purged,
+    /// and not lost.
     fn torn(self, starts: &[LogCursor], lost_since_ms: u64) -> TornTransactions {
         let mut transactions = Vec::new();
         for parts in self
@@ -252,7 +257,8 @@ mod tests {
     use super::super::examples::{ADA, BOB, Logs, commit, cursor};
     use super::*;
 
-    /// Transaction 7 moves something from ada in shard 1 to bob in shard 2. Each shard keeps this many of its commands.
+    /// Transaction 7 moves something from ada in shard 1 to bob in shard 2. Each shard keeps this
+    /// many of its commands.
     fn torn_after(kept: [usize; 2], starts_ms: [u64; 2]) -> TornTransactions {
         let (mut logs, mut comparison) = (Logs::default(), Comparison::default());
         logs.transfer(7, [100, 101, 102, 103]);

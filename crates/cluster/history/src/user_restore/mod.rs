@@ -1,11 +1,14 @@
 //! Returns users to a past moment, or copies them, while the cluster serves.
 //!
-//! Nothing lists a user's keys, so this node finds them by scanning the shard, and keeps its list current from the log. For each user, it
+//! Nothing lists a user's keys, so this node finds them by scanning the shard, and keeps its list
+//! current from the log. For each user, it
 //! 1. stages the pages of the databases and collections that differ,
 //! 2. asks the leader to notice changes to the user (the guard), and reads the log up to there,
-//! 3. publishes the keys and switches the databases, in one log entry. If the leader has noticed a change, it begins again at step 2.
+//! 3. publishes the keys and switches the databases, in one log entry. If the leader has noticed a
+//!    change, it begins again at step 2.
 //!
-//! Before that, `partners` finds the users who have shared transactions with the changes that are undone.
+//! Before that, `partners` finds the users who have shared transactions with the changes that are
+//! undone.
 
 mod partners;
 mod shared_commands;
@@ -96,10 +99,12 @@ impl UserRestore {
         })
     }
 
-    /// Restores users one after the other, and sends each one's difference when it is done. Dropping the future leaves no user half done.
+    /// Restores users one after the other, and sends each one's difference when it is done.
+    /// Dropping the future leaves no user half done.
     ///
     /// # Errors
-    /// Like [`Past::get_past`]; WRITE_SET_TOO_LARGE, RESULT_TOO_LARGE, CHANGE_REFUSED, CONDITION_FAILED, OUTCOME_UNKNOWN.
+    /// Like [`Past::get_past`]; WRITE_SET_TOO_LARGE, RESULT_TOO_LARGE, CHANGE_REFUSED,
+    /// CONDITION_FAILED, OUTCOME_UNKNOWN.
     pub async fn restore_users(
         &self,
         mut request: RestoreUsersRequest,
@@ -169,8 +174,8 @@ impl UserRestore {
         Ok(())
     }
 
-    /// Finds the partners of the users who return to their own past; `None` if there are no such users. If the request asks for that, adds
-    /// them to its users.
+    /// Finds the partners of the users who return to their own past; `None` if there are no such
+    /// users. If the request asks for that, adds them to its users.
     async fn add_partners(
         &self,
         request: &mut RestoreUsersRequest,
@@ -196,7 +201,8 @@ impl UserRestore {
         {
             Ok(shared) => find_partners(&moments, &shared, is_transitive),
             Err(failure) if is_transitive => return Err(failure),
-            // One user can be restored while other shards are down, or the log has a gap after the moment.
+            // One user can be restored while other shards are down, or the log has a gap after the
+            // moment.
             Err(failure) => {
                 return Ok(Some(Partners {
                     problem: failure.message,
@@ -217,7 +223,8 @@ impl UserRestore {
                 );
                 return Err(Failure::invalid_field("with_partners", problem));
             }
-            // A partner's moment may be earlier than all that were asked for. That must not fail after the first users are done.
+            // A partner's moment may be earlier than all that were asked for. That must not fail
+            // after the first users are done.
             let earliest_ms = moments
                 .values()
                 .map(|moment| moment.at_ms)
@@ -354,7 +361,8 @@ impl UserRestore {
                 Instant::now() < *gives_up.get_or_insert_with(|| Instant::now() + RETRIES_TIMEOUT);
             match (failure.reason, failure.advice()) {
                 (Reason::ConditionFailed, _) if has_time => {}
-                // A late copy of a command must not touch the pages of the next attempt, so these get another token.
+                // A late copy of a command must not touch the pages of the next attempt, so these
+                // get another token.
                 (_, Advice::Retry | Advice::RetryElsewhere | Advice::OutcomeUnknown)
                     if has_time =>
                 {
@@ -429,7 +437,8 @@ impl UserRestore {
         }
         let creations_only = wanted.sends_all_keys() && wanted.may_replace;
         take(Step::GuardCreationsOnly(creations_only)).await?;
-        // If this fails halfway, the next attempt applies some entries again, which leads to the same data.
+        // If this fails halfway, the next attempt applies some entries again, which leads to the
+        // same data.
         present.cursors = self
             .past
             .replay(&mut present.excerpt, present.cursors.clone())

@@ -1,4 +1,5 @@
-//! Decides who the partners of a restore are: the users who would keep their part of a transaction that is undone for somebody else.
+//! Decides who the partners of a restore are: the users who would keep their part of a transaction
+//! that is undone for somebody else.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,14 +33,16 @@ impl Part {
     }
 }
 
-/// Returns the partners of users who go back to these moments, by name. Such a user is a partner, too, if the moment is too late. If
-/// `is_transitive`, the partners go back as well, which undoes further transactions.
+/// Returns the partners of users who go back to these moments, by name. Such a user is a partner,
+/// too, if the moment is too late. If `is_transitive`, the partners go back as well, which undoes
+/// further transactions.
 pub(super) fn find_partners(
     moments: &BTreeMap<Bytes, Moment>,
     transactions: &[Vec<Part>],
     is_transitive: bool,
 ) -> Vec<Partner> {
-    // Each user's parts that are not known to be undone, in their order, with the numbers of their transactions.
+    // Each user's parts that are not known to be undone, in their order, with the numbers of their
+    // transactions.
     let mut kept: BTreeMap<&Bytes, Vec<(&Part, usize)>> = BTreeMap::new();
     let mut open = Vec::new();
     for (number, parts) in transactions.iter().enumerate() {
@@ -98,7 +101,8 @@ pub(super) fn find_partners(
 mod tests {
     use super::*;
 
-    /// The first user's shard commits at this time, and the other one applies its part 5 ms later. An entry's index is its time.
+    /// The first user's shard commits at this time, and the other one applies its part 5 ms later.
+    /// An entry's index is its time.
     fn transfer(from: &'static str, to: &'static str, committed_at_ms: u64) -> Vec<Part> {
         let part = |user: &'static str, at_ms| {
             let address = ChangeAddress {

@@ -1,7 +1,8 @@
-//! Reads the transactions that may tie the users of a restore to others: those across shards, and commands that wrote to several users.
+//! Reads the transactions that may tie the users of a restore to others: those across shards, and
+//! commands that wrote to several users.
 //!
-//! A delivered message counts as a transaction, too. Its sender's part is the command that has sent it, since whoever undoes that must also
-//! undo what the handler did.
+//! A delivered message counts as a transaction, too. Its sender's part is the command that has sent
+//! it, since whoever undoes that must also undo what the handler did.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,11 +25,13 @@ use crate::transactions::users_of;
 /// For the parts that are held at once. Each counts as `PART_BYTES` more than its user's name.
 const BYTES_MAX: usize = 256 << 20;
 const PART_BYTES: usize = 192;
-/// A part may have an earlier time than its commit, if its shard has not followed the other one's clock.
+/// A part may have an earlier time than its commit, if its shard has not followed the other one's
+/// clock.
 const CLOCKS_APART_MS: u64 = 60_000;
 
-/// Returns the parts of the transactions that are undone if users go back to these moments. If `is_transitive`, also returns all others
-/// since then. Reads the logs of other shards only if a transaction leads there.
+/// Returns the parts of the transactions that are undone if users go back to these moments. If
+/// `is_transitive`, also returns all others since then. Reads the logs of other shards only if a
+/// transaction leads there.
 pub(super) async fn shared_commands(
     past: &Past,
     keys: &Keys,
@@ -94,7 +97,8 @@ impl Transactions {
         Ok(())
     }
 
-    /// Notes the messages that a command sends. Returns the sending of those that it deletes, unless that was before `since_ms`.
+    /// Notes the messages that a command sends. Returns the sending of those that it deletes,
+    /// unless that was before `since_ms`.
     fn follow_messages(
         &mut self,
         command: &LoggedCommand<'_>,
@@ -146,7 +150,8 @@ impl Transactions {
     }
 }
 
-/// Reads the wanted shards' logs after a time, and keeps the commands that are needed, given their transaction's id and their parts.
+/// Reads the wanted shards' logs after a time, and keeps the commands that are needed, given their
+/// transaction's id and their parts.
 async fn read(
     past: &Past,
     keys: &Keys,
@@ -213,7 +218,8 @@ fn part_of(command: &LoggedCommand<'_>, user: Bytes) -> Part {
     }
 }
 
-/// The cluster's own work changes many users at once, who have nothing to do with each other. An erasure counts as a `Delete`.
+/// The cluster's own work changes many users at once, who have nothing to do with each other. An
+/// erasure counts as a `Delete`.
 fn is_request(cause: Cause) -> bool {
     !matches!(
         cause,

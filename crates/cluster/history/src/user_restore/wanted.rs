@@ -26,9 +26,11 @@ const VALUE_BYTES_SHOWN: usize = 256;
 /// Each key and page counts as this much more than its contents.
 const KEY_BYTES: usize = 64;
 const PAGE_KEY_BYTES: usize = 700;
-/// The size of the pages in one command. It is small, so that other requests are replicated in between.
+/// The size of the pages in one command. It is small, so that other requests are replicated in
+/// between.
 const PART_BYTES: usize = 512 * 1024;
-/// Up to this size, all of a user's keys are sent, whether they differ or not. Clients may then keep changing them.
+/// Up to this size, all of a user's keys are sent, whether they differ or not. Clients may then
+/// keep changing them.
 const ALL_KEYS_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Wanted {
@@ -195,8 +197,8 @@ impl Wanted {
         Ok(parts)
     }
 
-    /// Returns the pages of the wanted collections that the user does not have with the same contents, in parts. Leaves out the sets in
-    /// `staged`, and adds the others.
+    /// Returns the pages of the wanted collections that the user does not have with the same
+    /// contents, in parts. Leaves out the sets in `staged`, and adds the others.
     pub(super) fn collection_parts(
         &self,
         present: &MemoryView,
@@ -238,7 +240,8 @@ impl Wanted {
         Ok(parts)
     }
 
-    /// Returns the difference for people, and the command that removes it. Fails if the keys do not fit into one log entry.
+    /// Returns the difference for people, and the command that removes it. Fails if the keys do not
+    /// fit into one log entry.
     pub(super) fn compare(
         &self,
         present: &MemoryView,
@@ -330,7 +333,8 @@ impl Wanted {
         Ok((difference, restored))
     }
 
-    /// Adds the tables whose rows differ. `present` must have its pages. This runs SQL, so it blocks.
+    /// Adds the tables whose rows differ. `present` must have its pages. This runs SQL, so it
+    /// blocks.
     pub(super) fn compare_rows(
         &self,
         present: &MemoryView,

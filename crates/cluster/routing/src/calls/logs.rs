@@ -1,8 +1,9 @@
 //! Streams the log lines of procedures on all nodes to a client.
 //!
-//! The node that serves the client follows every node, itself included, and passes their lines on. An unreachable node is reported once and
-//! retried. Buffers are bounded: if the client is slow, messages wait in the connections and then in the nodes, which drop lines and report
-//! how many (`calls/log_book.rs` of `cirrus-evaluator`).
+//! The node that serves the client follows every node, itself included, and passes their lines on.
+//! An unreachable node is reported once and retried. Buffers are bounded: if the client is slow,
+//! messages wait in the connections and then in the nodes, which drop lines and report how many
+//! (`calls/log_book.rs` of `cirrus-evaluator`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,8 +29,8 @@ const EVENTS_AHEAD: usize = 256;
 /// Maximum number of messages from nodes that wait to be turned into events.
 const MESSAGES_AHEAD: usize = 16;
 
-/// How long to wait for the kept lines of all nodes. These are the latest log lines, which each node keeps in memory. Once they have
-/// arrived, they are sorted by time.
+/// How long to wait for the kept lines of all nodes. These are the latest log lines, which each
+/// node keeps in memory. Once they have arrived, they are sorted by time.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time limit for a node's first message.
@@ -51,7 +52,8 @@ enum NodeUpdate {
 }
 
 impl Calls {
-    /// Streams the log lines of this node's calls. The kept lines come first; `more_kept` is false in the last message with kept lines.
+    /// Streams the log lines of this node's calls. The kept lines come first; `more_kept` is false
+    /// in the last message with kept lines.
     ///
     /// # Errors
     /// TOO_MANY_REQUESTS if too many clients follow the logs.
@@ -59,8 +61,8 @@ impl Calls {
         Ok(self.evaluators.logs(request)?.map(Ok).boxed())
     }
 
-    /// Streams the log lines of calls on all nodes. Ends when the receiver is dropped or, if the request does not set `follow`, after all
-    /// nodes have sent their kept lines.
+    /// Streams the log lines of calls on all nodes. Ends when the receiver is dropped or, if the
+    /// request does not set `follow`, after all nodes have sent their kept lines.
     pub fn follow_logs(
         self: &Arc<Self>,
         request: FollowLogsRequest,
@@ -91,7 +93,8 @@ impl Calls {
     }
 }
 
-/// The kept lines received so far. Later events are held back until all nodes have sent their kept lines.
+/// The kept lines received so far. Later events are held back until all nodes have sent their kept
+/// lines.
 struct Gathering {
     until: Instant,
     missing: BTreeSet<u64>,
@@ -222,10 +225,12 @@ impl Gathering {
         }
     }
 
-    /// Returns the newest kept lines, at most `last` of them, sorted by time, and then the events that were held back.
+    /// Returns the newest kept lines, at most `last` of them, sorted by time, and then the events
+    /// that were held back.
     fn into_events(self, last: usize) -> Vec<Event> {
         let mut kept = self.kept;
-        // A stable sort preserves the order of each node's lines, and therefore also the order of each call's lines.
+        // A stable sort preserves the order of each node's lines, and therefore also the order of
+        // each call's lines.
         kept.sort_by_key(|line| line.time_ms);
         let skipped = kept.len().saturating_sub(last);
         kept.into_iter()

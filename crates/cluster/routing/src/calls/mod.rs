@@ -54,7 +54,8 @@ impl Calls {
         }
     }
 
-    /// Returns the running calls, longest-running first, and the suspended procedures of all nodes that answer before the deadline.
+    /// Returns the running calls, longest-running first, and the suspended procedures of all nodes
+    /// that answer before the deadline.
     pub async fn list_running_calls(&self, deadline: Instant) -> ListRunningCallsResponse {
         let asked = self
             .cluster
@@ -105,10 +106,12 @@ impl Calls {
         all
     }
 
-    /// Kills a call, on this node or, if `may_forward` is set, on another one. A killed call has no effects.
+    /// Kills a call, on this node or, if `may_forward` is set, on another one. A killed call has no
+    /// effects.
     ///
     /// # Errors
-    /// INVALID_FIELD if the id is malformed, or names a node outside the cluster. Also the errors of the request to the other node.
+    /// INVALID_FIELD if the id is malformed, or names a node outside the cluster. Also the errors
+    /// of the request to the other node.
     pub async fn kill_call(
         &self,
         request: KillCallRequest,

@@ -1,4 +1,5 @@
-//! Lists the databases of all shards, page by page. A page token names slots and not shards, so it stays valid across splits.
+//! Lists the databases of all shards, page by page. A page token names slots and not shards, so it
+//! stays valid across splits.
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{
@@ -12,7 +13,8 @@ use tokio::time::Instant;
 use super::Databases;
 use crate::router::unexpected;
 
-/// A range can be halved 14 times, and each time leaves one more range in the token. Each of them names a database.
+/// A range can be halved 14 times, and each time leaves one more range in the token. Each of them
+/// names a database.
 const TOKEN_RANGES_MAX: usize = 16;
 const TOKEN_BYTES_MAX: usize = 64 * 1024;
 
@@ -20,7 +22,8 @@ impl Databases {
     /// Returns one page of the list of all databases, ordered by the slots of their shards.
     ///
     /// # Errors
-    /// INVALID_FIELD for an invalid page token, and those of [`Router::query`](crate::Router::query).
+    /// INVALID_FIELD for an invalid page token, and those of
+    /// [`Router::query`](crate::Router::query).
     pub async fn list_databases(
         &self,
         principal: Principal<'_>,

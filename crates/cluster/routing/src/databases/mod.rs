@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use crate::router::{Route, Routed, Router, may_read, unexpected};
 use crate::view::ClusterView;
 
-/// Maximum number of bytes of an imported file in one command. It is small, so that other requests can be replicated between these
-/// commands.
+/// Maximum number of bytes of an imported file in one command. It is small, so that other requests
+/// can be replicated between these commands.
 const IMPORT_PART_BYTES: usize = 512 * 1024;
 
 /// How long to wait for an upgrade. A large one goes on afterwards.
@@ -133,9 +133,10 @@ impl Databases {
         }
     }
 
-    /// Stores a file that [`Import::prepare`] has checked and converted as a new database, and returns the database's size in bytes. It is
-    /// stored in parts. If a part cannot be stored, undoes the import. If that is not possible, requests to the database get
-    /// DATABASE_BUSY until it is removed or imported again.
+    /// Stores a file that [`Import::prepare`] has checked and converted as a new database, and
+    /// returns the database's size in bytes. It is stored in parts. If a part cannot be stored,
+    /// undoes the import. If that is not possible, requests to the database get DATABASE_BUSY until
+    /// it is removed or imported again.
     ///
     /// # Errors
     /// DATABASE_EXISTS, DATABASE_BUSY, and those of [`Router::command`].
@@ -177,7 +178,8 @@ impl Databases {
                 )
                 .await;
             if let Some(clock_ms) = stored.as_ref().err().and_then(Failure::refused_by_clock_ms) {
-                // The shard's clock is far ahead of this node's. The part had no effect, so send it again with the shard's time.
+                // The shard's clock is far ahead of this node's. The part had no effect, so send it
+                // again with the shard's time.
                 request_id = next_id(clock_ms);
                 stored = self
                     .import_part(
@@ -249,8 +251,8 @@ impl Databases {
                     unknown = Some(failure);
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
-                // These failures only prove that the last attempt had no effect. If the outcome of an earlier one is unknown, report that
-                // instead.
+                // These failures only prove that the last attempt had no effect. If the outcome of
+                // an earlier one is unknown, report that instead.
                 Err(failure)
                     if failure.advice() != Advice::FixRequest
                         || failure.refused_by_clock_ms().is_some() =>
@@ -288,7 +290,8 @@ impl Databases {
         }
     }
 
-    /// Waits until a user's databases can be read with the given consistency. Returns the node that serves the reads.
+    /// Waits until a user's databases can be read with the given consistency. Returns the node that
+    /// serves the reads.
     ///
     /// # Errors
     /// NOT_LEADER, NO_LEADER, DEADLINE_EXCEEDED.
@@ -331,7 +334,8 @@ impl Databases {
     }
 }
 
-/// If a database is busy only because the node that imported or removed it has failed, returns the unfinished database's generation.
+/// If a database is busy only because the node that imported or removed it has failed, returns the
+/// unfinished database's generation.
 fn abandoned(failure: &Failure) -> Option<u64> {
     let number = |name| failure.metadata.get(name)?.parse::<u64>().ok();
     let is_abandoned = failure.reason == Reason::DatabaseBusy

@@ -56,8 +56,8 @@ impl Router {
         Ok(executed.reply.kind)
     }
 
-    /// Makes every data shard require the catalog up to `catalog_index`. If the copy on the shard's leader is older, later calls wait until
-    /// it has caught up.
+    /// Makes every data shard require the catalog up to `catalog_index`. If the copy on the shard's
+    /// leader is older, later calls wait until it has caught up.
     pub async fn fence(&self, catalog_index: u64, deadline: Instant) -> Result<(), Failure> {
         self.fence_shards(
             RequireCatalog {

@@ -1,4 +1,5 @@
-//! Finds the shard that contains all keys and databases of a command. Before feature level 3, there must be one.
+//! Finds the shard that contains all keys and databases of a command. Before feature level 3, there
+//! must be one.
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Command;
@@ -7,11 +8,13 @@ use cirrus_proto::{Failure, Reason, ShardMap};
 
 /// Returns the shard of a command's keys and databases.
 ///
-/// Fails with CROSS_SHARD if two keys or databases are in different shards, and with INVALID_FIELD if the command has neither.
+/// Fails with CROSS_SHARD if two keys or databases are in different shards, and with INVALID_FIELD
+/// if the command has neither.
 pub fn shard_of_command(command: &Command, map: &ShardMap) -> Result<u32, Failure> {
     let mut keys = cirrus_kv::keys(command);
     let mut databases = cirrus_kv::databases(command);
-    // Most commands have a key. If there is none, a key is built from the user of the first database.
+    // Most commands have a key. If there is none, a key is built from the user of the first
+    // database.
     let (first, is_user) = match keys.next() {
         Some(key) => (key, false),
         None => match databases.next() {

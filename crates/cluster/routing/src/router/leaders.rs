@@ -14,8 +14,8 @@ use super::{Route, Router};
 /// How often a waiting request checks for a leader.
 const LEADER_POLL: Duration = Duration::from_millis(25);
 
-/// Leaders reported by other nodes. They count while this node has no replica of the shard, or its replica has not learned of a later term,
-/// for example because its disk does not respond.
+/// Leaders reported by other nodes. They count while this node has no replica of the shard, or its
+/// replica has not learned of a later term, for example because its disk does not respond.
 #[derive(Default)]
 pub(super) struct LeaderHints(parking_lot::Mutex<HashMap<u32, (u64, Recipient)>>);
 
@@ -28,7 +28,8 @@ impl LeaderHints {
             .map(|(_, leader)| leader.clone())
     }
 
-    /// Stores a shard's leader, and the term that this node knows. `None` removes the stored leader, which was wrong.
+    /// Stores a shard's leader, and the term that this node knows. `None` removes the stored
+    /// leader, which was wrong.
     fn learn(&self, shard_id: u32, term: u64, leader: Option<Recipient>) {
         match leader {
             Some(leader) => self.0.lock().insert(shard_id, (term, leader)),
@@ -38,8 +39,9 @@ impl LeaderHints {
 }
 
 impl Router {
-    /// Finds the node that serves a request to a shard: this node if `is_here` accepts its replica, or else, if `may_forward` is set, the
-    /// shard's leader. While an election may be running, waits for a leader until the deadline.
+    /// Finds the node that serves a request to a shard: this node if `is_here` accepts its replica,
+    /// or else, if `may_forward` is set, the shard's leader. While an election may be running,
+    /// waits for a leader until the deadline.
     ///
     /// # Errors
     /// NOT_LEADER, NO_LEADER, SHUTTING_DOWN.
@@ -69,7 +71,8 @@ impl Router {
         }
     }
 
-    /// Calls `ask` with a shard's leader, which may be this node. Waits for one during an election, and asks again if it was the wrong one.
+    /// Calls `ask` with a shard's leader, which may be this node. Waits for one during an election,
+    /// and asks again if it was the wrong one.
     pub async fn with_leader<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         shard_id: u32,
@@ -91,7 +94,8 @@ impl Router {
         }
     }
 
-    /// Pauses before a retry if the failed attempt had no effect and the shard may soon have a leader. Otherwise returns the failure.
+    /// Pauses before a retry if the failed attempt had no effect and the shard may soon have a
+    /// leader. Otherwise returns the failure.
     pub(crate) fn pause_before_retry(
         &self,
         shard_id: u32,
@@ -121,21 +125,24 @@ impl Router {
         })
     }
 
-    /// Waits until this node's replica learns something about its leader. Returns `None` if no replica runs.
+    /// Waits until this node's replica learns something about its leader. Returns `None` if no
+    /// replica runs.
     async fn leader_changed(&self, shard_id: u32) -> Option<()> {
         let mut leader = self.replication.shard(shard_id)?.leader();
         leader.mark_unchanged();
         leader.changed().await.ok()
     }
 
-    /// Returns the error for a shard that this node does not lead: NOT_LEADER with the leader's address, or NO_LEADER.
+    /// Returns the error for a shard that this node does not lead: NOT_LEADER with the leader's
+    /// address, or NO_LEADER.
     pub fn elsewhere(&self, shard_id: u32) -> Failure {
         self.leader_of(shard_id)
             .redirect(shard_id, |node| self.replication.latest_address(node))
     }
 
-    /// Returns a shard's leader. A voter on this node knows it best, unless another node has reported a later term, or the voter
-    /// does not hear from the leader because their link is broken.
+    /// Returns a shard's leader. A voter on this node knows it best, unless another node has
+    /// reported a later term, or the voter does not hear from the leader because their link is
+    /// broken.
     pub fn leader_of(&self, shard_id: u32) -> LeaderView {
         let shard = self.replication.shard(shard_id);
         let own = shard
@@ -175,7 +182,8 @@ impl Router {
             {
                 None
             }
-            // Nodes of version 0.1 do not report what they lead. Any of them either serves the request or names the leader.
+            // Nodes of version 0.1 do not report what they lead. Any of them either serves the
+            // request or names the leader.
             None => self.any_other_node(),
         }
     }
@@ -187,7 +195,8 @@ impl Router {
         others.values().nth(nth).map(Recipient::from)
     }
 
-    /// From now on, refuses requests to shards without a leader at once, since the node is stopping.
+    /// From now on, refuses requests to shards without a leader at once, since the node is
+    /// stopping.
     pub fn stop_waiting_for_leaders(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }

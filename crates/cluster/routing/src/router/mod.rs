@@ -7,8 +7,9 @@
 //! | `shard_map`, `command_shard` | find the shard of a key or a command, and follow splits |
 //! | `catalog` | asks and changes the catalog, and makes all shards require a change |
 //!
-//! All rare or slow branches return boxed futures. Every request's future is as large as its largest branch, and an `async fn` is compiled
-//! again in each crate that awaits it (docs/decisions/0054).
+//! All rare or slow branches return boxed futures. Every request's future is as large as its
+//! largest branch, and an `async fn` is compiled again in each crate that awaits it
+//! (docs/decisions/0054).
 
 mod catalog;
 pub(crate) mod command_shard;
@@ -39,8 +40,9 @@ use self::leaders::LeaderHints;
 use crate::peers::PeerClient;
 use crate::view::ClusterView;
 
-/// How long to wait for the answer to a forwarded request after the node that received it has lost the leadership. A working node answers
-/// within this time. Without this limit, a hung node would hold up the request until its deadline.
+/// How long to wait for the answer to a forwarded request after the node that received it has lost
+/// the leadership. A working node answers within this time. Without this limit, a hung node would
+/// hold up the request until its deadline.
 const DEPOSED_GRACE: Duration = Duration::from_millis(500);
 /// How often a forwarded request checks whether the node that received it still leads.
 const DEPOSED_POLL: Duration = Duration::from_millis(100);
@@ -50,12 +52,14 @@ const DEPOSED_POLL: Duration = Duration::from_millis(100);
 pub struct Routed<T> {
     /// The result.
     pub value: T,
-    /// The address of the shard's leader, if the request was forwarded there. Clients can send their next request directly to this address.
+    /// The address of the shard's leader, if the request was forwarded there. Clients can send
+    /// their next request directly to this address.
     pub leader_address: Option<String>,
 }
 
 impl<T> Routed<T> {
-    /// Wraps an answer that any node can give, for example one that comes from the catalog or covers all shards.
+    /// Wraps an answer that any node can give, for example one that comes from the catalog or
+    /// covers all shards.
     pub fn anywhere(value: T) -> Routed<T> {
         Routed {
             value,
@@ -135,8 +139,9 @@ impl Router {
             .filter(|shard| shard.leads())
     }
 
-    /// If this node leads the shard, queues a command there immediately, so that a pipeline's commands keep their order. Otherwise returns
-    /// `None`, and the caller must use [`Self::command`] instead.
+    /// If this node leads the shard, queues a command there immediately, so that a pipeline's
+    /// commands keep their order. Otherwise returns `None`, and the caller must use
+    /// [`Self::command`] instead.
     ///
     /// # Errors
     /// Like [`Shard::submit`]; PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.
@@ -164,12 +169,14 @@ impl Router {
         }))
     }
 
-    /// Runs a command on its shard's leader. If `may_forward` is set, the leader may be another node, and during an election the command
-    /// waits for the new leader until the deadline. Returns the reply, and the log index at which the command was applied.
+    /// Runs a command on its shard's leader. If `may_forward` is set, the leader may be another
+    /// node, and during an election the command waits for the new leader until the deadline.
+    /// Returns the reply, and the log index at which the command was applied.
     ///
     /// # Errors
-    /// The command's own errors; NOT_LEADER, NO_LEADER, MAILBOX_FULL, PROCEDURE_SUSPENDED, LIBRARY_BUSY, LIBRARY_BUDGET_EXCEEDED,
-    /// DEADLINE_EXCEEDED if nothing happened; OUTCOME_UNKNOWN if the command may have had an effect.
+    /// The command's own errors; NOT_LEADER, NO_LEADER, MAILBOX_FULL, PROCEDURE_SUSPENDED,
+    /// LIBRARY_BUSY, LIBRARY_BUDGET_EXCEEDED, DEADLINE_EXCEEDED if nothing happened;
+    /// OUTCOME_UNKNOWN if the command may have had an effect.
     pub fn command(
         &self,
         shard_id: u32,
@@ -180,7 +187,8 @@ impl Router {
         Box::pin(self.command_inline(shard_id, command, deadline, may_forward))
     }
 
-    /// Like [`Self::command`], with the same errors, but saves an allocation. Use it only on the path of clients' requests.
+    /// Like [`Self::command`], with the same errors, but saves an allocation. Use it only on the
+    /// path of clients' requests.
     pub async fn command_inline(
         &self,
         mut shard_id: u32,
@@ -219,7 +227,8 @@ impl Router {
         }
     }
 
-    /// On the leader: checks that the command may run, waits for its caller's share, and passes it to the shard.
+    /// On the leader: checks that the command may run, waits for its caller's share, and passes it
+    /// to the shard.
     async fn admit_and_execute(
         &self,
         shard: &Arc<Shard>,
@@ -238,7 +247,8 @@ impl Router {
             }
             // An import that has begun must end before its deadline. Its sender pays afterwards.
             Some(command::Kind::SqlImport(part)) if part.first_page > 1 => None,
-            // It has had its turn as a query. The debt from that run must not keep it from ever finishing.
+            // It has had its turn as a query. The debt from that run must not keep it from ever
+            // finishing.
             Some(command::Kind::ReadCall(_)) => None,
             _ => Some(
                 shares
@@ -266,7 +276,8 @@ impl Router {
             .map(Routed::anywhere)
     }
 
-    /// On the leader: runs a statement of a client's SQL connection, which sends commands of its own.
+    /// On the leader: runs a statement of a client's SQL connection, which sends commands of its
+    /// own.
     fn run_on_connection<'a>(
         &'a self,
         shard: &'a Arc<Shard>,
@@ -316,8 +327,8 @@ impl Router {
         })
     }
 
-    /// Runs a query on a replica that may serve reads with the requested consistency: on this node or, if `may_forward` is set, on another
-    /// one.
+    /// Runs a query on a replica that may serve reads with the requested consistency: on this node
+    /// or, if `may_forward` is set, on another one.
     ///
     /// # Errors
     /// The query's own errors; NOT_LEADER, NO_LEADER, MAILBOX_FULL, DEADLINE_EXCEEDED.
@@ -331,7 +342,8 @@ impl Router {
         Box::pin(self.query_inline(shard_id, query, deadline, may_forward))
     }
 
-    /// Like [`Self::query`], with the same errors, but saves an allocation. Use it only on the path of clients' requests.
+    /// Like [`Self::query`], with the same errors, but saves an allocation. Use it only on the path
+    /// of clients' requests.
     pub async fn query_inline(
         &self,
         mut shard_id: u32,
@@ -456,7 +468,8 @@ impl Router {
         })
     }
 
-    /// Wraps a caller's public request for another node of this cluster, marked so that it is not forwarded again.
+    /// Wraps a caller's public request for another node of this cluster, marked so that it is not
+    /// forwarded again.
     pub fn forwarded<T>(&self, caller: &Caller, message: T) -> tonic::Request<T> {
         let mut request = crate::peers::request(message);
         request
@@ -469,7 +482,8 @@ impl Router {
         request
     }
 
-    /// Sends a request to the shard's leader. Gives up if that node has been deposed and does not answer.
+    /// Sends a request to the shard's leader. Gives up if that node has been deposed and does not
+    /// answer.
     async fn forward(
         &self,
         leader: &Recipient,
@@ -486,7 +500,8 @@ impl Router {
         }
     }
 
-    /// Returns after this node has learned of a leader other than this one, and [`DEPOSED_GRACE`] has passed.
+    /// Returns after this node has learned of a leader other than this one, and [`DEPOSED_GRACE`]
+    /// has passed.
     async fn deposed(&self, shard_id: u32, node_id: u64) {
         let term = self.leader_of(shard_id).term;
         let is_other = |node: Node| node.node_id != node_id;
@@ -500,7 +515,8 @@ impl Router {
     }
 }
 
-/// Whether this node's replica of the shard may serve a read with that consistency. A data shard's learner may still be empty.
+/// Whether this node's replica of the shard may serve a read with that consistency. A data shard's
+/// learner may still be empty.
 pub(crate) fn may_read(shard: &Shard, consistency: ReadConsistency) -> bool {
     shard.leads()
         || consistency == ReadConsistency::Stale

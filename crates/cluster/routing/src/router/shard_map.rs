@@ -1,7 +1,9 @@
-//! This node's shard map. It may be outdated, since each shard refuses requests for slots that it has given away.
+//! This node's shard map. It may be outdated, since each shard refuses requests for slots that it
+//! has given away.
 //!
-//! The catalog announces a split before it happens. The node adds it to its map as soon as it sees any sign that it has happened, so
-//! requests never wait until the catalog has recorded its completion.
+//! The catalog announces a split before it happens. The node adds it to its map as soon as it sees
+//! any sign that it has happened, so requests never wait until the catalog has recorded its
+//! completion.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +19,8 @@ use tokio::time::Instant;
 use super::Router;
 use super::command_shard::shard_of_command;
 
-/// How long a request waits for this node's catalog to learn of a split. After that, its client should ask another node.
+/// How long a request waits for this node's catalog to learn of a split. After that, its client
+/// should ask another node.
 const CATALOG_WAIT: Duration = Duration::from_millis(500);
 const CATALOG_POLL: Duration = Duration::from_millis(10);
 
@@ -65,8 +68,8 @@ impl Router {
     /// Returns a command's home: the shard of its first key, or else of its first database.
     ///
     /// # Errors
-    /// INVALID_FIELD if the command has neither; NOT_READY. Before feature level 3, CROSS_SHARD if it names several shards, since a leader
-    /// of version 0.2 would take all keys for its own.
+    /// INVALID_FIELD if the command has neither; NOT_READY. Before feature level 3, CROSS_SHARD if
+    /// it names several shards, since a leader of version 0.2 would take all keys for its own.
     pub fn shard_of_command(&self, command: &Command) -> Result<u32, Failure> {
         let map = self.map()?;
         let (scope, level) = (describe(command).scope(), self.replication.feature_level());
@@ -84,7 +87,8 @@ impl Router {
                 _ => failure,
             });
         found.or_else(|failure| {
-            // The request may have run before a split or a restore separated its keys. The shard of its first key then still has the reply.
+            // The request may have run before a split or a restore separated its keys. The shard of
+            // its first key then still has the reply.
             let is_restored = self.cluster.layout().origin().is_some();
             let first_shard_count = self.cluster.require_info()?.first_shard_count;
             let origin =
@@ -100,7 +104,8 @@ impl Router {
         })
     }
 
-    /// Adds the layout's splits to the map, until it has `shard_count` shards or no further split has begun.
+    /// Adds the layout's splits to the map, until it has `shard_count` shards or no further split
+    /// has begun.
     fn grow_map(&self, layout: &StoredLayout, shard_count: u32) {
         let Some(membership) = self
             .cluster
@@ -141,7 +146,8 @@ impl Router {
         );
     }
 
-    /// If a shard refused a request because it was split, updates the map. Returns whether that was so, and the map now has the split.
+    /// If a shard refused a request because it was split, updates the map. Returns whether that was
+    /// so, and the map now has the split.
     pub fn learn_split(&self, failure: &Failure) -> bool {
         failure
             .shard_count_after_split()
@@ -151,8 +157,8 @@ impl Router {
             })
     }
 
-    /// After a split has made `shard_id` refuse a request for `slots`: returns the shard that has them now. Returns the failure if the map
-    /// has no single such shard in time.
+    /// After a split has made `shard_id` refuse a request for `slots`: returns the shard that has
+    /// them now. Returns the failure if the map has no single such shard in time.
     pub(crate) fn follow_split(
         &self,
         shard_id: u32,
@@ -179,13 +185,15 @@ impl Router {
         })
     }
 
-    /// Whether a request that was based on `map` has failed because of a split, and should be repeated with the newer map.
+    /// Whether a request that was based on `map` has failed because of a split, and should be
+    /// repeated with the newer map.
     pub fn has_newer_map(&self, map: &ShardMap, failure: &Failure) -> bool {
         failure.shard_count_after_split().is_some() && self.shard_count() > map.shard_count()
     }
 
-    /// Whether another node may make this one begin an empty replica of a shard. The shard must exist. And if a replica on this node still
-    /// has its slots, that one is about to apply the split, which gives the new replica its data without a copy.
+    /// Whether another node may make this one begin an empty replica of a shard. The shard must
+    /// exist. And if a replica on this node still has its slots, that one is about to apply the
+    /// split, which gives the new replica its data without a copy.
     pub fn accepts_empty_replica(&self, shard_id: u32) -> bool {
         let (Some(membership), layout) = (self.cluster.info(), self.cluster.layout()) else {
             return false;

@@ -1,4 +1,5 @@
-//! Describes and evaluates batches. A batch contains several writes: either all of them take effect, or none does.
+//! Describes and evaluates batches. A batch contains several writes: either all of them take
+//! effect, or none does.
 
 use cirrus_proto::Failure;
 use cirrus_proto::internal::v1::reply;
@@ -137,11 +138,13 @@ pub(super) fn check_count(count: usize, limits: &Limits) -> Result<(), Failure> 
     Ok(())
 }
 
-/// A function that runs an SQL operation of a batch. The caller provides it, since the engine does not contain SQLite.
+/// A function that runs an SQL operation of a batch. The caller provides it, since the engine does
+/// not contain SQLite.
 pub type RunSql<'a> =
     dyn FnMut(&SqlExecuteRequest, &mut Transaction<'_>) -> Result<SqlExecuteResponse, Failure> + 'a;
 
-/// Whether a batch contains an SQL operation. If so, use [`evaluate_batch`], since [`evaluate`](crate::evaluate) does not support SQL.
+/// Whether a batch contains an SQL operation. If so, use [`evaluate_batch`], since
+/// [`evaluate`](crate::evaluate) does not support SQL.
 pub fn has_sql(request: &BatchRequest) -> bool {
     request
         .operations
@@ -149,8 +152,9 @@ pub fn has_sql(request: &BatchRequest) -> bool {
         .any(|operation| matches!(operation.operation, Some(Operation::Sql(_))))
 }
 
-/// Runs the operations of a batch in order, and calls `sql` for each SQL operation. Stops at the first operation that fails or whose
-/// condition does not hold. In that case, the transaction still contains the earlier writes, so discard it or roll it back.
+/// Runs the operations of a batch in order, and calls `sql` for each SQL operation. Stops at the
+/// first operation that fails or whose condition does not hold. In that case, the transaction still
+/// contains the earlier writes, so discard it or roll it back.
 pub fn evaluate_batch(
     request: &BatchRequest,
     tx: &mut Transaction<'_>,

@@ -1,6 +1,8 @@
-//! Describes the commands that change libraries, schedules and schemas in the catalog. `cirrus-evaluator` runs them.
+//! Describes the commands that change libraries, schedules and schemas in the catalog.
+//! `cirrus-evaluator` runs them.
 //!
-//! The node that receives such a request checks the caller's rights, and then sends the command as its own.
+//! The node that receives such a request checks the caller's rights, and then sends the command as
+//! its own.
 
 use std::ops::RangeInclusive;
 
@@ -26,21 +28,25 @@ use crate::schedules;
 /// Maximum length in bytes of an author's name, for example in `uploaded_by`.
 const AUTHOR_BYTES_MAX: usize = 128;
 
-/// Maximum number of library versions that an upload may pin. A library cannot require more libraries than this anyway.
+/// Maximum number of library versions that an upload may pin. A library cannot require more
+/// libraries than this anyway.
 const PINS_MAX: usize = 16;
 
-/// Maximum number of concurrent calls to which a library can be limited. A node has at most this many shards, and each evaluates one call
-/// at a time.
+/// Maximum number of concurrent calls to which a library can be limited. A node has at most this
+/// many shards, and each evaluates one call at a time.
 const CONCURRENCY_MAX: u32 = 1024;
 
-/// Maximum CPU share to which a library can be limited, in percent of one core. The value corresponds to a hundred cores.
+/// Maximum CPU share to which a library can be limited, in percent of one core. The value
+/// corresponds to a hundred cores.
 const CPU_PERCENT_MAX: u32 = 10_000;
 
 /// Minimum and maximum interval of a schedule, in milliseconds.
 const EVERY_MS: RangeInclusive<u64> = 100..=366 * 24 * 60 * 60 * 1000;
-/// Maximum length of the name of a schedule's procedure, in bytes. The limit is low, since the catalog may contain many schedules.
+/// Maximum length of the name of a schedule's procedure, in bytes. The limit is low, since the
+/// catalog may contain many schedules.
 const SCHEDULE_PROCEDURE_BYTES_MAX: usize = 256;
-/// Maximum number of keys and arguments of a schedule, not counting its first key, and their maximum total size in bytes.
+/// Maximum number of keys and arguments of a schedule, not counting its first key, and their
+/// maximum total size in bytes.
 const SCHEDULE_ARGUMENTS_MAX: usize = 64;
 const SCHEDULE_ARGUMENT_BYTES_MAX: usize = 4096;
 

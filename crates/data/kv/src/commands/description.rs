@@ -8,7 +8,8 @@ use cirrus_proto::{CATALOG_SHARD, Failure};
 
 use super::scope::Scope;
 
-/// Everything that a node must know about a command, apart from how to evaluate it. It depends only on the command itself.
+/// Everything that a node must know about a command, apart from how to evaluate it. It depends only
+/// on the command itself.
 pub trait Description {
     /// Returns how the command is routed, scheduled and recorded.
     fn properties(&self) -> Properties;
@@ -22,14 +23,15 @@ pub trait Description {
     /// They name the field, the limit and the actual size.
     fn validate(&self, limits: &Limits) -> Result<(), Failure>;
 
-    /// Passes each right that a client needs to `require`. Whatever shows stored data also needs the right to read it.
+    /// Passes each right that a client needs to `require`. Whatever shows stored data also needs
+    /// the right to read it.
     ///
     /// # Errors
     /// The first error of `require`.
     fn rights(&self, require: Require<'_>) -> Result<(), Failure>;
 
-    /// Removes from a reply what it shows of keys that the caller may not read. Most commands need nothing here, since their
-    /// [`rights`](Self::rights) include reading whatever they show.
+    /// Removes from a reply what it shows of keys that the caller may not read. Most commands need
+    /// nothing here, since their [`rights`](Self::rights) include reading whatever they show.
     fn redact(&self, _reply: &mut reply::Kind, _may_read: MayRead<'_>) {}
 
     /// Returns the id under which the reply is stored.
@@ -59,7 +61,8 @@ pub(super) use has_request_id;
 /// How a command is routed, scheduled and recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Properties {
-    /// Its kind in the history. Archives leave out `Maintenance`, so nothing that a restore needs may have that cause.
+    /// Its kind in the history. Archives leave out `Maintenance`, so nothing that a restore needs
+    /// may have that cause.
     pub cause: Cause,
     /// The shards that evaluate it.
     pub shards: Shards,
@@ -71,9 +74,11 @@ pub struct Properties {
     pub is_leaders_own: bool,
     /// Whether it may run while the cluster is being restored.
     pub runs_during_restore: bool,
-    /// Whether it waits for locks, and may use other shards. The cluster's maintenance does neither.
+    /// Whether it waits for locks, and may use other shards. The cluster's maintenance does
+    /// neither.
     pub isolated: bool,
-    /// The index that the node's replica of the catalog must reach before the command goes to its shard.
+    /// The index that the node's replica of the catalog must reach before the command goes to its
+    /// shard.
     pub catalog_index: Option<u64>,
 }
 
@@ -144,7 +149,8 @@ impl Shards {
     }
 }
 
-/// How long a command may take. This decides on which thread it runs, and how its caller is charged.
+/// How long a command may take. This decides on which thread it runs, and how its caller is
+/// charged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cost {
     /// It handles one value, or a few small records.

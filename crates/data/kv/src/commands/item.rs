@@ -1,4 +1,5 @@
-//! Describes and evaluates the writes of memcached's protocols. The rules are those of its protocol.txt.
+//! Describes and evaluates the writes of memcached's protocols. The rules are those of its
+//! protocol.txt.
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::command::Kind;

@@ -1,6 +1,7 @@
 //! Describes each command, once.
 //!
-//! Whoever needs to know something about a command asks [`describe`]. A command without a [`Description`] does not compile.
+//! Whoever needs to know something about a command asks [`describe`]. A command without a
+//! [`Description`] does not compile.
 //!
 //! | file | commands |
 //! | --- | --- |
@@ -91,7 +92,8 @@ pub fn describe(command: &Command) -> &dyn Description {
     }
 }
 
-/// Returns every key that the command names, in order. The first one determines the command's home shard.
+/// Returns every key that the command names, in order. The first one determines the command's home
+/// shard.
 #[inline]
 pub fn keys(command: &Command) -> impl Iterator<Item = &Bytes> {
     describe(command).scope().keys()
@@ -103,7 +105,8 @@ pub fn databases(command: &Command) -> impl Iterator<Item = &SqlDatabase> {
     describe(command).scope().databases()
 }
 
-/// Returns the slots of everything that the command names. A shard must have the first ones to evaluate it.
+/// Returns the slots of everything that the command names. A shard must have the first ones to
+/// evaluate it.
 #[inline]
 pub fn slots_of_command(command: &Command) -> impl Iterator<Item = SlotRange> {
     describe(command).scope().slots()

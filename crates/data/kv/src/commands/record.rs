@@ -7,7 +7,8 @@ use cirrus_proto::routing::routing_key;
 
 use super::{databases, describe, keys};
 
-/// Returns a command's record, without the procedure and the number of effects. It shares the command's memory.
+/// Returns a command's record, without the procedure and the number of effects. It shares the
+/// command's memory.
 pub fn record_of(command: &Command) -> CommandRecord {
     if let Some(Kind::Release(Release {
         origin: Some(origin),

@@ -64,7 +64,8 @@ impl<'r> Scope<'r> {
             .chain(writes.iter().filter_map(write_database))
     }
 
-    /// Returns the slots that a shard must have: those of the keys, and then those of the databases.
+    /// Returns the slots that a shard must have: those of the keys, and then those of the
+    /// databases.
     #[inline]
     pub fn slots(self) -> impl Iterator<Item = SlotRange> + 'r {
         let stated = if let Scope::Slots(slots) = self {
@@ -81,7 +82,8 @@ impl<'r> Scope<'r> {
             .chain(stated)
     }
 
-    /// Returns the user of the first key or database, for whom the request counts; empty if there is neither.
+    /// Returns the user of the first key or database, for whom the request counts; empty if there
+    /// is neither.
     #[inline]
     pub fn user(self) -> &'r [u8] {
         let of_database = || self.databases().next().map(|database| &database.user[..]);

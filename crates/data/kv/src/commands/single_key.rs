@@ -116,8 +116,8 @@ fn require_write(key: &[u8], also_reads: bool, require: Require<'_>) -> Result<(
     }
 }
 
-/// Refuses a flag that is set to false, since it is ambiguous: it could mean the opposite condition or no condition. A wrong guess could
-/// silently write the wrong thing.
+/// Refuses a flag that is set to false, since it is ambiguous: it could mean the opposite condition
+/// or no condition. A wrong guess could silently write the wrong thing.
 fn check_condition(condition: Option<&WriteCondition>) -> Result<(), Failure> {
     match condition.and_then(|condition| condition.kind) {
         Some(Kind::IfAbsent(false)) => Err(Failure::invalid_field(
@@ -137,7 +137,8 @@ fn holds(condition: Option<&WriteCondition>, version: u64) -> bool {
     match condition.and_then(|condition| condition.kind.as_ref()) {
         None => true,
         Some(Kind::IfAbsent(_)) => version == 0,
-        // As in `PutResponse.version`, 0 means "no value". Therefore a compare-and-swap loop can start from a missing key.
+        // As in `PutResponse.version`, 0 means "no value". Therefore a compare-and-swap loop can
+        // start from a missing key.
         Some(Kind::IfVersion(expected)) => version == *expected,
         Some(Kind::IfPresent(_)) => version != 0,
     }
@@ -177,7 +178,8 @@ pub(crate) fn put(request: &PutRequest, tx: &mut Transaction<'_>) -> Result<PutR
     })
 }
 
-/// Returns the response, and whether the condition held. Without a condition, the second value is true even if the key is missing.
+/// Returns the response, and whether the condition held. Without a condition, the second value is
+/// true even if the key is missing.
 pub(crate) fn delete(
     request: &DeleteRequest,
     tx: &mut Transaction<'_>,
@@ -260,8 +262,8 @@ fn live_version(stored: Option<&Value>, tx: &Transaction<'_>) -> u64 {
         .map_or(0, |value| value.version)
 }
 
-/// Creates the error for a value that is not a number. The message leaves out the value, which may be long or secret. A client that needs
-/// it can read the key.
+/// Creates the error for a value that is not a number. The message leaves out the value, which may
+/// be long or secret. A client that needs it can read the key.
 fn not_a_number() -> Failure {
     Failure::new(
         Reason::NotANumber,

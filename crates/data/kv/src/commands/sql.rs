@@ -239,7 +239,8 @@ pub(super) fn check_execute(request: &SqlExecuteRequest, limits: &Limits) -> Res
     statements(&request.statements, limits)
 }
 
-/// Checks that the request names a database. The lengths of the names are checked when the SQL runs.
+/// Checks that the request names a database. The lengths of the names are checked when the SQL
+/// runs.
 pub fn named_database(database: Option<&SqlDatabase>) -> Result<&SqlDatabase, Failure> {
     match database {
         None => Err(Failure::invalid_field("database", "must be set")),

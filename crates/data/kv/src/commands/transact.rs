@@ -1,7 +1,9 @@
-//! Describes and evaluates transactions: comparisons, and then one of two lists of operations, like etcd's Txn.
+//! Describes and evaluates transactions: comparisons, and then one of two lists of operations, like
+//! etcd's Txn.
 //!
-//! A put or delete may have a condition of its own. If the condition does not hold, the operation's result says so, but the other
-//! operations still take effect. Conditions for the whole transaction belong in `compare`.
+//! A put or delete may have a condition of its own. If the condition does not hold, the operation's
+//! result says so, but the other operations still take effect. Conditions for the whole transaction
+//! belong in `compare`.
 
 use std::cmp::Ordering;
 
@@ -149,7 +151,8 @@ fn check_compare(compare: &Compare, limits: &Limits) -> Result<(), Failure> {
     }
 }
 
-/// Runs a transaction. If an operation fails, the later ones do not run, and the caller must roll back the writes.
+/// Runs a transaction. If an operation fails, the later ones do not run, and the caller must roll
+/// back the writes.
 pub(crate) fn transact(
     request: &TransactRequest,
     tx: &mut Transaction<'_>,

@@ -1,8 +1,10 @@
 //! Bounds the large replies that a shard keeps for each user.
 //!
-//! Anybody can make up client ids, so a limit for each session bounds nothing. The shard therefore lists each user's large replies, and
-//! drops the oldest ones to make room. Their sessions still know that the requests took effect, so a retry fails with `REQUEST_ID_EXPIRED`
-//! and never runs again. Refusing new requests instead would shut out a user whose clients are too short-lived to acknowledge anything.
+//! Anybody can make up client ids, so a limit for each session bounds nothing. The shard therefore
+//! lists each user's large replies, and drops the oldest ones to make room. Their sessions still
+//! know that the requests took effect, so a retry fails with `REQUEST_ID_EXPIRED` and never runs
+//! again. Refusing new requests instead would shut out a user whose clients are too short-lived to
+//! acknowledge anything.
 //!
 //! | key in `TABLE_SESSIONS` | value |
 //! | --- | --- |
@@ -97,8 +99,9 @@ pub(super) fn merge(tables: &[&BTreeMap<Bytes, Bytes>]) -> Result<Vec<Effect>, F
     Ok(effects.collect())
 }
 
-/// Lists a reply that was just stored under `key`, and drops as many of the user's earlier ones as necessary. The replies with keys from
-/// `acknowledged.0` up to `acknowledged.1` are no longer needed.
+/// Lists a reply that was just stored under `key`, and drops as many of the user's earlier ones as
+/// necessary. The replies with keys from `acknowledged.0` up to `acknowledged.1` are no longer
+/// needed.
 pub(super) fn add(
     tx: &mut Transaction<'_>,
     user: &[u8],
@@ -121,7 +124,8 @@ pub(super) fn add(
     let mut replies = earlier.unwrap_or_default().replies;
     replies.retain(|listed| listed.key != key);
     let acknowledged = acknowledged.0..acknowledged.1;
-    // The session removes only a few acknowledged replies at a time, and the others must not stay without being listed.
+    // The session removes only a few acknowledged replies at a time, and the others must not stay
+    // without being listed.
     replies
         .extract_if(.., |listed| acknowledged.contains(&listed.key))
         .for_each(|listed| remove(tx, listed.key));
@@ -150,8 +154,8 @@ pub(super) fn add(
     Ok(())
 }
 
-/// Removes the lists to which nothing was added since before a minute, with their replies, as far as the budget allows. Returns whether
-/// some are left.
+/// Removes the lists to which nothing was added since before a minute, with their replies, as far
+/// as the budget allows. Returns whether some are left.
 pub(super) fn sweep(
     tx: &mut Transaction<'_>,
     budget: &mut Budget,

@@ -11,8 +11,8 @@ const IDLE_LIST: u8 = 5;
 
 const MINUTE_MS: u64 = 60_000;
 
-/// Converts a time to whole minutes. The idle index uses minutes, so that a busy session moves its entry at most once a minute instead of
-/// with every request.
+/// Converts a time to whole minutes. The idle index uses minutes, so that a busy session moves its
+/// entry at most once a minute instead of with every request.
 pub(super) fn minute(time_ms: u64) -> u64 {
     time_ms / MINUTE_MS
 }
@@ -26,8 +26,8 @@ pub(super) fn client_of_session(key: &[u8]) -> Option<&[u8]> {
     key.strip_prefix(&[SESSION])?.get(1..)
 }
 
-/// Returns the key of a reply. In the key, the client id is preceded by its length, so a client's replies are adjacent and sorted by
-/// sequence.
+/// Returns the key of a reply. In the key, the client id is preceded by its length, so a client's
+/// replies are adjacent and sorted by sequence.
 pub(super) fn reply_key(client_id: &[u8], sequence: u64) -> Bytes {
     let mut key = client_key(REPLY, client_id, 8);
     key.put_u64(sequence);
@@ -72,7 +72,8 @@ pub(super) fn idle_list_key(minute: u64, user_hash: &[u8]) -> Bytes {
 fn client_key(kind: u8, client_id: &[u8], more_bytes: usize) -> BytesMut {
     let mut key = BytesMut::with_capacity(2 + client_id.len() + more_bytes);
     key.put_u8(kind);
-    // This cast is safe: ids are at most 64 bytes long without the caller's hash, which is checked before any look-up.
+    // This cast is safe: ids are at most 64 bytes long without the caller's hash, which is checked
+    // before any look-up.
     key.put_u8(client_id.len() as u8);
     key.put_slice(client_id);
     key

@@ -1,4 +1,5 @@
-//! Merges the sessions of several shards, for a restore into a cluster whose shards have other slots.
+//! Merges the sessions of several shards, for a restore into a cluster whose shards have other
+//! slots.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +15,21 @@ use crate::effect;
 struct Merged<'t> {
     acknowledged_below: u64,
     last_used_ms: u64,
-    /// By sequence. A request without a reply has still taken effect, so its retry fails with `REQUEST_ID_EXPIRED`.
+    /// By sequence. A request without a reply has still taken effect, so its retry fails with
+    /// `REQUEST_ID_EXPIRED`.
     replies: BTreeMap<u64, Option<&'t Bytes>>,
 }
 
 impl<'t> Merged<'t> {
     fn add(&mut self, session: &StoredSession, reply_to: impl Fn(u64) -> Option<&'t Bytes>) {
-        // A client acknowledges replies for all shards at once, so the highest acknowledgement holds for all of them.
+        // A client acknowledges replies for all shards at once, so the highest acknowledgement
+        // holds for all of them.
         self.acknowledged_below = self.acknowledged_below.max(session.acknowledged_below);
         self.last_used_ms = self.last_used_ms.max(session.last_used_ms);
         for sequence in &session.kept_sequences {
             let reply = reply_to(*sequence);
-            // Requests to different shards may have had the same id, and only one reply fits under it.
+            // Requests to different shards may have had the same id, and only one reply fits under
+            // it.
             self.replies
                 .entry(*sequence)
                 .or_insert(reply)
@@ -34,10 +38,11 @@ impl<'t> Merged<'t> {
     }
 }
 
-/// Returns the effects that give an empty shard all sessions, replies and lists of large replies in these `TABLE_SESSIONS`.
+/// Returns the effects that give an empty shard all sessions, replies and lists of large replies in
+/// these `TABLE_SESSIONS`.
 ///
-/// `become_anonymous` says that the callers had credentials, and will retry without any. Their ids then also count as those of anonymous
-/// callers, who do not get the replies.
+/// `become_anonymous` says that the callers had credentials, and will retry without any. Their ids
+/// then also count as those of anonymous callers, who do not get the replies.
 pub fn merge<'t>(
     tables: impl IntoIterator<Item = &'t BTreeMap<Bytes, Bytes>>,
     become_anonymous: bool,

@@ -1,9 +1,11 @@
 //! Makes requests take effect exactly once, by storing the reply to each request under its id.
 //!
-//! A client that got no answer sends the same request again with the same id. The shard's replicated state records the ids of the requests
-//! that were evaluated, and their replies. The second attempt therefore gets the first reply and changes nothing, even if another node has
-//! become the leader in the meantime. All records are in `TABLE_SESSIONS`. In this example, requests 7, 8 and 9 of client `c` were
-//! answered, and `c` has received all replies below 8; its last request came in minute 28,400,000 (since 1970):
+//! A client that got no answer sends the same request again with the same id. The shard's
+//! replicated state records the ids of the requests that were evaluated, and their replies. The
+//! second attempt therefore gets the first reply and changes nothing, even if another node has
+//! become the leader in the meantime. All records are in `TABLE_SESSIONS`. In this example,
+//! requests 7, 8 and 9 of client `c` were answered, and `c` has received all replies below 8; its
+//! last request came in minute 28,400,000 (since 1970):
 //!
 //! | key | value |
 //! | --- | --- |
@@ -15,32 +17,40 @@
 //! (The 1 is the length of the client id; sequences and minutes are 8 bytes, big-endian.)
 //!
 //! The life of a request with the id (c, 10), which acknowledges all replies below 9:
-//! 1. [`admit`] reads the session. Reply 10 is neither kept nor acknowledged, so the request is new.
+//! 1. [`admit`] reads the session. Reply 10 is neither kept nor acknowledged, so the request is
+//!    new.
 //! 2. The command is evaluated.
-//! 3. [`remember`], in the same transaction, stores reply 10, removes reply 8, writes the session, and moves its idle index entry if the
-//!    minute changed. All of this takes one read and three writes (five if the minute changed).
+//! 3. [`remember`], in the same transaction, stores reply 10, removes reply 8, writes the session,
+//!    and moves its idle index entry if the minute changed. All of this takes one read and three
+//!    writes (five if the minute changed).
 //!
 //! Invariants:
-//! - `kept_sequences` is ascending, and contains exactly the sequences whose replies are stored, or were dropped by an erasure, by a
-//!   restore, or to bound a user's large replies (`large_replies`).
-//! - A sequence is evaluated only if it is neither kept nor below `acknowledged_below`. A sequence stops being kept only if it is below
-//!   `acknowledged_below`, or together with the whole session. Therefore no sequence is evaluated twice while the session exists.
-//! - A session keeps at most [`Limits::session_replies`](cirrus_proto::limits::Limits::session_replies) unacknowledged replies. Each
-//!   request removes at most 16 acknowledged ones.
-//! - A session lives at least [`Limits::session_idle_ms`](cirrus_proto::limits::Limits::session_idle_ms) after its last new request, and is
-//!   removed some time later.
-//! - A request that states when it was first sent (`sent_at_ms`) never takes effect twice, whatever the client's clock shows. Let I be
-//!   `session_idle_ms`, and M a tenth of it. At the time t on the shard's clock, a new request is accepted only if its `sent_at_ms` is at
-//!   least t - (I - M) and at most t + M. If it is evaluated at t, then its session exists, and prevents a second evaluation, until the
-//!   clock shows more than t + I. The clock never goes back, so from then on the request would need a `sent_at_ms` of more than
-//!   (t + I) - (I - M) = t + M. But the request was accepted at t, so its `sent_at_ms` is at most t + M. (If `session_idle_ms` is changed,
+//! - `kept_sequences` is ascending, and contains exactly the sequences whose replies are stored, or
+//!   were dropped by an erasure, by a restore, or to bound a user's large replies
+//!   (`large_replies`).
+//! - A sequence is evaluated only if it is neither kept nor below `acknowledged_below`. A sequence
+//!   stops being kept only if it is below `acknowledged_below`, or together with the whole session.
+//!   Therefore no sequence is evaluated twice while the session exists.
+//! - A session keeps at most
+//!   [`Limits::session_replies`](cirrus_proto::limits::Limits::session_replies) unacknowledged
+//!   replies. Each request removes at most 16 acknowledged ones.
+//! - A session lives at least
+//!   [`Limits::session_idle_ms`](cirrus_proto::limits::Limits::session_idle_ms) after its last new
+//!   request, and is removed some time later.
+//! - A request that states when it was first sent (`sent_at_ms`) never takes effect twice, whatever
+//!   the client's clock shows. Let I be `session_idle_ms`, and M a tenth of it. At the time t on
+//!   the shard's clock, a new request is accepted only if its `sent_at_ms` is at least t - (I - M)
+//!   and at most t + M. If it is evaluated at t, then its session exists, and prevents a second
+//!   evaluation, until the clock shows more than t + I. The clock never goes back, so from then on
+//!   the request would need a `sent_at_ms` of more than (t + I) - (I - M) = t + M. But the request
+//!   was accepted at t, so its `sent_at_ms` is at most t + M. (If `session_idle_ms` is changed,
 //!   this only holds for requests that are first sent after the change.)
 //!
-//! A failed command is not remembered, since it changed nothing and may be evaluated again. An error that a procedure itself returned is
-//! remembered, as a `Reply` with a `CommandFailure`.
+//! A failed command is not remembered, since it changed nothing and may be evaluated again. An
+//! error that a procedure itself returned is remembered, as a `Reply` with a `CommandFailure`.
 //!
-//! **A repeated reply may depend on a proposal that is still in flight**: send it only after everything that the transaction read is
-//! committed.
+//! **A repeated reply may depend on a proposal that is still in flight**: send it only after
+//! everything that the transaction read is committed.
 
 mod large_replies;
 mod layout;
@@ -62,7 +72,8 @@ use crate::{Transaction, describe};
 pub use self::layout::is_reply_key;
 pub use self::merge::merge;
 
-/// Maximum number of acknowledged replies that one request removes. It is above 1, so that a backlog shrinks.
+/// Maximum number of acknowledged replies that one request removes. It is above 1, so that a
+/// backlog shrinks.
 const DROPS_PER_REQUEST: usize = 16;
 
 /// Maximum length of a client id, in bytes.
@@ -84,11 +95,13 @@ pub fn request_id(command: &Command) -> Option<&RequestId> {
     describe(command).request_id()
 }
 
-/// Decides whether to evaluate a command. Writes nothing. A command without a request id is always new.
+/// Decides whether to evaluate a command. Writes nothing. A command without a request id is always
+/// new.
 ///
-/// Fails with `REQUEST_ID_EXPIRED` if the sequence was already acknowledged, or if the request is new and its `sent_at_ms` is too far from
-/// the shard's clock. Fails with `REQUEST_ID_REUSED` if the id was used for a request with other contents, `SESSION_FULL` if the client
-/// leaves too many replies unacknowledged, and `INVALID_FIELD` if the id is malformed.
+/// Fails with `REQUEST_ID_EXPIRED` if the sequence was already acknowledged, or if the request is
+/// new and its `sent_at_ms` is too far from the shard's clock. Fails with `REQUEST_ID_REUSED` if
+/// the id was used for a request with other contents, `SESSION_FULL` if the client leaves too many
+/// replies unacknowledged, and `INVALID_FIELD` if the id is malformed.
 pub fn admit(tx: &mut Transaction<'_>, command: &Command) -> Result<Admission, Failure> {
     let Some(id) = request_id(command) else {
         return Ok(Admission::New);
@@ -127,8 +140,9 @@ pub fn admit(tx: &mut Transaction<'_>, command: &Command) -> Result<Admission, F
     Ok(Admission::New)
 }
 
-/// Stores the reply of a command that [`admit`] found to be new, in the transaction that evaluated it. Does nothing for a command without
-/// an id. The record does not count towards the write-set limit, so that a command with an id can write as much as one without.
+/// Stores the reply of a command that [`admit`] found to be new, in the transaction that evaluated
+/// it. Does nothing for a command without an id. The record does not count towards the write-set
+/// limit, so that a command with an id can write as much as one without.
 pub fn remember(tx: &mut Transaction<'_>, command: &Command, reply: &Reply) -> Result<(), Failure> {
     let Some(id) = request_id(command) else {
         return Ok(());
@@ -180,8 +194,8 @@ pub fn remember(tx: &mut Transaction<'_>, command: &Command, reply: &Reply) -> R
     Ok(())
 }
 
-/// Removes idle sessions as far as the budget allows. Returns whether some are left. If a session was only partly removed, it refuses the
-/// sequences whose replies are gone.
+/// Removes idle sessions as far as the budget allows. Returns whether some are left. If a session
+/// was only partly removed, it refuses the sequences whose replies are gone.
 pub(crate) fn sweep(tx: &mut Transaction<'_>, budget: &mut Budget) -> Result<bool, Failure> {
     let idle_ms = tx.limits().session_idle_ms;
     // Sessions that were last used before this minute are idle.
@@ -237,7 +251,8 @@ pub fn check_request_id(id: &RequestId) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Checks that the session of a new request cannot have been removed since the request was first sent (see the module's invariants).
+/// Checks that the session of a new request cannot have been removed since the request was first
+/// sent (see the module's invariants).
 fn check_sent_at(tx: &Transaction<'_>, id: &RequestId) -> Result<(), Failure> {
     let (sent_at_ms, clock_ms, idle_ms) = (id.sent_at_ms, tx.now_ms(), tx.limits().session_idle_ms);
     let ahead_max_ms = idle_ms / 10;
@@ -255,7 +270,8 @@ fn check_sent_at(tx: &Transaction<'_>, id: &RequestId) -> Result<(), Failure> {
     Err(Failure::new(Reason::RequestIdExpired, message).with("clock_ms", clock_ms))
 }
 
-/// Removes the session's replies and then the session, as far as the budget allows. Returns whether all are gone.
+/// Removes the session's replies and then the session, as far as the budget allows. Returns whether
+/// all are gone.
 fn sweep_session(
     tx: &mut Transaction<'_>,
     budget: &mut Budget,
@@ -293,8 +309,9 @@ fn drop_acknowledged(tx: &mut Transaction<'_>, client_id: &[u8], session: &mut S
     }
 }
 
-/// Takes the result of [`admit`], so that the request is not hashed and looked up again. Calls `admit` again if that result came from
-/// another transaction. Returns `None` if the request is not new.
+/// Takes the result of [`admit`], so that the request is not hashed and looked up again. Calls
+/// `admit` again if that result came from another transaction. Returns `None` if the request is not
+/// new.
 fn take_admitted(
     tx: &mut Transaction<'_>,
     id: &RequestId,
@@ -318,8 +335,9 @@ fn load(tx: &Transaction<'_>, client_id: &[u8]) -> Result<Option<StoredSession>,
     decoded.map_err(|error| Failure::internal(format!("a stored session: {error}")))
 }
 
-/// Returns the session with which a caller begins if a backup has an anonymous one for its client id: the restored cluster may need
-/// credentials that the former one did not. The replies stay with the anonymous session.
+/// Returns the session with which a caller begins if a backup has an anonymous one for its client
+/// id: the restored cluster may need credentials that the former one did not. The replies stay with
+/// the anonymous session.
 fn from_before_credentials(
     tx: &Transaction<'_>,
     id: &RequestId,
@@ -333,8 +351,9 @@ fn from_before_credentials(
     }))
 }
 
-/// Returns the name of a client's session. Callers cannot reach each other's sessions, even if they know or guess the client id. Nor can
-/// tokens of one account that differ in their rights. A renewed token has the same rights, and so finds its predecessor's replies.
+/// Returns the name of a client's session. Callers cannot reach each other's sessions, even if they
+/// know or guess the client id. Nor can tokens of one account that differ in their rights. A
+/// renewed token has the same rights, and so finds its predecessor's replies.
 fn session_id(command: &Command, id: &RequestId) -> Bytes {
     let Some(caller) = command
         .caller
@@ -399,8 +418,9 @@ fn remove(tx: &mut Transaction<'_>, key: Bytes) {
     tx.write_unlimited(Table::Sessions, key, None);
 }
 
-/// Returns the SHA-256 of the command without its request id. Equal commands have equal bytes, since prost encodes fields in the order of
-/// their numbers. Map fields would have no fixed order, but no command with an id has any.
+/// Returns the SHA-256 of the command without its request id. Equal commands have equal bytes,
+/// since prost encodes fields in the order of their numbers. Map fields would have no fixed order,
+/// but no command with an id has any.
 fn fingerprint(command: &Command) -> [u8; 32] {
     let bare = Command {
         kind: describe(command).without_request_id(),

@@ -5,7 +5,8 @@
 //! | data | the key | `StoredValue` {version, expires_at_ms, flags, value or collection} |
 //! | expiry | expires_at_ms, 8 bytes big-endian, then the key | empty |
 //!
-//! The expiry is big-endian, so that the index is sorted by time, and the values that expire first are at its start.
+//! The expiry is big-endian, so that the index is sorted by time, and the values that expire first
+//! are at its start.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use cirrus_proto::Failure;
@@ -14,7 +15,8 @@ use prost::Message;
 
 use crate::Value;
 
-/// Encodes a value. Copies it only once, into the buffer that is passed on to the log and the state.
+/// Encodes a value. Copies it only once, into the buffer that is passed on to the log and the
+/// state.
 pub(crate) fn encode_value(value: Value) -> Bytes {
     let Value {
         value,
@@ -34,7 +36,8 @@ pub(crate) fn encode_value(value: Value) -> Bytes {
     .into()
 }
 
-/// Decodes a value. If `stored` is [`Bytes`], this copies nothing, since the value is a slice of it.
+/// Decodes a value. If `stored` is [`Bytes`], this copies nothing, since the value is a slice of
+/// it.
 pub(crate) fn decode_value(stored: impl bytes::Buf) -> Result<Value, Failure> {
     let StoredValue {
         version,
@@ -53,7 +56,8 @@ pub(crate) fn decode_value(stored: impl bytes::Buf) -> Result<Value, Failure> {
     })
 }
 
-/// A `StoredValue` without the value itself. Decoding it skips the value's bytes instead of copying them.
+/// A `StoredValue` without the value itself. Decoding it skips the value's bytes instead of copying
+/// them.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct ValueHeader {
     #[prost(uint64, tag = "1")]

@@ -4,10 +4,12 @@ use std::cell::Cell;
 
 use crate::state::encoding::is_expired;
 
-/// Decides whether values have expired, as of the time of a command or a read. Remembers the latest expiry that has passed.
+/// Decides whether values have expired, as of the time of a command or a read. Remembers the latest
+/// expiry that has passed.
 ///
-/// If the shard's stored clock has not reached that expiry, the answer must wait until it has. Otherwise a later leader with a slower clock
-/// could return a value that an earlier answer treated as expired.
+/// If the shard's stored clock has not reached that expiry, the answer must wait until it has.
+/// Otherwise a later leader with a slower clock could return a value that an earlier answer treated
+/// as expired.
 #[derive(Clone, Debug)]
 pub struct ExpiryCheck {
     now_ms: u64,

@@ -14,38 +14,44 @@ pub struct Moment {
     pub now_ms: u64,
 }
 
-/// A shard's clock, revision and catalog requirement, stored in `TABLE_META` under [`ShardHead::KEY`]. A new leader loads it, updates it
-/// with each command, and adds [`ShardHead::effect`] to each proposal. The next leader therefore starts with the head that the last applied
-/// proposal stored.
+/// A shard's clock, revision and catalog requirement, stored in `TABLE_META` under
+/// [`ShardHead::KEY`]. A new leader loads it, updates it with each command, and adds
+/// [`ShardHead::effect`] to each proposal. The next leader therefore starts with the head that the
+/// last applied proposal stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShardHead {
     /// The latest time at which a command was evaluated, in Unix milliseconds.
     pub clock_ms: u64,
     /// The version of the value that was written last. Increases by one with each written value.
     pub revision: u64,
-    /// A node may evaluate this shard's procedure calls only after its replica of the catalog (shard 0) has applied the log up to this
-    /// index.
+    /// A node may evaluate this shard's procedure calls only after its replica of the catalog
+    /// (shard 0) has applied the log up to this index.
     pub catalog_index: u64,
     /// The same for all requests, since rights or keys changed at this index. 0: they never did.
     pub security_index: u64,
     /// Number of stored values with an expiry, including expired ones.
     pub expiring_values: u64,
-    /// No timer or message is due before this time, in Unix milliseconds. 0: none is due at any time. Each new entry of the due index
-    /// lowers it, and only [`crate::timers::advance`] raises it.
+    /// No timer or message is due before this time, in Unix milliseconds. 0: none is due at any
+    /// time. Each new entry of the due index lowers it, and only [`crate::timers::advance`] raises
+    /// it.
     pub next_timer_ms: u64,
-    /// The shard's slots, if it has taken part in a split. Otherwise no shard map, however old, sends it the keys of another shard.
+    /// The shard's slots, if it has taken part in a split. Otherwise no shard map, however old,
+    /// sends it the keys of another shard.
     pub own_slots: Option<OwnSlots>,
-    /// One bit for each bucket of [`locks`](crate::transactions::locks) that exists. 0: nothing is locked.
+    /// One bit for each bucket of [`locks`](crate::transactions::locks) that exists. 0: nothing is
+    /// locked.
     pub lock_buckets: u64,
     /// Number of [commit records](crate::transactions::commits).
     pub commit_records: u32,
     /// Whether a [collection](crate::collections) has ever had pages here.
     pub has_page_sets: bool,
-    /// The user who is being restored. This is not stored, so it is lost together with the leadership.
+    /// The user who is being restored. This is not stored, so it is lost together with the
+    /// leadership.
     pub guard: Option<Guard>,
 }
 
-/// Stays in a leader's head until data in one slot changes. The restore of a user can thus tell that it has missed nothing.
+/// Stays in a leader's head until data in one slot changes. The restore of a user can thus tell
+/// that it has missed nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Guard {
     pub(crate) token: u64,
@@ -110,7 +116,8 @@ impl ShardHead {
         )
     }
 
-    /// Whether a value may have pages or an entry in the expiry index, so that it must be read before it is replaced.
+    /// Whether a value may have pages or an entry in the expiry index, so that it must be read
+    /// before it is replaced.
     #[inline]
     pub(crate) fn has_dependent_entries(&self) -> bool {
         self.expiring_values > 0 || self.has_page_sets

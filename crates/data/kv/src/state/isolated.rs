@@ -1,4 +1,5 @@
-//! What a transaction needs from a view that respects locks and reaches other shards. `crate::transactions` implements it.
+//! What a transaction needs from a view that respects locks and reaches other shards.
+//! `crate::transactions` implements it.
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
@@ -17,7 +18,8 @@ pub enum Reach<'r> {
     Cluster,
 }
 
-/// Makes a procedure's runs alike, so that keys which it makes from the time or from random numbers settle.
+/// Makes a procedure's runs alike, so that keys which it makes from the time or from random numbers
+/// settle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Replay {
     /// The seed of its random numbers.
@@ -52,7 +54,8 @@ pub trait IsolatedView: View {
     /// Like [`View::get`], but another shard's entry that was not read counts as missing.
     fn get_if_known(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError>;
 
-    /// Scans `TABLE_DATA`. A key that a split has given to another shard, and which does not exist there, is visited with an empty value.
+    /// Scans `TABLE_DATA`. A key that a split has given to another shard, and which does not exist
+    /// there, is visited with an empty value.
     fn scan_keys(
         &self,
         reach: Reach<'_>,

@@ -1,8 +1,9 @@
 //! Keeps effects that are proposed but not yet applied, so that commands can read them.
 //!
-//! The executor evaluates a batch of commands before the previous batch is committed, so commands must see effects that are still in
-//! flight. The overlay keeps only the newest change to each key, with the proposal that made it: reads do not need older changes, and once
-//! that proposal is applied, the state itself holds the value.
+//! The executor evaluates a batch of commands before the previous batch is committed, so commands
+//! must see effects that are still in flight. The overlay keeps only the newest change to each key,
+//! with the proposal that made it: reads do not need older changes, and once that proposal is
+//! applied, the state itself holds the value.
 //!
 //! ```text
 //!   in flight:  #7 {a=1, b=2}   #8 {a=3}   #9 {c deleted}
@@ -21,7 +22,8 @@ use crate::state::per_table::{PerTable, is_empty_range, range};
 use crate::state::view::WithErased;
 use crate::{View, ViewError, Visit, effect};
 
-/// The newest in-flight change to each key. Commands read the state through [`Overlay::over`], which includes these changes.
+/// The newest in-flight change to each key. Commands read the state through [`Overlay::over`],
+/// which includes these changes.
 #[derive(Clone, Debug, Default)]
 pub struct Overlay {
     newest: PerTable<BTreeMap<Bytes, Newest>>,
@@ -49,8 +51,8 @@ impl Overlay {
         Self::default()
     }
 
-    /// Adds effects on top of all earlier ones. A proposal may be pushed in parts, for example one command at a time. Proposals must be
-    /// pushed in ascending order.
+    /// Adds effects on top of all earlier ones. A proposal may be pushed in parts, for example one
+    /// command at a time. Proposals must be pushed in ascending order.
     pub fn push(&mut self, proposal: u64, effects: &[Effect]) {
         if effects.is_empty() {
             return;
@@ -84,8 +86,9 @@ impl Overlay {
         self.in_flight.push_back(InFlight { proposal, keys });
     }
 
-    /// Drops the effects of this proposal and all earlier ones, except for keys that a later proposal changed again. Call this once the
-    /// proposal has been applied to the underlying state.
+    /// Drops the effects of this proposal and all earlier ones, except for keys that a later
+    /// proposal changed again. Call this once the proposal has been applied to the underlying
+    /// state.
     pub fn settle(&mut self, proposal: u64) {
         while let Some(settled) = self
             .in_flight
@@ -102,7 +105,8 @@ impl Overlay {
         }
     }
 
-    /// Drops all effects. Call this when the node loses the shard's leadership, since the effects in flight may never be applied.
+    /// Drops all effects. Call this when the node loses the shard's leadership, since the effects
+    /// in flight may never be applied.
     pub fn clear(&mut self) {
         *self = Overlay::default();
     }

@@ -1,4 +1,5 @@
-//! Maps a shard's tables to values. The map is an array, so it never has to hash or compare table names.
+//! Maps a shard's tables to values. The map is an array, so it never has to hash or compare table
+//! names.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Index, IndexMut};
@@ -6,7 +7,8 @@ use std::ops::{Bound, Index, IndexMut};
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Table;
 
-/// The variants of `Table` are numbered from 0, and `Sql` is the last one. `crate::tables` checks that.
+/// The variants of `Table` are numbered from 0, and `Sql` is the last one. `crate::tables` checks
+/// that.
 pub(crate) const TABLE_COUNT: usize = Table::Sql as usize + 1;
 
 #[derive(Clone, Debug, Default)]
@@ -37,7 +39,8 @@ pub(crate) fn is_empty_range(start: &[u8], end: Option<&[u8]>) -> bool {
     end.is_some_and(|end| end <= start)
 }
 
-/// Returns the entries with `start <= key < end`. The range must not be empty, since `BTreeMap` panics on a reversed one.
+/// Returns the entries with `start <= key < end`. The range must not be empty, since `BTreeMap`
+/// panics on a reversed one.
 pub(crate) fn range<'m, T>(
     map: &'m BTreeMap<Bytes, T>,
     start: &[u8],

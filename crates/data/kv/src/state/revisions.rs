@@ -1,8 +1,9 @@
 //! Keeps a shard from giving out versions again after a part of its history is lost
 //! ([decision 60](../../../../../docs/decisions/0060-a-new-history-reuses-no-numbers.md)).
 //!
-//! Nobody knows how far the lost writes have counted. But no shard writes `VERSIONS_PER_MS` values in each millisecond, so no revision
-//! gets ahead of the time multiplied by that number. The new history begins there.
+//! Nobody knows how far the lost writes have counted. But no shard writes `VERSIONS_PER_MS` values
+//! in each millisecond, so no revision gets ahead of the time multiplied by that number. The new
+//! history begins there.
 
 use bytes::Bytes;
 use cirrus_proto::Failure;
@@ -30,8 +31,9 @@ pub fn above_lost_writes(known: u64, now_ms: u64) -> u64 {
     }
 }
 
-/// Returns the effect that makes later leaders count on from at least this revision. It is for a log entry that is written without a
-/// leader, and so without knowing the head that the entries before it store.
+/// Returns the effect that makes later leaders count on from at least this revision. It is for a
+/// log entry that is written without a leader, and so without knowing the head that the entries
+/// before it store.
 pub fn floor_effect(revision: u64) -> Effect {
     effect::put(
         Table::Meta,

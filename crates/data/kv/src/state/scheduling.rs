@@ -1,12 +1,14 @@
 //! What a running command learns from its shard's scheduler, and asks of it.
 
-/// The scheduler's side of one evaluation. Code that is deep inside a command reaches it through the command's
-/// [`Transaction`](crate::Transaction), so that no error has to carry the request through Lua or SQLite.
+/// The scheduler's side of one evaluation. Code that is deep inside a command reaches it through
+/// the command's [`Transaction`](crate::Transaction), so that no error has to carry the request
+/// through Lua or SQLite.
 pub trait Scheduling {
     /// Whether other tasks wait for the calling thread, so that the command must be brief.
     fn is_thread_shared(&self) -> bool;
 
-    /// Discards this run, and has the command evaluated again on its shard's own thread. Only call this on a shared thread.
+    /// Discards this run, and has the command evaluated again on its shard's own thread. Only call
+    /// this on a shared thread.
     fn request_own_thread(&self);
 
     /// Whether that was requested, or a read has needed the disk.
@@ -16,7 +18,8 @@ pub trait Scheduling {
     fn is_locked(&self, key: &[u8]) -> bool;
 }
 
-/// The scheduling of a transaction outside an executor. It has its thread to itself, and meets no local lock.
+/// The scheduling of a transaction outside an executor. It has its thread to itself, and meets no
+/// local lock.
 pub(super) struct Unscheduled;
 
 impl Scheduling for Unscheduled {
@@ -35,7 +38,8 @@ impl Scheduling for Unscheduled {
     }
 }
 
-/// Returns an error that only ends a run whose deferral has been noted. The scheduler discards that run, so no client sees it.
+/// Returns an error that only ends a run whose deferral has been noted. The scheduler discards that
+/// run, so no client sees it.
 pub fn deferred() -> cirrus_proto::Failure {
     cirrus_proto::Failure::internal("the request was deferred")
 }

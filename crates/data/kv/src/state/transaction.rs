@@ -26,14 +26,16 @@ const SHARED_READ_BYTES_MAX: usize = 1 << 20;
 
 /// A view of the applied state, with the effects in flight and the command's own writes on top.
 ///
-/// Its methods work on two levels: raw tables ([`read`](Self::read), [`write`](Self::write), [`remove`](Self::remove),
-/// [`scan_table`](Self::scan_table)), and values ([`get`](Self::get), [`put`](Self::put), [`delete`](Self::delete), [`scan`](Self::scan)).
-/// The second level hides expired values, assigns versions and maintains the expiry index, so always use it to write `TABLE_DATA` and
-/// `TABLE_EXPIRY`.
+/// Its methods work on two levels: raw tables ([`read`](Self::read), [`write`](Self::write),
+/// [`remove`](Self::remove), [`scan_table`](Self::scan_table)), and values ([`get`](Self::get),
+/// [`put`](Self::put), [`delete`](Self::delete), [`scan`](Self::scan)). The second level hides
+/// expired values, assigns versions and maintains the expiry index, so always use it to write
+/// `TABLE_DATA` and `TABLE_EXPIRY`.
 ///
 /// A write that would exceed a limit fails and changes nothing, so the transaction can continue.
 ///
-/// The shard changes only when the effects from [`finish`](Self::finish) are proposed, so dropping a transaction undoes it.
+/// The shard changes only when the effects from [`finish`](Self::finish) are proposed, so dropping
+/// a transaction undoes it.
 pub struct Transaction<'v> {
     view: &'v dyn View,
     /// The same as `view`, if the command is [isolated](Self::isolated).
@@ -47,7 +49,8 @@ pub struct Transaction<'v> {
     /// The total size of the values that were looked up.
     read_bytes: Cell<usize>,
     scheduling: &'v dyn Scheduling,
-    /// The request that [`crate::sessions::admit`] found to be new, for [`crate::sessions::remember`].
+    /// The request that [`crate::sessions::admit`] found to be new, for
+    /// [`crate::sessions::remember`].
     admitted: Option<Admitted>,
 }
 
@@ -68,7 +71,8 @@ pub struct Savepoint {
 }
 
 impl<'v> Transaction<'v> {
-    /// Creates a transaction without writes. Its current time is `head.clock_ms`, so call [`ShardHead::advance_to`] first.
+    /// Creates a transaction without writes. Its current time is `head.clock_ms`, so call
+    /// [`ShardHead::advance_to`] first.
     pub fn new(view: &'v dyn View, head: ShardHead, limits: &Limits) -> Self {
         Transaction {
             view,
@@ -93,7 +97,8 @@ impl<'v> Transaction<'v> {
         }
     }
 
-    /// Whether this run will be thrown away, since its command is deferred. It must leave no traces.
+    /// Whether this run will be thrown away, since its command is deferred. It must leave no
+    /// traces.
     #[inline]
     pub fn is_discarded(&self) -> bool {
         self.is_discarded
@@ -112,7 +117,8 @@ impl<'v> Transaction<'v> {
         self.isolation?.replay()
     }
 
-    /// Returns the failure with which a procedure must end instead of running, since its transaction has exceeded a limit.
+    /// Returns the failure with which a procedure must end instead of running, since its
+    /// transaction has exceeded a limit.
     #[inline]
     pub fn refusal(&self) -> Option<&'v Failure> {
         self.isolation?.refusal()
@@ -143,7 +149,8 @@ impl<'v> Transaction<'v> {
         self.read_only
     }
 
-    /// Returns the time at which the command is evaluated, in Unix milliseconds. It stays the same during the whole transaction.
+    /// Returns the time at which the command is evaluated, in Unix milliseconds. It stays the same
+    /// during the whole transaction.
     pub fn now_ms(&self) -> u64 {
         self.head.clock_ms
     }
@@ -168,7 +175,8 @@ impl<'v> Transaction<'v> {
         self.writes.bytes()
     }
 
-    /// Returns the total size of the values that were looked up so far, for whatever purpose, in bytes. A rollback does not lower it.
+    /// Returns the total size of the values that were looked up so far, for whatever purpose, in
+    /// bytes. A rollback does not lower it.
     #[inline]
     pub fn read_bytes(&self) -> usize {
         self.read_bytes.get()
@@ -184,7 +192,8 @@ impl<'v> Transaction<'v> {
         self.scheduling
     }
 
-    /// Fails once too much was read. A request of a few bytes can name one large value thousands of times.
+    /// Fails once too much was read. A request of a few bytes can name one large value thousands of
+    /// times.
     pub(crate) fn check_reads(&self) -> Result<(), Failure> {
         let actual = self.read_bytes();
         if actual > SHARED_READ_BYTES_MAX && self.scheduling.is_thread_shared() {
@@ -206,7 +215,8 @@ impl<'v> Transaction<'v> {
         Ok(())
     }
 
-    /// Makes later calls in this shard wait until their node's replica of the catalog has applied its log up to this index.
+    /// Makes later calls in this shard wait until their node's replica of the catalog has applied
+    /// its log up to this index.
     pub fn require_catalog(&mut self, catalog_index: u64) {
         self.head.catalog_index = self.head.catalog_index.max(catalog_index);
     }
@@ -221,7 +231,8 @@ impl<'v> Transaction<'v> {
         (self.head.catalog_index, self.head.security_index) = (0, 0);
     }
 
-    /// Like [`Self::read`], but ignores the transaction's own writes. Another shard's entry that was never read counts as missing.
+    /// Like [`Self::read`], but ignores the transaction's own writes. Another shard's entry that
+    /// was never read counts as missing.
     pub fn read_before(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Failure> {
         Ok(self.isolation.map_or_else(
             || self.view.get(table, key),
@@ -247,8 +258,8 @@ impl<'v> Transaction<'v> {
         self.write_within_limit(table, key, None)
     }
 
-    /// Visits a table's pairs with `start <= key < end` in byte order, until `visit` returns `Break`. Without an `end`, visits all later
-    /// keys.
+    /// Visits a table's pairs with `start <= key < end` in byte order, until `visit` returns
+    /// `Break`. Without an `end`, visits all later keys.
     pub fn scan_table(
         &self,
         table: Table,
@@ -259,7 +270,8 @@ impl<'v> Transaction<'v> {
         Ok(self.writes.scan_over(self.view, table, start, end, visit)?)
     }
 
-    /// Returns the key's value, or `None` if it is missing or expired. Fails with `WRONG_TYPE` if it is a collection.
+    /// Returns the key's value, or `None` if it is missing or expired. Fails with `WRONG_TYPE` if
+    /// it is a collection.
     pub fn get(&self, key: &[u8]) -> Result<Option<Value>, Failure> {
         self.get_any(key)?.map(Value::into_string).transpose()
     }
@@ -269,8 +281,8 @@ impl<'v> Transaction<'v> {
         Ok(self.stored(key)?.filter(|value| self.is_live(value)))
     }
 
-    /// Stores a value and returns its version. If `expires_at_ms` is 0, the value never expires. Fails with `KEY_EMPTY`, `KEY_TOO_LARGE`,
-    /// `VALUE_TOO_LARGE` or `WRITE_SET_TOO_LARGE`.
+    /// Stores a value and returns its version. If `expires_at_ms` is 0, the value never expires.
+    /// Fails with `KEY_EMPTY`, `KEY_TOO_LARGE`, `VALUE_TOO_LARGE` or `WRITE_SET_TOO_LARGE`.
     pub fn put(
         &mut self,
         key: Bytes,
@@ -291,7 +303,8 @@ impl<'v> Transaction<'v> {
 
     /// Like [`put`](Self::put), but also stores a collection. Ignores the value's own version.
     pub fn put_any(&mut self, key: Bytes, value: Value) -> Result<u64, Failure> {
-        // Another shard knows what it has stored, but not what this transaction has written in between.
+        // Another shard knows what it has stored, but not what this transaction has written in
+        // between.
         let is_known = || !self.is_remote(&key) || self.writes.get(Table::Data, &key).is_some();
         let replaced = if self.head.has_dependent_entries() && is_known() {
             self.stored(&key)?
@@ -310,10 +323,12 @@ impl<'v> Transaction<'v> {
         Ok(previous)
     }
 
-    /// Visits the keys with `start <= key < end` in byte order, until `visit` returns `Break`. Without an `end`, visits all later keys.
+    /// Visits the keys with `start <= key < end` in byte order, until `visit` returns `Break`.
+    /// Without an `end`, visits all later keys.
     ///
-    /// A key that has expired, or that a split has given to another shard, is visited without a value. There may be millions of those in
-    /// a row, so the caller must be able to stop among them.
+    /// A key that has expired, or that a split has given to another shard, is visited without a
+    /// value. There may be millions of those in a row, so the caller must be able to stop among
+    /// them.
     pub fn scan(
         &self,
         start: &[u8],
@@ -323,7 +338,8 @@ impl<'v> Transaction<'v> {
         self.scan_within(Reach::Cluster, start, end, visit)
     }
 
-    /// Like [`scan`](Self::scan), but only asks other shards, and waits for locks, as far as `reach` requires.
+    /// Like [`scan`](Self::scan), but only asks other shards, and waits for locks, as far as
+    /// `reach` requires.
     pub fn scan_within(
         &self,
         reach: Reach<'_>,
@@ -364,7 +380,8 @@ impl<'v> Transaction<'v> {
         }
     }
 
-    /// Returns the keys that were written after the savepoint, with their current values; `None` for removed ones.
+    /// Returns the keys that were written after the savepoint, with their current values; `None`
+    /// for removed ones.
     pub fn values_written_after(
         &self,
         savepoint: Savepoint,
@@ -374,7 +391,8 @@ impl<'v> Transaction<'v> {
             .collect()
     }
 
-    /// Returns a table's keys that were written after the savepoint, with their current values as stored; `None` for removed ones.
+    /// Returns a table's keys that were written after the savepoint, with their current values as
+    /// stored; `None` for removed ones.
     pub fn written_after(
         &self,
         savepoint: Savepoint,
@@ -393,13 +411,15 @@ impl<'v> Transaction<'v> {
         self.head = savepoint.head;
     }
 
-    /// Returns the effects, one for each written key, and the new head. The effects do not store the head: see [`ShardHead::effect`].
+    /// Returns the effects, one for each written key, and the new head. The effects do not store
+    /// the head: see [`ShardHead::effect`].
     pub fn finish(self) -> (Vec<Effect>, ShardHead) {
         (self.writes.into_effects(), self.head)
     }
 
-    /// Returns the expiry of a value that is written now with this time to live; 0 if it never expires. If the sum overflows, returns the
-    /// largest possible time, so that the value practically never expires.
+    /// Returns the expiry of a value that is written now with this time to live; 0 if it never
+    /// expires. If the sum overflows, returns the largest possible time, so that the value
+    /// practically never expires.
     pub(crate) fn expiry_after(&self, ttl_ms: u64) -> u64 {
         if ttl_ms == 0 {
             0
@@ -432,8 +452,8 @@ impl<'v> Transaction<'v> {
         !self.expiry.has_passed(value.expires_at_ms)
     }
 
-    /// Stores a value in place of `replaced`. The caller must pass the stored value even if it has expired, since its expiry index entry
-    /// must be removed.
+    /// Stores a value in place of `replaced`. The caller must pass the stored value even if it has
+    /// expired, since its expiry index entry must be removed.
     pub(crate) fn put_over(
         &mut self,
         replaced: Option<&Value>,
@@ -466,16 +486,18 @@ impl<'v> Transaction<'v> {
         Ok(())
     }
 
-    /// Removes a value in a sweep. Does not check the write-set limit, since a sweep stops before its write set grows too large.
+    /// Removes a value in a sweep. Does not check the write-set limit, since a sweep stops before
+    /// its write set grows too large.
     pub(crate) fn sweep_value(&mut self, key: Bytes, expired: &Value) {
         self.write_unlimited(Table::Data, key.clone(), None);
         self.move_dependent_entries(&key, Some(expired), 0, 0);
     }
 
-    /// Writes data that the command did not ask for, such as session records. Its size counts towards the write set, but the write never
-    /// fails.
+    /// Writes data that the command did not ask for, such as session records. Its size counts
+    /// towards the write set, but the write never fails.
     pub(crate) fn write_unlimited(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
-        // Whatever writes the due index passes here: a call, a restore, or a transaction of another shard.
+        // Whatever writes the due index passes here: a call, a restore, or a transaction of another
+        // shard.
         if table == Table::Sql
             && let Some(due_at_ms) = due_time(&key).filter(|_| value.is_some())
             && !(1..=due_at_ms).contains(&self.head.next_timer_ms)
@@ -526,7 +548,8 @@ impl<'v> Transaction<'v> {
         self.admitted.take()
     }
 
-    /// Updates the expiry index after a key has got a value with this expiry and these pages, and leaves its old pages to a sweep.
+    /// Updates the expiry index after a key has got a value with this expiry and these pages, and
+    /// leaves its old pages to a sweep.
     #[inline]
     pub(crate) fn move_dependent_entries(
         &mut self,
@@ -546,7 +569,8 @@ impl<'v> Transaction<'v> {
         }
     }
 
-    /// Updates the expiry index after a value was written. Does not check the write-set limit, so that it cannot fail after that write.
+    /// Updates the expiry index after a value was written. Does not check the write-set limit, so
+    /// that it cannot fail after that write.
     pub(crate) fn move_expiry(&mut self, key: &Bytes, from_ms: u64, to_ms: u64) {
         // Another shard keeps its own index.
         if from_ms == to_ms || self.is_remote(key) {

@@ -12,8 +12,8 @@ pub trait View {
     /// Returns the value stored under a key exactly as it was written, even if it has expired.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError>;
 
-    /// Visits pairs with `start <= key < end` in byte order, until `visit` returns `Break`. Without an `end`, visits all later keys. If
-    /// `end` is not above `start`, the range is empty.
+    /// Visits pairs with `start <= key < end` in byte order, until `visit` returns `Break`. Without
+    /// an `end`, visits all later keys. If `end` is not above `start`, the range is empty.
     fn scan(
         &self,
         table: Table,
@@ -22,7 +22,8 @@ pub trait View {
         visit: Visit<'_>,
     ) -> Result<(), ViewError>;
 
-    /// Like [`View::scan`], but also visits the entries of erased users, which all other reads hide. The values may be encrypted.
+    /// Like [`View::scan`], but also visits the entries of erased users, which all other reads
+    /// hide. The values may be encrypted.
     fn scan_with_erased(
         &self,
         table: Table,

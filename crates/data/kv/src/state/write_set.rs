@@ -1,9 +1,10 @@
 //! The writes of one transaction.
 //!
-//! The set is a list in write order. Searching it from its end is fast enough for most commands, which write only one to five keys. With
-//! more than [`LINEAR_WRITES`] writes, it also keeps a map from each key to its newest write. Writing a key again replaces its write in
-//! place, unless a savepoint may need the older one. In that case, the new write is appended, and points to the one that it supersedes. A
-//! rollback can therefore just truncate the list.
+//! The set is a list in write order. Searching it from its end is fast enough for most commands,
+//! which write only one to five keys. With more than [`LINEAR_WRITES`] writes, it also keeps a map
+//! from each key to its newest write. Writing a key again replaces its write in place, unless a
+//! savepoint may need the older one. In that case, the new write is appended, and points to the one
+//! that it supersedes. A rollback can therefore just truncate the list.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -15,16 +16,19 @@ use cirrus_proto::merge::scan_merged;
 use crate::state::per_table::{PerTable, is_empty_range, range};
 use crate::{View, ViewError, Visit, effect};
 
-/// Maximum number of writes that are searched one by one. For so few writes, a map would cost more than it saves.
+/// Maximum number of writes that are searched one by one. For so few writes, a map would cost more
+/// than it saves.
 const LINEAR_WRITES: usize = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct WriteSet {
     writes: Vec<Write>,
-    /// The position of each key's newest write. The map is only filled while there are more than [`LINEAR_WRITES`] writes.
+    /// The position of each key's newest write. The map is only filled while there are more than
+    /// [`LINEAR_WRITES`] writes.
     newest: PerTable<BTreeMap<Bytes, usize>>,
     bytes: usize,
-    /// Writes before this position must not be replaced, since a rollback to the latest savepoint needs them.
+    /// Writes before this position must not be replaced, since a rollback to the latest savepoint
+    /// needs them.
     protected: Cell<usize>,
 }
 
@@ -50,7 +54,8 @@ fn value_bytes(value: &Option<Bytes>) -> usize {
 }
 
 impl WriteSet {
-    /// Returns the key's newest write, if there is one. `Some(None)` means that the key was removed.
+    /// Returns the key's newest write, if there is one. `Some(None)` means that the key was
+    /// removed.
     pub(crate) fn get(&self, table: Table, key: &[u8]) -> Option<Option<&Bytes>> {
         self.find(table, key)
             .map(|position| self.writes[position].value.as_ref())
@@ -61,8 +66,8 @@ impl WriteSet {
         self.bytes
     }
 
-    /// Adds a write, unless it would make the set larger than `limit` bytes. In that case, changes nothing, and returns the size that the
-    /// set would have had.
+    /// Adds a write, unless it would make the set larger than `limit` bytes. In that case, changes
+    /// nothing, and returns the size that the set would have had.
     pub(crate) fn write(
         &mut self,
         table: Table,
@@ -116,7 +121,8 @@ impl WriteSet {
         writes.map(|write| (write.table, &write.key, write.value.as_ref()))
     }
 
-    /// Returns the current end of the list, for [`WriteSet::truncate`]. From now on, earlier writes are not replaced.
+    /// Returns the current end of the list, for [`WriteSet::truncate`]. From now on, earlier writes
+    /// are not replaced.
     pub(crate) fn savepoint(&self) -> usize {
         self.protected.set(self.writes.len());
         self.writes.len()

@@ -1,4 +1,5 @@
-//! Encodes the keys of collections' pages in `TABLE_SQL`. They contain no field and no member, since only values are encrypted.
+//! Encodes the keys of collections' pages in `TABLE_SQL`. They contain no field and no member,
+//! since only values are encrypted.
 //!
 //! ```text
 //! 7, user, set, 0         the key that holds the collection
@@ -6,7 +7,8 @@
 //! 8, user, set            the record of a set that may be unused: when to look at it, in Unix milliseconds
 //! ```
 //!
-//! The user is a routing key, written as in [`database_keys`](super::database_keys). Numbers have 8 bytes, big-endian.
+//! The user is a routing key, written as in [`database_keys`](super::database_keys). Numbers have 8
+//! bytes, big-endian.
 
 use std::borrow::Cow;
 

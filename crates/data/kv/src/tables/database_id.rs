@@ -32,7 +32,8 @@ impl DatabaseId {
         check_length("dbname", self.dbname.len(), limits.dbname_bytes)
     }
 
-    /// Returns the hash slot that determines the database's shard. It is the slot of all keys with the hash tag `{user}`.
+    /// Returns the hash slot that determines the database's shard. It is the slot of all keys with
+    /// the hash tag `{user}`.
     pub fn slot(&self) -> u16 {
         routing::slot(&routing::key_of_user(&self.user))
     }

@@ -7,8 +7,9 @@
 //! 4, dbfile, user, dbname, set       the record of a set that no database uses (`page_sets.rs` in `cirrus-sql`)
 //! ```
 //!
-//! Numbers are 4 bytes and sets 8, big-endian. In a string, each byte 0 is followed by a byte 255, and the bytes 0 and 1 mark the end.
-//! Strings may therefore contain any bytes, and are sorted byte by byte. A string comes before longer ones that begin with it.
+//! Numbers are 4 bytes and sets 8, big-endian. In a string, each byte 0 is followed by a byte 255,
+//! and the bytes 0 and 1 mark the end. Strings may therefore contain any bytes, and are sorted byte
+//! by byte. A string comes before longer ones that begin with it.
 
 use std::borrow::Cow;
 
@@ -31,7 +32,8 @@ pub fn entry_key(id: &DatabaseId) -> Vec<u8> {
     key(ENTRIES, id)
 }
 
-/// Returns the common prefix of the keys of a database's pages: everything before the page's number.
+/// Returns the common prefix of the keys of a database's pages: everything before the page's
+/// number.
 pub fn page_prefix(id: &DatabaseId, set: u64) -> Vec<u8> {
     match set {
         0 => key(PAGES, id),
@@ -62,7 +64,8 @@ pub fn page_key(prefix: &[u8], number: u32) -> Bytes {
     [prefix, &number.to_be_bytes()].concat().into()
 }
 
-/// Returns the first key after all keys that begin with `prefix`, which must contain a byte below 255.
+/// Returns the first key after all keys that begin with `prefix`, which must contain a byte
+/// below 255.
 pub fn past(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while end.pop_if(|last| *last == u8::MAX).is_some() {}
@@ -72,8 +75,8 @@ pub fn past(prefix: &[u8]) -> Vec<u8> {
     end
 }
 
-/// Returns the common prefix of the entries in one dbfile whose users' names begin with `user_prefix`. Without a dbfile, returns the prefix
-/// of all entries.
+/// Returns the common prefix of the entries in one dbfile whose users' names begin with
+/// `user_prefix`. Without a dbfile, returns the prefix of all entries.
 pub fn entries_prefix(dbfile: Option<u32>, user_prefix: &[u8]) -> Vec<u8> {
     let mut prefix = vec![ENTRIES];
     if let Some(dbfile) = dbfile {
@@ -95,8 +98,8 @@ pub fn database_of_page(key: &[u8]) -> Option<DatabaseId> {
     matches!((kind, rest.len()), (PAGES, 4) | (PAGES_OF_SETS, 12)).then_some(id)
 }
 
-/// Returns the user of an entry's key, and with `with_pages` also that of a page's. Each read and write of a database asks this, so it
-/// allocates only for names with a byte 0.
+/// Returns the user of an entry's key, and with `with_pages` also that of a page's. Each read and
+/// write of a database asks this, so it allocates only for names with a byte 0.
 pub(super) fn user_of_key(key: &[u8], with_pages: bool) -> Option<Cow<'_, [u8]>> {
     let (user, rest) = unescape_borrowed(key.get(5..)?)?;
     let (_, rest) = unescape_borrowed(rest).filter(|(dbname, _)| str::from_utf8(dbname).is_ok())?;
@@ -112,7 +115,8 @@ pub fn slot_of_key(key: &[u8]) -> Option<SlotRange> {
     Some(SlotRange::of_user(&parse(key.get(1..)?)?.0.user))
 }
 
-/// Parses the database's name in a key whose first byte has been removed. Also returns the bytes after the name.
+/// Parses the database's name in a key whose first byte has been removed. Also returns the bytes
+/// after the name.
 fn parse(key: &[u8]) -> Option<(DatabaseId, &[u8])> {
     let (dbfile, rest) = key.split_first_chunk::<4>()?;
     let (user, rest) = unescape(rest)?;

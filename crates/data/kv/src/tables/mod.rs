@@ -1,7 +1,7 @@
 //! Describes each table of a shard, once.
 //!
-//! Splits, encryption, backups, restores, erasures, quotas and the history all go by these descriptions. A table without one does not
-//! compile.
+//! Splits, encryption, backups, restores, erasures, quotas and the history all go by these
+//! descriptions. A table without one does not compile.
 
 pub mod collection_keys;
 mod database_id;
@@ -36,9 +36,11 @@ pub struct TableDescription {
 /// To whom a table's entries belong.
 #[derive(Clone, Copy)]
 pub enum Ownership {
-    /// Users' data. It goes with its slot in a split, counts towards quotas, has a history, is shown to watchers, and is erased.
+    /// Users' data. It goes with its slot in a split, counts towards quotas, has a history, is
+    /// shown to watchers, and is erased.
     Data(UserData),
-    /// An index with the names of users' keys. It goes with them in a split, and is erased. The function finds the key in an entry.
+    /// An index with the names of users' keys. It goes with them in a split, and is erased. The
+    /// function finds the key in an entry.
     Index(fn(&[u8]) -> Option<&[u8]>),
     /// The shard's own records, whose keys name no user. Both halves of a split keep them.
     Shard,
@@ -49,7 +51,8 @@ pub enum Ownership {
 pub enum UserData {
     /// Keys with their values.
     Keys,
-    /// The entries and pages of databases, and behind them timers, messages and the pages of collections.
+    /// The entries and pages of databases, and behind them timers, messages and the pages of
+    /// collections.
     Databases,
 }
 
@@ -76,7 +79,8 @@ pub enum Restore {
     Rebuilt,
     /// Each entry, into the shard that has its slot.
     BySlot,
-    /// All entries, merged by [`crate::sessions::merge`], into every shard that has some of the old shard's slots.
+    /// All entries, merged by [`crate::sessions::merge`], into every shard that has some of the old
+    /// shard's slots.
     Merged,
     /// The selected entries, into data shards.
     IntoDataShards(KeyFilter),
@@ -152,8 +156,8 @@ fn is_secret(key: &[u8]) -> bool {
     SecurityRecord::is_secret(Table::Catalog, key)
 }
 
-/// Whether an entry of the catalog belongs to a library, a schedule or a schema. A restore copies these entries. All others describe
-/// one cluster.
+/// Whether an entry of the catalog belongs to a library, a schedule or a schema. A restore copies
+/// these entries. All others describe one cluster.
 pub fn is_definition(key: &[u8]) -> bool {
     const PREFIXES: [&str; 6] = [
         "library",
@@ -197,8 +201,8 @@ pub fn user_data(table: Table) -> Option<UserData> {
     }
 }
 
-/// Returns the owner of a value, of a database's entry and, if `with_pages` is set, of a page, a timer or a message. A key's owner is
-/// its routing key.
+/// Returns the owner of a value, of a database's entry and, if `with_pages` is set, of a page, a
+/// timer or a message. A key's owner is its routing key.
 pub fn owner_of(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'_, [u8]>> {
     match user_data(table)? {
         UserData::Keys => Some(routing_key(key).into()),
@@ -223,7 +227,8 @@ pub fn user_of_entry(table: Table, key: &[u8], with_pages: bool) -> Option<Cow<'
     }
 }
 
-/// Returns the slot of an entry with users' data; `None` for other entries, and if the key is malformed.
+/// Returns the slot of an entry with users' data; `None` for other entries, and if the key is
+/// malformed.
 pub fn slot_of(table: Table, key: &[u8]) -> Option<SlotRange> {
     match user_data(table)? {
         UserData::Keys => Some(SlotRange::of_key(key)),
@@ -237,8 +242,8 @@ pub fn slot_of(table: Table, key: &[u8]) -> Option<SlotRange> {
     }
 }
 
-/// Returns the user with whose key a command's effect is sealed, if it is sealed at all. The empty name, which no user has, stands for the
-/// cluster.
+/// Returns the user with whose key a command's effect is sealed, if it is sealed at all. The empty
+/// name, which no user has, stands for the cluster.
 pub fn sealed_for<'a>(command: &'a Command, effect: &'a Effect) -> Option<Cow<'a, [u8]>> {
     match describe(effect.table())?.sealing {
         Sealing::Never => None,
@@ -250,8 +255,8 @@ pub fn sealed_for<'a>(command: &'a Command, effect: &'a Effect) -> Option<Cow<'a
     }
 }
 
-/// Whether a restore may write this key to a shard with these slots; the catalog has none. Everything else belongs to the cluster that is
-/// being filled.
+/// Whether a restore may write this key to a shard with these slots; the catalog has none.
+/// Everything else belongs to the cluster that is being filled.
 pub fn may_load(table: Table, key: &[u8], slots: Option<SlotRange>) -> bool {
     describe(table).is_some_and(|description| match description.restore {
         Restore::Rebuilt => false,

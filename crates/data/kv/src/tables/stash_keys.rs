@@ -1,4 +1,5 @@
-//! Encodes the keys of the [stash](crate::stash). They follow the [timers' keys](super::timer_keys) of one user.
+//! Encodes the keys of the [stash](crate::stash). They follow the [timers' keys](super::timer_keys)
+//! of one user.
 //!
 //! ```text
 //! 5, "_stash", 3         the size of the stash: 8 bytes, big-endian

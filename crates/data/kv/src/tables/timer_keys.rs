@@ -1,4 +1,5 @@
-//! Encodes the keys of timers and messages. They are in `TABLE_SQL`, behind those of databases, since no client can name a key there.
+//! Encodes the keys of timers and messages. They are in `TABLE_SQL`, behind those of databases,
+//! since no client can name a key there.
 //!
 //! ```text
 //! 5, user, 0                        StoredTimerUsage
@@ -10,7 +11,8 @@
 //! 6, due time, user, 2, receiver    the same for the first message of a queue
 //! ```
 //!
-//! Users and receivers are routing keys, and are encoded like the strings in [`super::database_keys`]. Numbers are 8 bytes, big-endian.
+//! Users and receivers are routing keys, and are encoded like the strings in
+//! [`super::database_keys`]. Numbers are 8 bytes, big-endian.
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::Table;

@@ -1,4 +1,5 @@
-//! Reads the due index. It also has the entries that a split has left in the shard, which are skipped.
+//! Reads the due index. It also has the entries that a split has left in the shard, which are
+//! skipped.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -12,11 +13,12 @@ use super::record::{Timer, queue_of};
 use crate::tables::timer_keys::{DUE, due_from, due_time, id_of_due};
 use crate::{ShardHead, Transaction};
 
-/// [`DueScan::next`] stops after it has skipped this many entries, and [`advance`] at the next time after that.
+/// [`DueScan::next`] stops after it has skipped this many entries, and [`advance`] at the next time
+/// after that.
 const SKIPPED_MAX: usize = 10_000;
 
-/// One pass through the entries that were due when it began. It remembers its position, so that it never walks over the remains of the
-/// entries that have run.
+/// One pass through the entries that were due when it began. It remembers its position, so that it
+/// never walks over the remains of the entries that have run.
 #[derive(Clone, Debug)]
 pub struct DueScan {
     /// `None` once the pass has ended.
@@ -40,8 +42,9 @@ impl DueScan {
         self.next_key.is_none()
     }
 
-    /// Returns up to `count` further timers and queues, the earliest first. Each comes with the most calls that it can make. Passes over
-    /// those of the `skipped` users, and may then return fewer.
+    /// Returns up to `count` further timers and queues, the earliest first. Each comes with the
+    /// most calls that it can make. Passes over those of the `skipped` users, and may then return
+    /// fewer.
     ///
     /// # Errors
     /// INTERNAL if the state is unreadable.
@@ -67,7 +70,8 @@ impl DueScan {
         let with_calls = |id| {
             let calls =
                 queue_of(tx, &id)?.map_or(1, |queue| queue.next_sequence - queue.first_sequence);
-            // Commands for the messages behind one that has failed would probably only repeat its wait.
+            // Commands for the messages behind one that has failed would probably only repeat its
+            // wait.
             let has_failed = calls > 1
                 && Timer::due(tx, &id)?.is_some_and(|first| first.stored.failure.is_some());
             Ok((id, if has_failed { 1 } else { calls }))

@@ -1,7 +1,8 @@
 //! Timers and messages: calls that a procedure stores, and that the shard's leader makes later
 //! ([decision 74](../../../../../docs/decisions/0074-timers-and-messages.md)).
 //!
-//! Both belong to the user whose call stored them, and are that user's data. [`crate::tables::timer_keys`] has their keys.
+//! Both belong to the user whose call stored them, and are that user's data.
+//! [`crate::tables::timer_keys`] has their keys.
 //!
 //! ```text
 //! set, send ─► waiting ─► Timer::due ─► Timer::remove, and the handler's writes: one transaction, so they take effect once
@@ -10,7 +11,8 @@
 //! ```
 //!
 //! Invariants:
-//! - The due index has one entry for each record with a due time. Of a queue of messages, only the first one can have a due time.
+//! - The due index has one entry for each record with a due time. Of a queue of messages, only the
+//!   first one can have a due time.
 //! - No entry of the shard's slots is due before [`crate::ShardHead::next_timer_ms`].
 //! - Storing and running read only single keys, so they also work for a user of another shard.
 
@@ -36,8 +38,8 @@ use crate::{Savepoint, Transaction};
 pub const USER_COUNT_MAX: u64 = 100_000;
 /// Maximum total size of their names, keys, procedures and values, in bytes.
 pub const USER_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of undelivered messages from one user to another, and their size. A receiver whose handler fails, perhaps on purpose,
-/// thus takes only a part of what the sender may have.
+/// Maximum number of undelivered messages from one user to another, and their size. A receiver
+/// whose handler fails, perhaps on purpose, thus takes only a part of what the sender may have.
 pub const QUEUE_COUNT_MAX: u64 = 10_000;
 /// See [`QUEUE_COUNT_MAX`].
 pub const QUEUE_BYTES_MAX: u64 = 8 << 20;
@@ -75,10 +77,12 @@ impl HandlerCall {
     }
 }
 
-/// Sets a timer for the user of the call's key, in place of one with the same name. A time in the past stands for now.
+/// Sets a timer for the user of the call's key, in place of one with the same name. A time in the
+/// past stands for now.
 ///
 /// # Errors
-/// INVALID_FIELD for the name, TIMERS_FULL, WRITE_SET_TOO_LARGE, READ_ONLY. Nothing has changed then.
+/// INVALID_FIELD for the name, TIMERS_FULL, WRITE_SET_TOO_LARGE, READ_ONLY. Nothing has changed
+/// then.
 pub fn set(
     tx: &mut Transaction<'_>,
     name: Bytes,
@@ -103,7 +107,8 @@ pub fn cancel(tx: &mut Transaction<'_>, key: &Bytes, name: Bytes) -> Result<bool
     Ok(timer.map(|timer| timer.remove(tx)).transpose()?.is_some())
 }
 
-/// Stores a message from the user of `sender_key` to the user of the call's key, behind the earlier ones between the two.
+/// Stores a message from the user of `sender_key` to the user of the call's key, behind the earlier
+/// ones between the two.
 ///
 /// # Errors
 /// TIMERS_FULL, WRITE_SET_TOO_LARGE, READ_ONLY. Nothing has changed then.
@@ -153,7 +158,8 @@ pub fn send(
     Ok(())
 }
 
-/// Returns the timers and messages that were stored after a savepoint, and the ids of those that were deleted.
+/// Returns the timers and messages that were stored after a savepoint, and the ids of those that
+/// were deleted.
 ///
 /// # Errors
 /// INTERNAL if a record is unreadable.
@@ -208,7 +214,8 @@ pub fn check_change(request: &ChangeTimersRequest) -> Result<(), Failure> {
     }
 }
 
-/// Retries or drops those of the request's timers and messages that belong to the user. Returns how many it has changed.
+/// Retries or drops those of the request's timers and messages that belong to the user. Returns how
+/// many it has changed.
 ///
 /// # Errors
 /// INTERNAL if the state is unreadable.

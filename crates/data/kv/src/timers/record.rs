@@ -1,4 +1,5 @@
-//! One stored timer or message. Each change keeps the due index, the message's queue and the user's sums in step with it.
+//! One stored timer or message. Each change keeps the due index, the message's queue and the user's
+//! sums in step with it.
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{
@@ -15,7 +16,8 @@ use crate::{Transaction, effect};
 /// The pause after the first failure. It doubles with each further one.
 const BACKOFF_MIN_MS: u64 = 1000;
 const BACKOFF_MAX_MS: u64 = 60 * 60 * 1000;
-/// The longest pause after an attempt that does not count. It grows with the delay, since each attempt writes the record again.
+/// The longest pause after an attempt that does not count. It grows with the delay, since each
+/// attempt writes the record again.
 const POSTPONED_MAX_MS: u64 = 60 * 1000;
 /// Maximum length of a failure's message that a record keeps, in bytes.
 const MESSAGE_BYTES_MAX: usize = 256;
@@ -40,7 +42,8 @@ pub(super) fn read<M: Message + Default>(
     tx.read(Table::Sql, key)?.map(decode).transpose()
 }
 
-/// Writes or removes a record regardless of the limit, so that nothing fails after an operation's first write.
+/// Writes or removes a record regardless of the limit, so that nothing fails after an operation's
+/// first write.
 pub(super) fn write(tx: &mut Transaction<'_>, key: Bytes, record: Option<impl Message>) {
     tx.write_unlimited(
         Table::Sql,
@@ -79,7 +82,8 @@ impl Timer {
         }
     }
 
-    /// Returns the call of its handler, whose arguments are the key, the value, and the timer's name or the message's sender.
+    /// Returns the call of its handler, whose arguments are the key, the value, and the timer's
+    /// name or the message's sender.
     ///
     /// # Errors
     /// INTERNAL if the value is unreadable.
@@ -199,7 +203,8 @@ impl Timer {
         Ok(())
     }
 
-    /// Records a failure, and chooses the time of the next attempt. A failure that passes by itself does not count as an attempt.
+    /// Records a failure, and chooses the time of the next attempt. A failure that passes by itself
+    /// does not count as an attempt.
     pub fn fail(mut self, tx: &mut Transaction<'_>, mut failure: Failure) -> TimerOutcome {
         let counts = matches!(failure.advice(), Advice::FixRequest | Advice::Report);
         self.stored.attempts += u32::from(counts);
@@ -331,7 +336,8 @@ pub(super) fn queue_of(
     }
 }
 
-/// Returns the effects that set a restored timer or message aside. One that has failed for good stays as it is.
+/// Returns the effects that set a restored timer or message aside. One that has failed for good
+/// stays as it is.
 ///
 /// # Errors
 /// INTERNAL if the record is unreadable.

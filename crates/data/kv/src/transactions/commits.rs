@@ -4,7 +4,8 @@
 //! | --- | --- |
 //! | `commit/` + the transaction's id, big-endian | `StoredCommit` |
 //!
-//! A shard that is split off inherits its parent's records. Their home slot shows that they are not its own.
+//! A shard that is split off inherits its parent's records. Their home slot shows that they are not
+//! its own.
 
 use std::ops::ControlFlow;
 

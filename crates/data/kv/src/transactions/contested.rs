@@ -10,8 +10,9 @@ use crate::tables::database_keys::database_of_entry;
 
 /// The databases that a transaction has asked for in vain.
 ///
-/// A transaction that has locked a user cannot wait for that user's database, since the SQL transaction there needs the user to commit. So
-/// later attempts ask for these databases together with their users.
+/// A transaction that has locked a user cannot wait for that user's database, since the SQL
+/// transaction there needs the user to commit. So later attempts ask for these databases together
+/// with their users.
 #[derive(Default)]
 pub struct Contested {
     entry_keys: BTreeSet<Bytes>,
@@ -20,7 +21,8 @@ pub struct Contested {
 impl Contested {
     /// Notes a Lock that has lost, and returns the one with which the next attempt begins.
     pub fn retry(&mut self, mut lost: Lock) -> Lock {
-        // It may read the data of users that an earlier round has locked. Those locks are gone, and no value may be read without one.
+        // It may read the data of users that an earlier round has locked. Those locks are gone, and
+        // no value may be read without one.
         let mut users: BTreeSet<Bytes> = lost.users.iter().cloned().collect();
         for read in &lost.reads {
             users.extend(user_of(read));

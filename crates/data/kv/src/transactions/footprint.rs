@@ -16,7 +16,8 @@ use crate::tables::timer_keys::is_timer_entry;
 pub struct Footprint {
     /// The names under which the users are locked.
     pub users: BTreeSet<Bytes>,
-    /// Whether it reads a range of keys. A user's keys may lie anywhere, so that concerns all users.
+    /// Whether it reads a range of keys. A user's keys may lie anywhere, so that concerns all
+    /// users.
     pub has_range: bool,
 }
 
@@ -64,8 +65,9 @@ impl Footprint {
     }
 }
 
-/// Returns the name under which a user's databases are locked. It is the user's own, unless that has a closing brace, which ends the hash
-/// tag early. The slot of a lock's name is always that of the locked data.
+/// Returns the name under which a user's databases are locked. It is the user's own, unless that
+/// has a closing brace, which ends the hash tag early. The slot of a lock's name is always that of
+/// the locked data.
 pub fn lock_name_of_user(user: &[u8]) -> Cow<'_, [u8]> {
     match user.contains(&b'}') {
         true => routing_key(&key_of_user(user)).to_vec().into(),
@@ -90,7 +92,8 @@ pub(super) fn lock_name(table: Table, key: &[u8]) -> Option<Cow<'_, [u8]>> {
     })
 }
 
-/// Returns the user of all keys with `start <= key < end`, if they all begin with the same complete hash tag.
+/// Returns the user of all keys with `start <= key < end`, if they all begin with the same complete
+/// hash tag.
 pub(super) fn only_user<'k>(start: &'k [u8], end: Option<&[u8]>) -> Option<&'k [u8]> {
     let user = Some(routing_key(start)).filter(|user| user.len() < start.len())?;
     let close = start.iter().position(|byte| *byte == b'{')? + 1 + user.len();

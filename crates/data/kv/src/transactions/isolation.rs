@@ -27,7 +27,8 @@ const BLOCKED_USERS_MAX: usize = 1024;
 pub struct Boundary {
     /// The shard's slots.
     pub slots: SlotRange,
-    /// Whether the cluster's feature level allows transactions across shards. If not, a scan sees only this shard.
+    /// Whether the cluster's feature level allows transactions across shards. If not, a scan sees
+    /// only this shard.
     pub is_open: bool,
 }
 
@@ -60,8 +61,9 @@ pub enum Interruption {
     Incomplete(Needs),
 }
 
-/// Passes reads on to the shard's own state or to [`RemoteData`], and notes the locks that they meet and the data that they miss. A key
-/// that is missed reads as absent, so that one run finds many.
+/// Passes reads on to the shard's own state or to [`RemoteData`], and notes the locks that they
+/// meet and the data that they miss. A key that is missed reads as absent, so that one run finds
+/// many.
 pub struct Isolation<'v> {
     local: &'v dyn View,
     buckets: u64,
@@ -69,7 +71,8 @@ pub struct Isolation<'v> {
     now_ms: u64,
     boundary: Boundary,
     scope: Scope<'v>,
-    /// The user of the request's first key. Most of its keys have this one, and need no further check.
+    /// The user of the request's first key. Most of its keys have this one, and need no further
+    /// check.
     home_user: &'v [u8],
     remote: Option<&'v RemoteData>,
     is_discarded: Cell<bool>,
@@ -84,7 +87,8 @@ struct Notes {
 }
 
 impl<'v> Isolation<'v> {
-    /// Creates the view for one run of a request. The shard must have the first key or database of `scope`.
+    /// Creates the view for one run of a request. The shard must have the first key or database of
+    /// `scope`.
     #[inline]
     pub fn new(
         local: &'v dyn View,
@@ -119,7 +123,8 @@ impl<'v> Isolation<'v> {
         }
     }
 
-    /// Returns why the run is discarded, if it is. What it needs includes all keys and databases that the request names.
+    /// Returns why the run is discarded, if it is. What it needs includes all keys and databases
+    /// that the request names.
     pub fn take_interruption(&self) -> Option<Interruption> {
         if !self.is_discarded() {
             return None;
@@ -236,8 +241,8 @@ impl<'v> Isolation<'v> {
         })
     }
 
-    /// Checks this shard's locks for a scan. Returns the slots of other shards that it needs, each with the one user that it needs there,
-    /// or with an empty name.
+    /// Checks this shard's locks for a scan. Returns the slots of other shards that it needs, each
+    /// with the one user that it needs there, or with an empty name.
     fn begin_scan<'u>(
         &self,
         reach: Reach<'u>,
@@ -280,7 +285,8 @@ impl<'v> Isolation<'v> {
         })
     }
 
-    /// Visits the pairs as far as they are known for all these slots, and notes the rest as missed. Of this shard, it only visits keys.
+    /// Visits the pairs as far as they are known for all these slots, and notes the rest as missed.
+    /// Of this shard, it only visits keys.
     fn scan_known(
         &self,
         table: Table,
@@ -421,7 +427,8 @@ impl IsolatedView for Isolation<'_> {
         };
         if self.is_remote_user(&user) {
             if !self.has_locked(&user) {
-                // The next run may read the key. A database that read as absent writes pages that it would never read.
+                // The next run may read the key. A database that read as absent writes pages that
+                // it would never read.
                 self.miss(&user, Some((table, key)).filter(|_| table == Table::Data));
             } else if table == Table::Data
                 && self

@@ -5,8 +5,9 @@
 //! | `locks/` + 0 to 62 | `StoredLocks`: the locks on users whose slot leaves this remainder |
 //! | `locks/` + 63 | `StoredLocks`: the locks on ranges |
 //!
-//! [`ShardHead::lock_buckets`](crate::ShardHead::lock_buckets) has a bit for each bucket that exists. Most keys therefore need no lookup
-//! even while the shard has locks, and all locks can be listed without a scan.
+//! [`ShardHead::lock_buckets`](crate::ShardHead::lock_buckets) has a bit for each bucket that
+//! exists. Most keys therefore need no lookup even while the shard has locks, and all locks can be
+//! listed without a scan.
 
 use bytes::Bytes;
 use cirrus_proto::Failure;

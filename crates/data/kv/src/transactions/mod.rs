@@ -11,8 +11,10 @@
 //!
 //! Invariants:
 //! - A run that has met a lock, or has missed data of another shard, has no effects.
-//! - A lock on a user is exclusive. A lock on a range only keeps writers out: its holder locks each user that it writes.
-//! - Only a Release drops a lock, and it applies its writes only if it finds a lock with one of its tokens.
+//! - A lock on a user is exclusive. A lock on a range only keeps writers out: its holder locks each
+//!   user that it writes.
+//! - Only a Release drops a lock, and it applies its writes only if it finds a lock with one of its
+//!   tokens.
 
 pub mod commits;
 mod contested;

@@ -46,7 +46,8 @@ impl Needs {
         }
     }
 
-    /// Its user must have been added before, unless it is locked already. Once there is no room for a user, there is none for its keys.
+    /// Its user must have been added before, unless it is locked already. Once there is no room for
+    /// a user, there is none for its keys.
     pub(super) fn add_key(&mut self, table: Table, key: &[u8]) {
         let entry = (table, Bytes::copy_from_slice(key));
         if !self.keys.contains(&entry) && self.has_room(key.len()) {

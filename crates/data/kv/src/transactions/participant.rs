@@ -19,7 +19,8 @@ use crate::tables::database_keys::{database_of_entry, database_of_page, page_key
 use crate::tables::owner_of;
 use crate::{Transaction, effect, restoring};
 
-/// A database's entry comes with this much of its first pages, in bytes, and a page with this much of the following ones.
+/// A database's entry comes with this much of its first pages, in bytes, and a page with this much
+/// of the following ones.
 const FIRST_PAGES_BYTES: usize = 64 << 10;
 const NEXT_PAGES_BYTES: usize = 256 << 10;
 /// A collection's page comes with the others in its block of this many.
@@ -28,8 +29,8 @@ const COLLECTION_PAGES: u64 = 64;
 const RANGE_BYTES: usize = 512 << 10;
 const VISITED_BYTES_MAX: usize = 16 << 20;
 
-/// Stores a lock, and reads what it asks for, as far as `read_bytes_max` allows. The caller has checked that no other lock is in the way,
-/// and fills in what is known about the users.
+/// Stores a lock, and reads what it asks for, as far as `read_bytes_max` allows. The caller has
+/// checked that no other lock is in the way, and fills in what is known about the users.
 pub fn lock(command: &Lock, token: u64, tx: &mut Transaction<'_>) -> Result<Locked, Failure> {
     let stored = StoredLock {
         transaction_id: command.transaction_id,
@@ -210,8 +211,8 @@ impl Reader<'_, '_> {
     }
 }
 
-/// Drops a transaction's locks, and applies its writes if it has locked with one of the command's tokens. `open` unseals a write, and
-/// returns `None` if its user was erased.
+/// Drops a transaction's locks, and applies its writes if it has locked with one of the command's
+/// tokens. `open` unseals a write, and returns `None` if its user was erased.
 pub fn release(
     command: &Release,
     open: impl Fn(&Effect) -> Result<Option<Effect>, Failure>,

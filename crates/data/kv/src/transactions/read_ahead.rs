@@ -1,8 +1,10 @@
 //! Guesses what a loop over a call's users will read.
 //!
-//! A loop such as `kv.put(key, kv.get(key) - 10)` raises an error at the first key that reads as missing, so each run finds only one more.
-//! If the same key was needed for other users of the call, it is therefore fetched for as many further ones. The runs then grow with the
-//! logarithm of the number of users, and at most half of what is fetched is wasted. These users are locked in any case.
+//! A loop such as `kv.put(key, kv.get(key) - 10)` raises an error at the first key that reads as
+//! missing, so each run finds only one more. If the same key was needed for other users of the
+//! call, it is therefore fetched for as many further ones. The runs then grow with the logarithm of
+//! the number of users, and at most half of what is fetched is wasted. These users are locked in
+//! any case.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +19,8 @@ use crate::tables::{DatabaseId, database_keys};
 /// A run that has missed more keys than this gets on by itself.
 const MISSED_MAX: usize = 8;
 
-/// Returns further entries to fetch, each with its user. `users` are those that the request names in other shards, in its order.
+/// Returns further entries to fetch, each with its user. `users` are those that the request names
+/// in other shards, in its order.
 pub(super) fn guess<'u>(
     needs: &Needs,
     users: impl Iterator<Item = &'u [u8]>,

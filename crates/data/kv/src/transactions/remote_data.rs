@@ -13,12 +13,14 @@ use crate::effect;
 use crate::state::isolated::Replay;
 use crate::state::per_table::{PerTable, range};
 
-/// The answers to a transaction's Locks. Nobody else can change this data until the locks are released.
+/// The answers to a transaction's Locks. Nobody else can change this data until the locks are
+/// released.
 #[derive(Clone, Debug, Default)]
 pub struct RemoteData {
     /// What each run gets.
     pub replay: Replay,
-    /// Set once the transaction has exceeded a limit. Its procedure then fails with this, so that the command can record the failure.
+    /// Set once the transaction has exceeded a limit. Its procedure then fails with this, so that
+    /// the command can record the failure.
     pub refusal: Option<Failure>,
     receipts: Vec<LockReceipt>,
     locked: BTreeSet<Bytes>,
@@ -72,7 +74,8 @@ impl RemoteData {
         self.users.values()
     }
 
-    /// Returns the highest revision that one of the shards had. No locked value has a higher version.
+    /// Returns the highest revision that one of the shards had. No locked value has a higher
+    /// version.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -98,7 +101,8 @@ impl RemoteData {
         })
     }
 
-    /// Finds a range that has this key, for a user or, if the name is empty, for all users in a slot.
+    /// Finds a range that has this key, for a user or, if the name is empty, for all users in a
+    /// slot.
     fn range_at(&self, table: Table, key: &[u8], slot: u32, user: &[u8]) -> Option<&RemoteRead> {
         self.ranges.iter().rev().find(|read| {
             read.table() == table
@@ -110,7 +114,8 @@ impl RemoteData {
         })
     }
 
-    /// Returns the first key from `start` on about which nothing is known in one of these slots; `None` if all keys are known.
+    /// Returns the first key from `start` on about which nothing is known in one of these slots;
+    /// `None` if all keys are known.
     pub(super) fn first_unknown(
         &self,
         table: Table,

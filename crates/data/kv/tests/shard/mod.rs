@@ -26,7 +26,8 @@ pub struct Shard {
     pub view: MemoryView,
     pub limits: Limits,
     pub now_ms: u64,
-    /// Number of evaluated commands. Repeated requests do not count, since they get their stored replies.
+    /// Number of evaluated commands. Repeated requests do not count, since they get their stored
+    /// replies.
     pub evaluated: usize,
     /// The effects of the last command.
     pub effects: Vec<Effect>,
@@ -114,7 +115,8 @@ impl Shard {
             .then(|| String::from_utf8(response.value.to_vec()).unwrap())
     }
 
-    /// Checks that the expiry index contains exactly the values with an expiry, and that the head counts them correctly.
+    /// Checks that the expiry index contains exactly the values with an expiry, and that the head
+    /// counts them correctly.
     fn check_expiry_index(&self) {
         let mut expected = Vec::new();
         for (key, stored) in pairs(&self.view, Table::Data) {

@@ -2,7 +2,8 @@
 
 use super::shard::{Shard, answers, misuses};
 
-/// Runs each expression. Expressions can use `hex`, which encodes a string, and `list`, which joins an array.
+/// Runs each expression. Expressions can use `hex`, which encodes a string, and `list`, which joins
+/// an array.
 fn with_output(cases: &[(&str, &str)]) {
     let mut shard = Shard::new();
     for (expression, expected) in cases {

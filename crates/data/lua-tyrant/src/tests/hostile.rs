@@ -1,4 +1,5 @@
-//! Tests scripts that try to block the shard or exhaust the node's memory through Tokyo Tyrant's functions.
+//! Tests scripts that try to block the shard or exhaust the node's memory through Tokyo Tyrant's
+//! functions.
 
 use std::time::{Duration, Instant};
 
@@ -6,8 +7,8 @@ use cirrus_proto::Reason;
 
 use super::shard::{Shard, failed};
 
-/// Maximum time for a call with 100 ms of CPU time and one second of elapsed time. It is generous, since the machine may be busy with other
-/// tests.
+/// Maximum time for a call with 100 ms of CPU time and one second of elapsed time. It is generous,
+/// since the machine may be busy with other tests.
 const BOUND: Duration = Duration::from_secs(60);
 
 fn each_fails(reasons: &[Reason], bodies: &[&str]) {
@@ -124,7 +125,8 @@ fn bombs_are_stopped_by_the_calls_memory() {
 #[test]
 fn a_small_bomb_is_stopped_as_it_grows() {
     let mut shard = Shard::hurried();
-    // 100 MB of zeros, compressed to about 100 kB. They are created here, so that the call can use all its time for decoding.
+    // 100 MB of zeros, compressed to about 100 kB. They are created here, so that the call can use
+    // all its time for decoding.
     for (mode, data) in [
         ("~gzip", zeros_in_gzip()),
         ("~deflate", zeros_in_zlib()),

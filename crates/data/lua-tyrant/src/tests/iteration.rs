@@ -1,4 +1,5 @@
-//! Tests Tokyo Tyrant's functions that iterate over the shard's keys or take callbacks, and its stash.
+//! Tests Tokyo Tyrant's functions that iterate over the shard's keys or take callbacks, and its
+//! stash.
 
 use cirrus_proto::Reason;
 use cirrus_proto::limits::Limits;

@@ -1,4 +1,5 @@
-//! Tests the shipped library `lightcloud`, which implements LightCloud's operations without its bugs.
+//! Tests the shipped library `lightcloud`, which implements LightCloud's operations without its
+//! bugs.
 
 use bytes::Bytes;
 use cirrus_lua::Arguments;
@@ -36,8 +37,8 @@ impl Cloud {
         );
     }
 
-    /// Checks that a call fails with this message, and with this status code. If the procedure chose no code, `code` is the failure's
-    /// reason.
+    /// Checks that a call fails with this message, and with this status code. If the procedure
+    /// chose no code, `code` is the failure's reason.
     #[track_caller]
     fn refuses(&mut self, function: &str, arguments: &[LuaValue], code: &str, message: &str) {
         let failure = self.call(function, arguments).unwrap_err();
@@ -154,7 +155,8 @@ fn a_single_element_needs_no_list() {
     cloud.gives("list_get", &[], list(["5"]));
 }
 
-/// LightCloud joined lists with `~`, so a value that contained this character was split into several.
+/// LightCloud joined lists with `~`, so a value that contained this character was split into
+/// several.
 #[test]
 fn elements_hold_any_bytes() {
     let mut cloud = Cloud::new();
@@ -363,7 +365,8 @@ fn what_is_no_list_and_no_counter_is_told_apart_from_none() {
     cloud.refuses("counter_incr", &[], "NOT_A_NUMBER", "");
 }
 
-/// If a key cannot be reached, for example because it is in another shard, the call must fail, and not treat the key as missing.
+/// If a key cannot be reached, for example because it is in another shard, the call must fail, and
+/// not treat the key as missing.
 #[test]
 fn a_key_that_cannot_be_reached_is_no_missing_key() {
     let mut cloud = Cloud::new();
@@ -392,7 +395,8 @@ fn values_lists_and_counters_of_one_name_do_not_meet() {
     cloud.gives("day_get", &[], counts([("1970-01-01", 7)]));
 }
 
-/// All keys for a name must be in the shard of the call's key, and different names must never share a key.
+/// All keys for a name must be in the shard of the call's key, and different names must never share
+/// a key.
 #[test]
 fn keys_stay_in_the_calls_shard_and_apart() {
     let mut cloud = Cloud::new();

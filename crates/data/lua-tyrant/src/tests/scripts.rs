@@ -1,4 +1,5 @@
-//! Tests complete scripts in the style of those that came with Tokyo Tyrant and LightCloud, without changes for Cirrus.
+//! Tests complete scripts in the style of those that came with Tokyo Tyrant and LightCloud, without
+//! changes for Cirrus.
 
 use super::shard::Shard;
 

@@ -9,8 +9,9 @@
 //! | `crypto.hex_encode(s)`, `hex_decode(text)` | encoded in lowercase; decoded from either case |
 //! | `uuid()` | a random UUID, version 4, from the operating system's generator; in tests, from the test's seed |
 //!
-//! All functions accept strings and numbers. Decoding accepts only text that encoding could have produced, except that hex may also be
-//! uppercase. Use SHA-1 and MD5 only for compatibility, since neither is secure.
+//! All functions accept strings and numbers. Decoding accepts only text that encoding could have
+//! produced, except that hex may also be uppercase. Use SHA-1 and MD5 only for compatibility, since
+//! neither is secure.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -108,8 +109,8 @@ fn digest<D: Digest>(
 fn hmac_sha256(context: &Context, lua: &Lua, arguments: &[Value]) -> Result<Returned, Raised> {
     let key = expect_text(lua, "key", &arguments[0])?;
     let bytes = expect_text(lua, "the message", &arguments[1])?;
-    // HMAC replaces a key that is longer than a block with its digest. Compute this digest here, in pieces, to check the CPU time in
-    // between.
+    // HMAC replaces a key that is longer than a block with its digest. Compute this digest here, in
+    // pieces, to check the CPU time in between.
     let key = if key.len() > 64 {
         let mut digest = Sha256::new();
         in_pieces(context.budget(), &key, |piece| digest.update(piece))?;

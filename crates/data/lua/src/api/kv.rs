@@ -14,17 +14,20 @@
 //! | `kv.scan(start, {stop=[, from=, limit=]})` | the same for `start <= key < stop` |
 //! | `now()` | the shard's time, in milliseconds since 1970; it never goes backwards |
 //!
-//! Keys and values may be strings or numbers. A failure raises an error whose text begins with the reason, as in `KEY_TOO_LARGE: …`.
-//! `pcall` can catch it.
+//! Keys and values may be strings or numbers. A failure raises an error whose text begins with the
+//! reason, as in `KEY_TOO_LARGE: …`. `pcall` can catch it.
 //!
-//! `kv.incr` adds signed 64-bit numbers, like `KeyValue.Increment` in the gRPC API. A Lua number is a double, which is only exact up to
-//! 2^53, so a larger sum is returned as decimal text. A delta may also be text. Versions are returned and accepted in the same two forms.
+//! `kv.incr` adds signed 64-bit numbers, like `KeyValue.Increment` in the gRPC API. A Lua number is
+//! a double, which is only exact up to 2^53, so a larger sum is returned as decimal text. A delta
+//! may also be text. Versions are returned and accepted in the same two forms.
 //!
-//! A value that is stored without `ttl_ms` never expires, even if the previous value would have. Only `kv.append` and `kv.incr` keep the
-//! previous expiry. The condition `if_version = 0` holds if there is no value, since `kv.version` returns 0 for a missing value.
+//! A value that is stored without `ttl_ms` never expires, even if the previous value would have.
+//! Only `kv.append` and `kv.incr` keep the previous expiry. The condition `if_version = 0` holds if
+//! there is no value, since `kv.version` returns 0 for a missing value.
 //!
-//! `kv.scan` sees the keys of all shards. It returns at most `limit` pairs, and never more pairs or bytes than fit in the node's
-//! scan page. If pairs remain, the second result is the key to pass as `from` to continue; otherwise it is nil.
+//! `kv.scan` sees the keys of all shards. It returns at most `limit` pairs, and never more pairs or
+//! bytes than fit in the node's scan page. If pairs remain, the second result is the key to pass as
+//! `from` to continue; otherwise it is nil.
 
 use bytes::Bytes;
 use cirrus_proto::internal::v1::{Command, command, reply};
@@ -312,7 +315,8 @@ impl StoredAs {
     }
 }
 
-/// Returns a call's options by name. The caller must refuse unknown names, since a misspelt `ttl_ms` would otherwise keep a value forever.
+/// Returns a call's options by name. The caller must refuse unknown names, since a misspelt
+/// `ttl_ms` would otherwise keep a value forever.
 pub(super) fn options(table: Option<&Value>) -> Result<Vec<(String, Value)>, Raised> {
     /// Maximum number of options to read, which is more than any operation has.
     const OPTIONS_MAX: usize = 8;

@@ -1,7 +1,8 @@
 //! `log.*` and `print`: write lines to the node's log, and to clients that follow it.
 //!
-//! `log.debug(…)`, `log.info(…)`, `log.warn(…)` and `log.error(…)` write one line each. `log(…)` and `print(…)` write one line at the level
-//! `info`. A line consists of the arguments, separated by spaces, up to 1 KiB. A call can write up to 100 lines.
+//! `log.debug(…)`, `log.info(…)`, `log.warn(…)` and `log.error(…)` write one line each. `log(…)`
+//! and `print(…)` write one line at the level `info`. A line consists of the arguments, separated
+//! by spaces, up to 1 KiB. A call can write up to 100 lines.
 
 use mlua::{Lua, Value};
 
@@ -89,8 +90,8 @@ pub fn write(
     one(None)
 }
 
-/// Formats the arguments as one line: strings, numbers, booleans and nil by their value, and anything else by its type. Does not call
-/// `__tostring`, since logging should not run scripts.
+/// Formats the arguments as one line: strings, numbers, booleans and nil by their value, and
+/// anything else by its type. Does not call `__tostring`, since logging should not run scripts.
 fn line(lua: &Lua, arguments: &[Value]) -> mlua::Result<Vec<u8>> {
     let mut line = Vec::new();
     for (index, argument) in arguments.iter().enumerate() {

@@ -1,9 +1,9 @@
-//! The functions that procedures can call: the modern ones ([`kv`], [`sql`], [`log`]), those of an [`extension`], and functions that do
-//! not access keys ([`pure`]).
+//! The functions that procedures can call: the modern ones ([`kv`], [`sql`], [`log`]), those of an
+//! [`extension`], and functions that do not access keys ([`pure`]).
 //!
-//! The first two groups are lists of [`Operation`]s. Each virtual machine binds every operation to a Lua function once. While a call runs,
-//! the operations use its [`Access`] to the shard. Every operation checks its number of arguments, and that the call may use each
-//! key.
+//! The first two groups are lists of [`Operation`]s. Each virtual machine binds every operation to
+//! a Lua function once. While a call runs, the operations use its [`Access`] to the shard. Every
+//! operation checks its number of arguments, and that the call may use each key.
 
 mod crypto;
 pub(crate) mod extension;
@@ -59,15 +59,16 @@ pub struct Access<'a, 'v> {
     pub environment: Option<Table>,
     /// The clock and the random numbers: the node's, or simulated ones in a test.
     pub platform: Platform,
-    /// The last failure that an operation raised, and its text as the script saw it. If the call's final error message ends with this text,
-    /// the call fails with this failure's reason.
+    /// The last failure that an operation raised, and its text as the script saw it. If the call's
+    /// final error message ends with this text, the call fails with this failure's reason.
     pub(crate) raised: Option<(String, Failure)>,
     /// A failure of the node. The call fails with it, even if the script caught the error.
     pub(crate) fault: Option<Failure>,
     trace: Option<&'a Trace>,
     /// The line that the running operation has logged.
     logged: String,
-    /// For the trace: the database that the running operation uses, and a description of the statements. Only SQL operations set this.
+    /// For the trace: the database that the running operation uses, and a description of the
+    /// statements. Only SQL operations set this.
     described: Option<(Bytes, String)>,
 }
 
@@ -102,7 +103,8 @@ impl<'a, 'v> Access<'a, 'v> {
         }
     }
 
-    /// Checks that the call may change a key, and notes the change for the scans that are under way. Every write to a key begins here.
+    /// Checks that the call may change a key, and notes the change for the scans that are under
+    /// way. Every write to a key begins here.
     fn begin_write(&mut self, key: &[u8]) -> Result<(), Failure> {
         self.scope.check_write(key)?;
         self.state.note_write(key);
@@ -142,7 +144,8 @@ impl<'a, 'v> Access<'a, 'v> {
         self.transaction.delete(key)
     }
 
-    /// Visits the live pairs with `start <= key < end` in byte order, as long as `visit` returns true and the call has CPU time left.
+    /// Visits the live pairs with `start <= key < end` in byte order, as long as `visit` returns
+    /// true and the call has CPU time left.
     pub fn scan(
         &self,
         start: &[u8],
@@ -176,7 +179,8 @@ impl<'a, 'v> Access<'a, 'v> {
             .ok_or_else(|| Failure::internal("the runtime has the state of another extension"))
     }
 
-    /// Converts a key argument. Checks that the key is neither empty nor too long, and that the call may read it.
+    /// Converts a key argument. Checks that the key is neither empty nor too long, and that the
+    /// call may read it.
     pub fn key(&self, lua: &Lua, value: &Value) -> Result<Bytes, Raised> {
         let key = expect_text(lua, "key", value)?;
         let limit = self.transaction.limits().key_bytes;
@@ -192,7 +196,8 @@ impl<'a, 'v> Access<'a, 'v> {
         Ok(key)
     }
 
-    /// Runs one operation for the script. Returns three values: the error to raise, or nil, and the two results of the operation.
+    /// Runs one operation for the script. Returns three values: the error to raise, or nil, and the
+    /// two results of the operation.
     pub fn enter(
         &mut self,
         lua: &Lua,
@@ -235,7 +240,8 @@ impl<'a, 'v> Access<'a, 'v> {
             }
             Err(Raised::Failure(failure)) => {
                 let text = failure.to_string();
-                // These are failures of the node, not errors in the statement or key, so no script should continue after them.
+                // These are failures of the node, not errors in the statement or key, so no script
+                // should continue after them.
                 if matches!(failure.reason, Reason::Internal | Reason::NotReady) {
                     self.fault = Some(failure.clone());
                 }
@@ -256,7 +262,8 @@ impl<'a, 'v> Access<'a, 'v> {
     }
 }
 
-/// The "table" of operations that scripts cannot use. Only `prelude.luau` and an extension's own Lua code use them.
+/// The "table" of operations that scripts cannot use. Only `prelude.luau` and an extension's own
+/// Lua code use them.
 pub(crate) const INTERNAL: &str = "(internal)";
 
 /// The end of a range of argument counts that has no maximum.
@@ -268,7 +275,8 @@ pub struct Operation {
     pub(crate) table: Option<&'static str>,
     pub(crate) name: &'static str,
     pub(crate) arguments: RangeInclusive<usize>,
-    /// Number of values that it returns: 1 or 2. 0 marks an operation for `prelude.luau`, which returns the error to raise, or nil.
+    /// Number of values that it returns: 1 or 2. 0 marks an operation for `prelude.luau`, which
+    /// returns the error to raise, or nil.
     pub(crate) returns: u8,
     run: Run,
 }
@@ -411,8 +419,8 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     Some(end)
 }
 
-/// Fails if the CPU time is used up. Rust functions that may run for a long time must call this regularly, since Luau only interrupts Lua
-/// code.
+/// Fails if the CPU time is used up. Rust functions that may run for a long time must call this
+/// regularly, since Luau only interrupts Lua code.
 #[inline]
 pub fn check_budget(budget: &CpuBudget) -> mlua::Result<()> {
     if budget.is_exhausted() {
@@ -421,7 +429,8 @@ pub fn check_budget(budget: &CpuBudget) -> mlua::Result<()> {
     Ok(())
 }
 
-/// Number of bytes that are processed between two checks of the clock. MD5 takes about a tenth of a millisecond for them.
+/// Number of bytes that are processed between two checks of the clock. MD5 takes about a tenth of a
+/// millisecond for them.
 pub const PIECE_BYTES: usize = 64 * 1024;
 
 /// Passes bytes to `take` piece by piece, as long as the call has CPU time left.

@@ -1,7 +1,8 @@
-//! Functions that do not access keys: those of [`json`](super::json) and [`crypto`](super::crypto), and `sql.blob`. They are also available
-//! while a library loads.
+//! Functions that do not access keys: those of [`json`](super::json) and [`crypto`](super::crypto),
+//! and `sql.blob`. They are also available while a library loads.
 //!
-//! Each checks its number of arguments; those that process a lot of input also check the call's CPU time and memory limit.
+//! Each checks its number of arguments; those that process a lot of input also check the call's CPU
+//! time and memory limit.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use crate::vm::budget::CpuBudget;
 /// The name of [`Context::array`] in the virtual machine's registry.
 const ARRAY: &str = "json.array";
 
-/// The resources of the running call: its CPU time, the limit on its memory outside the heap (equal to the heap's limit), and the source of
-/// random numbers.
+/// The resources of the running call: its CPU time, the limit on its memory outside the heap (equal
+/// to the heap's limit), and the source of random numbers.
 pub(crate) struct Bounds {
     pub(crate) budget: Arc<CpuBudget>,
     pub(crate) memory_bytes: AtomicUsize,
@@ -33,7 +34,8 @@ pub struct Context {
     bounds: Arc<Bounds>,
     /// The metatable that marks a table as a JSON array.
     pub(crate) array: Table,
-    /// `place(table, key, digits)`: stores a 64-bit integer. mlua itself would convert it to a double.
+    /// `place(table, key, digits)`: stores a 64-bit integer. mlua itself would convert it to a
+    /// double.
     place: Function,
 }
 
@@ -54,7 +56,8 @@ impl Context {
         check_budget(self.budget())
     }
 
-    /// If `bytes` exceeds the call's memory limit, fails with the same error as an allocation in Luau.
+    /// If `bytes` exceeds the call's memory limit, fails with the same error as an allocation in
+    /// Luau.
     pub(super) fn check_memory(&self, bytes: usize) -> mlua::Result<()> {
         if bytes > self.bounds.memory_bytes.load(Relaxed) {
             return Err(mlua::Error::MemoryError(OUT_OF_MEMORY.to_owned()));
@@ -75,8 +78,8 @@ impl Context {
         }
     }
 
-    /// Runs a function for the script. Returns three values, of which at most one is not nil: the error to raise, the result, or the digits
-    /// of a result that is a 64-bit integer.
+    /// Runs a function for the script. Returns three values, of which at most one is not nil: the
+    /// error to raise, the result, or the digits of a result that is a 64-bit integer.
     fn enter(
         &self,
         function: &PureFunction,
@@ -131,8 +134,8 @@ pub enum Returned {
     Integer(i64),
 }
 
-/// Defines these functions. [`Context::enter`] runs them, and returns errors as values. `wrap` creates the functions that scripts call,
-/// which raise these errors.
+/// Defines these functions. [`Context::enter`] runs them, and returns errors as values. `wrap`
+/// creates the functions that scripts call, which raise these errors.
 pub(crate) fn install(
     lua: &Lua,
     globals: &Table,

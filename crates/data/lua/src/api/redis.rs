@@ -1,6 +1,8 @@
-//! `redis.call(command, …)`: Redis's commands in the call's transaction. Keys are those of `kv`, and results are as in Redis's scripts.
+//! `redis.call(command, …)`: Redis's commands in the call's transaction. Keys are those of `kv`,
+//! and results are as in Redis's scripts.
 //!
-//! `pcall` can catch Redis's errors. A limit or a missing right ends the call, since a collection may be half changed by then.
+//! `pcall` can catch Redis's errors. A limit or a missing right ends the call, since a collection
+//! may be half changed by then.
 
 use bytes::Bytes;
 use cirrus_proto::routing::{key_of_user, routing_key};

@@ -25,8 +25,8 @@ pub(crate) fn operations(extension: &Extension) -> impl Iterator<Item = &'static
     groups(extension).flatten()
 }
 
-/// Returns the functions that scripts can call and that check their number of arguments. Each comes with its table, its name, and the
-/// allowed numbers of arguments.
+/// Returns the functions that scripts can call and that check their number of arguments. Each comes
+/// with its table, its name, and the allowed numbers of arguments.
 pub fn signatures(
     extension: &Extension,
 ) -> impl Iterator<Item = (Option<&'static str>, &'static str, RangeInclusive<usize>)> {

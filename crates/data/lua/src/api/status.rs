@@ -1,19 +1,22 @@
-//! `error(code, message[, reason])`: fails the call with a gRPC status code that the procedure chooses.
+//! `error(code, message[, reason])`: fails the call with a gRPC status code that the procedure
+//! chooses.
 //!
-//! The caller gets `PROCEDURE_FAILED` with that code and the unchanged message. The metadata contains `code`, `line` and, if given,
-//! `procedure_reason`. `pcall` returns the text `library:line: CODE: message`. If the script raises that text again, the call fails in the
-//! same way.
+//! The caller gets `PROCEDURE_FAILED` with that code and the unchanged message. The metadata
+//! contains `code`, `line` and, if given, `procedure_reason`. `pcall` returns the text
+//! `library:line: CODE: message`. If the script raises that text again, the call fails in the same
+//! way.
 //!
-//! Only [codes](cirrus_proto::PROCEDURE_CODES) that describe the request are allowed. Others, such as `UNAVAILABLE`, describe the service.
-//! They could make a client retry the call, or alert an operator.
+//! Only [codes](cirrus_proto::PROCEDURE_CODES) that describe the request are allowed. Others, such
+//! as `UNAVAILABLE`, describe the service. They could make a client retry the call, or alert an
+//! operator.
 
 use cirrus_proto::{Failure, PROCEDURE_CODES, Reason, code_name};
 use mlua::{Lua, Value};
 
 use super::{Access, Answer, Operation, Raised, expect_text};
 
-/// Maximum length of a message, in bytes. It is below the limit for the text of any script's error, to leave room for the code and the
-/// position.
+/// Maximum length of a message, in bytes. It is below the limit for the text of any script's error,
+/// to leave room for the code and the position.
 const MESSAGE_BYTES: usize = 768;
 
 /// Maximum length of a reason, in bytes.

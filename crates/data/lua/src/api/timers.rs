@@ -1,4 +1,5 @@
-//! `timer.*` and `send`: store calls that the cluster makes later, as part of the running call's transaction.
+//! `timer.*` and `send`: store calls that the cluster makes later, as part of the running call's
+//! transaction.
 //!
 //! | call | result |
 //! | --- | --- |

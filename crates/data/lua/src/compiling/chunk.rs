@@ -1,8 +1,10 @@
-//! Parses the output of Luau's compiler as far as safepoints and lint need it: instructions, constants, lines and local variables.
+//! Parses the output of Luau's compiler as far as safepoints and lint need it: instructions,
+//! constants, lines and local variables.
 //!
-//! The layout is that of `BytecodeBuilder.cpp` and `Bytecode.h` in Luau. It is not stable, but this bytecode was compiled by the same
-//! process a moment ago. An unknown version of the layout is refused; a test compiles all of Luau's syntax, and fails if an update of Luau
-//! introduces a new version.
+//! The layout is that of `BytecodeBuilder.cpp` and `Bytecode.h` in Luau. It is not stable, but this
+//! bytecode was compiled by the same process a moment ago. An unknown version of the layout is
+//! refused; a test compiles all of Luau's syntax, and fails if an update of Luau introduces a new
+//! version.
 
 use std::ops::Range;
 
@@ -18,7 +20,8 @@ pub struct Unreadable;
 
 /// A compiled source.
 pub struct Chunk<'a> {
-    /// The source's functions, each after the functions that it contains. The last one is the source's top level.
+    /// The source's functions, each after the functions that it contains. The last one is the
+    /// source's top level.
     pub functions: Vec<Function<'a>>,
 }
 
@@ -235,8 +238,9 @@ fn read_constant<'a>(
     Ok(Constant::Other)
 }
 
-/// Reads the line of each word of code. It is the sum of two numbers: one for the word itself, and one for the span of words to which it
-/// belongs. Both are stored as differences: from the previous word's number, and from the previous span's.
+/// Reads the line of each word of code. It is the sum of two numbers: one for the word itself, and
+/// one for the span of words to which it belongs. Both are stored as differences: from the previous
+/// word's number, and from the previous span's.
 fn read_lines(reader: &mut Reader<'_>, count: usize) -> Result<Vec<u32>, Unreadable> {
     let span_bits = reader.byte()?;
     let mut offset = 0_u8;
@@ -299,7 +303,8 @@ impl<'a> Reader<'a> {
         Err(Unreadable)
     }
 
-    /// Reads the number of items that follow. Fails if there are fewer bytes left than items, since each item takes at least one byte.
+    /// Reads the number of items that follow. Fails if there are fewer bytes left than items, since
+    /// each item takes at least one byte.
     fn count(&mut self) -> Result<usize, Unreadable> {
         let count = self.number()?;
         if count > self.rest.len() {

@@ -1,13 +1,19 @@
-//! Compiles users' sources, and keeps the compiler's time and memory in proportion to their length where it can.
+//! Compiles users' sources, and keeps the compiler's time and memory in proportion to their length
+//! where it can.
 //!
-//! Luau's compiler cannot be interrupted, and a short source can keep it busy for seconds or fill the node's memory in three ways:
-//! - At optimisation level 2 it inlines functions, five levels deep. Cirrus never requests that level for users' sources, but a source can:
-//!   with a comment like `--!optimize 2`, which this module disables, or with the attribute `@native`, which it refuses.
-//! - From level 1 on it joins constants (`"a" .. "b"`) during compilation, into strings of up to 4 KiB. A source with more than
-//!   [`JOINS_MAX`] joins is compiled at level 0, so that the strings are joined at run time, within a call's limits.
-//! - From level 1 on it also hashes a constant string again at each use. Beyond [`HASHED_BYTES_MAX`], a source is compiled at level 0, too.
+//! Luau's compiler cannot be interrupted, and a short source can keep it busy for seconds or fill
+//! the node's memory in three ways:
+//! - At optimisation level 2 it inlines functions, five levels deep. Cirrus never requests that
+//!   level for users' sources, but a source can: with a comment like `--!optimize 2`, which this
+//!   module disables, or with the attribute `@native`, which it refuses.
+//! - From level 1 on it joins constants (`"a" .. "b"`) during compilation, into strings of up to
+//!   4 KiB. A source with more than [`JOINS_MAX`] joins is compiled at level 0, so that the strings
+//!   are joined at run time, within a call's limits.
+//! - From level 1 on it also hashes a constant string again at each use. Beyond
+//!   [`HASHED_BYTES_MAX`], a source is compiled at level 0, too.
 //!
-//! Names that were chosen to collide in the compiler's hash tables still take quadratic time. The watchdog of `cirrus-guarded-stack` ends that.
+//! Names that were chosen to collide in the compiler's hash tables still take quadratic time. The
+//! watchdog of `cirrus-guarded-stack` ends that.
 //!
 //! ```text
 //! source ─► shape.rs ─► Luau's compiler, on the large stack ─► chunk.rs ─► safepoints.rs ─► bytecode
@@ -23,15 +29,17 @@ use mlua::chunk::Compiler;
 pub use self::safepoints::Safepoints;
 use self::shape::{DEPTH_MAX, TooDeep};
 
-/// Maximum number of places in a source that may join strings during compilation. In total, they produce at most 4 MiB.
+/// Maximum number of places in a source that may join strings during compilation. In total, they
+/// produce at most 4 MiB.
 const JOINS_MAX: usize = 1024;
-/// Constants in strings with embedded expressions are joined whatever their size. They may produce this much at most.
+/// Constants in strings with embedded expressions are joined whatever their size. They may produce
+/// this much at most.
 const EMBEDDED_BYTES_MAX: usize = 16 << 20;
 /// Maximum length of a source's longest string, times the number of words that might name it.
 const HASHED_BYTES_MAX: usize = 256 << 20;
 
-/// Luau obeys comments such as `--!optimize 2` only before the first statement. Inserting this empty statement before the source's first
-/// line therefore disables them. It compiles to nothing.
+/// Luau obeys comments such as `--!optimize 2` only before the first statement. Inserting this
+/// empty statement before the source's first line therefore disables them. It compiles to nothing.
 const NO_DIRECTIVES: &[u8] = b"do end ";
 
 /// The compiler's settings.
@@ -43,7 +51,8 @@ pub struct Levels {
     pub safepoints: Safepoints,
 }
 
-/// Compiles a source to Luau's bytecode. Fails with a syntax error if Luau or this module refuses the source.
+/// Compiles a source to Luau's bytecode. Fails with a syntax error if Luau or this module refuses
+/// the source.
 pub fn bytecode(source: &[u8], levels: Levels) -> mlua::Result<Vec<u8>> {
     if let Some(place) = native_attribute(source) {
         return Err(refusal(
@@ -68,7 +77,8 @@ pub fn bytecode(source: &[u8], levels: Levels) -> mlua::Result<Vec<u8>> {
     } else {
         levels.optimization
     };
-    // Omit type information, since only native code would use it. Debug level 1 preserves the lines and names that errors contain.
+    // Omit type information, since only native code would use it. Debug level 1 preserves the lines
+    // and names that errors contain.
     let compiler = Compiler::new()
         .set_optimization_level(optimization)
         .set_debug_level(1)
@@ -97,7 +107,8 @@ fn has_directives(source: &[u8]) -> bool {
         .any(|directive| memmem::find(source, directive.as_bytes()).is_some())
 }
 
-/// Returns the position of the attribute `@native`, which can also be written as `@[native]`. Also finds it in strings and comments.
+/// Returns the position of the attribute `@native`, which can also be written as `@[native]`. Also
+/// finds it in strings and comments.
 fn native_attribute(source: &[u8]) -> Option<usize> {
     memmem::find(source, b"@native").or_else(|| {
         let list = memmem::find(source, b"@[")?;
@@ -114,7 +125,8 @@ fn joins(source: &[u8]) -> usize {
     operators + memchr::memchr_iter(b'`', source).count() / 2
 }
 
-/// Returns an upper bound on what embedded expressions can add: each begins with a brace, and may name a constant as long as the source.
+/// Returns an upper bound on what embedded expressions can add: each begins with a brace, and may
+/// name a constant as long as the source.
 fn embedded_bytes(source: &[u8]) -> usize {
     let Some((first, last)) = memchr::memchr(b'`', source).zip(memchr::memrchr(b'`', source))
     else {

@@ -1,17 +1,21 @@
 //! Adds safepoints to bytecode, so that code without loops or calls also ends when its time is up.
 //!
-//! Luau only checks the time at calls, returns and loops. But one instruction can compare or copy megabytes, and a function can have tens
-//! of thousands of them. This module follows all paths through a function, and inserts a safepoint wherever one has gone too far without.
-//! A safepoint is a long jump to the next instruction, since Luau checks the time at long jumps. Most functions need none.
+//! Luau only checks the time at calls, returns and loops. But one instruction can compare or copy
+//! megabytes, and a function can have tens of thousands of them. This module follows all paths
+//! through a function, and inserts a safepoint wherever one has gone too far without. A safepoint
+//! is a long jump to the next instruction, since Luau checks the time at long jumps. Most functions
+//! need none.
 
 use super::chunk::{Chunk, Function, Unreadable};
 
 /// How often code checks its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Safepoints {
-    /// At least once in 16 slow instructions of a function. For libraries, whose ordinary calls should not pay for it.
+    /// At least once in 16 slow instructions of a function. For libraries, whose ordinary calls
+    /// should not pay for it.
     Sparse,
-    /// At least once in 4, also across metamethods and caught errors, which enter and leave functions without a check. For scripts.
+    /// At least once in 4, also across metamethods and caught errors, which enter and leave
+    /// functions without a check. For scripts.
     Dense,
 }
 
@@ -36,7 +40,8 @@ impl Safepoints {
     }
 }
 
-/// The numbers of `LuauOpcode` in Luau's `Bytecode.h`. A range of them is named by its first and its last.
+/// The numbers of `LuauOpcode` in Luau's `Bytecode.h`. A range of them is named by its first and
+/// its last.
 mod op {
     pub(super) const LOADB: u8 = 3;
     pub(super) const GETGLOBAL: u8 = 7;
@@ -85,7 +90,8 @@ mod op {
     pub(super) const IDIVK: u8 = 82;
 }
 
-/// A word of code becomes at most four: a safepoint, a trampoline of two, and itself. Longer jumps may then no longer fit into 16 bits.
+/// A word of code becomes at most four: a safepoint, a trampoline of two, and itself. Longer jumps
+/// may then no longer fit into 16 bits.
 const SHORT_JUMP_WORDS_MAX: usize = i16::MAX as usize / 4 - 2;
 const LONG_JUMP_WORDS_MAX: usize = (1 << 23) - 1;
 
@@ -93,7 +99,8 @@ const LONG_JUMP_WORDS_MAX: usize = (1 << 23) - 1;
 #[derive(Clone, Copy)]
 enum Jump {
     None,
-    /// Skips a few instructions, which must stay together. A built-in function skips the call that it replaces, and that call's check.
+    /// Skips a few instructions, which must stay together. A built-in function skips the call that
+    /// it replaces, and that call's check.
     Skip(usize),
     /// With an offset of 16 bits.
     Short(usize),
@@ -186,7 +193,8 @@ impl Instruction {
     }
 }
 
-/// Returns the bytecode with safepoints. It must not have the names of local variables, whose ranges are not adjusted.
+/// Returns the bytecode with safepoints. It must not have the names of local variables, whose
+/// ranges are not adjusted.
 pub(super) fn insert(bytecode: &[u8], safepoints: Safepoints) -> mlua::Result<Vec<u8>> {
     let unknown =
         |Unreadable| mlua::Error::runtime("the bytecode of this version of Luau is not known");
@@ -220,7 +228,8 @@ pub(super) fn insert(bytecode: &[u8], safepoints: Safepoints) -> mlua::Result<Ve
     Ok(output)
 }
 
-/// Decides which instructions get a safepoint. One pass is enough, since every jump backwards checks the time.
+/// Decides which instructions get a safepoint. One pass is enough, since every jump backwards
+/// checks the time.
 fn plan(code: &[u32], safepoints: Safepoints) -> Result<Vec<Instruction>, Unreadable> {
     let mut instructions = Vec::new();
     // The weight of the heaviest path that jumps to each word.
@@ -285,7 +294,8 @@ fn rewrite(function: &Function<'_>, instructions: &[Instruction]) -> Code {
                 );
                 code.words.push(word);
             }
-            // As in Luau's compiler, the instruction jumps back to a long jump, which the straight line skips.
+            // As in Luau's compiler, the instruction jumps back to a long jump, which the straight
+            // line skips.
             Jump::Short(target) if instruction.needs_trampoline() => {
                 code.push_short_jump(op::JUMP.into(), here + 2);
                 code.push_long_jump(new_positions[target]);

@@ -1,7 +1,9 @@
-//! Measures a source, and limits the depth of its expressions, before Luau's compiler recurses through them.
+//! Measures a source, and limits the depth of its expressions, before Luau's compiler recurses
+//! through them.
 //!
-//! Luau allows 1,000 nested constructs, and 1,000 links in a chain such as `a.b.c` or `a + b + c`. But a chain can begin with another chain
-//! in parentheses, so the two limits multiply. This module adds the links up. It only knows tokens, and counts too many when in doubt.
+//! Luau allows 1,000 nested constructs, and 1,000 links in a chain such as `a.b.c` or `a + b + c`.
+//! But a chain can begin with another chain in parentheses, so the two limits multiply. This module
+//! adds the links up. It only knows tokens, and counts too many when in doubt.
 //!
 //! | source | depth |
 //! | --- | --- |
@@ -11,7 +13,8 @@
 
 use memchr::{memchr2, memmem};
 
-/// Maximum depth of an expression. It leaves room for Luau's longest chain, with several links in each operand.
+/// Maximum depth of an expression. It leaves room for Luau's longest chain, with several links in
+/// each operand.
 pub(super) const DEPTH_MAX: usize = 10_000;
 
 #[derive(Default)]
@@ -96,7 +99,8 @@ impl Group {
             Token::Comma if self.expression.open_angles == 0 => self.begin_expression(),
             Token::Word | Token::Comma => {}
             Token::Separator => self.begin_expression(),
-            // `function() … end` and `if … else a :: T :: T` are operands without brackets. Anything earlier may be a part of them.
+            // `function() … end` and `if … else a :: T :: T` are operands without brackets.
+            // Anything earlier may be a part of them.
             Token::End => self.begin_expression_around_earlier_ones(),
             Token::Cast if self.expression.has_cast => self.begin_expression_around_earlier_ones(),
             Token::Less => self.expression.open_angles += 1,

@@ -1,11 +1,13 @@
 //! Limits the CPU time of a call.
 //!
-//! Luau calls back at every function call, return and loop iteration, and at every step of a pattern search, to ask whether to continue;
-//! see [`Lua::set_interrupt`](mlua::Lua::set_interrupt). This check must be cheap, but reading a thread's CPU clock is a system call that
-//! can take as long as running a small procedure. Each check therefore only reads the monotonic clock. A call is charged for elapsed time
-//! until it has used a tenth of its budget ([`FREE_SHARE`]), and for CPU time from then on. The CPU clock is only read when the budget
-//! *could* be used up. Waiting for the processor or the disk thus costs no CPU budget, but [`WALL_FACTOR`] still limits how long a call may
-//! block its shard.
+//! Luau calls back at every function call, return and loop iteration, and at every step of a
+//! pattern search, to ask whether to continue; see
+//! [`Lua::set_interrupt`](mlua::Lua::set_interrupt). This check must be cheap, but reading a
+//! thread's CPU clock is a system call that can take as long as running a small procedure. Each
+//! check therefore only reads the monotonic clock. A call is charged for elapsed time until it has
+//! used a tenth of its budget ([`FREE_SHARE`]), and for CPU time from then on. The CPU clock is
+//! only read when the budget *could* be used up. Waiting for the processor or the disk thus costs
+//! no CPU budget, but [`WALL_FACTOR`] still limits how long a call may block its shard.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -13,21 +15,24 @@ use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
 
-/// A call is charged for elapsed time, instead of CPU time, until it has used one tenth of its budget.
+/// A call is charged for elapsed time, instead of CPU time, until it has used one tenth of its
+/// budget.
 const FREE_SHARE: u32 = 10;
 
-/// A call is killed once this many times its CPU limit has elapsed, however little CPU time it has used.
+/// A call is killed once this many times its CPU limit has elapsed, however little CPU time it has
+/// used.
 const WALL_FACTOR: u32 = 10;
 
-/// No call is killed for its elapsed time before this. How long a busy machine keeps a thread waiting does not depend on the call's limit.
+/// No call is killed for its elapsed time before this. How long a busy machine keeps a thread
+/// waiting does not depend on the call's limit.
 const WALL_MIN: Duration = Duration::from_secs(1);
 
 /// The value of `cpu_started_ns` until the CPU clock is first read.
 const UNREAD: u64 = u64::MAX;
 
-/// The CPU budget of the call that a virtual machine is running. The function that handles Luau's interrupts checks it on the call's own
-/// thread. Except for `killed`, the fields are atomics only because a virtual machine must be able to move between threads. Times are in
-/// nanoseconds.
+/// The CPU budget of the call that a virtual machine is running. The function that handles Luau's
+/// interrupts checks it on the call's own thread. Except for `killed`, the fields are atomics only
+/// because a virtual machine must be able to move between threads. Times are in nanoseconds.
 pub struct CpuBudget {
     origin: Instant,
     /// When the call started, counted from `origin`.
@@ -37,7 +42,8 @@ pub struct CpuBudget {
     /// When the call is killed even if it has CPU time left, counted from `origin`.
     wall_end_ns: AtomicU64,
     limit_ns: AtomicU64,
-    /// The thread's CPU clock at the start of the call, calculated when the clock is first read; until then [`UNREAD`].
+    /// The thread's CPU clock at the start of the call, calculated when the clock is first read;
+    /// until then [`UNREAD`].
     cpu_started_ns: AtomicU64,
     exhausted: AtomicBool,
     /// Whether another thread has killed the call.
@@ -59,8 +65,8 @@ impl CpuBudget {
         }
     }
 
-    /// Starts the budget of a new call, which must run on the calling thread. If `patience` is set, the budget also runs out after this
-    /// much elapsed time.
+    /// Starts the budget of a new call, which must run on the calling thread. If `patience` is set,
+    /// the budget also runs out after this much elapsed time.
     pub(crate) fn start(&self, limit: Duration, patience: Option<Duration>) {
         match patience {
             Some(_) => cirrus_guarded_stack::expect_brief_run(),
@@ -84,8 +90,8 @@ impl CpuBudget {
         self.exhausted.store(false, Relaxed);
     }
 
-    /// Whether the budget is used up. Once this is true, it remains true until the next `start`, so that a script cannot
-    /// escape by catching one interrupt's error with `pcall`.
+    /// Whether the budget is used up. Once this is true, it remains true until the next `start`, so
+    /// that a script cannot escape by catching one interrupt's error with `pcall`.
     #[inline]
     pub fn is_exhausted(&self) -> bool {
         self.exhausted.load(Relaxed)
@@ -122,7 +128,8 @@ impl CpuBudget {
         &self.killed
     }
 
-    /// Returns the CPU time that the call has used. Until the CPU clock is first read, this is the elapsed time.
+    /// Returns the CPU time that the call has used. Until the CPU clock is first read, this is the
+    /// elapsed time.
     pub fn used(&self) -> Duration {
         Duration::from_nanos(match self.cpu_started_ns.load(Relaxed) {
             UNREAD => self.now_ns().saturating_sub(self.started_ns.load(Relaxed)),

@@ -4,8 +4,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use mlua::{Lua, ffi};
 
-/// The garbage collector is off until a call has allocated this many bytes, or a quarter of its limit if that is less. Most calls allocate
-/// only a few kilobytes, which are not worth a collection, since it scans every object on the heap.
+/// The garbage collector is off until a call has allocated this many bytes, or a quarter of its
+/// limit if that is less. Most calls allocate only a few kilobytes, which are not worth a
+/// collection, since it scans every object on the heap.
 const GC_SLEEP_BYTES: usize = 1024 * 1024;
 
 /// Measurements of a virtual machine's heap during a call.
@@ -42,7 +43,8 @@ impl Heap {
         used
     }
 
-    /// Records the heap's size during the call, and starts the garbage collector if the heap has grown enough.
+    /// Records the heap's size during the call, and starts the garbage collector if the heap has
+    /// grown enough.
     pub(crate) fn watch(&self, lua: &Lua) {
         let used = lua.used_memory();
         if used > self.peak.load(Relaxed) {
@@ -59,7 +61,8 @@ impl Heap {
         let objects = object_bytes(lua).saturating_sub(self.begun_objects.load(Relaxed));
         match lua.gc_is_running() {
             false => objects,
-            // The size of the objects no longer includes collected garbage, so use the heap's peak as well.
+            // The size of the objects no longer includes collected garbage, so use the heap's peak
+            // as well.
             true => objects.max(
                 self.peak
                     .load(Relaxed)
@@ -69,11 +72,12 @@ impl Heap {
     }
 }
 
-/// Returns the total size of all objects. Unlike the heap's own size, it grows with every object: the heap does not grow while its pages
-/// have free space for small objects.
+/// Returns the total size of all objects. Unlike the heap's own size, it grows with every object:
+/// the heap does not grow while its pages have free space for small objects.
 fn object_bytes(lua: &Lua) -> usize {
     lua.exec_raw_lua(|raw| {
-        // SAFETY: `lua` is borrowed, so the state is alive, and this only reads a counter. A negative category means all categories.
+        // SAFETY: `lua` is borrowed, so the state is alive, and this only reads a counter. A
+        // negative category means all categories.
         #[allow(unsafe_code)]
         unsafe {
             ffi::lua_totalbytes(raw.state(), -1)

@@ -1,11 +1,13 @@
 //! A sandboxed Luau virtual machine, which runs many calls.
 //!
-//! Shared objects are read-only: Luau's own tables, the string metatable, the API's functions. A library's main function, which is the top
-//! level of its source, is loaded once, but runs again for each call, in a new environment. That creates new functions and variables, so
-//! nothing that one call assigns is visible in the next.
+//! Shared objects are read-only: Luau's own tables, the string metatable, the API's functions. A
+//! library's main function, which is the top level of its source, is loaded once, but runs again
+//! for each call, in a new environment. That creates new functions and variables, so nothing that
+//! one call assigns is visible in the next.
 //!
-//! The sandbox lacks `getfenv` and `setfenv`, with which a script could escape from its environment, and `loadstring`, whose compiler has
-//! no limits. Luau itself has no `io`, `load`, `dofile` or `string.dump`. `require` only finds libraries that the upload pinned.
+//! The sandbox lacks `getfenv` and `setfenv`, with which a script could escape from its
+//! environment, and `loadstring`, whose compiler has no limits. Luau itself has no `io`, `load`,
+//! `dofile` or `string.dump`. `require` only finds libraries that the upload pinned.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -37,16 +39,17 @@ use crate::vm::heap::Heap;
 use crate::vm::modules::Modules;
 use crate::vm::unprotected::unprotected;
 
-/// Once the garbage collector is on, it starts a cycle whenever the heap has grown to this percentage of what the last cycle left. With
-/// Luau's default of 200, a call that uses half of its memory limit could reach the limit through garbage alone.
+/// Once the garbage collector is on, it starts a cycle whenever the heap has grown to this
+/// percentage of what the last cycle left. With Luau's default of 200, a call that uses half of its
+/// memory limit could reach the limit through garbage alone.
 const GC_GOAL_PERCENT: i32 = 150;
 
-/// If a result is returned as bytes, a table is replaced with its first element, which may itself be a table. This is the maximum depth of
-/// such nested tables.
+/// If a result is returned as bytes, a table is replaced with its first element, which may itself
+/// be a table. This is the maximum depth of such nested tables.
 const RESULT_DEPTH_MAX: usize = 16;
 
-/// The names that are removed from the shared globals. Each environment gets its own `_G` and `require` instead, since Luau would resolve
-/// shared ones only once, when it loads a library.
+/// The names that are removed from the shared globals. Each environment gets its own `_G` and
+/// `require` instead, since Luau would resolve shared ones only once, when it loads a library.
 const REMOVED_GLOBALS: [&str; 5] = ["getfenv", "setfenv", "loadstring", "require", "_G"];
 
 /// The functions and variables of a library, created anew for one call.
@@ -60,7 +63,8 @@ pub struct Defined {
 /// A Luau virtual machine with the sandbox and all functions of the API.
 pub struct VirtualMachine {
     lua: Lua,
-    /// A table with the field `enter`, the function through which the API's functions reach the running call's [`Access`].
+    /// A table with the field `enter`, the function through which the API's functions reach the
+    /// running call's [`Access`].
     gate: Table,
     /// The value of `gate.enter` while no procedure is running. It makes the API's functions fail.
     unavailable: Function,
@@ -72,18 +76,21 @@ pub struct VirtualMachine {
     require_from: Function,
     /// The `require` for libraries that require no others. It always fails.
     requires_nothing: Function,
-    /// Whether a call has chosen the seed of the random number generator. If so, the next call needs a new seed.
+    /// Whether a call has chosen the seed of the random number generator. If so, the next call
+    /// needs a new seed.
     seeded: Arc<AtomicBool>,
     names: Names,
     heap: Arc<Heap>,
     budget: Arc<CpuBudget>,
     bounds: Arc<Bounds>,
     context: Arc<Context>,
-    /// `apply(function, arguments, count)`: calls a function with arguments that mlua would otherwise convert to other types.
+    /// `apply(function, arguments, count)`: calls a function with arguments that mlua would
+    /// otherwise convert to other types.
     apply: Function,
 }
 
-/// Names that every call looks up. They are stored as Lua strings, so that calls need not create them.
+/// Names that every call looks up. They are stored as Lua strings, so that calls need not create
+/// them.
 struct Names {
     enter: LuaString,
     global: LuaString,
@@ -233,12 +240,14 @@ impl VirtualMachine {
         &self.context
     }
 
-    /// Gives the API's functions access to the running call, until [`close_gate`](Self::close_gate).
+    /// Gives the API's functions access to the running call, until
+    /// [`close_gate`](Self::close_gate).
     pub fn open_gate(&self, enter: Function) -> mlua::Result<()> {
         self.gate.raw_set(&self.names.enter, enter)
     }
 
-    /// Revokes the access that [`open_gate`](Self::open_gate) gave, so that the API's functions fail.
+    /// Revokes the access that [`open_gate`](Self::open_gate) gave, so that the API's functions
+    /// fail.
     pub fn close_gate(&self) -> mlua::Result<()> {
         self.gate.raw_set(&self.names.enter, &self.unavailable)
     }
@@ -248,7 +257,8 @@ impl VirtualMachine {
         self.lua.used_memory()
     }
 
-    /// Returns how much memory the latest call has allocated on the heap, including garbage, in bytes.
+    /// Returns how much memory the latest call has allocated on the heap, including garbage, in
+    /// bytes.
     pub(crate) fn taken_bytes(&self) -> usize {
         self.heap.taken(&self.lua)
     }
@@ -265,8 +275,8 @@ impl VirtualMachine {
         collected
     }
 
-    /// Applies the limits of a call to the code that runs from now on. If `patience` is set, the code is also stopped after this much
-    /// elapsed time.
+    /// Applies the limits of a call to the code that runs from now on. If `patience` is set, the
+    /// code is also stopped after this much elapsed time.
     pub fn begin(&self, limits: &Limits, patience: Option<Duration>) -> mlua::Result<()> {
         self.budget
             .start(Duration::from_millis(limits.call_cpu_ms), patience);
@@ -290,7 +300,8 @@ impl VirtualMachine {
             .call(i32::from_le_bytes([seed[0], seed[1], seed[2], seed[3]]))
     }
 
-    /// Loads bytecode from [`compile`](crate::library::compile). The returned function belongs to this virtual machine.
+    /// Loads bytecode from [`compile`](crate::library::compile). The returned function belongs to
+    /// this virtual machine.
     pub fn load(&self, library: &str, bytecode: &[u8]) -> mlua::Result<Function> {
         self.lua
             .load(bytecode)
@@ -300,7 +311,8 @@ impl VirtualMachine {
             .into_function()
     }
 
-    /// Creates a function `require` that finds these libraries. It records the first library that it does not find.
+    /// Creates a function `require` that finds these libraries. It records the first library that
+    /// it does not find.
     pub(crate) fn require(
         &self,
         requires: &[Requirement],
@@ -319,7 +331,8 @@ impl VirtualMachine {
         })
     }
 
-    /// Runs the main function of a library whose required libraries are already in `modules`, in a new environment.
+    /// Runs the main function of a library whose required libraries are already in `modules`, in a
+    /// new environment.
     pub fn define_pinned(
         &self,
         library: &LibrarySource,
@@ -368,8 +381,9 @@ impl VirtualMachine {
         }
     }
 
-    /// Calls a function with the keys and the arguments. Returns its result, either as a value with a type or as bytes. Also calls Tokyo
-    /// Tyrant's hooks: `_begin` before the function and, unless it fails, `_end` after it.
+    /// Calls a function with the keys and the arguments. Returns its result, either as a value with
+    /// a type or as bytes. Also calls Tokyo Tyrant's hooks: `_begin` before the function and,
+    /// unless it fails, `_end` after it.
     pub(crate) fn call(
         &self,
         function: &Function,
@@ -423,8 +437,8 @@ impl VirtualMachine {
         }
     }
 
-    /// Returns the function's arguments. If they include an integer that mlua would convert to a double, also returns all of them in a
-    /// table.
+    /// Returns the function's arguments. If they include an integer that mlua would convert to a
+    /// double, also returns all of them in a table.
     fn parameters(&self, parameters: Parameters<'_>) -> mlua::Result<(MultiValue, Option<Table>)> {
         let Parameters {
             key,
@@ -464,8 +478,8 @@ impl VirtualMachine {
         Ok((values, Some(table)))
     }
 
-    /// Converts a result to bytes as Tokyo Tyrant does: numbers and strings are unchanged, true becomes "true", and a table becomes its
-    /// first element. Nil and false make the call fail.
+    /// Converts a result to bytes as Tokyo Tyrant does: numbers and strings are unchanged, true
+    /// becomes "true", and a table becomes its first element. Nil and false make the call fail.
     fn result_bytes(&self, mut value: Value, bytes_max: usize) -> Result<Bytes, ScriptError> {
         for depth in 0..RESULT_DEPTH_MAX {
             value = match value {
@@ -502,8 +516,8 @@ impl VirtualMachine {
         self.environment_metatable.raw_get("__index")
     }
 
-    /// Creates the table of a call's global variables. It contains the call's own assignments, and forwards other reads to the shared,
-    /// read-only globals.
+    /// Creates the table of a call's global variables. It contains the call's own assignments, and
+    /// forwards other reads to the shared, read-only globals.
     pub fn environment(&self) -> mlua::Result<Table> {
         let environment = self.environment_without_itself()?;
         environment.raw_set(&self.names.global, &environment)?;
@@ -548,16 +562,17 @@ pub fn run_prelude<R: FromLuaMulti>(
         .call(given)
 }
 
-/// `search(subject, needle, init)`: finds the first occurrence of `needle` in `subject` at or after the position `init`. Returns the
-/// positions of its first and last byte, or nothing. This is a plain `string.find`, but in linear time.
+/// `search(subject, needle, init)`: finds the first occurrence of `needle` in `subject` at or after
+/// the position `init`. Returns the positions of its first and last byte, or nothing. This is a
+/// plain `string.find`, but in linear time.
 fn search(
     _: &Lua,
     (subject, needle, init): (LuaString, LuaString, Option<f64>),
 ) -> mlua::Result<(Option<usize>, Option<usize>)> {
     let (subject, needle): (BorrowedBytes, BorrowedBytes) = (subject.as_bytes(), needle.as_bytes());
     let length = subject.len();
-    // `init` counts from 1, or from the end if it is negative. The cast drops any fraction, and turns a number that is too large into the
-    // largest integer.
+    // `init` counts from 1, or from the end if it is negative. The cast drops any fraction, and
+    // turns a number that is too large into the largest integer.
     let from = match init.unwrap_or(1.0) as i64 {
         init if init > 0 => init as usize - 1,
         0 => 0,

@@ -4,7 +4,8 @@ use mlua::Table;
 
 use crate::library::LibrarySource;
 
-/// The tables with the functions of loaded libraries. Each version is loaded only once, even if several libraries require it.
+/// The tables with the functions of loaded libraries. Each version is loaded only once, even if
+/// several libraries require it.
 #[derive(Default)]
 pub struct Modules(Vec<Module>);
 

@@ -2,12 +2,13 @@
 
 use mlua::Lua;
 
-/// Memory reserved in addition to the objects themselves, since Luau's string table doubles in size when it is full.
+/// Memory reserved in addition to the objects themselves, since Luau's string table doubles in size
+/// when it is full.
 const MARGIN_BYTES: usize = 4 * 1024 * 1024;
 
-/// Runs `build`, which creates objects with a total size of about `bytes`. Under a memory limit, mlua creates each object in a protected
-/// call, which takes longer than creating most objects. Therefore, if the objects are certain to fit, the limit is lifted while `build`
-/// runs.
+/// Runs `build`, which creates objects with a total size of about `bytes`. Under a memory limit,
+/// mlua creates each object in a protected call, which takes longer than creating most objects.
+/// Therefore, if the objects are certain to fit, the limit is lifted while `build` runs.
 pub fn unprotected<T>(
     lua: &Lua,
     bytes: usize,

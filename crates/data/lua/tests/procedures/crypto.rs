@@ -9,7 +9,8 @@ use crate::shard::{Shard, failed};
 
 #[test]
 fn known_answers() {
-    // The test vectors are from FIPS 180-2 and from RFCs 1321, 4231 and 4648. The one for the CRC is its standard check value.
+    // The test vectors are from FIPS 180-2 and from RFCs 1321, 4231 and 4648. The one for the CRC
+    // is its standard check value.
     let cases = [
         (
             "sha256('')",

@@ -1,7 +1,7 @@
 //! Tests scripts that try to block the shard, exhaust the node's memory, or escape the sandbox.
 //!
-//! Each script must fail for the right reason and within a limited time. It must have no effect, and the runtime must still be able to run
-//! the next call.
+//! Each script must fail for the right reason and within a limited time. It must have no effect,
+//! and the runtime must still be able to run the next call.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,8 @@ use cirrus_proto::limits::Limits;
 
 use crate::shard::{AMPLE_CPU, Shard};
 
-/// Maximum time for a call with 100 ms of CPU time. It is generous, since the machine may be busy with other tests.
+/// Maximum time for a call with 100 ms of CPU time. It is generous, since the machine may be busy
+/// with other tests.
 const BOUND: Duration = Duration::from_secs(60);
 
 fn each_fails(reasons: &[Reason], bodies: &[&str]) {
@@ -100,7 +101,8 @@ fn a_scan_is_killed_among_the_leftovers_of_a_split() {
                 .reason,
             Reason::CallTimeout
         );
-        // Without a check among the leftovers, the call would end only after a whole number of scans.
+        // Without a check among the leftovers, the call would end only after a whole number of
+        // scans.
         assert!(
             shard.pairs_scanned < LEFTOVERS || !shard.pairs_scanned.is_multiple_of(LEFTOVERS),
             "{scan}"

@@ -259,7 +259,8 @@ fn a_call_of_a_source_that_does_not_compile_fails_alone() {
     );
 }
 
-/// Resolves requirements in a catalog with these libraries, each with one version. They require nothing.
+/// Resolves requirements in a catalog with these libraries, each with one version. They require
+/// nothing.
 fn catalog(
     libraries: &[(&str, u64, &str)],
     name: &str,

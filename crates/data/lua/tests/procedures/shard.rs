@@ -29,7 +29,8 @@ pub(crate) struct Shard {
     pub(crate) cpu: Duration,
     /// Number of stored pairs that the last call's scans read.
     pub(crate) pairs_scanned: usize,
-    /// Whether the next calls are dry runs. (Their writes are applied nevertheless, which a real caller would not do.)
+    /// Whether the next calls are dry runs. (Their writes are applied nevertheless, which a real
+    /// caller would not do.)
     pub(crate) dry_run: bool,
     /// The key of the next calls.
     pub(crate) key: Bytes,
@@ -107,7 +108,8 @@ impl Shard {
         self.main(&format!("function main(key, ...)\n{body}\nend"), &[])
     }
 
-    /// Calls a function of the source, which becomes a new version of the library `lib`. Applies the call's writes if it succeeds.
+    /// Calls a function of the source, which becomes a new version of the library `lib`. Applies
+    /// the call's writes if it succeeds.
     pub(crate) fn call(
         &mut self,
         source: &str,
@@ -128,7 +130,8 @@ impl Shard {
         self.invoke_strings(library, required, function, &[])
     }
 
-    /// Like [`call`](Self::call), but with typed arguments and result, which are checked against the source's declarations.
+    /// Like [`call`](Self::call), but with typed arguments and result, which are checked against
+    /// the source's declarations.
     pub(crate) fn call_typed(
         &mut self,
         source: &str,

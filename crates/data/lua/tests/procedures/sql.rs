@@ -1,4 +1,5 @@
-//! Tests `sql.*` with fake databases that echo the requests. The tests with SQLite are in `cirrus-evaluator`.
+//! Tests `sql.*` with fake databases that echo the requests. The tests with SQLite are in
+//! `cirrus-evaluator`.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -447,7 +448,8 @@ fn time_is_the_calls() {
             "{body}: the next call"
         );
     }
-    // Upgrading the database may take longer than the call's limit, since the limit does not apply to upgrades.
+    // Upgrading the database may take longer than the call's limit, since the limit does not apply
+    // to upgrades.
     let upgraded = "for _ = 1, 4 do sql.exec('d', 'upgrade') end return 'done'";
     assert_eq!(shard.run(upgraded).as_deref(), Ok("done"));
     assert_eq!(

@@ -100,7 +100,8 @@ fn a_sweep_reads_hardly_more_than_a_plain_pass() {
     }
 }
 
-/// Measures the CPU time of loops over many keys. Run this test by hand with `--profile dev`, which optimises the crate.
+/// Measures the CPU time of loops over many keys. Run this test by hand with `--profile dev`, which
+/// optimises the crate.
 #[test]
 #[ignore = "a measurement"]
 fn measure_sweeps() {

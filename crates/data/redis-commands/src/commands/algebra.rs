@@ -109,7 +109,8 @@ pub(crate) fn sintercard(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Rep
         .into())
 }
 
-/// Opens sorted sets or sets, whose number is the argument at an index. Also returns the options after them.
+/// Opens sorted sets or sets, whose number is the argument at an index. Also returns the options
+/// after them.
 fn open_sorted<'a>(
     cx: &Context<'_, '_>,
     args: &'a [Bytes],

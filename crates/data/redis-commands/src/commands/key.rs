@@ -43,7 +43,8 @@ pub(crate) fn encoding(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply
         .into())
 }
 
-/// Copies or moves a value between stored keys. Returns false if the source is missing, or the destination may not be replaced.
+/// Copies or moves a value between stored keys. Returns false if the source is missing, or the
+/// destination may not be replaced.
 fn transfer(
     cx: &mut Context<'_, '_>,
     from: Bytes,

@@ -48,7 +48,8 @@ pub(super) fn pop(
     list.save(cx).map(|()| popped)
 }
 
-/// Returns the ranks of up to `count` elements that equal this one, among the first `looked_at` from one end.
+/// Returns the ranks of up to `count` elements that equal this one, among the first `looked_at`
+/// from one end.
 fn find(
     cx: &Context<'_, '_>,
     list: &Tree,
@@ -239,7 +240,8 @@ fn move_element(
     );
     let mut element = values(cx, &source, take(0..source.len(), 1, from_back), FRONT)?;
     if !element.is_empty() {
-        // The push comes first, so that a list which is rotated never vanishes, and keeps its expiry.
+        // The push comes first, so that a list which is rotated never vanishes, and keeps its
+        // expiry.
         push(cx, &args[2], &element, to_back)?;
         pop(cx, open(cx, &args[1])?, 1, from_back)?;
     } else if let Some(timeout) = timeout {

@@ -186,8 +186,8 @@ impl Members {
         Ok(self.step(cx, 0, usize::MAX, usize::MAX)?.0)
     }
 
-    /// Returns members from a checksum on, and the next checksum or 0. They have the order that applications know from small collections
-    /// in Redis.
+    /// Returns members from a checksum on, and the next checksum or 0. They have the order that
+    /// applications know from small collections in Redis.
     pub(super) fn step(
         &self,
         cx: &Context<'_, '_>,

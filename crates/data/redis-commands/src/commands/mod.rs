@@ -1,4 +1,5 @@
-//! What each command does. The order of its checks is that of Redis, since it decides which error a client gets.
+//! What each command does. The order of its checks is that of Redis, since it decides which error a
+//! client gets.
 
 pub(crate) mod algebra;
 pub(crate) mod bitmap;

@@ -10,7 +10,8 @@ use crate::error::ensure;
 use crate::tree::Tree;
 use crate::{Context, Error, Reply, Result};
 
-/// Returns a list's elements, or a sorted set's members in pairs with their scores; `None` if the key is missing.
+/// Returns a list's elements, or a sorted set's members in pairs with their scores; `None` if the
+/// key is missing.
 fn pop(
     cx: &mut Context<'_, '_>,
     key: &[u8],

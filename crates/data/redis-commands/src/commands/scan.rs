@@ -1,5 +1,5 @@
-//! Commands that walk through keys or members. Outside transactions and scripts, a connection's own node runs KEYS, DBSIZE and the
-//! flushes, page by page.
+//! Commands that walk through keys or members. Outside transactions and scripts, a connection's own
+//! node runs KEYS, DBSIZE and the flushes, page by page.
 
 use std::ops::ControlFlow;
 
@@ -15,7 +15,8 @@ use crate::context::{KEY_WORK, reading_work};
 use crate::error::ensure;
 use crate::{Context, Error, Reply, Result, names, pattern};
 
-/// One step looks at no more keys or members, whatever COUNT says, and returns about this many bytes at most.
+/// One step looks at no more keys or members, whatever COUNT says, and returns about this many
+/// bytes at most.
 const COUNT_MAX: usize = 10_000;
 const STEP_BYTES: usize = 256 << 10;
 /// As in Redis, a collection of few and short elements comes in one step.
@@ -82,8 +83,9 @@ fn matches(cx: &Context<'_, '_>, pattern: &[u8], text: &[u8]) -> Result<bool> {
     pattern::try_matches(pattern, text, |steps| cx.check_time(steps))
 }
 
-/// Looks at stored keys with a prefix, from `start` on, until `is_enough` holds for their number and bytes. Returns those that are wanted,
-/// without the database's prefix, and the stored key at which to go on.
+/// Looks at stored keys with a prefix, from `start` on, until `is_enough` holds for their number
+/// and bytes. Returns those that are wanted, without the database's prefix, and the stored key at
+/// which to go on.
 fn walk(
     cx: &Context<'_, '_>,
     (prefix, start): (&[u8], &[u8]),

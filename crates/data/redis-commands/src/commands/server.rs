@@ -55,7 +55,8 @@ pub(crate) fn publish(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply>
     Ok(Reply::Integer(0))
 }
 
-/// Every write has reached a quorum before its reply. Replicas in Redis's sense, which could lag, do not exist.
+/// Every write has reached a quorum before its reply. Replicas in Redis's sense, which could lag,
+/// do not exist.
 pub(crate) fn wait(_: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     args[1..]
         .iter()

@@ -9,7 +9,8 @@ use crate::arguments::{Words, double_or};
 use crate::tree::Tree;
 use crate::{Context, Error, Reply, Result};
 
-/// Returns what a pattern of BY or GET names for an element: the element, a string, or the field of a hash.
+/// Returns what a pattern of BY or GET names for an element: the element, a string, or the field of
+/// a hash.
 fn look_up(cx: &Context<'_, '_>, pattern: &[u8], element: &Bytes) -> Result<Option<Bytes>> {
     cx.spend(crate::context::ELEMENT_WORK + pattern.len() + element.len())?;
     let Some(star) = pattern.iter().position(|byte| *byte == b'*') else {

@@ -71,7 +71,8 @@ fn open(
     Ok((zset, found.start..found.end.max(found.start)))
 }
 
-/// Redis defines this only if all scores are equal. A binary search also serves those whose scores rise with the names.
+/// Redis defines this only if all scores are equal. A binary search also serves those whose scores
+/// rise with the names.
 fn rank_of_name(cx: &Context<'_, '_>, zset: &Members, name: Option<Vec<u8>>) -> Result<u64> {
     let (Some(name), mut low, mut high) = (name, 0, zset.len()) else {
         return Ok(zset.len());
@@ -87,7 +88,8 @@ fn rank_of_name(cx: &Context<'_, '_>, zset: &Members, name: Option<Vec<u8>>) -> 
     Ok(low)
 }
 
-/// Runs ZRANGE or one of its older forms, whose names say what its options would. Also returns whether scores are wanted.
+/// Runs ZRANGE or one of its older forms, whose names say what its options would. Also returns
+/// whether scores are wanted.
 fn query(
     cx: &Context<'_, '_>,
     args: &[Bytes],
@@ -124,7 +126,8 @@ fn query(
     let found = match by {
         By::Rank if backwards => zset.len() - found.end..zset.len() - found.start,
         By::Rank => found,
-        // Negative numbers become huge ones: such an offset skips everything, and such a count is no limit.
+        // Negative numbers become huge ones: such an offset skips everything, and such a count is
+        // no limit.
         _ => take(
             take(
                 found.clone(),

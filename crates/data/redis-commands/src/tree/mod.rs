@@ -1,7 +1,9 @@
-//! A collection: a B+ tree that counts its elements, so that each is found by its key or by its rank in a few reads.
+//! A collection: a B+ tree that counts its elements, so that each is found by its key or by its
+//! rank in a few reads.
 //!
-//! The root is a part of the key's value. A change writes the element's page and those above it. Nothing scans the store, so the
-//! tombstones that a queue leaves behind cost nothing. A list is a tree whose keys are all empty.
+//! The root is a part of the key's value. A change writes the element's page and those above it.
+//! Nothing scans the store, so the tombstones that a queue leaves behind cost nothing. A list is a
+//! tree whose keys are all empty.
 
 mod page;
 #[cfg(test)]
@@ -22,7 +24,8 @@ use self::page::{Entry, HEADER_BYTES, is_leaf};
 use crate::context::{ELEMENT_WORK, KEY_WORK};
 use crate::{Context, Error, Result};
 
-/// A larger page is split, unless it has too few entries. Each change writes whole pages to the log, so they are small.
+/// A larger page is split, unless it has too few entries. Each change writes whole pages to the
+/// log, so they are small.
 const PAGE_BYTES: usize = 1024;
 /// A collection up to this size has no pages, and leaves nothing to sweep.
 const INLINE_BYTES: usize = 2048;
@@ -30,7 +33,8 @@ const INLINE_BYTES: usize = 2048;
 /// Gets an element's key and value, and returns whether to go on.
 type Visit<'f> = &'f mut dyn FnMut(Bytes, Bytes) -> Result<bool>;
 
-/// An open collection. After a change it must be [saved](Tree::save), before anything else uses its key.
+/// An open collection. After a change it must be [saved](Tree::save), before anything else uses its
+/// key.
 pub(crate) struct Tree {
     key: Bytes,
     expires_at_ms: u64,
@@ -96,7 +100,8 @@ impl Tree {
             return Ok(());
         }
         if self.stored.page_set != 0 {
-            // A revision is unique within its slot. The odd factor spreads it, so that other slots' stamps differ, too.
+            // A revision is unique within its slot. The odd factor spreads it, so that other slots'
+            // stamps differ, too.
             self.stored.stamp = cx.tx.head().revision.wrapping_mul(0x9e37_79b9_7f4a_7c15)
                 ^ u64::from(slot(&self.key));
         }
@@ -109,7 +114,8 @@ impl Tree {
         cx.write(self.key, exists.then_some(value))
     }
 
-    /// Stores the collection under another key. With `takes_pages`, that takes constant time within one user, and the old key must go.
+    /// Stores the collection under another key. With `takes_pages`, that takes constant time within
+    /// one user, and the old key must go.
     pub(crate) fn save_as(
         &self,
         cx: &mut Context<'_, '_>,
@@ -439,7 +445,8 @@ impl Tree {
         PageSet::new(routing_key(&self.key), self.stored.page_set).page_key(number)
     }
 
-    /// Another shard's page is missing until it is fetched. That run is discarded, whatever its failure.
+    /// Another shard's page is missing until it is fetched. That run is discarded, whatever its
+    /// failure.
     fn read(&self, cx: &Context<'_, '_>, number: u64) -> Result<Bytes> {
         let page = cx.tx.read(Table::Sql, &self.page_key(number))?;
         let page = page.ok_or_else(|| {

@@ -1,11 +1,13 @@
-//! The format of a tree's pages. They are searched and changed as bytes, since decoding one would cost more than most commands do.
+//! The format of a tree's pages. They are searched and changed as bytes, since decoding one would
+//! cost more than most commands do.
 //!
 //! ```text
 //! page    level (1 byte; 0: a leaf) · elements below it (8 bytes, little-endian) · entries
 //! entry   length of the key · length of the value · key · value                  (numbers are varints)
 //! ```
 //!
-//! Above the leaves, a value is a child's number and its count of elements. Its key is a lower bound, except for the first child.
+//! Above the leaves, a value is a child's number and its count of elements. Its key is a lower
+//! bound, except for the first child.
 
 use std::ops::Range;
 
@@ -108,7 +110,8 @@ pub(super) fn splice(page: &[u8], bytes: Range<usize>, entries: &[u8], count: u6
     .concat()
 }
 
-/// Returns two halves, and between them the lower bound of the second; `None` if there are too few entries.
+/// Returns two halves, and between them the lower bound of the second; `None` if there are too few
+/// entries.
 pub(super) fn split(page: &[u8]) -> Option<(Vec<u8>, &[u8], Vec<u8>)> {
     // With two children on each side, even huge keys cannot make the tree deep.
     let (all, least) = (

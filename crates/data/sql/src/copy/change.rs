@@ -13,7 +13,8 @@ use crate::storage::keys::{entry_key, page_key, page_prefix};
 use crate::storage::page;
 use crate::storage::stored::new_generation;
 
-/// Maximum size of the pages in one part, in bytes. It is small, so that other users' requests are replicated between the parts.
+/// Maximum size of the pages in one part, in bytes. It is small, so that other users' requests are
+/// replicated between the parts.
 const PART_BYTES: usize = 512 << 10;
 
 /// What a private copy has changed.
@@ -51,7 +52,8 @@ impl PendingChange {
         })
     }
 
-    /// Whether the change fits into one write set of this size. If not, the whole database must be staged.
+    /// Whether the change fits into one write set of this size. If not, the whole database must be
+    /// staged.
     pub fn fits(&self, write_set_bytes: usize) -> bool {
         self.written.fits(&self.id, &self.entry, write_set_bytes)
     }
@@ -106,7 +108,8 @@ impl PendingChange {
         }))
     }
 
-    /// Returns what [`Databases::commit`](crate::Databases::commit) takes. `page_set` names the staged parts, if there are any.
+    /// Returns what [`Databases::commit`](crate::Databases::commit) takes. `page_set` names the
+    /// staged parts, if there are any.
     pub fn into_message(self, page_set: u64) -> SqlChange {
         let mut after = StoredDatabase {
             page_count: self.written.page_count,

@@ -1,4 +1,5 @@
-//! A private copy of a database: a snapshot, and the pages that were written on top of it. Nobody else sees them until they are committed.
+//! A private copy of a database: a snapshot, and the pages that were written on top of it. Nobody
+//! else sees them until they are committed.
 //!
 //! ```text
 //! open ─► upgrade ─► resume ─► run, run, … ─► finish ─► PendingChange ─► one entry, or staged parts and one entry
@@ -39,7 +40,8 @@ use crate::storage::keys::page_prefix;
 use crate::storage::stored::{live_entry, new_entry, size_bytes};
 use crate::text::{StatementKind, is_blank};
 
-/// A private copy of a database. Its methods block, and its limits grow with its size ([`SqlLimits::scaled_to`]).
+/// A private copy of a database. Its methods block, and its limits grow with its size
+/// ([`SqlLimits::scaled_to`]).
 pub struct PrivateCopy {
     snapshot: Arc<dyn View + Send + Sync>,
     id: DatabaseId,
@@ -129,7 +131,8 @@ impl PrivateCopy {
         self.is_broken
     }
 
-    /// Upgrades the copy, before any statement. Returns whether it was outdated. After `SCHEMA_UPGRADE_FAILED`, it is as it was.
+    /// Upgrades the copy, before any statement. Returns whether it was outdated. After
+    /// `SCHEMA_UPGRADE_FAILED`, it is as it was.
     pub fn upgrade(&mut self, schema: &Schema) -> Result<bool, Failure> {
         let (entry, version) = (self.entry.clone(), schema.version());
         if entry.schema_version >= version {
@@ -162,7 +165,8 @@ impl PrivateCopy {
         Ok(true)
     }
 
-    /// Continues a client's connection on this copy. Fails with `INVALID_FIELD` if it has a pragma that connections do not remember.
+    /// Continues a client's connection on this copy. Fails with `INVALID_FIELD` if it has a pragma
+    /// that connections do not remember.
     pub fn resume(
         &mut self,
         state: &SqlConnection,
@@ -193,7 +197,8 @@ impl PrivateCopy {
         self.state.remembered.clone()
     }
 
-    /// Runs one statement as SQLite would, unless another thread sets `killed`. Fails like [`Databases::query`](crate::Databases::query).
+    /// Runs one statement as SQLite would, unless another thread sets `killed`. Fails like
+    /// [`Databases::query`](crate::Databases::query).
     pub fn run(
         &mut self,
         statement: &Statement,
@@ -299,7 +304,8 @@ impl PrivateCopy {
         })
     }
 
-    /// Ends the copy. Returns what has changed, which must be dropped unless SQLite has committed it, and the temporary tables.
+    /// Ends the copy. Returns what has changed, which must be dropped unless SQLite has committed
+    /// it, and the temporary tables.
     pub fn finish(self) -> (Option<PendingChange>, Option<TemporaryTables>) {
         let held_bytes = self.held_bytes.max(0) as usize;
         let temporary = self

@@ -1,4 +1,5 @@
-//! What a client's connection remembers. Each of its transactions has a connection to SQLite of its own, to which this is carried over.
+//! What a client's connection remembers. Each of its transactions has a connection to SQLite of its
+//! own, to which this is carried over.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};

@@ -1,4 +1,5 @@
-//! Every function that statements can call, by the reason why one call cannot take long. A test fails if SQLite gains another one.
+//! Every function that statements can call, by the reason why one call cannot take long. A test
+//! fails if SQLite gains another one.
 
 /// What bounds the time of one call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -7,13 +8,17 @@ pub(super) enum Bound {
     Linear,
     /// The function is replaced by one of this crate.
     Replaced,
-    /// LIKE and GLOB. SQLite only uses indexes for its own, so they are not replaced, but the guard answers for long texts.
+    /// LIKE and GLOB. SQLite only uses indexes for its own, so they are not replaced, but the guard
+    /// answers for long texts.
     Pattern,
-    /// Follows JSON paths, in linear time for each, unless the path has escaped line breaks. The guard limits those.
+    /// Follows JSON paths, in linear time for each, unless the path has escaped line breaks. The
+    /// guard limits those.
     Path,
-    /// Each conversion may format a megabyte and return little of it. The guard limits their number.
+    /// Each conversion may format a megabyte and return little of it. The guard limits their
+    /// number.
     Format,
-    /// Reads a full-text index or an R-tree, which allocates memory and runs statements. Both fail once the time is up.
+    /// Reads a full-text index or an R-tree, which allocates memory and runs statements. Both fail
+    /// once the time is up.
     Index,
     /// The authorizer refuses the function.
     Refused,
@@ -56,7 +61,8 @@ const FUNCTIONS: &[(Bound, &str)] = &[
     ),
 ];
 
-/// Returns what bounds a function. Functions that are not listed are SQLite's internal ones, which statements cannot name.
+/// Returns what bounds a function. Functions that are not listed are SQLite's internal ones, which
+/// statements cannot name.
 pub(super) fn bound_of(name: &str) -> Option<Bound> {
     static SORTED: std::sync::LazyLock<std::collections::BTreeMap<&str, Bound>> =
         std::sync::LazyLock::new(|| {

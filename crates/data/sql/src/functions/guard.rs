@@ -18,18 +18,21 @@ const TRUE: c_int = -2;
 const PATTERN_STEPS_MAX: usize = 2 << 20;
 /// Maximum number of conversions in a format. A call has at most 126 arguments to convert.
 const CONVERSIONS_MAX: usize = 256;
-/// Maximum number of escaped line breaks in the paths of one call. SQLite skips them again for each key that it compares.
+/// Maximum number of escaped line breaks in the paths of one call. SQLite skips them again for each
+/// key that it compares.
 const LINE_BREAKS_MAX: usize = 64;
 
 /// The arguments of a call that SQLite is about to run.
 struct Arguments<'a>(&'a [*mut ffi::sqlite3_value]);
 
 impl<'a> Arguments<'a> {
-    /// Returns a text or a blob as it is. Unlike `sqlite3_value_text`, this leaves its type unchanged for the function.
+    /// Returns a text or a blob as it is. Unlike `sqlite3_value_text`, this leaves its type
+    /// unchanged for the function.
     #[allow(unsafe_code)]
     fn bytes(&self, index: usize) -> Option<&'a [u8]> {
         let value = *self.0.get(index)?;
-        // SAFETY: SQLite passed valid values. Their contents stay where they are until they are converted, which nothing here does.
+        // SAFETY: SQLite passed valid values. Their contents stay where they are until they are
+        // converted, which nothing here does.
         unsafe {
             matches!(
                 ffi::sqlite3_value_type(value),
@@ -51,7 +54,8 @@ impl<'a> Arguments<'a> {
     #[allow(unsafe_code)]
     fn text(&self, index: usize) -> Option<&'a [u8]> {
         self.bytes(index).or_else(|| {
-            // SAFETY: the value is valid, and is a number or NULL, so no earlier result points into it.
+            // SAFETY: the value is valid, and is a number or NULL, so no earlier result points into
+            // it.
             let text = unsafe { ffi::sqlite3_value_text(*self.0.get(index)?) };
             // SAFETY: SQLite's text ends with NUL.
             (!text.is_null()).then(|| unsafe { CStr::from_ptr(text.cast()) }.to_bytes())
@@ -62,7 +66,8 @@ impl<'a> Arguments<'a> {
 /// Makes SQLite ask the guard on this connection.
 #[allow(unsafe_code)]
 pub(super) fn install(connection: &Connection) -> Result<()> {
-    // SAFETY: the connection is open. SQLite copies the name, and only our hook reads the pointer, as a function of this type.
+    // SAFETY: the connection is open. SQLite copies the name, and only our hook reads the pointer,
+    // as a function of this type.
     match unsafe {
         ffi::sqlite3_set_clientdata(
             connection.handle(),
@@ -131,7 +136,8 @@ fn decide(name: &str, arguments: &Arguments<'_>) -> c_int {
     }
 }
 
-/// Returns `None` if SQLite's own function is quick: for a short text, and for arguments that it refuses.
+/// Returns `None` if SQLite's own function is quick: for a short text, and for arguments that it
+/// refuses.
 fn match_long_text(name: &str, arguments: &Arguments<'_>) -> Option<c_int> {
     let (text, pattern) = (arguments.bytes(1)?, arguments.text(0)?);
     // Without a `%` or a `*`, the text is compared only once.

@@ -1,7 +1,9 @@
-//! Bounds the time that one call of a function takes, since a request can only be stopped between two instructions.
+//! Bounds the time that one call of a function takes, since a request can only be stopped between
+//! two instructions.
 //!
-//! `catalog.rs` lists every function with the reason why it is bounded. Those that take much more than linear time are replaced in this
-//! file, or watched by `guard.rs`. SQLite's own `instr` would take half a minute to search a megabyte for another megabyte.
+//! `catalog.rs` lists every function with the reason why it is bounded. Those that take much more
+//! than linear time are replaced in this file, or watched by `guard.rs`. SQLite's own `instr` would
+//! take half a minute to search a megabyte for another megabyte.
 
 mod catalog;
 mod guard;
@@ -24,8 +26,8 @@ use crate::sqlite::running::{ask, must_stop};
 /// A function that takes long for each character asks after this many whether to go on.
 const CHARACTERS_BETWEEN_CHECKS: usize = 4096;
 
-/// Maximum size of the arguments for a function that takes quadratic time, in bytes. With arguments of this size, it takes at most half a
-/// second.
+/// Maximum size of the arguments for a function that takes quadratic time, in bytes. With arguments
+/// of this size, it takes at most half a second.
 const QUADRATIC_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum length of a UTF-8 character, in bytes.
@@ -78,7 +80,8 @@ impl ToSql for Text {
     }
 }
 
-/// Returns the position of `needle` in `haystack`, counted from 1: in bytes for blobs, and in characters for text.
+/// Returns the position of `needle` in `haystack`, counted from 1: in bytes for blobs, and in
+/// characters for text.
 fn instr(context: &mut Context<'_>) -> Result<Option<i64>> {
     let (haystack, needle) = (context.get_raw(0), context.get_raw(1));
     if let (ValueRef::Blob(haystack), ValueRef::Blob(needle)) = (haystack, needle) {
@@ -89,8 +92,8 @@ fn instr(context: &mut Context<'_>) -> Result<Option<i64>> {
     let (Some(haystack), Some(needle)) = (text(haystack)?, text(needle)?) else {
         return Ok(None);
     };
-    // SQLite only looks at the start of the text, and at positions where a character begins. A needle that begins within a character is
-    // therefore only found at the start.
+    // SQLite only looks at the start of the text, and at positions where a character begins. A
+    // needle that begins within a character is therefore only found at the start.
     let found = match needle.first() {
         Some(first) if continues(*first) => haystack.starts_with(&needle).then_some(0),
         _ => memmem::find(&haystack, &needle),
@@ -154,7 +157,8 @@ fn trim(context: &mut Context<'_>, start: bool, end: bool) -> Result<Option<Text
         }
     }
     let mut rest = &subject[..];
-    // If several characters match, SQLite uses the one that comes first in the set. In valid UTF-8, only one can match.
+    // If several characters match, SQLite uses the one that comes first in the set. In valid UTF-8,
+    // only one can match.
     let matching = |rest: &[u8], at_end: bool| {
         let lengths = 1..=CHARACTER_BYTES_MAX.min(rest.len());
         let place = |length| {
@@ -187,7 +191,8 @@ fn trim(context: &mut Context<'_>, start: bool, end: bool) -> Result<Option<Text
     Ok(Some(Text(rest.to_vec())))
 }
 
-/// Decodes pairs of hexadecimal digits, between which the characters of the second argument may stand.
+/// Decodes pairs of hexadecimal digits, between which the characters of the second argument may
+/// stand.
 fn unhex(context: &mut Context<'_>) -> Result<Option<Vec<u8>>> {
     let (Some(hex), Some(ignored)) = (text(context.get_raw(0))?, text(context.get_raw(1))?) else {
         return Ok(None);
@@ -275,7 +280,8 @@ pub(crate) fn real_as_text(real: f64) -> Result<String> {
     })
 }
 
-/// Runs `work` on this thread's connection to an empty database, which still has SQLite's original functions.
+/// Runs `work` on this thread's connection to an empty database, which still has SQLite's original
+/// functions.
 fn plain<R>(work: impl FnOnce(&Connection) -> Result<R>) -> Result<R> {
     thread_local!(static PLAIN: Cell<Option<Connection>> = const { Cell::new(None) });
 
@@ -296,7 +302,8 @@ fn continues(byte: u8) -> bool {
     byte & 0xc0 == 0x80
 }
 
-/// Splits text into characters as SQLite does: each lead byte is followed by its continuation bytes.
+/// Splits text into characters as SQLite does: each lead byte is followed by its continuation
+/// bytes.
 fn split_characters(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = text;
     std::iter::from_fn(move || {

@@ -1,4 +1,5 @@
-//! LIKE and GLOB with SQLite's results, in a form that can be stopped. Both take the length of the text times that of the pattern.
+//! LIKE and GLOB with SQLite's results, in a form that can be stopped. Both take the length of the
+//! text times that of the pattern.
 
 /// Maximum length of a pattern, in bytes.
 pub(crate) const PATTERN_BYTES_MAX: usize = 256;
@@ -103,7 +104,8 @@ impl Pattern {
             }
         };
         let text: Vec<u32> = code_points(until_nul(text)).map(fold).collect();
-        // After a mismatch, the last `Anything` takes one more character. Earlier ones never need to.
+        // After a mismatch, the last `Anything` takes one more character. Earlier ones never need
+        // to.
         let (mut part, mut at, mut retry, mut steps) = (0, 0, None, 0u32);
         while let Some(character) = text.get(at) {
             steps = steps.wrapping_add(1);

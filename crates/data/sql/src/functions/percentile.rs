@@ -1,6 +1,7 @@
 //! The functions `median`, `percentile`, `percentile_cont` and `percentile_disc` of SQLite's shell.
 //!
-//! SQLite's own are not compiled in: chosen values make their sort take quadratic time, during which a request cannot be stopped.
+//! SQLite's own are not compiled in: chosen values make their sort take quadratic time, during
+//! which a request cannot be stopped.
 
 use rusqlite::functions::{Aggregate, Context, FunctionFlags, WindowAggregate};
 use rusqlite::types::ValueRef;
@@ -45,7 +46,8 @@ pub(crate) fn define(connection: &Connection, flags: FunctionFlags) -> Result<()
 struct Inputs {
     fraction: f64,
     values: Vec<f64>,
-    /// A window asks for a result after each row. From the first time on, the values are kept in order.
+    /// A window asks for a result after each row. From the first time on, the values are kept in
+    /// order.
     sorted: bool,
     memory: Reserved,
 }

@@ -1,12 +1,14 @@
-//! Implements the protocol of SPHiveDB, a server for SQLite databases, so that its clients work unchanged. It is JSON-RPC over HTTP.
+//! Implements the protocol of SPHiveDB, a server for SQLite databases, so that its clients work
+//! unchanged. It is JSON-RPC over HTTP.
 //!
 //! ```text
 //! body ─parse─► Incoming: calls, each of one database ─► executed, each on its shard ─► Incoming::answer ─► body
 //! ```
 //!
-//! The answers always have HTTP status 200, even if a call failed. One thing differs from SPHiveDB: a SELECT without rows still returns the
-//! names of its columns. Three things are new: an array of requests gets an array of answers in the same order, row ids are not cut to 32
-//! bits, and statements other than SELECT, such as `INSERT … RETURNING`, can return rows.
+//! The answers always have HTTP status 200, even if a call failed. One thing differs from SPHiveDB:
+//! a SELECT without rows still returns the names of its columns. Three things are new: an array of
+//! requests gets an array of answers in the same order, row ids are not cut to 32 bits, and
+//! statements other than SELECT, such as `INSERT … RETURNING`, can return rows.
 
 mod request;
 mod response;

@@ -16,8 +16,9 @@ pub enum Call {
     Execute {
         /// The database.
         database: DatabaseId,
-        /// The statements. Each may be a script of several SQL statements. Its result then contains the rows of the first one or, if that
-        /// one cannot return rows, the number of rows that the last INSERT, UPDATE or DELETE changed.
+        /// The statements. Each may be a script of several SQL statements. Its result then contains
+        /// the rows of the first one or, if that one cannot return rows, the number of rows that
+        /// the last INSERT, UPDATE or DELETE changed.
         statements: Vec<Statement>,
     },
     /// Remove the database.
@@ -90,8 +91,8 @@ impl Incoming {
     }
 }
 
-/// Refuses a call with an unknown dbfile or dbname, as SPHiveDB does. `is_offered` receives the dbname in lower case, since SPHiveDB
-/// ignores case.
+/// Refuses a call with an unknown dbfile or dbname, as SPHiveDB does. `is_offered` receives the
+/// dbname in lower case, since SPHiveDB ignores case.
 pub fn check_offered(
     call: &Call,
     dbfiles: &RangeInclusive<u32>,

@@ -77,7 +77,8 @@ impl From<Failure> for RpcError {
             .metadata
             .get(SQLITE_CODE)
             .and_then(|code| code.parse().ok());
-        // For requests that Cirrus itself refuses, its messages are better than SQLite's "not authorized" or "interrupted".
+        // For requests that Cirrus itself refuses, its messages are better than SQLite's "not
+        // authorized" or "interrupted".
         let from_sqlite = matches!(failure.reason, Reason::SqlInvalid | Reason::SqlConstraint);
         let message = match failure.metadata.get(SQLITE_MESSAGE) {
             Some(message) if from_sqlite => message.clone(),
@@ -98,8 +99,8 @@ impl From<Failure> for RpcError {
 }
 
 impl Incoming {
-    /// Returns the body of the answer. `outcomes` contains the outcome of each of [`Incoming::calls`], in order. A call without an outcome
-    /// is reported as failed.
+    /// Returns the body of the answer. `outcomes` contains the outcome of each of
+    /// [`Incoming::calls`], in order. A call without an outcome is reported as failed.
     pub fn answer(&self, outcomes: impl IntoIterator<Item = Result<Answer, Failure>>) -> Vec<u8> {
         self.join(
             outcomes
@@ -110,7 +111,8 @@ impl Incoming {
         )
     }
 
-    /// Returns the answer to one of [`Incoming::calls`], counted from 0, as a part for [`Incoming::join`].
+    /// Returns the answer to one of [`Incoming::calls`], counted from 0, as a part for
+    /// [`Incoming::join`].
     pub fn answer_call(&self, nth: usize, outcome: Result<Answer, Failure>) -> Vec<u8> {
         let mut valid = self
             .calls
@@ -127,7 +129,8 @@ impl Incoming {
         )
     }
 
-    /// Returns the body of the answer, from the answers to [`Incoming::calls`] in order. A call without one is reported as failed.
+    /// Returns the body of the answer, from the answers to [`Incoming::calls`] in order. A call
+    /// without one is reported as failed.
     pub fn join(&self, answers: Vec<Vec<u8>>) -> Vec<u8> {
         let mut body = Vec::new();
         body.reserve_exact(if self.is_batch {
@@ -154,7 +157,8 @@ impl Incoming {
 }
 
 impl Answer {
-    /// Returns about how many bytes the answer takes as JSON, in which one byte of a value may take six.
+    /// Returns about how many bytes the answer takes as JSON, in which one byte of a value may take
+    /// six.
     pub fn json_bytes(&self) -> usize {
         let Answer::Executed(results) = self else {
             return 0;

@@ -1,9 +1,10 @@
 //! Limits the CPU time of a request.
 //!
-//! SQLite calls back after every [`OPERATIONS_BETWEEN_CHECKS`] operations of its virtual machine, to ask whether to continue. Reading a
-//! thread's CPU clock is a system call. Therefore, as for procedures (`cirrus-lua`), a request is charged for the elapsed time until
-//! it has used a part of its budget, and for its CPU time after that. Waiting for the disk thus costs no CPU budget, but [`WALL_FACTOR`]
-//! still limits how long a request may block its shard.
+//! SQLite calls back after every [`OPERATIONS_BETWEEN_CHECKS`] operations of its virtual machine,
+//! to ask whether to continue. Reading a thread's CPU clock is a system call. Therefore, as for
+//! procedures (`cirrus-lua`), a request is charged for the elapsed time until it has used a part of
+//! its budget, and for its CPU time after that. Waiting for the disk thus costs no CPU budget, but
+//! [`WALL_FACTOR`] still limits how long a request may block its shard.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -13,13 +14,15 @@ use nix::time::{ClockId, clock_gettime};
 
 use super::depth;
 
-/// Number of operations between two callbacks from SQLite. Each may process a megabyte, in a few milliseconds.
+/// Number of operations between two callbacks from SQLite. Each may process a megabyte, in a few
+/// milliseconds.
 pub(crate) const OPERATIONS_BETWEEN_CHECKS: i32 = 50;
 
 /// Until a request has used one tenth of its budget, it is charged for the elapsed time.
 const FREE_SHARE: u32 = 10;
 
-/// A request is stopped when its elapsed time reaches this many times its CPU limit, however little CPU time it has used.
+/// A request is stopped when its elapsed time reaches this many times its CPU limit, however little
+/// CPU time it has used.
 const WALL_FACTOR: u32 = 10;
 
 /// The reason why a request was stopped.
@@ -39,7 +42,8 @@ pub(crate) struct Budget<'a> {
     limit: Cell<Duration>,
     /// When to read the CPU clock next.
     check_at: Cell<Instant>,
-    /// The thread's CPU clock at the start, calculated when the clock is first read; until then `None`.
+    /// The thread's CPU clock at the start, calculated when the clock is first read; until then
+    /// `None`.
     cpu_began: Cell<Option<Duration>>,
     stopped: Cell<Option<Stop>>,
     /// When the request yields, whatever CPU time it has left.
@@ -80,7 +84,8 @@ impl<'a> Budget<'a> {
         self.cpu_began.set(None);
     }
 
-    /// Excludes the time `waited` from the elapsed time, since the request spent it waiting for its caller to take results.
+    /// Excludes the time `waited` from the elapsed time, since the request spent it waiting for its
+    /// caller to take results.
     pub(crate) fn excuse(&self, waited: Duration) {
         self.began.set(self.began.get() + waited);
         self.check_at.set(self.check_at.get() + waited);
@@ -90,7 +95,8 @@ impl<'a> Budget<'a> {
         self.limit.get()
     }
 
-    /// Returns the CPU time since the start. Until the CPU clock is first read, this is the elapsed time.
+    /// Returns the CPU time since the start. Until the CPU clock is first read, this is the elapsed
+    /// time.
     pub(crate) fn used(&self) -> Duration {
         match self.cpu_began.get() {
             None => self.began.get().elapsed(),
@@ -98,7 +104,8 @@ impl<'a> Budget<'a> {
         }
     }
 
-    /// Ends the request's time slice, if it has one, before work that takes long and cannot be stopped.
+    /// Ends the request's time slice, if it has one, before work that takes long and cannot be
+    /// stopped.
     pub(crate) fn end_slice(&self) {
         if self.yields_at.is_some() && self.stopped.get().is_none() {
             self.stopped.set(Some(Stop::Yielded));

@@ -1,8 +1,9 @@
 //! Limits SQLite's memory.
 //!
-//! SQLite's own memory limits apply to the whole process. If one request reached them, requests to other shards would fail, too. Therefore
-//! this module counts each thread's allocations and frees. If a running request exceeds its allowance, the allocation fails, and SQLite
-//! cancels the statement, as it does when the machine is out of memory.
+//! SQLite's own memory limits apply to the whole process. If one request reached them, requests to
+//! other shards would fail, too. Therefore this module counts each thread's allocations and frees.
+//! If a running request exceeds its allowance, the allocation fails, and SQLite cancels the
+//! statement, as it does when the machine is out of memory.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -13,13 +14,15 @@ use rusqlite::ffi;
 use crate::limits::depth;
 use crate::sqlite::running::must_stop;
 
-/// An allocation of this size, and every so many smaller ones, fails if the request must end. This stops work that SQLite does without
-/// running instructions: compiling, and the insides of functions and virtual tables.
+/// An allocation of this size, and every so many smaller ones, fails if the request must end. This
+/// stops work that SQLite does without running instructions: compiling, and the insides of
+/// functions and virtual tables.
 const CHECKED_BYTES: c_int = 16 * 1024;
 const ALLOCATIONS_BETWEEN_CHECKS: u32 = 256;
 
-/// Size of one slot in a connection's buffer for small, short-lived objects. With SQLite's default of 48 KB, the buffer would take half the
-/// memory of a tiny open database. A quarter of that is just as fast for typical requests.
+/// Size of one slot in a connection's buffer for small, short-lived objects. With SQLite's default
+/// of 48 KB, the buffer would take half the memory of a tiny open database. A quarter of that is
+/// just as fast for typical requests.
 const LOOKASIDE_BYTES: c_int = 1200;
 const LOOKASIDE_SLOTS: c_int = 10;
 
@@ -100,7 +103,8 @@ struct Inner {
 
 static INNER: OnceLock<Inner> = OnceLock::new();
 
-/// Wraps SQLite's allocator to count allocations. Must be called once, before the process first uses SQLite.
+/// Wraps SQLite's allocator to count allocations. Must be called once, before the process first
+/// uses SQLite.
 #[allow(unsafe_code)]
 pub(crate) fn install() -> Result<(), c_int> {
     let mut methods = ffi::sqlite3_mem_methods {
@@ -137,11 +141,11 @@ pub(crate) fn install() -> Result<(), c_int> {
     methods.xMalloc = Some(counted_malloc);
     methods.xFree = Some(counted_free);
     methods.xRealloc = Some(counted_realloc);
-    // SAFETY: the option takes a pointer to a structure that it copies; its functions are static, and behave like SQLite's own, which they
-    // call.
+    // SAFETY: the option takes a pointer to a structure that it copies; its functions are static,
+    // and behave like SQLite's own, which they call.
     succeeded(unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw mut methods) })?;
-    // Switch off SQLite's own statistics, since each allocation would otherwise take a lock that all threads share. SAFETY: the option
-    // takes an integer.
+    // Switch off SQLite's own statistics, since each allocation would otherwise take a lock that
+    // all threads share. SAFETY: the option takes an integer.
     succeeded(unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0 as c_int) })?;
     // SAFETY: the option takes two integers.
     succeeded(unsafe {
@@ -179,7 +183,8 @@ fn allows(bytes: c_int) -> bool {
     NET.get().saturating_add(i64::from(bytes)) <= limit && !(is_checked && must_stop())
 }
 
-/// SAFETY: SQLite calls these three functions under the same conditions as those of its own allocator.
+/// SAFETY: SQLite calls these three functions under the same conditions as those of its own
+/// allocator.
 #[allow(unsafe_code)]
 unsafe extern "C" fn counted_malloc(bytes: c_int) -> *mut c_void {
     if !allows(bytes) {

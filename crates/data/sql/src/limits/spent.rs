@@ -3,7 +3,8 @@
 use std::ops::AddAssign;
 use std::time::Duration;
 
-/// Resources used so far, by one request, or by several requests that belong to a larger one and share its limits.
+/// Resources used so far, by one request, or by several requests that belong to a larger one and
+/// share its limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Spent {
     /// CPU time of the statements.

@@ -11,7 +11,8 @@ use crate::text::{Token, statements, tokens};
 /// The name of a table while it is rebuilt.
 const OLD: &str = "cirrus_before_alter_column";
 
-/// libSQL's `ALTER TABLE table ALTER COLUMN column TO definition`, which Drizzle Kit generates for the dialect `turso`.
+/// libSQL's `ALTER TABLE table ALTER COLUMN column TO definition`, which Drizzle Kit generates for
+/// the dialect `turso`.
 struct AlterColumn<'s> {
     table: &'s str,
     column: &'s str,
@@ -27,8 +28,9 @@ pub(crate) fn run(session: &Session<'_>, sql: &str) -> Result<bool, Failure> {
     if let Some(alteration) = AlterColumn::parse(sql) {
         return without_foreign_keys(session, || alteration.run(session)).map(|()| true);
     }
-    // Alembic copies a table and drops the original, which must not delete the rows that refer to it. Its users switch foreign keys off for
-    // that, but libSQL's driver for Python takes a new connection after the pragma.
+    // Alembic copies a table and drops the original, which must not delete the rows that refer to
+    // it. Its users switch foreign keys off for that, but libSQL's driver for Python takes a new
+    // connection after the pragma.
     let mut words = tokens(sql);
     if words.next().is_some_and(|word| word.is("drop"))
         && let Some(table) = words.nth(1).and_then(Token::name)
@@ -74,7 +76,8 @@ impl<'s> AlterColumn<'s> {
         })
     }
 
-    /// libSQL only changes the table's text, and leaves rows and indexes that contradict it. This rebuilds the table.
+    /// libSQL only changes the table's text, and leaves rows and indexes that contradict it. This
+    /// rebuilds the table.
     fn run(&self, session: &Session<'_>) -> Result<(), Failure> {
         let script = self.script(session)?;
         let legacy: i64 = session

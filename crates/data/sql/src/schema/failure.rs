@@ -5,7 +5,8 @@ use cirrus_proto::{Failure, Reason};
 
 /// Maximum length of the stored message, in characters.
 const MESSAGE_CHARACTERS: usize = 300;
-/// A failure may have had a passing cause, such as a busy disk, so the upgrade is tried again after this time.
+/// A failure may have had a passing cause, such as a busy disk, so the upgrade is tried again after
+/// this time.
 const RETRY_AFTER_MS: u64 = 60_000;
 
 /// Returns the failure of an upgrade whose step has failed.
@@ -57,7 +58,8 @@ pub(crate) fn recent(entry: &StoredDatabase, version: u64, now_ms: u64) -> Optio
     )
 }
 
-/// Returns the error for a statement that has failed on the old version: that of the upgrade, if the statement may need it.
+/// Returns the error for a statement that has failed on the old version: that of the upgrade, if
+/// the statement may need it.
 pub fn blame_upgrade(upgrade: Failure, statement: Failure) -> Failure {
     let lacks_object =
         statement.reason == Reason::SqlInvalid && !statement.message.contains("syntax error");

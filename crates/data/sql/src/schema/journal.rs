@@ -7,7 +7,8 @@ use sha2::{Digest as _, Sha256};
 use crate::sqlite::introspection;
 use crate::sqlite::session::Session;
 
-/// Each table, its columns with a migration's name or time and with its hash, and the rows that count.
+/// Each table, its columns with a migration's name or time and with its hash, and the rows that
+/// count.
 const JOURNALS: [[&str; 4]; 2] = [
     ["__drizzle_migrations", "created_at", "hash", "true"],
     [
@@ -19,7 +20,8 @@ const JOURNALS: [[&str; 4]; 2] = [
 ];
 const ROWS_MAX: usize = 10_000;
 
-/// Returns the numbers of the migrations that an ORM has run by itself. After a merge of branches, they need not be the first ones.
+/// Returns the numbers of the migrations that an ORM has run by itself. After a merge of branches,
+/// they need not be the first ones.
 pub(super) fn run_by_orm(
     session: &Session<'_>,
     migrations: &[SqlMigration],

@@ -15,8 +15,9 @@ pub(super) fn run(session: &Session<'_>, script: &str) -> Result<(), Failure> {
         if StatementKind::of(sql) == StatementKind::Vacuum {
             session.vacuum()?;
         } else if first_word(sql).eq_ignore_ascii_case("drop") {
-            // Drizzle Kit switches foreign keys on after the first table that it rebuilds, and its own migrator ignores that. Dropping
-            // the second table would delete all rows that refer to it.
+            // Drizzle Kit switches foreign keys on after the first table that it rebuilds, and its
+            // own migrator ignores that. Dropping the second table would delete all rows that refer
+            // to it.
             without_foreign_keys(session, || session.batch(sql, Mode::Connection))?;
         } else if !alteration::run(session, sql)? {
             session.batch(sql, Mode::Connection)?;

@@ -1,8 +1,9 @@
 //! The schema that all databases with the same dbname share
 //! ([decision 80](../../../../../docs/decisions/0080-each-schema-version-is-a-step.md)).
 //!
-//! A schema consists of DDL, numbered migrations, or both. When a version is stored, `planning` derives the step that leads to it, and
-//! checks that the result equals a new database. `upgrade` runs the steps.
+//! A schema consists of DDL, numbered migrations, or both. When a version is stored, `planning`
+//! derives the step that leads to it, and checks that the result equals a new database. `upgrade`
+//! runs the steps.
 //!
 //! ```text
 //! a new database:       the DDL, and the migrations for new databases; or without DDL, all migrations
@@ -28,7 +29,8 @@ use self::upgrade::Upgrade;
 use crate::sqlite::session::Session;
 use crate::storage::stored::size_bytes;
 
-/// The upgrade of a database of this size runs on a private copy, since it may take long and change every page.
+/// The upgrade of a database of this size runs on a private copy, since it may take long and change
+/// every page.
 pub const LARGE_FROM_BYTES: usize = 1 << 20;
 
 /// A version of a dbname's schema. The default is version 0, which demands nothing.
@@ -55,7 +57,8 @@ impl Schema {
         Schema::load(next_version(None, &request, version, limits)?, limits)
     }
 
-    /// Takes a stored version. Only one without a plan needs SQLite, and can fail with `SCHEMA_INVALID`.
+    /// Takes a stored version. Only one without a plan needs SQLite, and can fail with
+    /// `SCHEMA_INVALID`.
     pub fn load(stored: SqlSchema, limits: &SqlLimits) -> Result<Schema, Failure> {
         Ok(Schema {
             stored: planning::with_plan(stored, limits)?,
@@ -99,7 +102,8 @@ impl Schema {
         size_bytes(entry) >= LARGE_FROM_BYTES && self.is_due(entry, now_ms)
     }
 
-    /// Whether a reader must have the upgrade stored first, instead of running it for itself. A migration may give other rows each time.
+    /// Whether a reader must have the upgrade stored first, instead of running it for itself. A
+    /// migration may give other rows each time.
     pub fn needs_stored_upgrade(&self, entry: &StoredDatabase, now_ms: u64) -> bool {
         let migrates =
             entry.page_count > 0 && entry.migration < upgrade::last_migration(&self.stored);
@@ -120,7 +124,8 @@ impl Schema {
         next.unwrap_or(self).stored.foreign_keys
     }
 
-    /// Upgrades the session's database. If this fails with `SCHEMA_UPGRADE_FAILED`, the written pages must be dropped.
+    /// Upgrades the session's database. If this fails with `SCHEMA_UPGRADE_FAILED`, the written
+    /// pages must be dropped.
     pub(crate) fn upgrade(
         &self,
         session: &Session<'_>,

@@ -28,8 +28,9 @@ type Objects = Vec<SqlSchemaObject>;
 /// Returns the version that follows `before`, with its plan. Versions are counted from 1.
 ///
 /// # Errors
-/// `INVALID_FIELD`, `SQL_TOO_LARGE`; `SCHEMA_INVALID` if a statement fails, or if an upgraded database would differ from a new one. Its
-/// metadata `step` is, for example, "ddl", "migration 3" or "column addrbook.phone".
+/// `INVALID_FIELD`, `SQL_TOO_LARGE`; `SCHEMA_INVALID` if a statement fails, or if an upgraded
+/// database would differ from a new one. Its metadata `step` is, for example, "ddl", "migration 3"
+/// or "column addrbook.phone".
 pub fn next_version(
     before: Option<&SqlSchema>,
     request: &SqlPutSchemaRequest,
@@ -114,8 +115,8 @@ pub fn next_version(
     Ok(next)
 }
 
-/// Returns migrations as they would be stored. A merge of branches may put a new one before those that databases have run. ORMs then run it
-/// last, and so does Cirrus.
+/// Returns migrations as they would be stored. A merge of branches may put a new one before those
+/// that databases have run. ORMs then run it last, and so does Cirrus.
 pub fn in_stored_order(before: &SqlSchema, given: &[SqlMigration]) -> Vec<SqlMigration> {
     let mut ordered = given.to_vec();
     if given
@@ -170,7 +171,8 @@ struct Planner<'p> {
 }
 
 impl Planner<'_> {
-    /// Returns the step, and what a database has after it. Unless `is_strict`, SQLite takes a missing `"column"` for a string.
+    /// Returns the step, and what a database has after it. Unless `is_strict`, SQLite takes a
+    /// missing `"column"` for a string.
     fn try_step(
         &self,
         tables_first: bool,
@@ -224,7 +226,8 @@ impl Planner<'_> {
         })
     }
 
-    /// Finds the DDL's columns that SQLite can only add to an empty table. What a migration does to made-up rows proves nothing.
+    /// Finds the DDL's columns that SQLite can only add to an empty table. What a migration does to
+    /// made-up rows proves nothing.
     fn check_with_rows(&self, step: &SqlUpgradeStep) -> Result<(), Failure> {
         on_empty_database(self.limits, |session| {
             Upgrade::new(session, self.before).create()?;
@@ -234,7 +237,8 @@ impl Planner<'_> {
                     .iter()
                     .filter(|(_, is_hidden)| !is_hidden)
                     .count();
-                // A trigger or a strict type may refuse this row. The table is then checked without one.
+                // A trigger or a strict type may refuse this row. The table is then checked without
+                // one.
                 let _ = session.internal(&format!(
                     "INSERT INTO {} VALUES ({})",
                     quoted(&table),
@@ -435,7 +439,8 @@ fn on_empty_database<R>(
     })
 }
 
-/// Returns the database's tables, and then its other objects, without those that SQLite creates by itself.
+/// Returns the database's tables, and then its other objects, without those that SQLite creates by
+/// itself.
 fn objects(session: &Session<'_>) -> Result<Objects, Failure> {
     let shadows = introspection::tables(session, &["shadow"])?;
     let sql = "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' \

@@ -19,7 +19,8 @@ pub(super) fn last_migration(schema: &SqlSchema) -> u64 {
         .map_or(0, |migration| migration.number)
 }
 
-/// An upgrade of one database. All methods fail with `SCHEMA_UPGRADE_FAILED`, and may then leave it half changed.
+/// An upgrade of one database. All methods fail with `SCHEMA_UPGRADE_FAILED`, and may then leave it
+/// half changed.
 pub(super) struct Upgrade<'u, 's> {
     session: &'u Session<'s>,
     schema: &'u SqlSchema,
@@ -48,7 +49,8 @@ impl<'u, 's> Upgrade<'u, 's> {
         }
     }
 
-    /// Upgrades a database that has this version and last migration. Foreign keys are off, as SQLite recommends for schema changes.
+    /// Upgrades a database that has this version and last migration. Foreign keys are off, as
+    /// SQLite recommends for schema changes.
     pub(super) fn run(&self, version: u64, migrated: u64) -> Result<(), Failure> {
         let enforced = self.session.enforce_foreign_keys(false)?;
         let is_empty = self
@@ -142,7 +144,8 @@ impl<'u, 's> Upgrade<'u, 's> {
         step.objects
             .iter()
             .try_for_each(|object| match self.ensure(object) {
-                // A later version may remove the duplicates, or the index. It is tried again at the end.
+                // A later version may remove the duplicates, or the index. It is tried again at the
+                // end.
                 Err(failure)
                     if object.kind == "index"
                         && step.version < self.schema.version

@@ -26,7 +26,8 @@ const READING_PRAGMAS: &[&str] = &[
     "table_xinfo",
 ];
 
-/// Pragmas that read without an argument. With one, they would change settings that requests must not change.
+/// Pragmas that read without an argument. With one, they would change settings that requests must
+/// not change.
 const PRAGMAS_WITHOUT_ARGUMENT: &[&str] = &[
     "data_version",
     "encoding",
@@ -57,7 +58,8 @@ pub(crate) const CONNECTION_PRAGMAS: &[&str] = &[
     "reverse_unordered_selects",
 ];
 
-/// Pragmas with which drivers tune a file. A connection can read them, and setting them does nothing.
+/// Pragmas with which drivers tune a file. A connection can read them, and setting them does
+/// nothing.
 const TUNING_PRAGMAS: &[&str] = &[
     "analysis_limit",
     "auto_vacuum",
@@ -113,11 +115,14 @@ pub(crate) enum Mode {
 #[derive(Debug)]
 pub(crate) struct Authorizer {
     mode: Cell<Mode>,
-    /// The reason why the last action was refused, since SQLite itself would only report "not authorized".
+    /// The reason why the last action was refused, since SQLite itself would only report "not
+    /// authorized".
     refused: RefCell<Option<String>>,
-    /// True until the transaction begins. After that, foreign keys can no longer be switched on or off.
+    /// True until the transaction begins. After that, foreign keys can no longer be switched on or
+    /// off.
     before_transaction: Cell<bool>,
-    /// Whether the last statement has been compiled, and runs. What SQLite compiles then comes from a virtual table.
+    /// Whether the last statement has been compiled, and runs. What SQLite compiles then comes from
+    /// a virtual table.
     is_running: Cell<bool>,
     noticed: Cell<Noticed>,
 }

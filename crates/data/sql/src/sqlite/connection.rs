@@ -14,14 +14,16 @@ use crate::limits::budget::OPERATIONS_BETWEEN_CHECKS;
 use crate::sqlite::running::{ask, must_stop};
 use crate::sqlite::vfs;
 
-/// Size of a connection's page cache, in KiB. Pages that do not fit are read from the shard's state again.
+/// Size of a connection's page cache, in KiB. Pages that do not fit are read from the shard's state
+/// again.
 const CACHE_KIB: usize = 512;
 
 /// Maximum number of compiled statements that a connection keeps.
 const STATEMENTS_KEPT: usize = 16;
 
-/// The SQLite limits that operators cannot configure. Each limits time or memory that SQLite uses without calling back to ask whether to
-/// continue, for example the stack for a nested expression, or the time to compare a pattern with each position in a string.
+/// The SQLite limits that operators cannot configure. Each limits time or memory that SQLite uses
+/// without calling back to ask whether to continue, for example the stack for a nested expression,
+/// or the time to compare a pattern with each position in a string.
 const LIMITS: &[(Limit, i32)] = &[
     (Limit::SQLITE_LIMIT_COLUMN, 1000),
     (Limit::SQLITE_LIMIT_EXPR_DEPTH, 1000),
@@ -43,12 +45,13 @@ const LIMITS: &[(Limit, i32)] = &[
 pub(crate) enum Purpose {
     /// Requests to a database.
     Requests,
-    /// Checking and converting a file. VACUUM INTO, which converts the file, attaches a second database.
+    /// Checking and converting a file. VACUUM INTO, which converts the file, attaches a second
+    /// database.
     Import,
 }
 
-/// A connection that may outlive its request. Wherever it is dropped, it is closed on the large stack, since SQLite frees its schema and
-/// its statements recursively.
+/// A connection that may outlive its request. Wherever it is dropped, it is closed on the large
+/// stack, since SQLite frees its schema and its statements recursively.
 pub(crate) struct OwnedConnection(Option<Connection>);
 
 impl From<Connection> for OwnedConnection {
@@ -111,10 +114,11 @@ fn configure(
     limits: &SqlLimits,
 ) -> Result<Connection> {
     let pages_max = (limits.database_bytes / page_bytes).max(1);
-    // With its journal in memory, SQLite can undo a single statement. A whole request is undone by dropping its pages. Only one connection
-    // uses the file at a time, so SQLite need not check whether another one has changed it, nor count changes in its first page. Foreign
-    // keys are off, as in most builds of SQLite. In this build, they would be on by default. A freed page is filled with
-    // zeros, which take no space.
+    // With its journal in memory, SQLite can undo a single statement. A whole request is undone by
+    // dropping its pages. Only one connection uses the file at a time, so SQLite need not check
+    // whether another one has changed it, nor count changes in its first page. Foreign keys are
+    // off, as in most builds of SQLite. In this build, they would be on by default. A freed page is
+    // filled with zeros, which take no space.
     connection.execute_batch(&format!(
         "PRAGMA page_size = {page_bytes};
          PRAGMA locking_mode = EXCLUSIVE;

@@ -26,11 +26,13 @@ pub(crate) struct Pages {
     prefix: Vec<u8>,
     page_bytes: usize,
     page_count: u32,
-    /// Number of stored pages that still belong to the file. If the request truncates the file, later stored pages no longer count.
+    /// Number of stored pages that still belong to the file. If the request truncates the file,
+    /// later stored pages no longer count.
     stored_count: u32,
     written: BTreeMap<u32, Box<[u8]>>,
-    /// The pages that the request read first, in their stored form. They are kept since SQLite reads a file's first page three times when
-    /// it opens the file, and since written pages are compared with them.
+    /// The pages that the request read first, in their stored form. They are kept since SQLite
+    /// reads a file's first page three times when it opens the file, and since written pages are
+    /// compared with them.
     stored: BTreeMap<u32, Bytes>,
     /// The reason why a page could not be read. SQLite only learns that the read has failed.
     fault: Option<Failure>,
@@ -40,14 +42,16 @@ pub(crate) struct Pages {
 #[derive(Clone, Debug)]
 pub(crate) struct Written {
     pub(crate) page_count: u32,
-    /// The written pages. They include all pages after the last stored one. Earlier pages may be equal to their stored versions.
+    /// The written pages. They include all pages after the last stored one. Earlier pages may be
+    /// equal to their stored versions.
     pub(crate) pages: BTreeMap<u32, Box<[u8]>>,
     /// The previous contents of some pages, in their stored form.
     pub(crate) stored: BTreeMap<u32, Bytes>,
 }
 
 impl Written {
-    /// Whether the pages surely fit into a write set of this size, together with the entry and the removal of pages after the new end.
+    /// Whether the pages surely fit into a write set of this size, together with the entry and the
+    /// removal of pages after the new end.
     pub(crate) fn fits(
         &self,
         id: &DatabaseId,
@@ -97,8 +101,8 @@ impl File {
         }
     }
 
-    /// Fills `buffer` with the file's contents from `offset` on. Returns the number of bytes read, which is smaller than the buffer at the
-    /// end of the file.
+    /// Fills `buffer` with the file's contents from `offset` on. Returns the number of bytes read,
+    /// which is smaller than the buffer at the end of the file.
     pub(crate) fn read(
         &mut self,
         reads: &dyn Reads,
@@ -188,7 +192,8 @@ impl Pages {
             page.copy_from_slice(written);
             return Ok(());
         }
-        // SQLite may write pages out of order. Until the pages in between are written, they are zeros.
+        // SQLite may write pages out of order. Until the pages in between are written, they are
+        // zeros.
         if number > self.stored_count {
             page.fill(0);
             return Ok(());
@@ -254,7 +259,8 @@ mod tests {
 
     use super::*;
 
-    /// Stored pages of 4 bytes, which contain the page's number four times. Records the number of each page that is read.
+    /// Stored pages of 4 bytes, which contain the page's number four times. Records the number of
+    /// each page that is read.
     struct Stored(u32, RefCell<Vec<u32>>);
 
     impl Reads for Stored {

@@ -1,5 +1,5 @@
-//! Drives SQLite: its setup, its connections, the statements of a request, and the callbacks through which it reads pages and asks for
-//! permission.
+//! Drives SQLite: its setup, its connections, the statements of a request, and the callbacks
+//! through which it reads pages and asks for permission.
 
 pub(crate) mod authorizer;
 pub(crate) mod connection;

@@ -1,8 +1,9 @@
 //! Gives SQLite's callbacks access to the request that is running on this thread.
 //!
-//! SQLite calls back to read pages, to ask whether to continue and whether an action is allowed, and to get the current time. The answers
-//! depend on the request, but a connection is used for many requests. The callbacks therefore have no state: they find the request here,
-//! for exactly as long as it runs.
+//! SQLite calls back to read pages, to ask whether to continue and whether an action is allowed,
+//! and to get the current time. The answers depend on the request, but a connection is used for
+//! many requests. The callbacks therefore have no state: they find the request here, for exactly as
+//! long as it runs.
 
 use std::cell::{Cell, RefCell};
 use std::ptr;
@@ -112,11 +113,12 @@ pub(crate) fn reset_after_abort() {
     RUNNING.set(ptr::null());
 }
 
-/// Calls `question` with the request that is running on this thread. Returns `None` if there is none, for example while a connection is
-/// being closed.
+/// Calls `question` with the request that is running on this thread. Returns `None` if there is
+/// none, for example while a connection is being closed.
 #[allow(unsafe_code)]
 pub(crate) fn ask<R>(question: impl FnOnce(&Running<'_>) -> R) -> Option<R> {
-    // SAFETY: the pointer is only set while `run` borrows the request, and the type of `question` lets no reference escape.
+    // SAFETY: the pointer is only set while `run` borrows the request, and the type of `question`
+    // lets no reference escape.
     let running = unsafe { RUNNING.get().cast::<Running<'_>>().as_ref() };
     running.map(question)
 }

@@ -22,20 +22,23 @@ use crate::text::ddl::{first_word, type_as_written};
 /// The declared types that SQLite stores as a code, not as text, and therefore returns in capitals.
 const STANDARD_TYPES: &[&str] = &["ANY", "BLOB", "INT", "INTEGER", "REAL", "TEXT"];
 
-/// Maximum length of CREATE VIRTUAL TABLE. Tokenizers take quadratic time to read their options, and cannot be stopped while they do.
+/// Maximum length of CREATE VIRTUAL TABLE. Tokenizers take quadratic time to read their options,
+/// and cannot be stopped while they do.
 pub(crate) const VIRTUAL_TABLE_BYTES_MAX: usize = 32 * 1024;
 
 pub(crate) struct Session<'s> {
     connection: &'s Connection,
     running: &'s Running<'s>,
     limits: &'s SqlLimits,
-    /// Number of rows and bytes in the results of earlier requests that share this request's limits.
+    /// Number of rows and bytes in the results of earlier requests that share this request's
+    /// limits.
     reply_before: (usize, usize),
     /// Number of rows and bytes in the results so far.
     reply: StdCell<(usize, usize)>,
     /// The part of these bytes that describes columns.
     column_bytes: StdCell<usize>,
-    /// Number of rows that the last INSERT, UPDATE or DELETE in the current script affected, like `sqlite3_changes` on a new connection.
+    /// Number of rows that the last INSERT, UPDATE or DELETE in the current script affected, like
+    /// `sqlite3_changes` on a new connection.
     changes: StdCell<u64>,
     /// Whether to return declared types as they are spelled in CREATE TABLE.
     types_as_written: bool,
@@ -144,8 +147,9 @@ impl<'s> Session<'s> {
         attach(0).map_err(|error| self.failure(&error)).and(outcome)
     }
 
-    /// Runs a client's statements as one transaction, after `prepare`. Leading `PRAGMA foreign_keys` statements run before the transaction,
-    /// since SQLite ignores them inside one.
+    /// Runs a client's statements as one transaction, after `prepare`. Leading
+    /// `PRAGMA foreign_keys` statements run before the transaction, since SQLite ignores them
+    /// inside one.
     pub(crate) fn run(
         &self,
         statements: &[Statement],
@@ -188,7 +192,8 @@ impl<'s> Session<'s> {
         self.running.authorizer.transaction_began();
         let outcome = work().and_then(|result| self.internal("COMMIT").map(|()| result));
         if outcome.is_err() && !self.connection.is_autocommit() {
-            // After a stop, the rollback may be stopped as well. The connection is then closed instead.
+            // After a stop, the rollback may be stopped as well. The connection is then closed
+            // instead.
             self.internal("ROLLBACK")
                 .or_else(|failure| self.running.budget.stopped().map(drop).ok_or(failure))?;
         }
@@ -237,7 +242,8 @@ impl<'s> Session<'s> {
         errors::failure(error, self.running, self.limits)
     }
 
-    /// Fails if the request must end. For long work outside of SQLite's virtual machine, which checks that by itself.
+    /// Fails if the request must end. For long work outside of SQLite's virtual machine, which
+    /// checks that by itself.
     pub(crate) fn check_time(&self) -> Result<(), Failure> {
         if self.running.budget.is_exhausted() {
             return Err(self.failure(&errors::interrupted()));
@@ -245,8 +251,8 @@ impl<'s> Session<'s> {
         Ok(())
     }
 
-    /// Runs the statement if it switches foreign keys on or off. Returns whether it did. SQLite already switches them when it compiles the
-    /// statement.
+    /// Runs the statement if it switches foreign keys on or off. Returns whether it did. SQLite
+    /// already switches them when it compiles the statement.
     fn switch_foreign_keys(&self, statement: &Statement, mode: Mode) -> Result<bool, Failure> {
         self.running.authorizer.enter(mode);
         self.running.authorizer.next_statement();
@@ -297,15 +303,16 @@ impl<'s> Session<'s> {
             }
             Ok(())
         })?;
-        // SPHiveDB's clients expect the number of rows that an earlier statement changed, even if a CREATE TABLE follows it.
+        // SPHiveDB's clients expect the number of rows that an earlier statement changed, even if a
+        // CREATE TABLE follows it.
         Ok(ResultSet {
             affected_rows: self.changes.get(),
             ..result.unwrap_or_default()
         })
     }
 
-    /// Compiles the statements in `sql` one by one. Each is compiled only after `act` has run the previous one, which may create a table
-    /// that it uses.
+    /// Compiles the statements in `sql` one by one. Each is compiled only after `act` has run the
+    /// previous one, which may create a table that it uses.
     fn each(
         &self,
         sql: &str,
@@ -415,8 +422,8 @@ impl<'s> Session<'s> {
         let changes = || (self.connection.total_changes(), self.connection.changes());
         let changes_before = changes();
         let mut result = ResultSet::default();
-        // If the schema has changed, SQLite recompiles a cached statement when it runs its first step. The columns are only correct after
-        // that.
+        // If the schema has changed, SQLite recompiles a cached statement when it runs its first
+        // step. The columns are only correct after that.
         {
             let mut rows = statement.raw_query();
             while let Some(row) = rows.next().map_err(|error| self.failure(&error))? {
@@ -436,7 +443,8 @@ impl<'s> Session<'s> {
             self.pass(|| Part::Columns(result.columns.clone()))?;
         }
         self.pass(|| Part::End)?;
-        // Compare both counts: an UPDATE that matches no row leaves `total_changes` unchanged, but sets `changes` to 0.
+        // Compare both counts: an UPDATE that matches no row leaves `total_changes` unchanged, but
+        // sets `changes` to 0.
         if changes() != changes_before {
             result.affected_rows = self.connection.changes();
             self.changes.set(result.affected_rows);
@@ -445,7 +453,8 @@ impl<'s> Session<'s> {
         Ok(result)
     }
 
-    /// Passes a part of the results to the callback, if there is one. The time in the callback is not charged to the request.
+    /// Passes a part of the results to the callback, if there is one. The time in the callback is
+    /// not charged to the request.
     fn pass(&self, part: impl FnOnce() -> Part) -> Result<(), Failure> {
         let Some(parts) = &self.parts else {
             return Ok(());
@@ -506,7 +515,8 @@ impl<'s> Session<'s> {
         Ok(columns)
     }
 
-    /// Counts the columns' names and types towards the reply. Unlike its rows, a stream keeps them until it ends.
+    /// Counts the columns' names and types towards the reply. Unlike its rows, a stream keeps them
+    /// until it ends.
     fn count_columns(&self, statement: &rusqlite::Statement<'_>) -> Result<(), Failure> {
         let of_column = |column: rusqlite::Column<'_>| {
             column.name().len() + column.decl_type().map_or(0, str::len)
@@ -562,7 +572,8 @@ impl<'s> Session<'s> {
     }
 }
 
-/// Refuses two columns with the same name, since a caller that finds columns by name would lose one of them.
+/// Refuses two columns with the same name, since a caller that finds columns by name would lose one
+/// of them.
 fn check_distinct(statement: &rusqlite::Statement<'_>) -> Result<(), Failure> {
     let mut names: Vec<&str> = statement.column_names().collect();
     names.sort_unstable();

@@ -8,8 +8,9 @@ use rusqlite::{Connection, ffi};
 use crate::limits::memory;
 use crate::sqlite::{running, vfs};
 
-/// Sets up SQLite. Must be called before anything else in the process uses SQLite; further calls do nothing. Fails with `INTERNAL` if
-/// SQLite was already used, or lacks the patches in `crates/data/sqlite/patches`.
+/// Sets up SQLite. Must be called before anything else in the process uses SQLite; further calls do
+/// nothing. Fails with `INTERNAL` if SQLite was already used, or lacks the patches in
+/// `crates/data/sqlite/patches`.
 pub fn initialize() -> Result<(), Failure> {
     static OUTCOME: OnceLock<Result<(), Failure>> = OnceLock::new();
     let set_up = || {
@@ -22,7 +23,8 @@ pub fn initialize() -> Result<(), Failure> {
     OUTCOME.get_or_init(set_up).clone()
 }
 
-/// A build can be made to link another SQLite, such as the system's. On that, a statement could not be stopped when its time is up.
+/// A build can be made to link another SQLite, such as the system's. On that, a statement could not
+/// be stopped when its time is up.
 fn check_patches() -> Result<(), Failure> {
     match has_compile_option(cirrus_sqlite::PATCHES_OPTION) {
         Ok(true) => Ok(()),

@@ -129,12 +129,13 @@ pub(crate) fn register() -> Result<(), c_int> {
     )?;
     // SAFETY: the name is a C string, and SQLite allows looking up file systems at any time.
     let registered = unsafe { ffi::sqlite3_vfs_find(NAME.as_ptr()) };
-    // SAFETY: this is the structure that was just registered. It lives as long as the process, and no connection uses it before this
-    // function returns.
+    // SAFETY: this is the structure that was just registered. It lives as long as the process, and
+    // no connection uses it before this function returns.
     let Some(vfs) = (unsafe { registered.as_mut() }) else {
         return Err(vars::SQLITE_NOTFOUND);
     };
-    // Replace the functions that return the time, since those of `sqlite-plugin` read the machine's clock.
+    // Replace the functions that return the time, since those of `sqlite-plugin` read the machine's
+    // clock.
     vfs.xCurrentTime = None;
     vfs.xCurrentTimeInt64 = Some(current_time);
     Ok(())

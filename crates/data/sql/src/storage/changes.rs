@@ -13,7 +13,8 @@ use crate::storage::keys::{database_of_entry, database_of_page};
 pub struct Change {
     /// Number of pages that are written or removed.
     pub pages: usize,
-    /// Size of the written keys and values, in bytes. This includes the database's entry, which records its size and versions.
+    /// Size of the written keys and values, in bytes. This includes the database's entry, which
+    /// records its size and versions.
     pub bytes: usize,
 }
 

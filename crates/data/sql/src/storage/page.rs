@@ -1,7 +1,7 @@
 //! Encodes pages for storage, by removing the longest run of zeros.
 //!
-//! SQLite fills a page from both ends, and the unused space in the middle contains zeros. In a tiny database, most bytes are zeros of this
-//! kind, which need not be replicated or stored.
+//! SQLite fills a page from both ends, and the unused space in the middle contains zeros. In a tiny
+//! database, most bytes are zeros of this kind, which need not be replicated or stored.
 //!
 //! ```text
 //! 2 bytes, big-endian: bytes before the run │ those bytes │ the bytes after the run
@@ -10,8 +10,8 @@
 use bytes::Bytes;
 
 const LENGTH: usize = 2;
-/// Maximum number of bytes before the run, since this number must fit in [`LENGTH`] bytes. No page needs more: the largest page is 64 KiB,
-/// and if there is no run, this number is 0.
+/// Maximum number of bytes before the run, since this number must fit in [`LENGTH`] bytes. No page
+/// needs more: the largest page is 64 KiB, and if there is no run, this number is 0.
 const HEAD_MAX: usize = u16::MAX as usize;
 
 /// Encodes a page. Equal pages have equal encodings.
@@ -46,7 +46,8 @@ pub(crate) fn decode(stored: &[u8], page: &mut [u8]) -> bool {
     true
 }
 
-/// Returns the start and the end of the longest run, or of the first one if several are equally long. Returns (0, 0) if there is none.
+/// Returns the start and the end of the longest run, or of the first one if several are equally
+/// long. Returns (0, 0) if there is none.
 fn longest_run_of_zeros(page: &[u8]) -> (usize, usize) {
     let mut longest = (0, 0);
     let mut position = 0;

@@ -1,6 +1,8 @@
-//! Replaces a whole database with one small write: its new pages are first staged as another set, and then its entry switches to that set.
+//! Replaces a whole database with one small write: its new pages are first staged as another set,
+//! and then its entry switches to that set.
 //!
-//! Every set that no database uses has a record. Sweeps delete these sets once they are replaced or abandoned.
+//! Every set that no database uses has a record. Sweeps delete these sets once they are replaced or
+//! abandoned.
 
 use std::ops::ControlFlow;
 
@@ -29,7 +31,8 @@ fn decode(stored: &[u8]) -> Result<StoredPageSet, Failure> {
         .map_err(|error| Failure::internal(format!("the record of a set of pages: {error}")))
 }
 
-/// Returns the number of pages in a set that is being staged; `None` if there is no such set, or its deletion has begun.
+/// Returns the number of pages in a set that is being staged; `None` if there is no such set, or
+/// its deletion has begun.
 fn staged_pages(
     transaction: &Transaction<'_>,
     id: &DatabaseId,
@@ -54,7 +57,8 @@ fn not_staged() -> Failure {
 }
 
 impl Databases {
-    /// Adds stored pages to a set above 0. The parts must come in order. The database itself stays as it is.
+    /// Adds stored pages to a set above 0. The parts must come in order. The database itself stays
+    /// as it is.
     pub fn stage(
         &self,
         transaction: &mut Transaction<'_>,
@@ -93,7 +97,8 @@ impl Databases {
         )
     }
 
-    /// Stores what has run on a private copy. Fails with `TRANSACTION_ABORTED` if the database has changed since the copy was made.
+    /// Stores what has run on a private copy. Fails with `TRANSACTION_ABORTED` if the database has
+    /// changed since the copy was made.
     pub fn commit(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -147,8 +152,9 @@ impl Databases {
         Ok(())
     }
 
-    /// Switches a database to the staged set, with this entry. Without an entry, removes the database. Leaves a database that has the
-    /// entry's generation, and so its pages. Fails with `CONDITION_FAILED` if the pages are needed and not staged.
+    /// Switches a database to the staged set, with this entry. Without an entry, removes the
+    /// database. Leaves a database that has the entry's generation, and so its pages. Fails with
+    /// `CONDITION_FAILED` if the pages are needed and not staged.
     pub fn switch(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -238,7 +244,8 @@ pub fn sweep_page_sets(transaction: &mut Transaction<'_>) -> Result<SweepOutcome
     )?;
     let mut removed = 0;
     for (id, set) in due {
-        // Set 0 is used again if the database was created anew. Only pages after that database's end are left over.
+        // Set 0 is used again if the database was created anew. Only pages after that database's
+        // end are left over.
         let used = entry(transaction, &id)?
             .filter(|entry| entry.page_set == set)
             .map_or(0, |entry| entry.page_count);

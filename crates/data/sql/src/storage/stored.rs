@@ -1,4 +1,5 @@
-//! Reads and writes the stored form of a database: its pages, and its entry, which records its size, versions and times.
+//! Reads and writes the stored form of a database: its pages, and its entry, which records its
+//! size, versions and times.
 
 use bytes::Bytes;
 use cirrus_kv::Transaction;
@@ -84,13 +85,15 @@ pub(crate) fn not_found(id: &DatabaseId) -> Failure {
     )
 }
 
-/// Returns a new generation: a random number, so that no earlier state of any database has the same one.
+/// Returns a new generation: a random number, so that no earlier state of any database has the same
+/// one.
 pub(crate) fn new_generation() -> u64 {
     rand::random::<u64>().max(1)
 }
 
-/// Stores a request's result: the pages that differ from the stored ones, and `entry` with updated sizes and times. Writes nothing if
-/// neither has changed. Returns the database's generation, and what was stored. A new generation is random, unless one is given.
+/// Stores a request's result: the pages that differ from the stored ones, and `entry` with updated
+/// sizes and times. Writes nothing if neither has changed. Returns the database's generation, and
+/// what was stored. A new generation is random, unless one is given.
 ///
 /// Fails with `WRITE_SET_TOO_LARGE`, in which case it writes nothing.
 pub(crate) fn store(
@@ -191,7 +194,8 @@ impl Changes {
     }
 
     pub(crate) fn write(self, transaction: &mut Transaction<'_>) -> Result<(), Failure> {
-        // Use a savepoint only if a write may fail, since a savepoint makes the write set keep older writes to the same keys.
+        // Use a savepoint only if a write may fail, since a savepoint makes the write set keep
+        // older writes to the same keys.
         let fits =
             transaction.write_set_bytes() + self.bytes <= transaction.limits().write_set_bytes;
         let savepoint = (!fits).then(|| transaction.savepoint());

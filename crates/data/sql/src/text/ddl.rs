@@ -1,10 +1,12 @@
 //! Parses column definitions from the CREATE TABLE text that SQLite keeps.
 //!
-//! `ALTER TABLE ADD COLUMN` needs a column's original definition, including its constraints, and SQLite has no function that returns it.
-//! This module therefore splits the text at its commas. The text is valid SQL, since SQLite has already compiled it.
+//! `ALTER TABLE ADD COLUMN` needs a column's original definition, including its constraints, and
+//! SQLite has no function that returns it. This module therefore splits the text at its commas. The
+//! text is valid SQL, since SQLite has already compiled it.
 
-/// Returns a column's type as it is spelled in CREATE TABLE, if the type is the single word `standard`, in upper or lower case. SQLite
-/// returns its standard types in capitals, however they were written.
+/// Returns a column's type as it is spelled in CREATE TABLE, if the type is the single word
+/// `standard`, in upper or lower case. SQLite returns its standard types in capitals, however they
+/// were written.
 pub(crate) fn type_as_written(create_table: &str, column: &str, standard: &str) -> Option<String> {
     let columns = column_definitions(create_table)?;
     let column = columns
@@ -44,8 +46,8 @@ pub(crate) fn is_ordinary_table(sql: &str) -> bool {
     sql.starts_with("CREATE TABLE")
 }
 
-/// Returns a form in which two CREATE statements are equal unless they differ in more than case, quotes, comments and white space, and in
-/// the order of a table's columns and constraints.
+/// Returns a form in which two CREATE statements are equal unless they differ in more than case,
+/// quotes, comments and white space, and in the order of a table's columns and constraints.
 pub(crate) fn normalized(sql: &str) -> Vec<String> {
     let words = |text: &str| {
         let word = |token: &str| {
@@ -157,7 +159,8 @@ pub(crate) fn first_word(sql: &str) -> &str {
         .unwrap_or_default()
 }
 
-/// Splits text into words, quoted names and strings, comments, white space, and single other characters.
+/// Splits text into words, quoted names and strings, comments, white space, and single other
+/// characters.
 struct Tokens<'a>(&'a str);
 
 impl<'a> Iterator for Tokens<'a> {

@@ -1,13 +1,15 @@
 //! Tells whether SQL needs the right `ddl`, before SQLite sees it.
 //!
-//! In SQLite's grammar, the first word decides what kind of statement follows, and neither WITH nor a trigger can contain DDL. Only
-//! words that are known to be harmless pass, so text that this module does not understand counts as a change.
+//! In SQLite's grammar, the first word decides what kind of statement follows, and neither WITH nor
+//! a trigger can contain DDL. Only words that are known to be harmless pass, so text that this
+//! module does not understand counts as a change.
 
 use super::tokens::{Token, behind_empty_statements, tokens};
 
 const SEMICOLON: Token<'static> = Token::Symbol(b';');
 
-/// The first words of the statements that leave the schema alone. EXPLAIN does not run its statement.
+/// The first words of the statements that leave the schema alone. EXPLAIN does not run its
+/// statement.
 const HARMLESS_WORDS: &[&str] = &[
     "select",
     "insert",
@@ -25,13 +27,15 @@ const HARMLESS_WORDS: &[&str] = &[
     "release",
 ];
 
-/// Tools for migrations keep their state in these. The authorizer refuses `writable_schema` and `schema_version` for everybody.
+/// Tools for migrations keep their state in these. The authorizer refuses `writable_schema` and
+/// `schema_version` for everybody.
 const SCHEMA_PRAGMAS: &[&str] = &["user_version", "application_id"];
 
 /// More than a valid pragma has after its first word. The longest is `schema.name(-1.5e+3)`.
 const PRAGMA_TOKENS_MAX: usize = 16;
 
-/// Whether a single statement may change the schema. If the text has further statements, none of them will run.
+/// Whether a single statement may change the schema. If the text has further statements, none of
+/// them will run.
 pub fn may_change_schema(statement: &str) -> bool {
     let mut rest = tokens(behind_empty_statements(statement));
     rest.next().is_some_and(|first| is_change(first, rest))
@@ -57,8 +61,8 @@ pub fn script_may_change_schema(script: &str) -> bool {
     false
 }
 
-/// SQLite reads `$a(')` as one parameter, where [`tokens`] sees the beginning of a string, which could hide the next statement. A script
-/// has no use for parameters.
+/// SQLite reads `$a(')` as one parameter, where [`tokens`] sees the beginning of a string, which
+/// could hide the next statement. A script has no use for parameters.
 fn may_begin_parameter(token: Token<'_>) -> bool {
     match token {
         Token::Word(word) => word.contains('$'),

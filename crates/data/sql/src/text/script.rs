@@ -2,7 +2,8 @@
 
 use super::tokens::{Token, behind_comments, tokens};
 
-/// Splits text into its complete statements, without their semicolons, and the text after the last one.
+/// Splits text into its complete statements, without their semicolons, and the text after the last
+/// one.
 pub fn split(text: &str) -> (Vec<&str>, &str) {
     let mut statements = Vec::new();
     let mut start = 0;
@@ -40,7 +41,8 @@ pub fn statements(script: &str) -> Vec<&str> {
     statements
 }
 
-/// Finds the semicolon that ends a statement. CREATE TRIGGER contains statements with their own semicolons, and ends only at "; END ;".
+/// Finds the semicolon that ends a statement. CREATE TRIGGER contains statements with their own
+/// semicolons, and ends only at "; END ;".
 #[derive(Default)]
 struct Words {
     /// The number of words so far; only the first three matter.

@@ -1,9 +1,11 @@
 //! Splits SQL text into tokens.
 //!
-//! Rights are decided from a statement's first tokens, on a thread that others wait for. A client can put megabytes of comments or
-//! semicolons before them, so these are skipped by plain loops over bytes, which cost little more than receiving them did.
+//! Rights are decided from a statement's first tokens, on a thread that others wait for. A client
+//! can put megabytes of comments or semicolons before them, so these are skipped by plain loops
+//! over bytes, which cost little more than receiving them did.
 
-/// More than any valid statement has before its kind is certain. The longest is `ROLLBACK TRANSACTION name TO`.
+/// More than any valid statement has before its kind is certain. The longest is
+/// `ROLLBACK TRANSACTION name TO`.
 const LEADING_TOKENS_MAX: usize = 8;
 
 /// A token. White space and complete comments are none.
@@ -119,7 +121,8 @@ fn closing_quote(text: &str, opening: u8) -> Option<usize> {
     }
 }
 
-/// Returns the text after leading white space and comments. A `/*` comment without an end is not skipped.
+/// Returns the text after leading white space and comments. A `/*` comment without an end is not
+/// skipped.
 pub fn behind_comments(text: &str) -> &str {
     let rest = skip_comments(text.as_bytes());
     &text[text.len() - rest.len()..]

@@ -16,7 +16,8 @@ use crate::sqlite::{errors, introspection};
 use crate::storage::stored::new_generation;
 use crate::text::ddl::quoted;
 
-/// Returns the contents of `image`, whose pages have `page_bytes`, as a new file without deleted data.
+/// Returns the contents of `image`, whose pages have `page_bytes`, as a new file without deleted
+/// data.
 pub(crate) fn convert(
     image: Vec<u8>,
     page_bytes: usize,
@@ -25,7 +26,8 @@ pub(crate) fn convert(
     let killed = AtomicBool::new(false);
     let cpu = Duration::from_millis(limits.scaled_to(image.len()).import_cpu_ms);
     let running = Running::without_shard(image, Budget::new(cpu, &killed));
-    // Other pages may double the size of a file, and SQLite doubles the memory of a file that grows.
+    // Other pages may double the size of a file, and SQLite doubles the memory of a file that
+    // grows.
     let _allowance = Allowance::begin(limits.memory_bytes + 4 * limits.database_bytes);
     run(&running, || {
         let connection = open(limits.page_bytes, Purpose::Import, limits)
@@ -51,16 +53,18 @@ pub(crate) fn convert(
     })
 }
 
-/// Copies the database with VACUUM INTO. A plain VACUUM would renumber the rows of tables without an index or an INTEGER PRIMARY KEY, to
-/// which full-text indexes and other tables may refer.
+/// Copies the database with VACUUM INTO. A plain VACUUM would renumber the rows of tables without
+/// an index or an INTEGER PRIMARY KEY, to which full-text indexes and other tables may refer.
 fn copy(session: &Session<'_>, page_bytes: usize) -> Result<Vec<u8>, Failure> {
-    // All connections that open this name share one file in memory, which exists until the last of them is closed.
+    // All connections that open this name share one file in memory, which exists until the last of
+    // them is closed.
     let name = format!("file:/import-{}?vfs=memdb", new_generation());
     let mut target = Connection::open(&name).map_err(|error| session.failure(&error))?;
     session.internal(&format!(
         "PRAGMA auto_vacuum = NONE; PRAGMA page_size = {page_bytes}; VACUUM INTO '{name}'"
     ))?;
-    // Without enough memory, SQLite would return zeros for some pages. The file's size is already bounded.
+    // Without enough memory, SQLite would return zeros for some pages. The file's size is already
+    // bounded.
     let _unlimited = Allowance::begin(usize::MAX);
     target
         .serialize(MAIN_DB)
@@ -88,8 +92,9 @@ fn check_virtual_tables(session: &Session<'_>) -> Result<(), Failure> {
     }
 }
 
-/// Refuses a damaged file. SQLite's check also reports two things that are no damage, and that a program can cause with ordinary
-/// statements: rows from a time when CHECK constraints were ignored, and an FTS4 index that is behind its external content.
+/// Refuses a damaged file. SQLite's check also reports two things that are no damage, and that a
+/// program can cause with ordinary statements: rows from a time when CHECK constraints were
+/// ignored, and an FTS4 index that is behind its external content.
 fn check_integrity(session: &Session<'_>) -> Result<(), Failure> {
     session.internal("PRAGMA ignore_check_constraints = ON")?;
     for finding in session.rows("PRAGMA integrity_check", [], |row| row.get::<_, String>(0))? {

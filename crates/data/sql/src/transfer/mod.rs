@@ -22,7 +22,8 @@ use crate::{DatabaseId, Databases};
 /// The first bytes of a SQLite file.
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
-/// The size of the file's header, which is in the first page, and the offsets of its fields. See <https://www.sqlite.org/fileformat.html>.
+/// The size of the file's header, which is in the first page, and the offsets of its fields. See
+/// <https://www.sqlite.org/fileformat.html>.
 const HEADER_BYTES: usize = 100;
 const PAGE_BYTES_AT: usize = 16;
 const WRITE_VERSION_AT: usize = 18;
@@ -34,13 +35,15 @@ const VERSION_VALID_FOR_AT: usize = 92;
 /// The read and write version in the header of a file with a rollback journal.
 const ROLLBACK_JOURNAL: u8 = 1;
 
-/// Name of the metadata field of `DATABASE_BUSY` that contains the time since the unfinished database last changed, in milliseconds.
+/// Name of the metadata field of `DATABASE_BUSY` that contains the time since the unfinished
+/// database last changed, in milliseconds.
 pub const IDLE_MS: &str = "idle_ms";
-/// Name of the metadata field of `DATABASE_BUSY` that contains the unfinished database's generation.
+/// Name of the metadata field of `DATABASE_BUSY` that contains the unfinished database's
+/// generation.
 pub const GENERATION: &str = "generation";
 
-/// Visits the pages of a database in order, until `visit` returns `Break`. Written one after another, they form a file that SQLite's own
-/// tools can open.
+/// Visits the pages of a database in order, until `visit` returns `Break`. Written one after
+/// another, they form a file that SQLite's own tools can open.
 ///
 /// # Errors
 /// `DATABASE_NOT_FOUND` if the database does not exist.
@@ -100,7 +103,8 @@ pub struct ImportPart {
     pub pages: Bytes,
     /// The database's schema version. 0 means that it has none, so the next request upgrades it.
     pub schema_version: u64,
-    /// The number of the database's last migration. An upgrade runs only migrations with higher numbers.
+    /// The number of the database's last migration. An upgrade runs only migrations with higher
+    /// numbers.
     pub migration: u64,
 }
 
@@ -120,12 +124,14 @@ impl fmt::Debug for Import {
 }
 
 impl Import {
-    /// Checks a file with SQLite's integrity check, and rewrites it without deleted data, in pages of `limits.page_bytes`. Takes up to
-    /// `limits.import_cpu_ms`, so do not call it on an executor's thread.
+    /// Checks a file with SQLite's integrity check, and rewrites it without deleted data, in pages
+    /// of `limits.page_bytes`. Takes up to `limits.import_cpu_ms`, so do not call it on an
+    /// executor's thread.
     ///
     /// Accepts a file in WAL mode. The caller must have merged the separate WAL file into it.
     ///
-    /// Fails with `DATABASE_INVALID`, with `DATABASE_TOO_LARGE`, and with reasons `SQL_*` if a limit is exceeded.
+    /// Fails with `DATABASE_INVALID`, with `DATABASE_TOO_LARGE`, and with reasons `SQL_*` if a
+    /// limit is exceeded.
     pub fn prepare(file: &[u8], limits: &SqlLimits) -> Result<Import, Failure> {
         crate::initialize()?;
         let (actual, limit) = (file.len(), limits.database_bytes);
@@ -156,7 +162,8 @@ impl Import {
         self.image.len()
     }
 
-    /// Splits the import into parts of at most `part_bytes`. If a single page is larger, each part contains one page.
+    /// Splits the import into parts of at most `part_bytes`. If a single page is larger, each part
+    /// contains one page.
     pub fn parts(&self, part_bytes: usize) -> impl Iterator<Item = ImportPart> {
         let pages = (part_bytes / self.page_bytes).max(1);
         let page_count = self.image.len() / self.page_bytes;
@@ -178,11 +185,12 @@ impl Import {
 }
 
 impl Databases {
-    /// Stores a part of an import, in the order of [`Import::parts`]. Until the last part is stored, requests to the database fail with
-    /// `DATABASE_BUSY`. To undo an abandoned import, call [`Databases::remove`].
+    /// Stores a part of an import, in the order of [`Import::parts`]. Until the last part is
+    /// stored, requests to the database fail with `DATABASE_BUSY`. To undo an abandoned import,
+    /// call [`Databases::remove`].
     ///
-    /// Fails with `DATABASE_EXISTS`, with `DATABASE_BUSY` if another import is running, with `INVALID_FIELD` if a part is out of order, and
-    /// with `WRITE_SET_TOO_LARGE`.
+    /// Fails with `DATABASE_EXISTS`, with `DATABASE_BUSY` if another import is running, with
+    /// `INVALID_FIELD` if a part is out of order, and with `WRITE_SET_TOO_LARGE`.
     pub fn import(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -306,7 +314,8 @@ fn without_excess(file: &[u8]) -> &[u8] {
     counted.unwrap_or(file)
 }
 
-/// Returns the size of a file's pages. Refuses a file that SQLite would treat as empty or truncated.
+/// Returns the size of a file's pages. Refuses a file that SQLite would treat as empty or
+/// truncated.
 fn check_header(file: &[u8]) -> Result<usize, Failure> {
     let invalid = |problem: String| Failure::new(Reason::DatabaseInvalid, problem);
     if file.len() < HEADER_BYTES || !file.starts_with(MAGIC) {
@@ -328,7 +337,8 @@ fn check_header(file: &[u8]) -> Result<usize, Failure> {
     Ok(page_bytes)
 }
 
-/// Returns the size of a page, from the first bytes of a database file. `None` if they state no valid size.
+/// Returns the size of a page, from the first bytes of a database file. `None` if they state no
+/// valid size.
 pub fn page_bytes(file: &[u8]) -> Option<usize> {
     let stored = u16::from_be_bytes([*file.get(PAGE_BYTES_AT)?, *file.get(PAGE_BYTES_AT + 1)?]);
     match stored {

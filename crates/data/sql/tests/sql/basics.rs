@@ -511,7 +511,8 @@ fn more_than_sqlite_keeps_in_memory_is_undone_as_well() {
         .unwrap();
     let digest = "SELECT count(*), sum(length(v)), sum(id * length(v)), max(v) FROM t";
     let before = shard.sql(&book(), digest).unwrap().rows;
-    // Rolling back to a savepoint undoes changes, and the request succeeds. The scan in between reads the changed pages.
+    // Rolling back to a savepoint undoes changes, and the request succeeds. The scan in between
+    // reads the changed pages.
     let statements = [
         "SAVEPOINT s",
         "UPDATE t SET v = v || hex(zeroblob(300))",
@@ -530,7 +531,8 @@ fn more_than_sqlite_keeps_in_memory_is_undone_as_well() {
         (&results[6].rows, &results[7].rows),
         (&before, &vec![vec![text("ok")]])
     );
-    // The changes of a failed request are undone. Check that with the connection that was kept, and with a new one.
+    // The changes of a failed request are undone. Check that with the connection that was kept, and
+    // with a new one.
     let failing = [
         "UPDATE t SET v = v || hex(zeroblob(300))",
         &many("t"),

@@ -1,4 +1,5 @@
-//! Tests that no statement outruns its time limit. Without the limit, each of these would run for minutes or hours.
+//! Tests that no statement outruns its time limit. Without the limit, each of these would run for
+//! minutes or hours.
 
 use cirrus_proto::Reason;
 use cirrus_proto::limits::SqlLimits;
@@ -7,7 +8,8 @@ use proptest::prelude::*;
 
 use crate::shard::{AMPLE, Shard, book};
 
-/// Returns a row with 90,000 copies of an expression about the long values `a`, `b` and `p`, and no loop between them.
+/// Returns a row with 90,000 copies of an expression about the long values `a`, `b` and `p`, and no
+/// loop between them.
 fn many(expression: &str) -> String {
     let column = format!("max({})", vec![expression; 100].join(","));
     format!(
@@ -128,7 +130,8 @@ fn what_could_not_be_stopped_is_refused() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
-    /// SQLite ignores what follows a NUL, so the padding only makes the guard answer instead of SQLite.
+    /// SQLite ignores what follows a NUL, so the padding only makes the guard answer instead of
+    /// SQLite.
     #[test]
     fn long_texts_match_as_short_ones_do(text in "[abAé%_^\\]-]{0,4}", pattern in "[abé%%%__***?\\[\\]^!-]{0,6}", escape in "[!%_a]") {
         let sql = "SELECT t LIKE p, t LIKE p ESCAPE ?3, t GLOB p, t GLOB '*[' || p, t LIKE '%' || p \

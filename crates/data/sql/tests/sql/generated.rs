@@ -1,4 +1,5 @@
-//! Runs generated SQL that is deep, wide or both, on a thread whose own stack is far too small for it.
+//! Runs generated SQL that is deep, wide or both, on a thread whose own stack is far too small for
+//! it.
 
 use std::time::Duration;
 
@@ -194,7 +195,8 @@ fn cpu_time() -> Duration {
         .into()
 }
 
-/// Flattening these takes a moment. Generating their code and choosing their index took many seconds, without a look at the clock.
+/// Flattening these takes a moment. Generating their code and choosing their index took many
+/// seconds, without a look at the clock.
 #[test]
 fn compiling_a_flattened_expression_is_stopped() {
     for template in ["~@", "@ COLLATE rtrim"] {

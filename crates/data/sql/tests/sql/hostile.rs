@@ -1,4 +1,5 @@
-//! Tests malicious statements. Each statement must end soon, with an error or a result, and leave the database unchanged.
+//! Tests malicious statements. Each statement must end soon, with an error or a result, and leave
+//! the database unchanged.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,8 @@ use cirrus_sql::{Cell, Statement};
 
 use crate::shard::{Shard, book, text};
 
-/// Maximum time for each statement. It is much more than any of them needs here, and much less than most would need in plain SQLite.
+/// Maximum time for each statement. It is much more than any of them needs here, and much less than
+/// most would need in plain SQLite.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[test]

@@ -271,7 +271,8 @@ fn what_is_useful_is_allowed() {
     );
 }
 
-/// SQLite compares names 450 million times for this. One value is missing, which only shows once all others are bound.
+/// SQLite compares names 450 million times for this. One value is missing, which only shows once
+/// all others are bound.
 #[test]
 fn binding_many_named_parameters_is_stopped() {
     let names: Vec<String> = (1..=30_000)
@@ -348,7 +349,8 @@ fn what_never_ends_is_stopped() {
         );
         assert_eq!(failure.metadata["limit"], "500");
     }
-    // Each view joins the previous one with itself, so SQLite would have to compile a million tables.
+    // Each view joins the previous one with itself, so SQLite would have to compile a million
+    // tables.
     shard
         .sql(&book(), "CREATE VIEW w0 AS SELECT v FROM t")
         .unwrap();

@@ -114,7 +114,8 @@ impl Model {
         )
     }
 
-    /// Makes a change. Returns the statements that DDL makes needless, and those that always need a migration.
+    /// Makes a change. Returns the statements that DDL makes needless, and those that always need a
+    /// migration.
     fn change(&mut self, kind: u8, n: usize) -> (String, String) {
         let (new, old) = (format!("c{n}"), self.columns.first().cloned());
         let replace_others =

@@ -1,5 +1,6 @@
-//! Sends random requests to several databases, and compares the answers with those of plain SQLite. They must be the same even if requests
-//! are rolled back, dropped after evaluation or evaluated by another executor, or if databases are closed in between.
+//! Sends random requests to several databases, and compares the answers with those of plain SQLite.
+//! They must be the same even if requests are rolled back, dropped after evaluation or evaluated by
+//! another executor, or if databases are closed in between.
 
 use cirrus_kv::Transaction;
 use cirrus_proto::limits::{Limits, SqlLimits};
@@ -170,7 +171,8 @@ fn cell(value: ValueRef<'_>) -> Cell {
     }
 }
 
-/// Creates a plain database with SQLite's original settings, some of which have other defaults in this build.
+/// Creates a plain database with SQLite's original settings, some of which have other defaults in
+/// this build.
 fn plain() -> Connection {
     let connection = Connection::open_in_memory().unwrap();
     connection

@@ -76,7 +76,8 @@ fn a_query_within_a_transaction_sees_its_writes() {
     );
 }
 
-/// The open connection repeatedly contains changes that were never stored. It must not be used in that state.
+/// The open connection repeatedly contains changes that were never stored. It must not be used in
+/// that state.
 #[test]
 fn what_is_given_up_is_not_seen_again() {
     let mut shard = shard(AMPLE);

@@ -129,7 +129,8 @@ fn what_was_opened_written_and_upgraded_is_counted() {
     );
     assert_eq!((counted.upgrades, counted.failed_upgrades), (1, 0));
 
-    // The connection stays open after a failed statement. It is closed after a failed upgrade, or an upgrade for a query.
+    // The connection stays open after a failed statement. It is closed after a failed upgrade, or
+    // an upgrade for a query.
     execute(&mut shard, &first, "INSERT INTO nowhere VALUES (1)").unwrap_err();
     execute(&mut shard, &schema(2, BOOK_2, &[]), "SELECT 1").unwrap_err();
     let counted = shard.databases.statistics();
@@ -202,13 +203,15 @@ fn a_later_version_adds_what_is_missing_and_drops_nothing() {
         .unwrap_err();
     assert_eq!(failure.message, "UNIQUE constraint failed: addrbook.addr");
 
-    // If a request comes with an older schema version than the database has, the database keeps its version.
+    // If a request comes with an older schema version than the database has, the database keeps its
+    // version.
     assert!(
         !execute(&mut shard, &schema(1, BOOK_1, &[]), "SELECT 1")
             .unwrap()
             .upgraded
     );
-    // If the DDL no longer contains a column, or declares another type for it, the existing column is not changed.
+    // If the DDL no longer contains a column, or declares another type for it, the existing column
+    // is not changed.
     let third = schema(
         3,
         "CREATE TABLE ADDRBOOK(id INTEGER PRIMARY KEY, addr blob)",

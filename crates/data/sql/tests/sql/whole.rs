@@ -233,7 +233,8 @@ fn a_removed_database_is_gone_and_begins_anew() {
         2
     );
 
-    // If the transaction with a removal is dropped, the removal has no effect, not even on the open connection.
+    // If the transaction with a removal is dropped, the removal has no effect, not even on the open
+    // connection.
     let mut transaction = Transaction::new(&shard.state, shard.head, &Limits::DEFAULT);
     shard.databases.remove(&mut transaction, &other).unwrap();
     drop(transaction);

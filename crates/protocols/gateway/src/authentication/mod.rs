@@ -1,8 +1,9 @@
 //! Finds out who sends a request.
 //!
-//! A token or a password counts before a certificate, so that a service can act for its users over its own connections. A node without
-//! `--insecure` that has a certificate trusts nothing else. Any other node believes whoever says that it is a node: there, roles prevent
-//! mistakes, but not attacks.
+//! A token or a password counts before a certificate, so that a service can act for its users over
+//! its own connections. A node without `--insecure` that has a certificate trusts nothing else. Any
+//! other node believes whoever says that it is a node: there, roles prevent mistakes, but not
+//! attacks.
 
 mod passwords;
 mod provider;
@@ -35,7 +36,8 @@ pub trait Credentials: Sync {
     fn is_encrypted(&self) -> bool;
     /// Returns the certificate that TLS has verified.
     fn certificate(&self) -> Option<&Certificate>;
-    /// Returns a token as `Bearer TOKEN`, or a password as `Basic` and `ACCOUNT:PASSWORD` in Base64.
+    /// Returns a token as `Bearer TOKEN`, or a password as `Basic` and `ACCOUNT:PASSWORD` in
+    /// Base64.
     fn authorization(&self) -> Option<&[u8]>;
     /// Returns the id, in digits, of the node that the sender claims to be.
     fn stated_node_id(&self) -> Option<&[u8]>;
@@ -46,7 +48,8 @@ pub trait Credentials: Sync {
     fn forwarded_caller(&self) -> Result<Option<Caller>, Failure>;
 }
 
-/// A client whose credentials were verified. Only the gateway makes one. Each operation checks again that they still count.
+/// A client whose credentials were verified. Only the gateway makes one. Each operation checks
+/// again that they still count.
 #[derive(Clone)]
 pub struct Authenticated {
     pub(crate) caller: Caller,
@@ -95,7 +98,8 @@ pub(crate) struct Authenticator {
     evaluators: Arc<Evaluators>,
     config: Arc<SecurityConfig>,
     records: Arc<Records>,
-    /// By the hash of the header. Each decision still checks whether they have expired or were revoked.
+    /// By the hash of the header. Each decision still checks whether they have expired or were
+    /// revoked.
     verified: RwLock<HashMap<[u8; 32], Caller>>,
     passwords: Passwords,
     provider: Option<IdentityProvider>,
@@ -349,7 +353,8 @@ impl Authenticator {
             }
             _ => {
                 let secrets = self.records.secrets()?;
-                // After a crash, the node's catalog may be empty until it has a leader. A client would not retry a refusal.
+                // After a crash, the node's catalog may be empty until it has a leader. A client
+                // would not retry a refusal.
                 if secrets.token_key.is_empty() && self.status.not_ready().is_some() {
                     let failure = Failure::new(
                         Reason::NotReady,

@@ -20,7 +20,8 @@ type Verified = ([u8; 32], Caller);
 
 pub(super) struct Passwords {
     waiting: Limiter,
-    /// Contains the last credentials that were right: the first requests of a client often come together.
+    /// Contains the last credentials that were right: the first requests of a client often come
+    /// together.
     turn: Arc<Mutex<Option<Verified>>>,
 }
 

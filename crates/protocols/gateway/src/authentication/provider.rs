@@ -41,7 +41,8 @@ impl IdentityProvider {
             .verify(self.keys.read().as_ref().ok_or_else(waits)?, jwt, now_ms)
     }
 
-    /// Reads the keys regularly, and calls `changed` after they have changed. If that fails, the earlier keys stay in use.
+    /// Reads the keys regularly, and calls `changed` after they have changed. If that fails, the
+    /// earlier keys stay in use.
     pub(super) async fn follow(&self, changed: impl Fn()) {
         let is_url = self.source.contains("://");
         let mut last = None;

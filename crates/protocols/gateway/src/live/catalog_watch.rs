@@ -1,4 +1,5 @@
-//! Notices the changes of a result that no feed reports: a library's version or rights, and the schemas of databases.
+//! Notices the changes of a result that no feed reports: a library's version or rights, and the
+//! schemas of databases.
 
 use cirrus_proto::v1::{CallRequest, SqlDatabase};
 
@@ -9,7 +10,8 @@ pub(super) struct CatalogWatch {
     /// The index of the catalog at that time.
     read_at: u64,
     digest: u64,
-    /// This node may learn of a change before the shard's leader does. So a change causes a run now, and another at the next look.
+    /// This node may learn of a change before the shard's leader does. So a change causes a run
+    /// now, and another at the next look.
     is_unconfirmed: bool,
 }
 

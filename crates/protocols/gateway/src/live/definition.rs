@@ -55,7 +55,8 @@ impl Definition {
                     &Command::own(command::Kind::Call(request.clone())),
                     &shards.limits(),
                 )?;
-                // A procedure that fails has read something, too, and may succeed once that changes.
+                // A procedure that fails has read something, too, and may succeed once that
+                // changes.
                 query::Kind::Call(CallRequest {
                     failure_in_response: true,
                     ..request.clone()

@@ -1,4 +1,5 @@
-//! Follows the changes of what a query has read: one feed for each user, database, or prefix of many users' keys.
+//! Follows the changes of what a query has read: one feed for each user, database, or prefix of
+//! many users' keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -158,7 +159,8 @@ impl Dependencies {
         &self.reads.databases
     }
 
-    /// Takes what a run has read. Returns whether its feeds were open during that run. If not, a change may have been missed.
+    /// Takes what a run has read. Returns whether its feeds were open during that run. If not, a
+    /// change may have been missed.
     pub(super) fn replace(&mut self, mut reads: ReadSet, limits: &SqlLimits) -> bool {
         // A procedure may try names that nothing can have, and catch the error.
         reads
@@ -166,7 +168,8 @@ impl Dependencies {
             .retain(|database| database_id(database).check(limits).is_ok());
         reads.users.retain(|user| !user.is_empty());
         let sources = sources_of(&reads);
-        // The last feeds stay, since their messages are also what makes the runner look at the catalog.
+        // The last feeds stay, since their messages are also what makes the runner look at the
+        // catalog.
         if sources.is_empty() {
             return true;
         }
@@ -178,7 +181,8 @@ impl Dependencies {
     /// Opens the feeds that are missing.
     ///
     /// # Errors
-    /// RESULT_TOO_LARGE if there would be too many; TOO_MANY_REQUESTS, SHARE_EXCEEDED; those of the change feed.
+    /// RESULT_TOO_LARGE if there would be too many; TOO_MANY_REQUESTS, SHARE_EXCEEDED; those of the
+    /// change feed.
     pub(super) async fn open(
         &mut self,
         services: &Services,
@@ -222,7 +226,8 @@ impl Dependencies {
         Ok(())
     }
 
-    /// Waits for a message of any feed, which comes every few seconds. Returns whether the query must run again.
+    /// Waits for a message of any feed, which comes every few seconds. Returns whether the query
+    /// must run again.
     pub(super) async fn next(&mut self) -> bool {
         match self.messages.next().await {
             Some(Ok(message)) => message
@@ -237,7 +242,8 @@ impl Dependencies {
         }
     }
 
-    /// Drops the messages that have arrived, since the run that is about to begin sees their changes.
+    /// Drops the messages that have arrived, since the run that is about to begin sees their
+    /// changes.
     pub(super) fn skip_arrived(&mut self) {
         for _ in 0..SKIPPED_MAX {
             if self.next().now_or_never().is_none() {

@@ -1,4 +1,5 @@
-//! `Live.Subscribe`: queries whose results stay current ([decision 76](../../../../../docs/decisions/0076-live-queries.md)).
+//! `Live.Subscribe`: queries whose results stay current
+//! ([decision 76](../../../../../docs/decisions/0076-live-queries.md)).
 //!
 //! ```text
 //! a client's stream ─► subscriber ─┐                    ┌─► a linearizable read, in the name of one of the subscribers
@@ -8,8 +9,10 @@
 //! ```
 //!
 //! Invariants:
-//! - The feed of some data is open before the run begins that relies on it. So every later commit causes another run.
-//! - A subscriber only gets the outcome of a run that began after it had subscribed. So it never goes back in time.
+//! - The feed of some data is open before the run begins that relies on it. So every later commit
+//!   causes another run.
+//! - A subscriber only gets the outcome of a run that began after it had subscribed. So it never
+//!   goes back in time.
 
 mod catalog_watch;
 mod definition;
@@ -40,7 +43,8 @@ use crate::streams::{Messages, Stopping};
 
 /// Maximum number of queries on one stream.
 const QUERIES_MAX: usize = 1000;
-/// An idle stream gets a message at this interval for each live query and watcher on the node, within the two bounds.
+/// An idle stream gets a message at this interval for each live query and watcher on the node,
+/// within the two bounds.
 const IDLE_INTERVAL_EACH: Duration = Duration::from_millis(3);
 const IDLE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL_MAX: Duration = Duration::from_secs(30);
@@ -60,8 +64,8 @@ struct Services {
 }
 
 impl Services {
-    /// Checks again, without an entry in the audit log, that a subscriber has the right to its query. One who is quarantined has not,
-    /// so no run that others share is made in its name.
+    /// Checks again, without an entry in the audit log, that a subscriber has the right to its
+    /// query. One who is quarantined has not, so no run that others share is made in its name.
     fn check_right(&self, definition: &Definition, caller: &Caller) -> Result<(), Failure> {
         let rights = self.authorizer.rights();
         rights.check_quietly(&rights.policy(), caller, |check| definition.needs(check))?;
@@ -144,7 +148,8 @@ impl LiveQueries {
             return Err(Failure::invalid_field("queries", problem));
         }
         cluster.check_speaks_for_cluster()?;
-        // A new node assumes the first level until it has read the catalog. Its refusal must not end a query for good.
+        // A new node assumes the first level until it has read the catalog. Its refusal must not
+        // end a query for good.
         cluster
             .check_feature_level(feature_level::LAYOUT)
             .map_err(|_| Failure::unknown_feature_level())?;
@@ -161,7 +166,8 @@ impl LiveQueries {
             Some(first) => first,
             None => definitions[0].as_ref().map_err(Failure::clone)?,
         };
-        // Whoever is denied here must not make the catalog's leader work. Each subscriber checks again before its first result.
+        // Whoever is denied here must not make the catalog's leader work. Each subscriber checks
+        // again before its first result.
         authorizer.learn_rights(&context.caller).await?;
         drop(
             Meter::new(shards.evaluators(), &context.caller, first.user())

@@ -1,4 +1,5 @@
-//! Runs one live query for all who have subscribed to it, whenever something that it has read changes.
+//! Runs one live query for all who have subscribed to it, whenever something that it has read
+//! changes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -28,7 +29,8 @@ use crate::context::RequestContext;
 use crate::metering::Meter;
 use crate::shards::mismatched_reply;
 
-/// The shortest pause after a run. The changes during a run and its pause cause one further run together.
+/// The shortest pause after a run. The changes during a run and its pause cause one further run
+/// together.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// A slower run is followed by a pause as long as itself, up to this.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
@@ -48,7 +50,8 @@ pub(super) struct Published {
     pub(super) run: u64,
     pub(super) digest: Bytes,
     pub(super) has_ended: bool,
-    /// Encoded, it takes exactly the memory that is counted for it. Decoded rows of small values take ten times as much.
+    /// Encoded, it takes exactly the memory that is counted for it. Decoded rows of small values
+    /// take ten times as much.
     pub(super) message: Bytes,
     _memory: Option<Permit>,
 }
@@ -164,7 +167,8 @@ impl Runners {
                 .memory
                 .try_acquire_many(context.tenant, (2 * key.len()).div_ceil(1024))?,
         });
-        // The runner is created in its task, since that reads the catalog, and other subscribers wait for the lock.
+        // The runner is created in its task, since that reads the catalog, and other subscribers
+        // wait for the lock.
         let (services, of_runner) = (services.clone(), shared.clone());
         let task = tokio::spawn(async move { Runner::new(services, of_runner).serve().await })
             .abort_handle();
@@ -291,7 +295,8 @@ impl Runner {
         }
     }
 
-    /// Returns the first subscriber who still has the right. Another one only leaves when its client reads on, which may be never.
+    /// Returns the first subscriber who still has the right. Another one only leaves when its
+    /// client reads on, which may be never.
     fn allowed_subscriber(&self) -> Option<Arc<RequestContext>> {
         let mut subscribers = self.shared.subscribers.lock();
         let place = subscribers.iter().position(|context| {
@@ -426,7 +431,8 @@ impl Runner {
             .ok_or_else(mismatched_reply)
     }
 
-    /// A failure is an outcome if another state of the data, or another version of the library, may end it.
+    /// A failure is an outcome if another state of the data, or another version of the library, may
+    /// end it.
     async fn outcome_of_failure(
         &mut self,
         failure: Failure,

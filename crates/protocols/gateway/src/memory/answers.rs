@@ -1,11 +1,13 @@
 //! Limits the memory for answers that clients have not read yet.
 //!
-//! An answer stays in memory until its last byte is sent, and the client determines how long that takes. The bytes of waiting answers are
-//! therefore counted for each connection and for the node. When a connection reaches its limit,
+//! An answer stays in memory until its last byte is sent, and the client determines how long that
+//! takes. The bytes of waiting answers are therefore counted for each connection and for the node.
+//! When a connection reaches its limit,
 //!
-//! - a read that has found a large value drops it, and reads it again once the client has read enough answers ([`Origin::room_by`]);
-//! - the answer to a command is kept until twice the limit is reached, since the command must not run again to produce it. Above that,
-//!   answers are dropped ([`ConnectionAnswers::dropped`]).
+//! - a read that has found a large value drops it, and reads it again once the client has read
+//!   enough answers ([`Origin::room_by`]);
+//! - the answer to a command is kept until twice the limit is reached, since the command must not
+//!   run again to produce it. Above that, answers are dropped ([`ConnectionAnswers::dropped`]).
 //!
 //! Small answers are never dropped. The limit on open requests per connection is enough for them.
 
@@ -22,14 +24,16 @@ use tokio::time::Instant;
 
 use super::read_queue::{ReadPermit, ReadQueue};
 
-/// Minimum size of a counted answer. Counting needs an allocation, which would noticeably slow down smaller answers.
+/// Minimum size of a counted answer. Counting needs an allocation, which would noticeably slow down
+/// smaller answers.
 const COUNTED_FROM_BYTES: usize = 4096;
 
 /// Counts the bytes of answers that wait on all connections of the node.
 pub struct Answers {
     /// Maximum number of waiting bytes on one connection.
     connection_bytes_max: usize,
-    /// Maximum number of waiting bytes on all connections together. Above it, each connection can still have one large answer at a time.
+    /// Maximum number of waiting bytes on all connections together. Above it, each connection can
+    /// still have one large answer at a time.
     node_bytes_max: usize,
     bytes: AtomicUsize,
     gauge: Gauge,
@@ -41,7 +45,8 @@ pub struct Answers {
 pub struct ConnectionAnswers {
     answers: Arc<Answers>,
     bytes: AtomicUsize,
-    /// When the limit is reached, lets only one read at a time produce a large answer, so that at most one exceeds the limit.
+    /// When the limit is reached, lets only one read at a time produce a large answer, so that at
+    /// most one exceeds the limit.
     reads: ReadQueue,
 }
 
@@ -90,16 +95,17 @@ impl ConnectionAnswers {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether there is no room for a large answer. A client that has read all its answers always gets the next one, however much data
-    /// waits for other clients.
+    /// Whether there is no room for a large answer. A client that has read all its answers always
+    /// gets the next one, however much data waits for other clients.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
         let bytes = self.bytes();
         bytes > self.answers.connection_bytes_max || (bytes > 0 && self.answers.is_full())
     }
 
-    /// Whether a tenant's watcher may send a large change. One write reaches the watchers of all connections at once, so only one of the
-    /// tenant's connections at a time may exceed the node's limit.
+    /// Whether a tenant's watcher may send a large change. One write reaches the watchers of all
+    /// connections at once, so only one of the tenant's connections at a time may exceed the node's
+    /// limit.
     pub(crate) fn has_room_for_change(self: &Arc<Self>, tenant: u64) -> bool {
         if self.is_full() || !self.answers.is_full() {
             return !self.is_full();
@@ -117,7 +123,8 @@ impl ConnectionAnswers {
             == Arc::as_ptr(self)
     }
 
-    /// Returns a failure if too many bytes are already waiting, so that an answer of this size must be dropped.
+    /// Returns a failure if too many bytes are already waiting, so that an answer of this size must
+    /// be dropped.
     pub(crate) fn dropped(&self, answer_bytes: impl FnOnce() -> usize) -> Option<Failure> {
         if !self.is_full() {
             return None;

@@ -1,11 +1,14 @@
 //! Limits the requests whose bodies are still arriving: their number, their time and their memory.
 //!
-//! A request is served only when it has arrived completely. Until then its client determines how long it stays, so each such request takes
-//! one of its user's permits, and has a deadline. If the bytes of all of them exceed the limit,
+//! A request is served only when it has arrived completely. Until then its client determines how
+//! long it stays, so each such request takes one of its user's permits, and has a deadline. If the
+//! bytes of all of them exceed the limit,
 //!
 //! - a user who holds much more than another loses its newest requests;
-//! - a request is cancelled if its client is silent for too long, or if the whole request takes too long;
-//! - the node continues to read only the oldest of the large requests; the others wait, and flow control makes their clients wait, too.
+//! - a request is cancelled if its client is silent for too long, or if the whole request takes too
+//!   long;
+//! - the node continues to read only the oldest of the large requests; the others wait, and flow
+//!   control makes their clients wait, too.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -21,7 +24,8 @@ use tokio::time::{Instant, Sleep};
 /// A body of at most this many bytes never waits for room.
 pub const SMALL_BODY_BYTES: usize = 64 * 1024;
 
-/// A body may take this long, and a second more for each [`BYTES_PER_SECOND_MIN`] that have arrived.
+/// A body may take this long, and a second more for each [`BYTES_PER_SECOND_MIN`] that have
+/// arrived.
 const GRACE: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND_MIN: f64 = 16.0 * 1024.0;
 /// How long a client may be silent in the middle of a request while other requests wait.
@@ -138,7 +142,8 @@ impl Requests {
         Some(request)
     }
 
-    /// Returns the newest request of the heaviest tenant, if that holds more than twice as much as this one.
+    /// Returns the newest request of the heaviest tenant, if that holds more than twice as much as
+    /// this one.
     fn of_heavier_than(&self, tenant: u64) -> Option<u64> {
         let held = |tenant| self.by_tenant.get(&tenant).copied().unwrap_or(0);
         // Tenant 0 stands for the other nodes, or for all clients of a cluster without accounts.
@@ -191,8 +196,8 @@ impl ArrivingBody {
         *requests.by_tenant.entry(self.tenant).or_default() += bytes;
     }
 
-    /// Waits until more data may be read. The caller must poll this method before it polls for more data. Otherwise it would not notice a
-    /// cancellation while its client is silent.
+    /// Waits until more data may be read. The caller must poll this method before it polls for more
+    /// data. Otherwise it would not notice a cancellation while its client is silent.
     ///
     /// # Errors
     /// TOO_MANY_REQUESTS if the request has made way for others.
@@ -240,7 +245,8 @@ impl ArrivingBody {
         }
     }
 
-    /// Returns DEADLINE_EXCEEDED once the body has taken too long. Poll this whenever the client has sent nothing new.
+    /// Returns DEADLINE_EXCEEDED once the body has taken too long. Poll this whenever the client
+    /// has sent nothing new.
     pub fn poll_deadline(&mut self, context: &mut Context<'_>) -> Poll<Failure> {
         let allowed = time_allowed(self.bytes).min(self.bodies.time_max);
         let deadline = self.began + self.waited + allowed;

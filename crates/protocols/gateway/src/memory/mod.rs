@@ -1,4 +1,5 @@
-//! Limits the memory that clients hold by being slow: requests that are still arriving, and answers that they have not read yet.
+//! Limits the memory that clients hold by being slow: requests that are still arriving, and answers
+//! that they have not read yet.
 
 pub(crate) mod answers;
 pub(crate) mod bodies;

@@ -1,8 +1,10 @@
-//! Decides in which order the reads of a connection are answered when there is little room for answers.
+//! Decides in which order the reads of a connection are answered when there is little room for
+//! answers.
 //!
-//! The oldest request gets room first. If a request is older than all answers that wait for the client, it is answered even if there is no
-//! room. If it had to wait for room, a client that reads answers in the order of its requests would wait for this answer before it reads
-//! the others, and no room would ever become free.
+//! The oldest request gets room first. If a request is older than all answers that wait for the
+//! client, it is answered even if there is no room. If it had to wait for room, a client that reads
+//! answers in the order of its requests would wait for this answer before it reads the others, and
+//! no room would ever become free.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,10 +13,12 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// How often the first read in the queue checks for room. It must do so because nothing wakes it when another connection frees room.
+/// How often the first read in the queue checks for room. It must do so because nothing wakes it
+/// when another connection frees room.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The waiting answers and reads of one connection. Its requests are numbered in the order in which they arrived.
+/// The waiting answers and reads of one connection. Its requests are numbered in the order in which
+/// they arrived.
 #[derive(Default)]
 pub(crate) struct ReadQueue(Mutex<State>);
 
@@ -22,7 +26,8 @@ pub(crate) struct ReadQueue(Mutex<State>);
 struct State {
     /// The number of parts of each request's answer that wait for the client.
     answers: BTreeMap<u64, usize>,
-    /// The reads that wait for room, sorted by request, and then by the order in which they began to wait.
+    /// The reads that wait for room, sorted by request, and then by the order in which they began
+    /// to wait.
     reads: BTreeMap<(u64, u64), Arc<Notify>>,
     next_ticket: u64,
     /// Whether a read has its turn now.

@@ -116,7 +116,8 @@ async fn sign(
         "" => context.caller.clone(),
         name => impersonate(gateway, context, name, "a token").await?,
     };
-    // A certificate from another authority has no epoch, but its tokens must be revocable with the account.
+    // A certificate from another authority has no epoch, but its tokens must be revocable with the
+    // account.
     if parent.epoch == 0 && parent.kind() == cirrus_proto::internal::v1::CallerKind::Account {
         parent.epoch = policy
             .account(&parent.name)

@@ -32,7 +32,8 @@ operations! {
         };
 }
 
-/// Runs the restore in a task of its own, so that it can empty the cluster after the client has left.
+/// Runs the restore in a task of its own, so that it can empty the cluster after the client has
+/// left.
 fn start_restore(
     restore: Arc<ClusterRestore>,
     mut stopping: Stopping,

@@ -11,7 +11,8 @@ operations! {
     "Cluster/Status": v1::StatusRequest => one v1::StatusResponse, Need::Identity,
         |gateway, context, request| {
             gateway.node.cluster().check_speaks_for_cluster()?;
-            // Clients need the plain status to route their requests, so that is free. Details count for a token's user.
+            // Clients need the plain status to route their requests, so that is free. Details count
+            // for a token's user.
             if request.scope() != v1::StatusScope::Unspecified && context.tenant.user_id() != 0 {
                 charge_own_user(gateway.node.evaluators(), context).await?;
             }

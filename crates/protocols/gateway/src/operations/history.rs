@@ -1,5 +1,5 @@
-//! Reads of the past, and restores of users. The node sets no deadlines here, since the time depends on the size of a backup. The work
-//! stops when the client leaves.
+//! Reads of the past, and restores of users. The node sets no deadlines here, since the time
+//! depends on the size of a backup. The work stops when the client leaves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,7 +91,8 @@ fn start_restore(
     let (messages, stream) = mpsc::channel(1);
     tokio::spawn(async move {
         let (finished, mut users) = mpsc::channel(1);
-        // Ends when the restore has dropped `finished`, or the client has left or does not read. The restore then stops.
+        // Ends when the restore has dropped `finished`, or the client has left or does not read.
+        // The restore then stops.
         let forwarding = async {
             let sign_of_life = |_| Some(RestoreUsersResponse::default());
             while let Some(user) = tokio::time::timeout(SIGN_OF_LIFE_INTERVAL, users.recv())

@@ -7,7 +7,8 @@ use cirrus_proto::{feature_level, v1};
 use crate::authorization::Need;
 use crate::streams::Messages;
 
-/// Many requests on one stream. Those to the same shard take effect in their order; each is authorized, audited and charged by itself.
+/// Many requests on one stream. Those to the same shard take effect in their order; each is
+/// authorized, audited and charged by itself.
 pub struct Pipeline(pub Messages<v1::PipelineRequest>);
 
 operations! {

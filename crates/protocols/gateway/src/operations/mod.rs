@@ -19,13 +19,16 @@ use crate::context::RequestContext;
 use crate::gateway::Gateway;
 use crate::observation::MethodMetrics;
 
-/// A request that [`Gateway::serve`] can serve: those of `cirrus.v1`, [`Pipeline`](crate::Pipeline), [`Import`](crate::Import) and
-/// [`SphivedbCall`](crate::SphivedbCall). No other crate can implement or run one, since it cannot name the types that this takes.
+/// A request that [`Gateway::serve`] can serve: those of `cirrus.v1`,
+/// [`Pipeline`](crate::Pipeline), [`Import`](crate::Import) and
+/// [`SphivedbCall`](crate::SphivedbCall). No other crate can implement or run one, since it cannot
+/// name the types that this takes.
 pub trait Operation: Send + Sized {
     /// The answer: a message, or [`Messages`](crate::Messages).
     type Response: Send;
 
-    /// The name in metrics and in the audit log, such as "KeyValue/Get". For `cirrus.v1`, these are the service and the method.
+    /// The name in metrics and in the audit log, such as "KeyValue/Get". For `cirrus.v1`, these are
+    /// the service and the method.
     const NAME: &'static str;
 
     #[doc(hidden)]
@@ -94,7 +97,8 @@ macro_rules! operations {
     (@future routed $run:expr) => {
         async move { $run }
     };
-    // These operations are rare or slow. A boxed future is compiled here, and not again for each protocol (docs/decisions/0054).
+    // These operations are rare or slow. A boxed future is compiled here, and not again for each
+    // protocol (docs/decisions/0054).
     (@future $other:ident $run:expr) => {
         futures::FutureExt::boxed(async move {
             Result::<_, cirrus_proto::Failure>::map($run, cirrus_routing::Routed::anywhere)

@@ -60,8 +60,9 @@ operations! {
         |gateway, context, request| gateway.node.calls().kill_call(request, context.deadline, true).await;
     "Procedures/ScheduleProcedure": v1::ScheduleProcedureRequest => one v1::ScheduleProcedureResponse, Need::Right(Action::Upload),
         |gateway, context, request| {
-            // Check the call now, for example whether all its keys are in one shard. Otherwise its errors would only appear when the call
-            // is due. Nobody may schedule a call that it could not make itself.
+            // Check the call now, for example whether all its keys are in one shard. Otherwise its
+            // errors would only appear when the call is due. Nobody may schedule a call that it
+            // could not make itself.
             gateway.shards.check_command(&context.caller, &Command::of(&context.caller, command::Kind::Call(schedules::call(&request))))?;
             gateway.node.definitions().schedule_procedure(request, context.deadline).await
         };
@@ -75,8 +76,8 @@ operations! {
         |gateway, context, request| gateway.node.timers().change(request, context.deadline).await;
 }
 
-/// Runs a call. The call is a read if the procedure is declared read-only, or if the request sets a consistency. All other calls, and all
-/// dry runs, are commands.
+/// Runs a call. The call is a read if the procedure is declared read-only, or if the request sets a
+/// consistency. All other calls, and all dry runs, are commands.
 async fn call(
     shards: &Shards,
     context: &RequestContext,
@@ -84,7 +85,8 @@ async fn call(
 ) -> Result<Routed<v1::CallResponse>, Failure> {
     let consistency = request.consistency;
     if !request.dry_run && (consistency != 0 || shards.evaluators().is_read_only(&request)) {
-        // A read is validated and routed like the command, but needs fewer rights. This command is never sent.
+        // A read is validated and routed like the command, but needs fewer rights. This command is
+        // never sent.
         let command = Command::own(command::Kind::Call(request));
         cirrus_kv::validate(&command, &shards.limits())?;
         let shard_id = shards.router().shard_of_command(&command)?;
@@ -101,7 +103,8 @@ async fn call(
             )
             .await
         {
-            // This node's catalog is outdated: in the current version, the procedure is not declared read-only.
+            // This node's catalog is outdated: in the current version, the procedure is not
+            // declared read-only.
             Err(failure) if failure.reason == Reason::NotReadOnly && consistency == 0 => {}
             read => return answer_of!(query_result::Kind::Call, read?),
         }

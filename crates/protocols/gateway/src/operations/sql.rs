@@ -21,7 +21,8 @@ use crate::streams::{Messages, fleet, import, migration};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Stores a file as a new database. The first message names the database, and all carry the file's bytes.
+/// Stores a file as a new database. The first message names the database, and all carry the file's
+/// bytes.
 pub struct Import(pub Messages<v1::SqlImportRequest>);
 
 operations! {
@@ -122,7 +123,8 @@ async fn execute(
     )
 }
 
-/// An ORM does not retry, so this node finds out what has become of a statement whose leader has failed.
+/// An ORM does not retry, so this node finds out what has become of a statement whose leader has
+/// failed.
 async fn run_on_connection(
     gateway: &Gateway,
     context: &RequestContext,
@@ -194,7 +196,8 @@ async fn remove(
     Ok(removed.map(|()| v1::SqlRemoveResponse {}))
 }
 
-/// A call as SPHiveDB understands it: only offered dbfiles and dbnames count, dbnames ignore case, and each statement may be a script.
+/// A call as SPHiveDB understands it: only offered dbfiles and dbnames count, dbnames ignore case,
+/// and each statement may be a script.
 pub struct SphivedbCall(pub Call);
 
 impl Operation for SphivedbCall {
@@ -226,7 +229,8 @@ impl Operation for SphivedbCall {
             .sphivedb_offers(id.dbfile, &database.dbname)
             != Ok((true, true))
         {
-            // This node's catalog may lag. Asking the catalog's leader is work, so it needs a right and is charged.
+            // This node's catalog may lag. Asking the catalog's leader is work, so it needs a right
+            // and is charged.
             rights.check(&context.caller, |check| {
                 check(
                     Action::Write,
@@ -241,7 +245,8 @@ impl Operation for SphivedbCall {
                 .definitions()
                 .sphivedb_offers(id.dbfile, &database.dbname, context.deadline)
                 .await?;
-            // `check_offered` expects the range of dbfiles that may be used: here only the request's, or only a different one.
+            // `check_offered` expects the range of dbfiles that may be used: here only the
+            // request's, or only a different one.
             let offered = if has_dbfile { id.dbfile } else { !id.dbfile };
             check_offered(call, &(offered..=offered), |_| has_dbname)?;
             running.refund();
@@ -278,7 +283,8 @@ impl Operation for SphivedbCall {
                 )
                 .await
                 {
-                    // SPHiveDB also reported success if the database did not exist, and its Java client relies on that.
+                    // SPHiveDB also reported success if the database did not exist, and its Java
+                    // client relies on that.
                     Ok(_)
                     | Err(Failure {
                         reason: Reason::DatabaseNotFound,

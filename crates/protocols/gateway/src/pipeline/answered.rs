@@ -1,7 +1,9 @@
-//! Remembers how far a lane's requests have been answered, to find out whether a refused request has been overtaken.
+//! Remembers how far a lane's requests have been answered, to find out whether a refused request
+//! has been overtaken.
 //!
-//! After a split, only answers for the new shard's slots count for its requests. The node may learn of the split after those answers, so
-//! they are kept by slot. A split always gives away the highest slots, so an answer replaces the earlier ones for lower slots.
+//! After a split, only answers for the new shard's slots count for its requests. The node may learn
+//! of the split after those answers, so they are kept by slot. A split always gives away the
+//! highest slots, so an answer replaces the earlier ones for lower slots.
 
 /// With hashed keys, about ten answers remain.
 const KEPT_MAX: usize = 64;

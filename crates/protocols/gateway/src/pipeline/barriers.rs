@@ -1,8 +1,8 @@
 //! Keeps a request with keys of several shards in order in all of them.
 //!
-//! Such a request travels in the lane of its first key, and reaches the other shards later, by way of locks. So it is a barrier in each of
-//! its shards: it begins once the earlier requests to them have been answered, and later ones wait for its answer. Requests to other shards
-//! pass it.
+//! Such a request travels in the lane of its first key, and reaches the other shards later, by way
+//! of locks. So it is a barrier in each of its shards: it begins once the earlier requests to them
+//! have been answered, and later ones wait for its answer. Requests to other shards pass it.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -32,7 +32,8 @@ impl Footprint {
 /// One pipeline's barriers, and the requests behind them. The pipeline's limits bound their number.
 #[derive(Debug)]
 pub(super) struct Barriers<T> {
-    /// The barriers that have begun, and have not been answered. No two of them have a shard in common.
+    /// The barriers that have begun, and have not been answered. No two of them have a shard in
+    /// common.
     running: Vec<Footprint>,
     /// Ordered by number.
     waiting: VecDeque<(Footprint, T)>,
@@ -77,8 +78,8 @@ impl<T> Barriers<T> {
         self.running.retain(|barrier| barrier.number != number);
     }
 
-    /// Returns the requests that may begin now, in their order. `is_idle` says whether all requests to a shard that have begun were
-    /// answered.
+    /// Returns the requests that may begin now, in their order. `is_idle` says whether all requests
+    /// to a shard that have begun were answered.
     pub(super) fn take_ready(&mut self, map: &ShardMap, is_idle: impl Fn(u32) -> bool) -> Vec<T> {
         let mut closed: BTreeSet<u32> = self
             .running

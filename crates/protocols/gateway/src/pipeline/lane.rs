@@ -1,17 +1,19 @@
 //! Keeps one pipeline's requests to one shard in order. These requests form a lane.
 //!
-//! Requests to a shard take effect in the order in which they were sent. Writes go to the shard's executor, the task that runs its
-//! commands. The executor preserves their order, so writes need not wait for each other. Reads usually run outside the executor. To keep
-//! the order,
-//! - a read runs outside the executor only if no write of its lane is running. Otherwise it is sent to the executor after the writes, so
-//!   that it sees their effects;
+//! Requests to a shard take effect in the order in which they were sent. Writes go to the shard's
+//! executor, the task that runs its commands. The executor preserves their order, so writes need
+//! not wait for each other. Reads usually run outside the executor. To keep the order,
+//! - a read runs outside the executor only if no write of its lane is running. Otherwise it is sent
+//!   to the executor after the writes, so that it sees their effects;
 //! - a write waits until earlier reads have been answered.
 //!
-//! If another node leads the shard, the lane switches to that node once no request is running here. From then on, that node preserves the
-//! order. If no node leads, or that node refuses a request, the lane pauses, and then begins again here.
+//! If another node leads the shard, the lane switches to that node once no request is running here.
+//! From then on, that node preserves the order. If no node leads, or that node refuses a request,
+//! the lane pauses, and then begins again here.
 //!
-//! A node that has only just become the leader may refuse one request and accept the next, which would overtake the first. So a new leader,
-//! whether this node or another, gets a single request until it has accepted one.
+//! A node that has only just become the leader may refuse one request and accept the next, which
+//! would overtake the first. So a new leader, whether this node or another, gets a single request
+//! until it has accepted one.
 
 use std::collections::VecDeque;
 
@@ -43,11 +45,13 @@ pub(super) enum Step<T> {
     Run(Runner, T),
     /// Send the request to this leader.
     Relay(Recipient, T),
-    /// Fail a refused request, since a later one may have taken effect, and sending it again would reverse their order.
+    /// Fail a refused request, since a later one may have taken effect, and sending it again would
+    /// reverse their order.
     Overtaken(T),
 }
 
-/// The state of one shard's requests on one pipeline. Requests are numbered in the order in which they were sent.
+/// The state of one shard's requests on one pipeline. Requests are numbered in the order in which
+/// they were sent.
 #[derive(Debug)]
 pub(super) struct Lane<T> {
     /// The shard's leader; `None` if that is this node.
@@ -63,8 +67,8 @@ pub(super) struct Lane<T> {
     waiting: VecDeque<(Access, T)>,
     /// Whether the lane waits before it tries again to find a leader.
     paused: bool,
-    /// Requests that were refused because this node does not lead the shard. They are sent again before all others, in their original
-    /// order.
+    /// Requests that were refused because this node does not lead the shard. They are sent again
+    /// before all others, in their original order.
     refused: Vec<(u64, Access, T)>,
     answered: Answered,
 }
@@ -145,9 +149,9 @@ impl<T> Lane<T> {
         self.answered.record(slot, number);
     }
 
-    /// Handles a request that this node refused without effect. The request will be sent to the node at `leader`. If there is no leader,
-    /// the lane pauses. If a later request has already been answered, returns `request` instead, since sending it now would reverse their
-    /// order.
+    /// Handles a request that this node refused without effect. The request will be sent to the
+    /// node at `leader`. If there is no leader, the lane pauses. If a later request has already
+    /// been answered, returns `request` instead, since sending it now would reverse their order.
     pub(super) fn refused(
         &mut self,
         runner: Runner,
@@ -166,8 +170,9 @@ impl<T> Lane<T> {
         Ok(())
     }
 
-    /// Records that a relayed request has been answered. Forgets the leader once the lane has run empty, since the leader may be another by
-    /// the next request. That request goes to this node, which knows the current leader.
+    /// Records that a relayed request has been answered. Forgets the leader once the lane has run
+    /// empty, since the leader may be another by the next request. That request goes to this node,
+    /// which knows the current leader.
     pub(super) fn relay_answered(&mut self, number: u64, slot: u32) {
         self.accepting.clone_from(&self.leader);
         self.answered.record(slot, number);
@@ -188,7 +193,8 @@ impl<T> Lane<T> {
         self.refused.push((number, access, request));
     }
 
-    /// Takes out a request that this lane will not send again. It had no effect here, in `runner`, or else on another node.
+    /// Takes out a request that this lane will not send again. It had no effect here, in `runner`,
+    /// or else on another node.
     pub(super) fn withdraw(&mut self, runner: Option<Runner>) {
         match runner {
             Some(runner) => self.leave(runner, false),

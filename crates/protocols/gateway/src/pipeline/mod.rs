@@ -1,8 +1,9 @@
 //! `KeyValue.Pipeline`: many concurrent requests over one stream.
 //!
-//! [`lane`] decides when a request may be sent without overtaking another one to the same shard, [`stream`] runs requests and collects
-//! their answers, and [`relay`] sends them to the shard's leader if that is another node. [`barriers`] keeps a request with keys of
-//! several shards in order in all of them.
+//! [`lane`] decides when a request may be sent without overtaking another one to the same shard,
+//! [`stream`] runs requests and collects their answers, and [`relay`] sends them to the shard's
+//! leader if that is another node. [`barriers`] keeps a request with keys of several shards in
+//! order in all of them.
 
 mod answered;
 mod barriers;
@@ -187,8 +188,8 @@ impl Routing for Routes {
     }
 }
 
-/// Runs one request on this node. When this function returns, a command is already in its shard's mailbox. Commands therefore run in the
-/// order in which this function is called.
+/// Runs one request on this node. When this function returns, a command is already in its shard's
+/// mailbox. Commands therefore run in the order in which this function is called.
 fn run(
     shards: &Arc<Shards>,
     caller: &Caller,
@@ -222,11 +223,12 @@ fn run(
             response_of_ordered_read,
         ),
         (Operation::Get(get), _) => {
-            // Requests that must stay in order are not forwarded here, since they could overtake each other. The pipeline itself sends them
-            // to the leader.
+            // Requests that must stay in order are not forwarded here, since they could overtake
+            // each other. The pipeline itself sends them to the leader.
             let (consistency, may_forward) = (get.consistency, runner.is_none());
             let query = Query::of(caller, query::Kind::Get(get), consistency);
-            // Boxed, since the futures of all requests would otherwise be as large as that of a read.
+            // Boxed, since the futures of all requests would otherwise be as large as that of a
+            // read.
             Running::Read(Box::pin(read(
                 Arc::clone(&shards),
                 rpc,

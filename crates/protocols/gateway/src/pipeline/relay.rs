@@ -1,7 +1,7 @@
 //! Forwards some of a pipeline's requests to another node, which leads their shards.
 //!
-//! All requests are sent over one stream, which preserves their order. The other node answers or refuses them, but never forwards them
-//! again.
+//! All requests are sent over one stream, which preserves their order. The other node answers or
+//! refuses them, but never forwards them again.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -17,15 +17,19 @@ use tokio::time::{Instant, Sleep};
 
 use crate::forwarder::{BrokenStream, Opening, PeerMessages};
 
-/// A request only counts as overdue once no answer has arrived for this long. Its own may have had to wait for a slow client.
+/// A request only counts as overdue once no answer has arrived for this long. Its own may have had
+/// to wait for a slow client.
 const SILENCE_MIN: Duration = Duration::from_millis(250);
 
-/// A stream of requests to another node. `T` is data that is kept for each request until its answer arrives.
+/// A stream of requests to another node. `T` is data that is kept for each request until its answer
+/// arrives.
 pub(super) struct Relay<T> {
-    /// The queue of requests that will be sent. It needs no limit, since the pipeline limits the number of its concurrent requests.
+    /// The queue of requests that will be sent. It needs no limit, since the pipeline limits the
+    /// number of its concurrent requests.
     requests: mpsc::UnboundedSender<PipelineRequest>,
     state: State,
-    /// The deadlines and data of unanswered requests, by the requests' numbers. A higher number never has an earlier deadline.
+    /// The deadlines and data of unanswered requests, by the requests' numbers. A higher number
+    /// never has an earlier deadline.
     outstanding: BTreeMap<u64, (Instant, T)>,
     /// Whether an answer has arrived since `answered` was set.
     has_new_answers: bool,

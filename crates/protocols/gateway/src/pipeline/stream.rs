@@ -1,11 +1,12 @@
 //! An open pipeline. It is a stream of answers, and polling it also reads requests and runs them.
 //!
-//! Neither the stream nor a request needs its own task. gRPC polls the stream, and each poll collects all finished answers. Answers to
-//! commands that were committed together are therefore sent in one frame. Commands keep the order in which they were read, since starting a
-//! command puts it into its shard's mailbox immediately.
+//! Neither the stream nor a request needs its own task. gRPC polls the stream, and each poll
+//! collects all finished answers. Answers to commands that were committed together are therefore
+//! sent in one frame. Commands keep the order in which they were read, since starting a command
+//! puts it into its shard's mailbox immediately.
 //!
-//! While answers wait to be sent, or too many requests are running, no request is read. As a result, flow control slows down a client that
-//! does not read its answers.
+//! While answers wait to be sent, or too many requests are running, no request is read. As a
+//! result, flow control slows down a client that does not read its answers.
 
 mod across_shards;
 mod reading;
@@ -39,9 +40,11 @@ use crate::forwarder::Opening;
 
 /// Maximum number of requests that are read before answers are collected again.
 const READ_AT_ONCE: usize = 256;
-/// Maximum size of the finished answers that wait for the client, in bytes. The last answer may exceed this limit.
+/// Maximum size of the finished answers that wait for the client, in bytes. The last answer may
+/// exceed this limit.
 const READY_BYTES_MAX: usize = 256 * 1024;
-/// How long requests to a shard without a leader wait before they are tried again. This is repeated until their deadline.
+/// How long requests to a shard without a leader wait before they are tried again. This is repeated
+/// until their deadline.
 const LEADER_PAUSE: Duration = Duration::from_millis(25);
 /// If there is no room for answers, how long the pipeline waits before it checks again.
 const ROOM_PAUSE: Duration = Duration::from_millis(10);
@@ -50,7 +53,8 @@ const ROOM_PAUSE: Duration = Duration::from_millis(10);
 pub(super) trait Routing: Send + Unpin + 'static {
     /// Returns who sends the requests.
     fn caller(&self) -> &Caller;
-    /// Validates an operation that has just arrived, decides whether the caller may send it, and returns its shard.
+    /// Validates an operation that has just arrived, decides whether the caller may send it, and
+    /// returns its shard.
     fn check(&self, operation: &Operation) -> Result<u32, Failure>;
     /// Returns the shard to which a checked operation belongs now.
     fn route(&self, operation: &Operation) -> Result<u32, Failure>;
@@ -94,7 +98,8 @@ pub(super) struct Pending {
 /// A request to run on this node.
 pub(super) struct Job {
     pub(super) pending: Pending,
-    /// Where the request must run to keep its order. `None` for a read that may overtake other requests. Such a read may also be forwarded.
+    /// Where the request must run to keep its order. `None` for a read that may overtake other
+    /// requests. Such a read may also be forwarded.
     pub(super) runner: Option<Runner>,
     pub(super) operation: Operation,
     pub(super) deadline: Instant,
@@ -140,13 +145,15 @@ pub(super) struct OpenPipeline<I, S, R, F> {
     running: FuturesUnordered<F>,
     /// The lanes by shard id. A list is sufficient, since the ids are small and dense.
     lanes: Vec<Lane<(Pending, Operation)>>,
-    /// The requests with keys of several shards, and those that wait behind them before they enter their lanes.
+    /// The requests with keys of several shards, and those that wait behind them before they enter
+    /// their lanes.
     barriers: Barriers<(Pending, Operation)>,
     /// The map by which the requests in the lanes were routed.
     map: Option<Arc<ShardMap>>,
     /// Requests that wait until the lanes of the shards that were split are empty.
     held: Vec<(Pending, Operation)>,
-    /// The number of shards in a newer map that another node has, and until when paused lanes wait for that map.
+    /// The number of shards in a newer map that another node has, and until when paused lanes wait
+    /// for that map.
     awaited_map: Option<(u32, Instant)>,
     relays: HashMap<Recipient, Relay<(Pending, Operation)>>,
     /// The shards whose lanes are paused until `pause` ends.
@@ -303,8 +310,8 @@ where
     /// Collects the outcomes of requests that ran here. Returns whether there were any.
     fn collect_local(&mut self, context: &mut Context<'_>) -> bool {
         let mut progress = false;
-        // Once the limit is reached, the remaining reads are not polled. They hold no values in memory, since a read fetches its value only
-        // when it is polled.
+        // Once the limit is reached, the remaining reads are not polled. They hold no values in
+        // memory, since a read fetches its value only when it is polled.
         while self.ready_bytes < READY_BYTES_MAX
             && let Poll::Ready(Some(outcome)) = self.running.poll_next_unpin(context)
         {
@@ -380,7 +387,8 @@ where
         self.answer(pending, response);
     }
 
-    /// Whether a request that failed here may succeed on the shard's leader, either now or after an election.
+    /// Whether a request that failed here may succeed on the shard's leader, either now or after an
+    /// election.
     fn may_try_again(&self, failure: &Failure, pending: &Pending) -> bool {
         match failure.reason {
             Reason::NotLeader => self.bounds.may_relay && leader_of(failure).is_some(),

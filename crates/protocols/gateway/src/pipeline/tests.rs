@@ -1,4 +1,5 @@
-//! Tests a pipeline with shards in memory: which requests they receive, in which order, and what the client receives.
+//! Tests a pipeline with shards in memory: which requests they receive, in which order, and what
+//! the client receives.
 
 #![allow(clippy::unwrap_used)]
 

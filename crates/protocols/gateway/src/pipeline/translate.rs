@@ -52,7 +52,8 @@ impl Operation {
         }
     }
 
-    /// Returns how the operation accesses its shard; `None` for a read that may overtake other requests.
+    /// Returns how the operation accesses its shard; `None` for a read that may overtake other
+    /// requests.
     pub(super) fn access(&self) -> Option<Access> {
         match self {
             Operation::Get(get) if get.consistency == ReadConsistency::Stale as i32 => None,

@@ -1,8 +1,10 @@
 //! Merges the shards' pages into one sequence in key order.
 //!
-//! Every shard has a cursor, which contains the pairs that have been read but not returned, and the start of the shard's next page. The
-//! smallest key in all cursors is the scan's next key, unless a cursor is empty although its shard has more pairs. Since keys are
-//! distributed by their hash, all cursors run low at about the same time. One refill can therefore read the next pages of all shards.
+//! Every shard has a cursor, which contains the pairs that have been read but not returned, and the
+//! start of the shard's next page. The smallest key in all cursors is the scan's next key, unless a
+//! cursor is empty although its shard has more pairs. Since keys are distributed by their hash, all
+//! cursors run low at about the same time. One refill can therefore read the next pages of all
+//! shards.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -22,8 +24,9 @@ const SHARD_PAGE_BYTES_MIN: usize = 64 * 1024;
 
 /// Reads the pairs of one shard.
 pub(crate) trait PageSource: Sync {
-    /// Reads the next page, which begins at `start`. The page contains at most `pairs_max` pairs and `bytes_max` bytes. It may be empty
-    /// although pairs are left, but the next page then begins further on.
+    /// Reads the next page, which begins at `start`. The page contains at most `pairs_max` pairs
+    /// and `bytes_max` bytes. It may be empty although pairs are left, but the next page then
+    /// begins further on.
     fn page(
         &self,
         shard_id: u32,
@@ -32,8 +35,8 @@ pub(crate) trait PageSource: Sync {
         bytes_max: usize,
     ) -> impl Future<Output = Result<ShardScanResult, Failure>> + Send;
 
-    /// If a page has failed because of a split, switches to the newer shard map. Returns each new shard, after the shard that had its slots
-    /// until now. Returns any other failure.
+    /// If a page has failed because of a split, switches to the newer shard map. Returns each new
+    /// shard, after the shard that had its slots until now. Returns any other failure.
     fn follow_splits(&mut self, failure: Failure) -> Result<Vec<(u32, u32)>, Failure> {
         Err(failure)
     }
@@ -67,7 +70,8 @@ struct Cursor {
 }
 
 impl<S: PageSource> Merge<S> {
-    /// Creates a scan over `shard_ids` that begins at `start`. It returns at most `limit` pairs (0: no limit).
+    /// Creates a scan over `shard_ids` that begins at `start`. It returns at most `limit` pairs (0:
+    /// no limit).
     pub(crate) fn new(
         source: S,
         shard_ids: &[u32],
@@ -176,7 +180,8 @@ impl<S: PageSource> Merge<S> {
         Ok(())
     }
 
-    /// Adds a cursor for each new shard, at the position of the one that has covered its keys so far.
+    /// Adds a cursor for each new shard, at the position of the one that has covered its keys so
+    /// far.
     fn follow_splits(&mut self, failure: Failure) -> Result<(), Failure> {
         // The pairs that were read ahead belong to both shards.
         self.release();
@@ -215,8 +220,8 @@ impl<S: PageSource> Merge<S> {
         Ok(())
     }
 
-    /// Returns the size of a shard's page: twice the shard's share of the wanted pairs. With this size, a single refill is usually enough,
-    /// and few pairs are read unnecessarily.
+    /// Returns the size of a shard's page: twice the shard's share of the wanted pairs. With this
+    /// size, a single refill is usually enough, and few pairs are read unnecessarily.
     fn shard_page(&self) -> PageSize {
         let shards = self.cursors.len().max(1);
         let wanted = usize::try_from(self.remaining)
@@ -322,7 +327,8 @@ mod tests {
         }
     }
 
-    /// Returns all pages. If `is_slow`, everything that was read ahead is dropped after each of them.
+    /// Returns all pages. If `is_slow`, everything that was read ahead is dropped after each of
+    /// them.
     fn merge(
         shards: &Shards,
         limit: u64,

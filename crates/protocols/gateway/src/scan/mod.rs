@@ -1,7 +1,7 @@
 //! `KeyValue.Scan`: pages of all shards' keys, in key order.
 //!
-//! A task reads the next page while the client takes the last one, but not more. A slow client therefore slows down the scan, and the scan
-//! ends if the client disconnects.
+//! A task reads the next page while the client takes the last one, but not more. A slow client
+//! therefore slows down the scan, and the scan ends if the client disconnects.
 
 mod merge;
 mod range;
@@ -28,11 +28,11 @@ use crate::observation::MethodMetrics;
 use crate::shards::{Shards, check_consistency, mismatched_reply};
 use crate::streams::{Messages, messages_of};
 
-/// Maximum number of scans that keep pairs which they have read ahead. If all shards have large values, this takes several megabytes for
-/// each scan.
+/// Maximum number of scans that keep pairs which they have read ahead. If all shards have large
+/// values, this takes several megabytes for each scan.
 const SCANS_AHEAD: usize = 16;
-/// How long a scan waits for its client before it drops the pairs that it has read ahead. Otherwise, hundreds of clients that stopped
-/// reading would take gigabytes.
+/// How long a scan waits for its client before it drops the pairs that it has read ahead.
+/// Otherwise, hundreds of clients that stopped reading would take gigabytes.
 const UNREAD_MAX: Duration = Duration::from_millis(200);
 /// How often a scan whose caller has used up its share of [`SCANS_AHEAD`] asks again.
 const SHARE_POLL: Duration = Duration::from_millis(10);
@@ -43,8 +43,8 @@ pub(crate) struct Scans {
     ahead: ReadAhead,
 }
 
-/// Limits the scans that keep pairs which they have read ahead. A scan holds its permit while its pages wait for its user's debt, so no
-/// user may get all of them.
+/// Limits the scans that keep pairs which they have read ahead. A scan holds its permit while its
+/// pages wait for its user's debt, so no user may get all of them.
 #[derive(Clone)]
 struct ReadAhead {
     queue: Arc<Semaphore>,
@@ -73,7 +73,8 @@ impl ReadAhead {
 /// Reads the pages of one scan from the shards.
 struct ShardPages {
     shards: Arc<Shards>,
-    /// Its deadline is that of the whole scan, if the client has set one. Each page also has the default deadline.
+    /// Its deadline is that of the whole scan, if the client has set one. Each page also has the
+    /// default deadline.
     context: RequestContext,
     map: Arc<ShardMap>,
     prefix: Bytes,
@@ -96,7 +97,8 @@ impl Scans {
         }
     }
 
-    /// Starts a scan, which is counted in `metrics` when it ends. Errors in the request are returned immediately, and not in the stream.
+    /// Starts a scan, which is counted in `metrics` when it ends. Errors in the request are
+    /// returned immediately, and not in the stream.
     pub(crate) fn start(
         &self,
         context: &RequestContext,
@@ -135,7 +137,8 @@ impl Scans {
             check(Action::Read, Resource::Prefix(prefix))
         })?;
         let user = Resource::Prefix(prefix).user();
-        // A scan of one user counts towards the user's quota. With a token for that user, the replica counts each page instead.
+        // A scan of one user counts towards the user's quota. With a token for that user, the
+        // replica counts each page instead.
         if let Some(user) = user.filter(|_| context.caller.only_user.is_empty()) {
             let claim = Claim::of_caller(Some(&context.caller), user);
             drop(

@@ -54,8 +54,8 @@ impl KeyRange {
     }
 }
 
-/// Returns the first key after all keys that begin with `prefix`; `None` if there is none, because the prefix is empty or all its bytes are
-/// 0xFF.
+/// Returns the first key after all keys that begin with `prefix`; `None` if there is none, because
+/// the prefix is empty or all its bytes are 0xFF.
 pub(crate) fn prefix_successor(prefix: &[u8]) -> Option<Bytes> {
     let last = prefix.iter().rposition(|&byte| byte != u8::MAX)?;
     let mut successor = prefix[..=last].to_vec();

@@ -1,4 +1,5 @@
-//! For protocols that log in once and have no request ids. The node attaches its own, and retries through a change of leader.
+//! For protocols that log in once and have no request ids. The node attaches its own, and retries
+//! through a change of leader.
 
 mod login;
 
@@ -24,7 +25,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub struct Sessions {
     gateway: Arc<Gateway>,
     protocol: &'static str,
-    /// The last request id of each client id that is not in use. Connections share them, since shards remember each for minutes.
+    /// The last request id of each client id that is not in use. Connections share them, since
+    /// shards remember each for minutes.
     idle_ids: Mutex<Vec<RequestId>>,
 }
 
@@ -59,7 +61,8 @@ impl Sessions {
                 .is_enforced()
     }
 
-    /// `secret` is an account and its password, or `_token` and a token. Without one, the caller is that of the certificate, or anonymous.
+    /// `secret` is an account and its password, or `_token` and a token. Without one, the caller is
+    /// that of the certificate, or anonymous.
     ///
     /// # Errors
     /// Like [`Gateway::authenticate`].
@@ -89,7 +92,8 @@ impl Session {
         &self.head.client
     }
 
-    /// Returns why the client's credentials no longer count, if they have expired or were revoked since the login.
+    /// Returns why the client's credentials no longer count, if they have expired or were revoked
+    /// since the login.
     pub fn revocation(&self) -> Option<Failure> {
         // A node that is not sure of the rights lets each request wait until it is.
         self.check_caller()
@@ -105,7 +109,8 @@ impl Session {
             .allowed
     }
 
-    /// Counts a command that the protocol answers by itself, after waiting for the client's debt and its user's quota.
+    /// Counts a command that the protocol answers by itself, after waiting for the client's debt
+    /// and its user's quota.
     ///
     /// # Errors
     /// Like [`Session::read`].
@@ -125,7 +130,8 @@ impl Session {
         .await
     }
 
-    /// Runs the protocol's own work on this thread, and charges its time. The client's next requests wait for any debt.
+    /// Runs the protocol's own work on this thread, and charges its time. The client's next
+    /// requests wait for any debt.
     pub fn measure(&self, work: &mut dyn FnMut()) {
         self.shares().measure(self.claim(), work);
     }

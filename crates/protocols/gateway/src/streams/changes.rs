@@ -1,6 +1,8 @@
-//! `Changes.Follow` and `KeyValue.Watch`: streams of changes. A watcher is a client that reads one of them.
+//! `Changes.Follow` and `KeyValue.Watch`: streams of changes. A watcher is a client that reads one
+//! of them.
 //!
-//! Opening a stream counts as a request. After that, it pays for its processor time, and for large messages by their size.
+//! Opening a stream counts as a request. After that, it pays for its processor time, and for large
+//! messages by their size.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -29,7 +31,8 @@ use crate::authorization::Authorizer;
 use crate::context::RequestContext;
 use crate::metering::Meter;
 
-/// If the next message is this late, the last position is sent again, so that the client knows that the stream is alive.
+/// If the next message is this late, the last position is sent again, so that the client knows that
+/// the stream is alive.
 const LATE_AFTER: Duration = Duration::from_millis(500);
 /// How long a stream waits for its user's debt before it asks again.
 const DEBT_WAIT_MAX: Duration = Duration::from_millis(1500);
@@ -87,7 +90,8 @@ impl Reader {
     }
 }
 
-/// Reads a subscription at a meter's cost. Each message comes with the time after which the next one is due.
+/// Reads a subscription at a meter's cost. Each message comes with the time after which the next
+/// one is due.
 pub(crate) fn metered(
     subscription: Subscription,
     meter: Meter,
@@ -126,7 +130,8 @@ impl Watched {
         }
     }
 
-    /// Returns the watched user, unless the caller may read everybody's data. A right to one name is none to its former holder's history.
+    /// Returns the watched user, unless the caller may read everybody's data. A right to one name
+    /// is none to its former holder's history.
     fn holder_of(&self) -> Option<&[u8]> {
         let policy = self.authorizer.rights().policy();
         self.resource().user().filter(|_| {

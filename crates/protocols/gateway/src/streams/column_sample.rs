@@ -1,7 +1,8 @@
 //! Chooses the columns of a query over all users.
 //!
-//! A user may have altered a table, and may be alone on the first page. If that page decided, all other users would count as failures. So
-//! the first pages are held back until enough databases have answered.
+//! A user may have altered a table, and may be alone on the first page. If that page decided, all
+//! other users would count as failures. So the first pages are held back until enough databases
+//! have answered.
 
 use cirrus_proto::internal::v1::SqlUserResult;
 use cirrus_proto::v1::SqlColumn;

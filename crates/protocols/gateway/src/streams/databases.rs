@@ -1,5 +1,5 @@
-//! `Sql.Export` and `Sql.QueryStream`: stream messages to a client no faster than it reads them. The messages come from a blocking thread
-//! or from the shard's leader.
+//! `Sql.Export` and `Sql.QueryStream`: stream messages to a client no faster than it reads them.
+//! The messages come from a blocking thread or from the shard's leader.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -31,7 +31,8 @@ use crate::forwarder::{BrokenStream, Forwarder, Opening, PeerMessages};
 use crate::metering::Meter;
 use crate::shards::{Shards, check_consistency};
 
-/// Minimum size of the contents of an export's message, in bytes. Only the last message may be smaller.
+/// Minimum size of the contents of an export's message, in bytes. Only the last message may be
+/// smaller.
 const CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum number of messages that wait for the client.
 const MESSAGES_AHEAD: usize = 2;
@@ -73,7 +74,8 @@ impl<T: Send + 'static> StreamSender<T> {
             _permit: permit,
         };
 
-        // The stream owns the guard, since a statement that yields no rows never notices that the channel has closed.
+        // The stream owns the guard, since a statement that yields no rows never notices that the
+        // channel has closed.
         let stream = messages_of(stream).inspect(move |_| {
             let _owned = &guard;
         });
@@ -105,7 +107,8 @@ impl<T: Send + 'static> StreamSender<T> {
         self.deadline.min(Instant::now() + self.idle)
     }
 
-    /// Sends a message, after waiting for room. Returns `Break` if the client has left, or has read nothing for too long.
+    /// Sends a message, after waiting for room. Returns `Break` if the client has left, or has read
+    /// nothing for too long.
     fn send(&mut self, message: T) -> ControlFlow<()> {
         match self
             .runtime
@@ -120,11 +123,12 @@ impl<T: Send + 'static> StreamSender<T> {
         }
     }
 
-    /// Ends the stream. A stream without an error counts as complete, so an incomplete one must end with an error.
+    /// Ends the stream. A stream without an error counts as complete, so an incomplete one must end
+    /// with an error.
     fn end(self, outcome: Result<(), Failure>) {
         if let Err(failure) = self.ended.and(outcome) {
-            // Send the failure in a separate task. If the client does not read it, only this small message stays in memory, not the
-            // snapshot of the shard's state.
+            // Send the failure in a separate task. If the client does not read it, only this small
+            // message stays in memory, not the snapshot of the shard's state.
             let messages = self.messages;
             self.runtime
                 .spawn(async move { messages.send(Err(failure)).await });
@@ -162,8 +166,8 @@ impl<T: Send + 'static> StreamSender<T> {
     }
 }
 
-/// A request that is answered by a stream. The messages come from this node's replica if its data is recent enough, and otherwise from the
-/// shard's leader.
+/// A request that is answered by a stream. The messages come from this node's replica if its data
+/// is recent enough, and otherwise from the shard's leader.
 pub(crate) trait Streamed: Send + Sized + 'static {
     /// The stream's messages.
     type Message: Send + 'static;
@@ -238,7 +242,8 @@ impl DatabaseStreams {
         permit: Permit,
         request: R,
     ) -> Result<Messages<R::Message>, Failure> {
-        // As long as the stream is open, it keeps a snapshot of the shard's state. So it ends at the maximum deadline at the latest.
+        // As long as the stream is open, it keeps a snapshot of the shard's state. So it ends at
+        // the maximum deadline at the latest.
         let (caller, deadline) = (
             &context.caller,
             context.long_deadline(&self.shards.deadlines()),

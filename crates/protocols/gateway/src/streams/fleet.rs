@@ -1,4 +1,5 @@
-//! `Sql.QueryAll`: asks several shards at once for pages of results, and passes the rows on or sums them up.
+//! `Sql.QueryAll`: asks several shards at once for pages of results, and passes the rows on or sums
+//! them up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -198,7 +199,8 @@ impl FleetQuery {
         .await
     }
 
-    /// Returns `None` if the range's shard has been split. Waits out elections and the caller's debts.
+    /// Returns `None` if the range's shard has been split. Waits out elections and the caller's
+    /// debts.
     async fn page(&self, range: SqlListRange) -> Result<Option<SqlShardQueryResult>, Failure> {
         let (router, slots) = (self.shards.router(), range.slots.unwrap_or_default());
         let page = Box::new(SqlShardQuery {
@@ -275,7 +277,8 @@ impl FleetQuery {
         Ok(())
     }
 
-    /// Moves a message's rows into the summary's table. A mistake in the summary shows at the first page.
+    /// Moves a message's rows into the summary's table. A mistake in the summary shows at the first
+    /// page.
     async fn collect(
         &self,
         table: Option<Summary>,

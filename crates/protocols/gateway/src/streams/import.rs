@@ -48,7 +48,8 @@ pub(crate) async fn run(
         check(Action::Ddl, resource)
     })?;
     database_id(&database).check(&limits)?;
-    // A user who is above its quota, or in debt, must not make the node receive and convert a file. The first stored part will count.
+    // A user who is above its quota, or in debt, must not make the node receive and convert a file.
+    // The first stored part will count.
     let meter = Meter::new(shards.evaluators(), &context.caller, &database.user);
     meter.enter(deadline).await?.refund();
     let (permit, began) = (imports.try_acquire(context.tenant)?, Instant::now());
@@ -85,8 +86,8 @@ pub(crate) async fn run(
             }
         };
     }
-    // If the client disconnects, this future is dropped. A separate task therefore stores the database, so that it is stored completely or
-    // not at all.
+    // If the client disconnects, this future is dropped. A separate task therefore stores the
+    // database, so that it is stored completely or not at all.
     let (databases, caller) = (Arc::clone(databases), context.caller.clone());
     let failed = |error| Failure::internal(format!("an import: {error}"));
     let storing = tokio::spawn(async move {

@@ -12,9 +12,11 @@ use tokio::sync::mpsc;
 
 use super::{Messages, Stopping, messages_of};
 
-/// Default rate at which each replica is read, in bytes of keys and values per second. This takes a few percent of a processor.
+/// Default rate at which each replica is read, in bytes of keys and values per second. This takes a
+/// few percent of a processor.
 const RATE_DEFAULT: u64 = 64 * 1024 * 1024;
-/// Minimum rate. At a lower rate, reading a replica would take hours, and RocksDB could not delete outdated files in the meantime.
+/// Minimum rate. At a lower rate, reading a replica would take hours, and RocksDB could not delete
+/// outdated files in the meantime.
 const RATE_MIN: u64 = 1024 * 1024;
 /// How often to send a waiting client a sign that the verification is still running.
 const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_millis(250);

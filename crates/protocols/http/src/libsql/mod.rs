@@ -1,4 +1,5 @@
-//! libSQL's protocol, Hrana over HTTP in JSON, below `/v1/libsql/{user}/{dbname}/`. Each statement becomes one `Sql.Run`.
+//! libSQL's protocol, Hrana over HTTP in JSON, below `/v1/libsql/{user}/{dbname}/`. Each statement
+//! becomes one `Sql.Run`.
 
 mod messages;
 mod stream;
@@ -99,7 +100,8 @@ async fn pipeline(request: &ApiRequest, database: SqlDatabase) -> Result<Respons
     respond(request, &database, &stream, Some(results), Vec::new()).await
 }
 
-/// The baton comes first and has the state after the batch, so the batch runs before anything is sent.
+/// The baton comes first and has the state after the batch, so the batch runs before anything is
+/// sent.
 async fn cursor(request: &ApiRequest, database: SqlDatabase) -> Result<Response, Failure> {
     let CursorRequest { baton, batch } = request.parse_body(parse).await?;
     let mut stream = Stream::open(request, database.clone(), baton).await?;

@@ -1,4 +1,5 @@
-//! A Hrana stream: a connection, and the SQL texts that its client has stored. All of it is in the baton.
+//! A Hrana stream: a connection, and the SQL texts that its client has stored. All of it is in the
+//! baton.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,12 +21,15 @@ use super::messages::{
 };
 use crate::request::ApiRequest;
 
-/// Maximum number and total size of a stream's stored texts. `@libsql/client` stores up to 30 of 5,000 characters.
+/// Maximum number and total size of a stream's stored texts. `@libsql/client` stores up to 30 of
+/// 5,000 characters.
 const STORED_MAX: usize = 1000;
 const STORED_BYTES_MAX: usize = 512 << 10;
-/// Maximum size of the stored texts that one HTTP request uses. Each use counts, since it takes time.
+/// Maximum size of the stored texts that one HTTP request uses. Each use counts, since it takes
+/// time.
 const USED_BYTES_MAX: usize = 16 << 20;
-/// What a statement counts towards the size of an answer, even without rows. This also bounds the number of statements.
+/// What a statement counts towards the size of an answer, even without rows. This also bounds the
+/// number of statements.
 const STATEMENT_BYTES: usize = 128;
 
 #[derive(Message)]
@@ -211,9 +215,10 @@ impl<'r> Stream<'r> {
         Ok(done)
     }
 
-    /// Runs a batch's statement. In version 2, `@libsql/client` cannot ask whether SQLite has rolled its transaction back, so the rest of
-    /// the transaction would commit statement by statement. It gets the error that it would raise itself in version 3. The driver wants
-    /// rows from the application's statements, and none from its own.
+    /// Runs a batch's statement. In version 2, `@libsql/client` cannot ask whether SQLite has
+    /// rolled its transaction back, so the rest of the transaction would commit statement by
+    /// statement. It gets the error that it would raise itself in version 3. The driver wants rows
+    /// from the application's statements, and none from its own.
     async fn step(&mut self, statement: Statement) -> Result<StatementResult, Error> {
         let (is_drivers, was_autocommit) =
             (statement.want_rows == Some(false), self.is_autocommit());
@@ -372,7 +377,8 @@ impl<'r> Stream<'r> {
     }
 }
 
-/// Returns where a script's statements are. There may be a million, and copies of them would take long to free.
+/// Returns where a script's statements are. There may be a million, and copies of them would take
+/// long to free.
 fn statement_ranges(script: &str) -> Vec<Range<usize>> {
     let range_of = |statement: &str| {
         let start = statement.as_ptr().addr() - script.as_ptr().addr();

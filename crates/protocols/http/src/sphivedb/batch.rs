@@ -1,7 +1,7 @@
 //! Runs the calls in one body, within limits on the memory that their answers take.
 //!
-//! Once the answers have reached `sql.reply_bytes` together, the remaining calls fail without being run. And the answers count towards
-//! their client's share of memory until they have been sent.
+//! Once the answers have reached `sql.reply_bytes` together, the remaining calls fail without being
+//! run. And the answers count towards their client's share of memory until they have been sent.
 
 use std::sync::Arc;
 

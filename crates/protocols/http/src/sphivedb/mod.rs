@@ -1,13 +1,14 @@
-//! `POST /sphivedb`: implements the JSON-RPC of SPHiveDB, a server for SQLite databases, so that its clients work unchanged.
+//! `POST /sphivedb`: implements the JSON-RPC of SPHiveDB, a server for SQLite databases, so that
+//! its clients work unchanged.
 //!
-//! SPHiveDB ignored the path, so POST requests to all unused paths are accepted, too. Requests with other methods get a 404, so that
-//! somebody who mistypes the path of a probe notices it.
+//! SPHiveDB ignored the path, so POST requests to all unused paths are accepted, too. Requests with
+//! other methods get a 404, so that somebody who mistypes the path of a probe notices it.
 //!
 //! Web pages from other sites cannot use this path: see `hosts.rs`.
 //!
-//! Once the node has accepted a request, the status is 200, even if the request's calls fail. In that case, the body contains their errors.
-//! The calls in a batch run one after another, each in a separate transaction. dbnames are converted to lower case, since SPHiveDB ignores
-//! case.
+//! Once the node has accepted a request, the status is 200, even if the request's calls fail. In
+//! that case, the body contains their errors. The calls in a batch run one after another, each in a
+//! separate transaction. dbnames are converted to lower case, since SPHiveDB ignores case.
 
 mod batch;
 
@@ -26,7 +27,8 @@ use cirrus_sql::json_rpc::Incoming;
 use self::batch::Batch;
 use crate::{Ingress, Received, Routes};
 
-/// Counts the requests that are refused as a whole. The gateway counts each call under the same name.
+/// Counts the requests that are refused as a whole. The gateway counts each call under the same
+/// name.
 static REFUSED: MethodMetrics = MethodMetrics::new("sphivedb");
 
 /// What the handler of SPHiveDB's protocol needs.

@@ -242,7 +242,8 @@ async fn random_commands_get_the_replies_of_a_real_redis_in_resp3() -> Result<()
 #[tokio::test]
 async fn each_row_of_the_table_has_the_arity_and_the_keys_that_redis_reports() -> Result<()> {
     let ((_server, mut real), mut own) = (RealRedis::start().await?, connect(&Node::new()));
-    // CLIENT SETINFO and WITHSCORE came with 7.2. Shard channels work on any node, so they are no keys here.
+    // CLIENT SETINFO and WITHSCORE came with 7.2. Shard channels work on any node, so they are no
+    // keys here.
     let differs = [
         "client|setinfo",
         "zrank",

@@ -1,8 +1,9 @@
 //! Keeps one user's events from pushing the others' out of the files.
 //!
-//! A period ends when as many bytes have been written as the files keep, or after the time for which they keep them. In each period, a
-//! user's denials may take a sixteenth of these bytes, and so may its other events. An account's denials may take half, however many users
-//! it invents. What comes beyond that goes to separate files.
+//! A period ends when as many bytes have been written as the files keep, or after the time for
+//! which they keep them. In each period, a user's denials may take a sixteenth of these bytes, and
+//! so may its other events. An account's denials may take half, however many users it invents. What
+//! comes beyond that goes to separate files.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,8 @@ use prost::Message as _;
 /// Maximum number of counters. When it is reached, the small ones are forgotten.
 const COUNTERS_MAX: usize = 16_384;
 
-/// A caller, its user unless the counter is for the whole account, and whether the events were allowed.
+/// A caller, its user unless the counter is for the whole account, and whether the events were
+/// allowed.
 type Owner = (String, Option<Bytes>, bool);
 
 pub(super) struct Allowances {

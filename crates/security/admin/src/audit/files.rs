@@ -1,6 +1,8 @@
-//! The files with a node's audit events. Administrators' requests have their own files, so that no flood of other events pushes them out.
+//! The files with a node's audit events. Administrators' requests have their own files, so that no
+//! flood of other events pushes them out.
 //!
-//! A file's name has its kind and the time of its first event. It contains `FollowAuditResponse`s, each preceded by its length.
+//! A file's name has its kind and the time of its first event. It contains `FollowAuditResponse`s,
+//! each preceded by its length.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,7 +12,8 @@ use cirrus_platform::{Disk, DiskFile, Kind, OpenMode, SystemDisk};
 use cirrus_proto::v1::{AuditEvent, FollowAuditResponse};
 use prost::Message as _;
 
-/// Only whole files are deleted. So the kept time and the kept bytes are each spread over at least this many files.
+/// Only whole files are deleted. So the kept time and the kept bytes are each spread over at least
+/// this many files.
 const FILES_MIN: u64 = 16;
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
@@ -20,7 +23,8 @@ pub(super) struct Series {
     kind: &'static str,
     keep_ms: u64,
     keep_bytes: u64,
-    /// The file that is being written, the time in its name, and its size. Each start begins another, so a torn end is never continued.
+    /// The file that is being written, the time in its name, and its size. Each start begins
+    /// another, so a torn end is never continued.
     open: Option<(Arc<dyn DiskFile>, u64, u64)>,
 }
 

@@ -39,13 +39,15 @@ pub struct AuditLog {
 }
 
 struct Files {
-    /// Administrators' requests, the other events, and those of users who have used up their allowance.
+    /// Administrators' requests, the other events, and those of users who have used up their
+    /// allowance.
     series: [Series; 3],
     allowances: Allowances,
 }
 
 impl AuditLog {
-    /// Creates a log in a directory. Administrators' events may take `keep_bytes`, and all others together as much again.
+    /// Creates a log in a directory. Administrators' events may take `keep_bytes`, and all others
+    /// together as much again.
     pub fn new(
         cluster: &Arc<ClusterView>,
         evaluators: &Arc<Evaluators>,
@@ -93,7 +95,8 @@ impl AuditLog {
         }
     }
 
-    /// Writes and sends the waiting events. Returns whether there were any. With `prunes`, also deletes old files.
+    /// Writes and sends the waiting events. Returns whether there were any. With `prunes`, also
+    /// deletes old files.
     ///
     /// # Errors
     /// INTERNAL if a file cannot be written.
@@ -145,10 +148,12 @@ impl AuditLog {
             .map_err(Failure::internal)
     }
 
-    /// Sends the wanted events until the receiver is dropped. The first message without events follows the kept ones.
+    /// Sends the wanted events until the receiver is dropped. The first message without events
+    /// follows the kept ones.
     ///
     /// # Errors
-    /// PERMISSION_DENIED or UNAUTHENTICATED once the caller has lost its right; STREAM_IDLE if it reads too slowly; INTERNAL.
+    /// PERMISSION_DENIED or UNAUTHENTICATED once the caller has lost its right; STREAM_IDLE if it
+    /// reads too slowly; INTERNAL.
     pub async fn follow(
         &self,
         caller: &Caller,
@@ -180,7 +185,8 @@ impl AuditLog {
             }
             Ok::<_, Failure>(())
         };
-        // The caller may be looking for what has just happened. A failure to write is logged by `run`.
+        // The caller may be looking for what has just happened. A failure to write is logged by
+        // `run`.
         drop(self.flush(false).await);
         let (files, mut batches) = (
             self.files.clone().lock_owned().await,

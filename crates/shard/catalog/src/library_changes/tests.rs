@@ -164,7 +164,8 @@ fn versions_are_kept_and_uploads_activate_unless_told_otherwise() {
         (library.uploaded_at_ms, library.sha256.len()),
         (1_000_000, 64)
     );
-    // The first version of a library becomes active even if it is only staged, since calls have no other version to run.
+    // The first version of a library becomes active even if it is only staged, since calls have no
+    // other version to run.
     assert_eq!(catalog.upload("b", SOURCE, true), Ok((1, 1)));
     assert_eq!(
         libraries(&Committed(&catalog.view))

@@ -62,8 +62,8 @@ impl CallControls {
     }
 }
 
-/// Identifies a call in the cluster. Whenever a node starts, it numbers its calls from a new random value, so that an id from before a
-/// restart does not match a new call.
+/// Identifies a call in the cluster. Whenever a node starts, it numbers its calls from a new random
+/// value, so that an id from before a restart does not match a new call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallId {
     node_id: u64,
@@ -71,7 +71,8 @@ pub struct CallId {
     sequence: u64,
 }
 
-/// For example "1-5-9f" for a call in the runtime of node 1's shard 5, and "1-r5-9f" for one in its runtime 5 for read-only calls.
+/// For example "1-5-9f" for a call in the runtime of node 1's shard 5, and "1-r5-9f" for one in its
+/// runtime 5 for read-only calls.
 impl std::fmt::Display for CallId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (kind, number) = match self.runtime {

@@ -1,7 +1,9 @@
-//! Keeps the latest log lines of a node's calls in memory, and streams new lines to subscribers: clients that watch the log.
+//! Keeps the latest log lines of a node's calls in memory, and streams new lines to subscribers:
+//! clients that watch the log.
 //!
-//! A call never waits for a subscriber. Each subscriber has a bounded queue and a rate limit; lines that exceed either are dropped, and the
-//! subscriber learns how many. Without subscribers, a line costs only its memory.
+//! A call never waits for a subscriber. Each subscriber has a bounded queue and a rate limit; lines
+//! that exceed either are dropped, and the subscriber learns how many. Without subscribers, a line
+//! costs only its memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +28,8 @@ const QUEUE_LINES: usize = 1024;
 /// Maximum number of lines in one message to a subscriber.
 const BATCH_LINES: usize = 256;
 
-/// Maximum time until a subscriber learns about dropped lines, even if no further lines are written.
+/// Maximum time until a subscriber learns about dropped lines, even if no further lines are
+/// written.
 const DROPPED_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Retention and streaming limits for procedure logs.
@@ -34,7 +37,8 @@ const DROPPED_INTERVAL: Duration = Duration::from_millis(500);
 pub struct LogSettings {
     /// Number of lines kept for later requests.
     pub lines_kept: usize,
-    /// Maximum number of lines per second that one subscriber receives. The lines of one second may arrive in a single burst.
+    /// Maximum number of lines per second that one subscriber receives. The lines of one second may
+    /// arrive in a single burst.
     pub lines_per_second: u32,
     /// Maximum number of concurrent subscribers.
     pub followers: usize,
@@ -55,7 +59,8 @@ pub(crate) struct LogBook {
     node_id: u64,
     settings: LogSettings,
     state: Mutex<State>,
-    /// Returns the version of the key ring; `None` if the cluster does not encrypt, and so cannot erase.
+    /// Returns the version of the key ring; `None` if the cluster does not encrypt, and so cannot
+    /// erase.
     key_ring_version: KeyRingVersion,
     lines: Counter,
     dropped: Counter,
@@ -111,7 +116,8 @@ impl LogBook {
         })
     }
 
-    /// Locks the state. After an erasure, all kept lines are dropped first, since any of them may have the erased user's data.
+    /// Locks the state. After an erasure, all kept lines are dropped first, since any of them may
+    /// have the erased user's data.
     fn lock(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         let version = (self.key_ring_version)();
@@ -121,7 +127,8 @@ impl LogBook {
         state
     }
 
-    /// Returns the log for a `CallRunner`. Its lines have this shard id until [`RunnerLines::serve`] changes it.
+    /// Returns the log for a `CallRunner`. Its lines have this shard id until
+    /// [`RunnerLines::serve`] changes it.
     pub(crate) fn lines(self: &Arc<Self>, shard_id: u32) -> Arc<RunnerLines> {
         Arc::new(RunnerLines {
             book: self.clone(),
@@ -163,8 +170,8 @@ impl LogBook {
         }
     }
 
-    /// Returns the requested kept lines, the latest last, and a stream of new lines if the request asks for them. No line between the two
-    /// is missing or repeated.
+    /// Returns the requested kept lines, the latest last, and a stream of new lines if the request
+    /// asks for them. No line between the two is missing or repeated.
     ///
     /// # Errors
     /// TOO_MANY_REQUESTS if the maximum number of subscribers is reached.
@@ -245,7 +252,8 @@ impl Subscriber {
     }
 }
 
-/// Whether the subscriber wants the line. An empty library name matches all libraries, and an unspecified level matches all levels.
+/// Whether the subscriber wants the line. An empty library name matches all libraries, and an
+/// unspecified level matches all levels.
 fn wants(library: &str, level: LogLevel, line: &LogLine) -> bool {
     (library.is_empty() || library == line.library) && line.level >= level as i32
 }
@@ -260,12 +268,14 @@ fn level_of(level: cirrus_lua::LogLevel) -> LogLevel {
 }
 
 impl Subscription {
-    /// Waits until new lines arrive or lines are dropped. Returns the new lines, and the number of dropped ones.
+    /// Waits until new lines arrive or lines are dropped. Returns the new lines, and the number of
+    /// dropped ones.
     pub(crate) async fn next(&mut self) -> FollowLocalLogsResponse {
         loop {
             let mut lines = Vec::new();
             tokio::select! {
-                // The queue cannot be closed, since the log book keeps its sender while this receiver exists.
+                // The queue cannot be closed, since the log book keeps its sender while this
+                // receiver exists.
                 _ = self.queue.recv_many(&mut lines, BATCH_LINES) => {}
                 () = tokio::time::sleep(DROPPED_INTERVAL) => {}
             }
@@ -282,7 +292,8 @@ impl Subscription {
     }
 }
 
-/// Splits the kept lines into messages. Only the last message, which may be empty, says that there are no more.
+/// Splits the kept lines into messages. Only the last message, which may be empty, says that there
+/// are no more.
 pub(crate) fn kept_messages(kept: Vec<LogLine>) -> Vec<FollowLocalLogsResponse> {
     let mut messages: Vec<_> = kept
         .chunks(BATCH_LINES)
@@ -377,7 +388,8 @@ mod tests {
         ] {
             write(&book, library, level, text);
         }
-        /// Library, level, whether the request follows the log, how many of the last lines it wants, and the lines that it gets.
+        /// Library, level, whether the request follows the log, how many of the last lines it
+        /// wants, and the lines that it gets.
         type Case<'a> = (&'a str, LogLevel, bool, Option<u32>, &'a [&'a str]);
         let cases: &[Case<'_>] = &[
             (

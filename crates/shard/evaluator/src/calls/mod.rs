@@ -1,4 +1,5 @@
-//! Runs procedure calls. Keeps track of running calls, of their log lines, and of the procedures that are quick.
+//! Runs procedure calls. Keeps track of running calls, of their log lines, and of the procedures
+//! that are quick.
 
 mod controls;
 mod handlers;

@@ -9,15 +9,16 @@ const QUICK: Duration = Duration::from_micros(500);
 /// A procedure counts as quick after this many quick calls in a row, until its next slow call.
 const CALLS_IN_A_ROW: i16 = 16;
 
-/// The duration of earlier calls does not predict how long SQL takes, so a procedure that used SQL needs this many more calls without SQL
-/// to count as quick.
+/// The duration of earlier calls does not predict how long SQL takes, so a procedure that used SQL
+/// needs this many more calls without SQL to count as quick.
 const CALLS_AFTER_SQL: i16 = 4096;
 
-/// Maximum number of procedures that are tracked. There must be a limit, since clients choose the names.
+/// Maximum number of procedures that are tracked. There must be a limit, since clients choose the
+/// names.
 const PROCEDURES_MAX: usize = 1024;
 
-/// For each procedure, the number of quick calls in a row. It is negative after a call that used SQL. The key is the procedure's name as
-/// the client wrote it.
+/// For each procedure, the number of quick calls in a row. It is negative after a call that used
+/// SQL. The key is the procedure's name as the client wrote it.
 #[derive(Default)]
 pub(crate) struct QuickProcedures(HashMap<String, i16>);
 
@@ -28,7 +29,8 @@ impl QuickProcedures {
             .is_some_and(|&in_a_row| in_a_row >= CALLS_IN_A_ROW)
     }
 
-    /// Records a call's duration. `None` means that the call had to move to another thread, because it was slow or had to wait.
+    /// Records a call's duration. `None` means that the call had to move to another thread, because
+    /// it was slow or had to wait.
     pub(crate) fn record(&mut self, procedure: &str, took: Option<Duration>) {
         let is_quick = took.is_some_and(|took| took <= QUICK);
         match self.0.get_mut(procedure) {

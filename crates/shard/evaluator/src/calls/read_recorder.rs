@@ -11,7 +11,8 @@ use cirrus_proto::internal::v1::{KeyRange, ReadSet};
 use cirrus_proto::routing::routing_key;
 use cirrus_proto::v1::SqlDatabase;
 
-/// Maximum number of users whose data a live query may read. A [`ReadSet`] names one more at most, which shows that there were too many.
+/// Maximum number of users whose data a live query may read. A [`ReadSet`] names one more at most,
+/// which shows that there were too many.
 pub const READ_USERS_MAX: usize = 256;
 /// Beyond this size, a key or a database stands for all data of its user.
 const BYTES_MAX: usize = 64 << 10;

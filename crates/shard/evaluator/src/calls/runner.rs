@@ -1,4 +1,5 @@
-//! Runs procedure calls in a Luau runtime: finds the library version in the catalog, checks the keys, and builds the reply.
+//! Runs procedure calls in a Luau runtime: finds the library version in the catalog, checks the
+//! keys, and builds the reply.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -38,7 +39,8 @@ use crate::governor::{Governor, is_refusal};
 use crate::quotas::{Shares, StoredBytes};
 use crate::rights::Rights;
 
-/// A call that was expected to be quick, and therefore runs on a shared thread, is stopped after this time.
+/// A call that was expected to be quick, and therefore runs on a shared thread, is stopped after
+/// this time.
 const SHARED_TIME: Duration = Duration::from_millis(2);
 
 /// The settings and state that all [`CallRunner`]s of a node share.
@@ -90,8 +92,9 @@ impl CallRunner {
         }
     }
 
-    /// Switches to another shard for the next calls. Only runtimes for read-only calls do this. They keep no data from any shard, since
-    /// read-only calls cannot use Tokyo Tyrant's stash, a map in the runtime's memory.
+    /// Switches to another shard for the next calls. Only runtimes for read-only calls do this.
+    /// They keep no data from any shard, since read-only calls cannot use Tokyo Tyrant's stash, a
+    /// map in the runtime's memory.
     pub(crate) fn serve(&mut self, shard_id: u32) {
         self.shard_id = shard_id;
         self.lines.serve(shard_id);
@@ -102,7 +105,8 @@ impl CallRunner {
         self.runtime.control()
     }
 
-    /// Whether recent calls to the procedure were so quick that this one may run on a shared thread.
+    /// Whether recent calls to the procedure were so quick that this one may run on a shared
+    /// thread.
     pub(crate) fn is_quick(&self, request: &CallRequest) -> bool {
         self.quick.contains(&request.procedure)
     }
@@ -120,7 +124,8 @@ impl CallRunner {
         self.answer(request, &chosen, transaction, thread, sql)
     }
 
-    /// Like [`call`](Self::call), but the procedure must be declared read-only. Also returns what it has read, with `reports_reads`.
+    /// Like [`call`](Self::call), but the procedure must be declared read-only. Also returns what
+    /// it has read, with `reports_reads`.
     pub(crate) fn read(
         &mut self,
         principal: Principal<'_>,
@@ -191,8 +196,8 @@ impl CallRunner {
         }
     }
 
-    /// Like [`call`](Self::call), but for a schedule's tick, on the shard's own thread. Returns the version that ran and the call's
-    /// outcome. Fails only if the call could not start.
+    /// Like [`call`](Self::call), but for a schedule's tick, on the shard's own thread. Returns the
+    /// version that ran and the call's outcome. Fails only if the call could not start.
     pub(crate) fn tick(
         &mut self,
         (schedule, tick): (&Schedule, Tick),
@@ -210,7 +215,8 @@ impl CallRunner {
         Ok((chosen.found.runnable.source.version, outcome))
     }
 
-    /// Calls the handler of a timer or a message, on the shard's own thread. Returns the library version that ran.
+    /// Calls the handler of a timer or a message, on the shard's own thread. Returns the library
+    /// version that ran.
     pub(crate) fn handle(
         &mut self,
         timer: &Timer,
@@ -249,8 +255,8 @@ impl CallRunner {
         let trace = Trace::begin();
         let outcome = match self.invoke(request, &chosen, Some(&trace), transaction, thread, sql) {
             Ok(outcome) => Ok(outcome),
-            // Report the procedure's failure as the result of the dry run. But if the call was refused, the procedure never ran, so the dry
-            // run itself fails.
+            // Report the procedure's failure as the result of the dry run. But if the call was
+            // refused, the procedure never ran, so the dry run itself fails.
             Err(Stopped::Failed(failure)) if !is_refusal(failure.reason) => Err(failure),
             Err(stopped) => return Err(stopped),
         };
@@ -370,7 +376,8 @@ impl CallRunner {
                 .runtime
                 .has_loaded(runnable.required.iter().chain([&runnable.source]))
         {
-            // This version is not loaded yet, so the call may be slow, even if calls to earlier versions were quick.
+            // This version is not loaded yet, so the call may be slow, even if calls to earlier
+            // versions were quick.
             self.quick.record(&request.procedure, None);
             return Err(Deferral::OwnThread.into());
         }
@@ -472,7 +479,8 @@ struct Chosen<'r> {
     procedure: ProcedureName<'r>,
     found: Found,
     principal: Principal<'r>,
-    /// Who is to blame if it is killed. For a message that is the sender, who chooses the receivers.
+    /// Who is to blame if it is killed. For a message that is the sender, who chooses the
+    /// receivers.
     user: &'r [u8],
     /// Set if a live query wants to know what the call reads.
     reads: Option<RefCell<Reads>>,
@@ -484,8 +492,8 @@ impl Chosen<'_> {
     }
 }
 
-/// Returns whether the same call would fail again in the same way. A failed schema upgrade is excluded, since that failure must reach the
-/// evaluator, which records it.
+/// Returns whether the same call would fail again in the same way. A failed schema upgrade is
+/// excluded, since that failure must reach the evaluator, which records it.
 fn is_of_procedure(failure: &Failure) -> bool {
     failure.advice() == Advice::FixRequest && failure.reason != Reason::SchemaUpgradeFailed
 }

@@ -1,5 +1,5 @@
-//! Counts calls by the version of their library, so that a canary can be compared with the active version. Prometheus has no such label,
-//! since each upload would add series that never go away.
+//! Counts calls by the version of their library, so that a canary can be compared with the active
+//! version. Prometheus has no such label, since each upload would add series that never go away.
 
 use cirrus_proto::v1::CallCount;
 use parking_lot::Mutex;

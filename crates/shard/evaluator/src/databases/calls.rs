@@ -15,8 +15,8 @@ use super::metrics::{Owner, RequestKind};
 /// Gives one call access to its shard's databases.
 pub(crate) struct CallDatabases<'a> {
     sql: &'a mut SqlCommands,
-    /// Resources that the call's earlier requests used. Only the time for schema upgrades is set: it is not charged to the call, but has
-    /// its own limit.
+    /// Resources that the call's earlier requests used. Only the time for schema upgrades is set:
+    /// it is not charged to the call, but has its own limit.
     spent: Spent,
     was_used: bool,
 }
@@ -68,7 +68,8 @@ impl SqlDatabases for CallDatabases<'_> {
     }
 }
 
-/// Creates databases with these schemas, for testing procedures on in-memory shards, without a cluster.
+/// Creates databases with these schemas, for testing procedures on in-memory shards, without a
+/// cluster.
 pub fn databases_in_memory(schemas: SchemasByDbname) -> Box<dyn SqlDatabases> {
     struct InMemory(SqlCommands);
 

@@ -34,7 +34,8 @@ pub(crate) enum Schemas {
 /// Schemas that do not change.
 pub type SchemasByDbname = Arc<BTreeMap<String, Arc<Schema>>>;
 
-/// Lets a call yield if it meets a database whose upgrade is slow. The call's own time is short, but that of an upgrade is not.
+/// Lets a call yield if it meets a database whose upgrade is slow. The call's own time is short,
+/// but that of an upgrade is not.
 pub(crate) struct CallUpgrades {
     /// How long an upgrade may hold up the shard.
     pub(crate) slice: Option<Duration>,
@@ -45,7 +46,8 @@ pub(crate) struct CallUpgrades {
 }
 
 impl CallUpgrades {
-    /// Applies the database's prepared upgrade, if there is one. An upgrade in the next request then has the slice.
+    /// Applies the database's prepared upgrade, if there is one. An upgrade in the next request
+    /// then has the slice.
     fn begin_request(
         &mut self,
         databases: &mut Databases,
@@ -264,7 +266,8 @@ impl SqlCommands {
         Ok(reply::Kind::SqlExecute(SqlExecuteResponse { results }))
     }
 
-    /// Runs a batch of writes to keys and databases. All its SQL statements share the limits of a single `Execute` request.
+    /// Runs a batch of writes to keys and databases. All its SQL statements share the limits of a
+    /// single `Execute` request.
     pub(crate) fn batch(
         &mut self,
         request: &BatchRequest,
@@ -474,7 +477,8 @@ impl SqlCommands {
         Ok(reply::Kind::SqlUpgrade(pb::SqlUpgraded { upgraded }))
     }
 
-    /// Takes a step in storing a private copy. `erasures` is how often its user has been erased by now.
+    /// Takes a step in storing a private copy. `erasures` is how often its user has been erased by
+    /// now.
     pub(crate) fn commit(
         &mut self,
         command: &pb::SqlCommit,
@@ -526,7 +530,8 @@ impl SqlCommands {
             .unwrap_or(reply::Kind::Done(pb::Done {})))
     }
 
-    /// If a command ended with a failed upgrade, records the failure in the database's entry; see [`Databases::record_upgrade_failure`].
+    /// If a command ended with a failed upgrade, records the failure in the database's entry; see
+    /// [`Databases::record_upgrade_failure`].
     pub(crate) fn record_upgrade_failure(
         &mut self,
         transaction: &mut Transaction<'_>,

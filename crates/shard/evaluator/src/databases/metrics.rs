@@ -1,4 +1,5 @@
-//! Records the cost of requests to databases by kind: as metrics, and as a log line for each slow request.
+//! Records the cost of requests to databases by kind: as metrics, and as a log line for each slow
+//! request.
 //!
 //! Users and dbnames are not labels, since clients can invent any number of them.
 

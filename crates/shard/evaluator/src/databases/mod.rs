@@ -1,5 +1,5 @@
-//! SQLite databases in a shard's executor. Changes to them are written to TABLE_SQL, in the transaction of the command or call that makes
-//! them.
+//! SQLite databases in a shard's executor. Changes to them are written to TABLE_SQL, in the
+//! transaction of the command or call that makes them.
 
 mod calls;
 mod commands;

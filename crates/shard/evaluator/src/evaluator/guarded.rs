@@ -1,4 +1,5 @@
-//! What surrounds a data shard's command: the caller's rights, its share of the node, and the users' quotas.
+//! What surrounds a data shard's command: the caller's rights, its share of the node, and the
+//! users' quotas.
 
 use std::time::Duration;
 
@@ -40,7 +41,8 @@ impl ShardEvaluator {
         let (claim, before) = (Claim::of_command(command), transaction.savepoint());
         let mut evaluated = if is_measured(command, thread) {
             let shares = self.shares.clone();
-            // A call that is refused for the debt of its own earlier runs would begin anew, and never finish.
+            // A call that is refused for the debt of its own earlier runs would begin anew, and
+            // never finish.
             let has_run =
                 transaction.replay().is_some() || matches!(command.kind, Some(Kind::ReadCall(_)));
             if !attempt.is_prepared && !has_run {
@@ -70,7 +72,8 @@ impl ShardEvaluator {
     }
 }
 
-/// Whether a command is charged its processor time. The others are so brief that measuring would cost too much.
+/// Whether a command is charged its processor time. The others are so brief that measuring would
+/// cost too much.
 fn is_measured(command: &Command, thread: ThreadKind) -> bool {
     match describe(command).properties().cost {
         Cost::Procedure | Cost::Sql => true,

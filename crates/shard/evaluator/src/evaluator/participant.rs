@@ -1,4 +1,5 @@
-//! Lock and Release, together with what the engine does not know about the locked users: their keys and their quotas.
+//! Lock and Release, together with what the engine does not know about the locked users: their keys
+//! and their quotas.
 
 use cirrus_kv::transactions::participant;
 use cirrus_kv::{Transaction, effect};
@@ -22,7 +23,8 @@ impl Participant<'_> {
         command: &Lock,
         transaction: &mut Transaction<'_>,
     ) -> Result<Locked, Failure> {
-        // The key ring is taken before the values are read. If a user is erased in between, home sees an old generation, and begins again.
+        // The key ring is taken before the values are read. If a user is erased in between, home
+        // sees an old generation, and begins again.
         let ring = self.rights.keys().ring()?;
         let mut locked = participant::lock(command, rand::random::<u64>().max(1), transaction)?;
         for user in &mut locked.users {

@@ -1,4 +1,5 @@
-//! The commands that restore a whole cluster, or one user, and the one that clears up after an erasure.
+//! The commands that restore a whole cluster, or one user, and the one that clears up after an
+//! erasure.
 
 use std::ops::ControlFlow;
 
@@ -43,7 +44,8 @@ pub(super) fn load(
     Ok(reply::Kind::Done(Done {}))
 }
 
-/// The reply counts the keys and databases that were deleted. It leaves out the leftovers of a split, which another shard counts.
+/// The reply counts the keys and databases that were deleted. It leaves out the leftovers of a
+/// split, which another shard counts.
 pub(super) fn remove_erased(
     command: &RemoveErased,
     transaction: &mut Transaction<'_>,
@@ -102,7 +104,8 @@ fn clear(
 }
 
 impl ShardEvaluator {
-    /// Drops what the leader has in memory of an erased user. Each erasure ends with a command that names nobody.
+    /// Drops what the leader has in memory of an erased user. Each erasure ends with a command that
+    /// names nobody.
     pub(super) fn forget_erased(&mut self, user: &[u8]) {
         if !user.is_empty() {
             self.stored.forget(self.shard_id, user);

@@ -1,4 +1,5 @@
-//! One turn of a schedule. If one of its calls (a tick) is due, runs it, and records the run in the same transaction.
+//! One turn of a schedule. If one of its calls (a tick) is due, runs it, and records the run in the
+//! same transaction.
 
 use cirrus_catalog::CATALOG_WAIT;
 use cirrus_kv::Transaction;
@@ -13,11 +14,14 @@ use cirrus_replication::{Deferral, Evaluated, Stopped, ThreadKind};
 use super::{ShardEvaluator, evaluated};
 
 impl ShardEvaluator {
-    /// Runs the schedule's due tick. If the schedule no longer exists and the request has `forget` set, deletes its progress.
+    /// Runs the schedule's due tick. If the schedule no longer exists and the request has `forget`
+    /// set, deletes its progress.
     ///
-    /// The catalog lists the schedules, but a node's replica of it may lag. With an outdated replica, a leader could mistake a new schedule
-    /// for a deleted one, or run a deleted schedule again. Therefore, when a shard records a schedule's first run, or forgets a schedule,
-    /// it also stores the catalog index that it used, and later leaders wait until their catalog is at least as new.
+    /// The catalog lists the schedules, but a node's replica of it may lag. With an outdated
+    /// replica, a leader could mistake a new schedule for a deleted one, or run a deleted schedule
+    /// again. Therefore, when a shard records a schedule's first run, or forgets a schedule, it
+    /// also stores the catalog index that it used, and later leaders wait until their catalog is at
+    /// least as new.
     pub(super) fn run_schedule(
         &mut self,
         request: &RunSchedule,
@@ -34,8 +38,8 @@ impl ShardEvaluator {
             self.catalog
                 .schedule(&request.name, slots, required, CATALOG_WAIT)?;
         let Some(schedule) = schedule else {
-            // The schedule was deleted while this command waited. Keep its progress, since the request that deletes the schedule removes
-            // and returns it.
+            // The schedule was deleted while this command waited. Keep its progress, since the
+            // request that deletes the schedule removes and returns it.
             if !request.forget {
                 return Ok(turn(ScheduleTurn::default(), None));
             }
@@ -75,8 +79,8 @@ impl ShardEvaluator {
         ))
     }
 
-    /// Calls the procedure. Returns an error only for problems on this node, so that the tick is retried. Errors from the procedure or the
-    /// catalog are the tick's outcome.
+    /// Calls the procedure. Returns an error only for problems on this node, so that the tick is
+    /// retried. Errors from the procedure or the catalog are the tick's outcome.
     fn run_tick(
         &mut self,
         schedule: &Schedule,
@@ -89,7 +93,8 @@ impl ShardEvaluator {
             caller: None,
             user: routing_key(&schedule.key),
         };
-        // After an abort nothing can be written, so the tick is retried. It is then refused, which is its outcome.
+        // After an abort nothing can be written, so the tick is retried. It is then refused, which
+        // is its outcome.
         let ticked = match self.quarantine.check(&suspect) {
             Ok(()) => self.supervised(&suspect, |this| {
                 this.calls

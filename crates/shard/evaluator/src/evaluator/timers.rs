@@ -1,6 +1,8 @@
-//! One attempt of a timer or a message. It deletes the record and runs the handler in one transaction, or records why that failed.
+//! One attempt of a timer or a message. It deletes the record and runs the handler in one
+//! transaction, or records why that failed.
 //!
-//! A message is evaluated in its sender's shard. If the receiver is in another one, this is an ordinary transaction across shards.
+//! A message is evaluated in its sender's shard. If the receiver is in another one, this is an
+//! ordinary transaction across shards.
 
 use cirrus_kv::timers::Timer;
 use cirrus_kv::{Savepoint, Transaction};
@@ -31,14 +33,16 @@ pub(super) fn run(
     };
     let (began, before) = (Instant::now(), transaction.savepoint());
     let late_ms = transaction.now_ms() - timer.stored.due_at_ms;
-    // The user who has set the timer or sent the message pays for it, so that nobody can use up another's share.
+    // The user who has set the timer or sent the message pays for it, so that nobody can use up
+    // another's share.
     let (anonymous, user, shares) = (
         Caller::default(),
         timer.id.user.clone(),
         evaluator.shares.clone(),
     );
     let claim = Claim::of_caller(Some(&anonymous), &user);
-    // Only the first run of a transaction waits for its turn, since the later ones would wait for the debt of the earlier ones.
+    // Only the first run of a transaction waits for its turn, since the later ones would wait for
+    // the debt of the earlier ones.
     let enter = || {
         shares
             .check_debt(claim)
@@ -57,7 +61,8 @@ pub(super) fn run(
             return Ok(evaluated(reply::Kind::TimerTurn(turn)));
         }
     };
-    // If the handler is quarantined, this command fails. The next one brings that failure, and records it.
+    // If the handler is quarantined, this command fails. The next one brings that failure, and
+    // records it.
     let suspect = Suspect {
         code: Code::Handler(&timer.stored.procedure),
         caller: None,

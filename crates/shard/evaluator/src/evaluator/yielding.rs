@@ -1,4 +1,5 @@
-//! Lets slow SQL yield to other commands. Its statements then run on a snapshot, and the command is evaluated again with their outcomes
+//! Lets slow SQL yield to other commands. Its statements then run on a snapshot, and the command is
+//! evaluated again with their outcomes
 //! ([decision 65](../../../../../docs/decisions/0065-slow-commands-yield.md)).
 
 use std::sync::Arc;
@@ -23,7 +24,8 @@ use crate::quotas::{Claim, Shares};
 /// How long a command's statements may hold up its shard.
 const SLICE: Duration = Duration::from_millis(20);
 
-/// In a simulation, work takes no time. There, one of this many slices ends at once, and the others never do.
+/// In a simulation, work takes no time. There, one of this many slices ends at once, and the others
+/// never do.
 const SIMULATED_YIELD_INTERVAL: u64 = 4;
 
 /// What an evaluator needs to let commands yield.
@@ -160,7 +162,8 @@ impl SqlPreparation {
             SqlCommands::for_preparation(self.limits, Schemas::Catalog(self.catalog.clone()));
         sql.databases()?.begin_preparing();
 
-        // A statement's failure is among the outcomes. Any other one occurs again when the command is evaluated.
+        // A statement's failure is among the outcomes. Any other one occurs again when the command
+        // is evaluated.
         let _ = match &self.command.kind {
             Some(Kind::Batch(batch)) => sql.batch(batch, transaction),
             Some(Kind::SqlExecute(execute)) => sql.execute(execute, transaction),
@@ -190,7 +193,8 @@ impl Preparation for SqlPreparation {
                 .run(&suspect, || self.record_outcomes(transaction))?
         };
 
-        // If SQLite cannot be used at all, or the command is quarantined, its evaluation reports that.
+        // If SQLite cannot be used at all, or the command is quarantined, its evaluation reports
+        // that.
         self.result.outcomes = self.shares.measure(claim, record).ok();
     }
 

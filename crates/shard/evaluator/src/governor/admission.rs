@@ -13,7 +13,8 @@ use tokio::time::Instant;
 use super::Governor;
 
 impl Governor {
-    /// Checks whether a call may wait for its turn on this node. If that is uncertain, admits the call.
+    /// Checks whether a call may wait for its turn on this node. If that is uncertain, admits the
+    /// call.
     ///
     /// # Errors
     /// PROCEDURE_SUSPENDED, LIBRARY_BUDGET_EXCEEDED.
@@ -31,8 +32,8 @@ impl Governor {
         if !self.suspects(procedure.library, now) {
             return Ok(());
         }
-        // The shard's `ShardHead` contains a catalog index that covers every acknowledged activation. This node's catalog must have reached
-        // that index.
+        // The shard's `ShardHead` contains a catalog index that covers every acknowledged
+        // activation. This node's catalog must have reached that index.
         let Ok(head) = ShardHead::load(&shard.view()) else {
             return Ok(());
         };

@@ -1,4 +1,5 @@
-//! Suspends a procedure whose calls are killed repeatedly. The code is pure: the time is a parameter.
+//! Suspends a procedure whose calls are killed repeatedly. The code is pure: the time is a
+//! parameter.
 //!
 //! ```text
 //!           half of its latest calls were killed            the pause is over, one call is let through
@@ -13,7 +14,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// After a pause, one call is admitted as the probe. If it has not begun within this time, another call is admitted.
+/// After a pause, one call is admitted as the probe. If it has not begun within this time, another
+/// call is admitted.
 const PROBE_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Retry delay while the probe is running. Most calls end within this time.
@@ -22,8 +24,8 @@ const PROBE_DELAY: Duration = Duration::from_millis(100);
 /// Determines when a procedure is suspended, and for how long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SuspensionSettings {
-    /// Suspend a procedure once this many calls were killed among its latest `2 * kills` calls. 0 means that procedures are never
-    /// suspended.
+    /// Suspend a procedure once this many calls were killed among its latest `2 * kills` calls. 0
+    /// means that procedures are never suspended.
     pub kills: u32,
     /// Only kills within this time count.
     pub window: Duration,
@@ -222,8 +224,8 @@ impl Breaker {
         }
     }
 
-    /// Whether the breaker can be dropped: all its kills have expired, or nobody has called the procedure for a long time since its pause
-    /// ended.
+    /// Whether the breaker can be dropped: all its kills have expired, or nobody has called the
+    /// procedure for a long time since its pause ended.
     pub(crate) fn is_idle(&self, now: Instant) -> bool {
         match &self.state {
             State::Closed(latest) => recent_kills(latest, self.settings.window, now) == 0,
@@ -289,7 +291,8 @@ mod tests {
 
     #[test]
     fn half_of_the_latest_calls_must_have_been_killed() {
-        // K: killed, o: ended by itself, ?: unknown. Either the last call suspends the procedure, or none does.
+        // K: killed, o: ended by itself, ?: unknown. Either the last call suspends the procedure,
+        // or none does.
         for (calls, suspends) in [
             ("KKK", true),
             ("KoKoK", true),
@@ -382,7 +385,8 @@ mod tests {
                 .map_err(|refused| refused.remaining),
             Err(PROBE_DELAY)
         );
-        // The first call never began, for example because its client gave up, so another one is admitted.
+        // The first call never began, for example because its client gave up, so another one is
+        // admitted.
         let third = run.at(11.0);
         assert_eq!(run.breaker.admit(third), Ok(()));
         assert_eq!(run.breaker.begin(third), Ok(Pass::Probe));

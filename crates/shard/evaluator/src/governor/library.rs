@@ -1,4 +1,5 @@
-//! The governor's state for one library: its limits, what its calls currently use, and its procedures whose calls were killed.
+//! The governor's state for one library: its limits, what its calls currently use, and its
+//! procedures whose calls were killed.
 
 use std::time::Duration;
 
@@ -45,8 +46,9 @@ pub(super) enum Refusal {
 }
 
 impl Library {
-    /// Updates the limits from the catalog data that a call has read, unless newer limits are already known. A new activation resets the
-    /// procedures' history, since either their code changed or somebody wants to try them again.
+    /// Updates the limits from the catalog data that a call has read, unless newer limits are
+    /// already known. A new activation resets the procedures' history, since either their code
+    /// changed or somebody wants to try them again.
     pub(super) fn learn(&mut self, called: &Called<'_>, now: Instant) {
         let (terms, known) = (called.terms, self.terms);
         let activated = terms.activated_at_ms > known.activated_at_ms;
@@ -66,7 +68,8 @@ impl Library {
         }
     }
 
-    /// Whether an arriving call may go on to its shard. The limit on concurrent calls is checked only when the call begins.
+    /// Whether an arriving call may go on to its shard. The limit on concurrent calls is checked
+    /// only when the call begins.
     pub(super) fn admit(&mut self, called: &Called<'_>, now: Instant) -> Result<(), Refusal> {
         self.check_cpu(now)?;
         self.procedure(called)
@@ -115,7 +118,8 @@ impl Library {
         }
     }
 
-    /// Records how a call ended. A procedure is tracked from the first time that one of its calls is killed until it has recovered.
+    /// Records how a call ended. A procedure is tracked from the first time that one of its calls
+    /// is killed until it has recovered.
     pub(super) fn end(
         &mut self,
         called: &Called<'_>,

@@ -1,14 +1,19 @@
-//! Decides which calls a node runs. These rules apply in addition to the limits on each single call:
-//! - A procedure whose calls are killed repeatedly is suspended for a while ([`breaker`]), at first only for one user ([`procedure`]).
-//! - Calls to a library can be limited in number and in CPU time ([`token_bucket`](crate::token_bucket)).
+//! Decides which calls a node runs. These rules apply in addition to the limits on each single
+//! call:
+//! - A procedure whose calls are killed repeatedly is suspended for a while ([`breaker`]), at first
+//!   only for one user ([`procedure`]).
+//! - Calls to a library can be limited in number and in CPU time
+//!   ([`token_bucket`](crate::token_bucket)).
 //!
-//! A call that runs out of time blocks its shard until it is killed. Therefore calls beyond these limits are already refused when they
-//! arrive at the shard's leader ([`admission`]), so that they do not wait behind such a call. The evaluator checks each call again when it
-//! begins, since only then is the decision exact.
+//! A call that runs out of time blocks its shard until it is killed. Therefore calls beyond these
+//! limits are already refused when they arrive at the shard's leader ([`admission`]), so that they
+//! do not wait behind such a call. The evaluator checks each call again when it begins, since only
+//! then is the decision exact.
 //!
-//! The state is local to this node and kept only in memory. A new leader therefore suspends a procedure only after some of its calls were
-//! killed there, too. Healthy procedures and libraries without limits are not tracked. While nothing is tracked, calls to libraries without
-//! limits take no lock here.
+//! The state is local to this node and kept only in memory. A new leader therefore suspends a
+//! procedure only after some of its calls were killed there, too. Healthy procedures and libraries
+//! without limits are not tracked. While nothing is tracked, calls to libraries without limits take
+//! no lock here.
 
 mod admission;
 mod breaker;
@@ -35,8 +40,8 @@ use crate::call_metrics::KnownProcedures;
 
 pub use self::breaker::SuspensionSettings;
 
-/// Maximum number of tracked libraries. Once it is reached, idle libraries are dropped. If none are idle, a further library is tracked only
-/// if it has limits.
+/// Maximum number of tracked libraries. Once it is reached, idle libraries are dropped. If none are
+/// idle, a further library is tracked only if it has limits.
 const LIBRARIES_MAX: usize = 256;
 
 const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
@@ -54,7 +59,8 @@ pub(crate) struct Governor {
 pub(crate) struct Permit<'a> {
     governor: &'a Governor,
     called: Called<'a>,
-    /// Whether this is an ordinary call or a probe. `None` if the library was not tracked when the call began.
+    /// Whether this is an ordinary call or a probe. `None` if the library was not tracked when the
+    /// call began.
     pass: Option<Passes>,
     ended: bool,
 }
@@ -103,8 +109,8 @@ impl Governor {
         })
     }
 
-    /// If the call's library is tracked, updates its limits and calls `question` with its state. A library with limits is tracked from its
-    /// first call on.
+    /// If the call's library is tracked, updates its limits and calls `question` with its state. A
+    /// library with limits is tracked from its first call on.
     fn ask<T>(
         &self,
         called: &Called<'_>,
@@ -260,7 +266,8 @@ fn set_suspended_gauge(libraries: &HashMap<String, Library>, now: Instant) {
     metrics::gauge!("cirrus_procedures_suspended").set(suspended as f64);
 }
 
-/// Drops idle libraries if there is no room for another library, or for another procedure of the called library.
+/// Drops idle libraries if there is no room for another library, or for another procedure of the
+/// called library.
 fn make_room(libraries: &mut HashMap<String, Library>, called: &Called<'_>, now: Instant) {
     let procedures = libraries.get(called.library).map_or(0, Library::procedures);
     if libraries.len() >= LIBRARIES_MAX || procedures >= PROCEDURES_MAX {
@@ -318,7 +325,8 @@ pub(crate) fn is_refusal(reason: Reason) -> bool {
 fn how_it_ended(outcome: &Result<CallOutcome, Failure>) -> Ended {
     match outcome.as_ref().map_err(|failure| failure.reason) {
         Err(Reason::CallTimeout | Reason::CallMemory) => Ended::Killed,
-        // An operator killed the call, or the node had an error. Neither says anything about the procedure.
+        // An operator killed the call, or the node had an error. Neither says anything about the
+        // procedure.
         Err(Reason::CallKilled | Reason::Internal) => Ended::Unknown,
         _ => Ended::ByItself,
     }

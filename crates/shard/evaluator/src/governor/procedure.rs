@@ -1,7 +1,7 @@
 //! Decides for whom a procedure is suspended.
 //!
-//! A user's data, or a caller's arguments, can make any procedure slow. So a call passes three breakers, and of the kills that one of them
-//! sees, only the first counts for the next:
+//! A user's data, or a caller's arguments, can make any procedure slow. So a call passes three
+//! breakers, and of the kills that one of them sees, only the first counts for the next:
 //!
 //! | breaker | opens after kills |
 //! | --- | --- |
@@ -9,9 +9,10 @@
 //! | all calls of one caller | for several users |
 //! | everybody's calls | of several callers |
 //!
-//! A caller is an account or the subject of a JWT, with all tokens that it derives. Timers, messages and schedules have no caller, and one
-//! client may have set them for many users. Their kills therefore count only for the first breaker. So do those of tokens for one user,
-//! since a stranger may sign up as several.
+//! A caller is an account or the subject of a JWT, with all tokens that it derives. Timers,
+//! messages and schedules have no caller, and one client may have set them for many users. Their
+//! kills therefore count only for the first breaker. So do those of tokens for one user, since a
+//! stranger may sign up as several.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher as _;
@@ -24,7 +25,8 @@ use tokio::time::Instant;
 
 use super::breaker::{Breaker, Change, Ended, Pass, Suspension, SuspensionSettings};
 
-/// Maximum number of users, and of callers, who are tracked for one procedure. A further one replaces the oldest.
+/// Maximum number of users, and of callers, who are tracked for one procedure. A further one
+/// replaces the oldest.
 const SUSPECTS_MAX: usize = 64;
 /// Whatever the settings say, it takes this many callers to suspend a procedure for everybody.
 const CALLERS_MIN: u32 = 2;
@@ -69,7 +71,8 @@ impl SuspectIds {
 struct Suspect {
     id: u64,
     breaker: Breaker,
-    /// Its first kill counts for the next breaker until then. If it were forgotten earlier, it could be counted twice.
+    /// Its first kill counts for the next breaker until then. If it were forgotten earlier, it
+    /// could be counted twice.
     counts_until: Instant,
 }
 

@@ -283,7 +283,8 @@ fn a_probe_that_never_ended_makes_way_for_the_next() {
     let permit = governor.begin(called("lib", 1, "f"), due).unwrap();
     assert!(governor.begin(called("lib", 1, "f"), due).is_err());
     drop(permit);
-    // Dropping the permit allows another probe from the real current time on, which is before `due`.
+    // Dropping the permit allows another probe from the real current time on, which is before
+    // `due`.
     assert_eq!(run(&governor, called("lib", 1, "f"), None, due), Ok(()));
     assert!(!governor.suspects("lib", due));
 }

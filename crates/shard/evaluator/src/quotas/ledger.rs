@@ -1,10 +1,13 @@
-//! What each tenant takes of a node, and how long it must wait. The code is pure: the time is a parameter.
+//! What each tenant takes of a node, and how long it must wait. The code is pure: the time is a
+//! parameter.
 //!
-//! Nobody knows in advance which request is slow, so its tenant pays afterwards. If it took the time T while k lighter tenants were
-//! active, each of them is owed T, and the tenant waits for k × T. Without lighter tenants, or with quick requests, nobody ever waits.
+//! Nobody knows in advance which request is slow, so its tenant pays afterwards. If it took the
+//! time T while k lighter tenants were active, each of them is owed T, and the tenant waits for k ×
+//! T. Without lighter tenants, or with quick requests, nobody ever waits.
 //!
-//! An account's heavy users wait for all of its debt. Its other users wait only for the part that the heavy ones did not cause. So one
-//! user's debt is not another's, and spreading the load over many users gains nothing.
+//! An account's heavy users wait for all of its debt. Its other users wait only for the part that
+//! the heavy ones did not cause. So one user's debt is not another's, and spreading the load over
+//! many users gains nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +20,8 @@ use crate::token_bucket::TokenBucket;
 
 /// Quicker requests delay others less than an fsync does, and cost nothing.
 const QUICK: Duration = Duration::from_micros(200);
-/// A request pays for at most one other tenant for each such part of its cost, so the price rises gradually with the delay that it causes.
+/// A request pays for at most one other tenant for each such part of its cost, so the price rises
+/// gradually with the delay that it causes.
 const COST_PER_TENANT: Duration = Duration::from_micros(100);
 const TENANTS_MAX: usize = 63;
 /// Costs are collected up to this sum before the other tenants are counted.
@@ -27,20 +31,24 @@ const CREDIT: Duration = Duration::from_secs(2);
 const DEBT_MAX: Duration = Duration::from_secs(120);
 /// A tenant is lighter if it has taken less than this part of another's load.
 const LIGHTER: f64 = 0.25;
-/// A user is a debtor of its account if it has caused this part of the account's load. More debtors than this are not told apart.
+/// A user is a debtor of its account if it has caused this part of the account's load. More debtors
+/// than this are not told apart.
 const DEBTOR_PART: f64 = 0.125;
 const DEBTORS_MAX: usize = 8;
 /// If an account has no permit left, this many of its users may still run one request each.
 const SPARE_PERMITS: usize = 8;
 /// A tenant still counts as active this long after its last request.
 const ACTIVE: Duration = Duration::from_millis(50);
-/// While others are busy, a tenant may have this many requests running, divided by the number of the others.
+/// While others are busy, a tenant may have this many requests running, divided by the number of
+/// the others.
 const RUNNING_SHARED: f64 = 64.0;
-/// Nobody knows yet how slow a new caller's requests are. So it begins with one permit, and gets another for this many recent requests.
+/// Nobody knows yet how slow a new caller's requests are. So it begins with one permit, and gets
+/// another for this many recent requests.
 const REQUESTS_PER_PLACE: f64 = 16.0;
 /// The time over which rates are averaged, in seconds.
 const AVERAGED_S: f64 = 10.0;
-/// The averages of a busy tenant are only updated this often, since that takes as long as the rest of its accounting.
+/// The averages of a busy tenant are only updated this often, since that takes as long as the rest
+/// of its accounting.
 const DECAY_STEP: Duration = Duration::from_millis(1);
 /// Above this many tenants, idle ones that owe nothing are dropped at once.
 const KEPT_MAX: usize = 4096;
@@ -70,7 +78,8 @@ pub(super) struct Tenant {
     unsettled: Duration,
     /// When the tenant will have paid its debt.
     paid_at: Option<Instant>,
-    /// The users who have caused much of an account's debt, and when the rest of the debt will be paid.
+    /// The users who have caused much of an account's debt, and when the rest of the debt will be
+    /// paid.
     debtors: Vec<u64>,
     rest_paid_at: Option<Instant>,
     /// Number of running requests that have one of the [`SPARE_PERMITS`].
@@ -171,7 +180,8 @@ impl Ledger {
             .map_or(Duration::ZERO, |tenant| tenant.debt(now))
     }
 
-    /// Returns how long a user must wait for its account's debt, and whether the user is one of those who caused it.
+    /// Returns how long a user must wait for its account's debt, and whether the user is one of
+    /// those who caused it.
     pub(super) fn debt_for(&self, id: u64, user: u64, now: Instant) -> (Duration, bool) {
         match self.tenants.get(&id) {
             None => (Duration::ZERO, false),
@@ -194,7 +204,8 @@ impl Ledger {
             .is_none_or(|tenant| tenant.running == 0)
     }
 
-    /// Records who has added `debt` to an account's debt: a user with this load, or nobody in particular.
+    /// Records who has added `debt` to an account's debt: a user with this load, or nobody in
+    /// particular.
     pub(super) fn attribute(
         &mut self,
         id: u64,
@@ -222,7 +233,8 @@ impl Ledger {
             .map_or(0.0, |tenant| tenant.sums.load_s)
     }
 
-    /// Whether a tenant may start another request. With `permits`, it may take that many, and otherwise about as many as the others have.
+    /// Whether a tenant may start another request. With `permits`, it may take that many, and
+    /// otherwise about as many as the others have.
     pub(super) fn has_permit(&self, id: u64, permits: Option<usize>) -> bool {
         let Some(tenant) = self.tenants.get(&id).filter(|tenant| tenant.running > 0) else {
             return true;
@@ -264,7 +276,8 @@ impl Ledger {
         }
     }
 
-    /// Makes a tenant pay for a request that has run since `began`. Returns the debt that this adds.
+    /// Makes a tenant pay for a request that has run since `began`. Returns the debt that this
+    /// adds.
     pub(super) fn charge(
         &mut self,
         (id, name): (u64, &[u8]),

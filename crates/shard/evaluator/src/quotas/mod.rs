@@ -1,7 +1,8 @@
-//! Shares a node between callers, and between users, and holds users to their quotas (docs/decisions/0052).
+//! Shares a node between callers, and between users, and holds users to their quotas
+//! (docs/decisions/0052).
 //!
-//! Each client's request counts in two ledgers: for its caller, and for its user. It runs once both allow it. `ledger` decides that, and
-//! `stored` counts the bytes that users have stored.
+//! Each client's request counts in two ledgers: for its caller, and for its user. It runs once both
+//! allow it. `ledger` decides that, and `stored` counts the bytes that users have stored.
 
 mod ledger;
 mod stored;
@@ -26,7 +27,8 @@ pub use self::stored::StoredBytes;
 pub use self::turns::Turn;
 use crate::token_bucket::TokenBucket;
 
-/// About the processor time that all replicas together need for a written byte, and that a byte of an answer needs, in nanoseconds.
+/// About the processor time that all replicas together need for a written byte, and that a byte of
+/// an answer needs, in nanoseconds.
 const WRITTEN_BYTE_NS: u64 = 6;
 const READ_BYTE_NS: u64 = 3;
 /// Smaller requests and answers cost nothing.
@@ -143,7 +145,8 @@ fn debt(ledgers: &[Ledger; 2], ids: Ids, now: Instant) -> Option<(usize, u64, Du
         .max_by_key(|(_, _, debt)| *debt)
 }
 
-/// Returns how many requests wait in a tenant's queue. A token for one user does not queue behind the strangers in its account.
+/// Returns how many requests wait in a tenant's queue. A token for one user does not queue behind
+/// the strangers in its account.
 #[inline]
 fn waiting_before(ledgers: &[Ledger; 2], claim: Claim<'_>, (kind, id): (usize, u64)) -> usize {
     if kind == CALLERS && claim.is_confined() {
@@ -250,7 +253,8 @@ impl Shares {
                         let (mut ledgers, now) = (self.ledgers.lock(), Instant::now());
                         match self.obstacle(&ledgers, claim, ids, now) {
                             Some((of, _, pause)) if of == kind => pause,
-                            // A user's debt must not hold up the caller's other users, nor a caller's debt the user's other callers.
+                            // A user's debt must not hold up the caller's other users, nor a
+                            // caller's debt the user's other callers.
                             Some((of, other, _)) => return ControlFlow::Continue((of, other)),
                             None => {
                                 return ControlFlow::Break(self.begin(
@@ -279,7 +283,8 @@ impl Shares {
         }
     }
 
-    /// Counts a request that cannot wait, because it must keep its order. Its sender asks [`Shares::has_room`] before it takes requests.
+    /// Counts a request that cannot wait, because it must keep its order. Its sender asks
+    /// [`Shares::has_room`] before it takes requests.
     ///
     /// # Errors
     /// QUOTA_EXCEEDED.
@@ -404,7 +409,8 @@ impl Shares {
         Ok(())
     }
 
-    /// Returns how long work that is under way must pause, until its tenant has no debt and is within its quota of processor time.
+    /// Returns how long work that is under way must pause, until its tenant has no debt and is
+    /// within its quota of processor time.
     pub fn pause_owed(&self, claim: Claim<'_>) -> Duration {
         let ids = self.ids(claim);
         let now = Instant::now();
@@ -501,7 +507,8 @@ impl Shares {
 }
 
 impl Running {
-    /// Ends a request without counting it towards its user's quota, because a command that follows will count.
+    /// Ends a request without counting it towards its user's quota, because a command that follows
+    /// will count.
     pub fn refund(self) {
         if let Some(id) = self.ids[USERS] {
             let (mut ledgers, now) = (self.shares.ledgers.lock(), Instant::now());

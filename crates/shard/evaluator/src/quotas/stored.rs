@@ -1,7 +1,8 @@
 //! The bytes that users have stored in the shards that this node leads.
 //!
-//! No replica stores these sums, since every write would have to read the old value. The leader measures them now and then, and adds what
-//! users with a quota write in between. A new leader knows nothing until it has measured, so a user can exceed a quota by a little.
+//! No replica stores these sums, since every write would have to read the old value. The leader
+//! measures them now and then, and adds what users with a quota write in between. A new leader
+//! knows nothing until it has measured, so a user can exceed a quota by a little.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -22,7 +23,8 @@ use cirrus_kv::tables::database_keys::{
 use cirrus_kv::tables::{self, owner_of};
 use cirrus_proto::internal::v1::Table;
 
-/// Maximum number of users whose sums are kept for one shard. Above it, the smaller half is dropped.
+/// Maximum number of users whose sums are kept for one shard. Above it, the smaller half is
+/// dropped.
 const USERS_MAX: usize = 100_000;
 
 type Sums = HashMap<Bytes, u64>;
@@ -57,7 +59,8 @@ impl StoredBytes {
         let snapshot = pinned.snapshot();
         let cipher = shard.state().cipher();
         let sealer = cipher.and_then(|cipher| cipher.sealer());
-        // Pages that are being staged, or that wait for their deletion, must not take a user above its quota.
+        // Pages that are being staged, or that wait for their deletion, must not take a user above
+        // its quota.
         let mut unused = HashSet::new();
         let mut note_set = |key: &[u8], _: &[u8]| {
             unused.extend(set_of_record(key).map(|(id, set)| page_prefix(&id, set)));
@@ -72,7 +75,8 @@ impl StoredBytes {
             )
             .map_err(Failure::internal)?;
         for table in tables::with_user_data() {
-            // An erasure that was interrupted leaves entries behind, which the name's next holder can neither see nor delete.
+            // An erasure that was interrupted leaves entries behind, which the name's next holder
+            // can neither see nor delete.
             let is_erased = |user: &[u8], key: &[u8], stored: &[u8]| {
                 sealer
                     .as_ref()
@@ -142,8 +146,9 @@ impl StoredBytes {
         check_quota(user, self.of_user(shard_id, user), growth, limit)
     }
 
-    /// Counts what a command has written. Fails if that takes a user above its quota, but never if the user's data shrinks. The users of
-    /// other shards are only checked, since their own shards count the writes.
+    /// Counts what a command has written. Fails if that takes a user above its quota, but never if
+    /// the user's data shrinks. The users of other shards are only checked, since their own shards
+    /// count the writes.
     pub(crate) fn count(
         &self,
         shard_id: u32,
@@ -173,7 +178,8 @@ impl StoredBytes {
         Ok(())
     }
 
-    /// Counts the collections' pages that a sweep has freed. Those of databases have stopped counting when they were replaced.
+    /// Counts the collections' pages that a sweep has freed. Those of databases have stopped
+    /// counting when they were replaced.
     pub(crate) fn count_swept(
         &self,
         shard_id: u32,

@@ -36,7 +36,8 @@ impl Shares {
 
     /// Takes a place in the queue, until the future is dropped.
     ///
-    /// A task keeps the place, since a stream is not polled while its client does not read, and would then hold up all behind it.
+    /// A task keeps the place, since a stream is not polled while its client does not read, and
+    /// would then hold up all behind it.
     pub fn queue_for_turn(self: &Arc<Self>, caller: &Caller) -> BoxFuture<'static, Turn> {
         let (grant, granted) = oneshot::channel();
         tokio::spawn(self.clone().grant_turn(caller.clone(), grant));
@@ -63,7 +64,8 @@ impl Shares {
         }
     }
 
-    /// Waits until nothing holds a request back. Returns `None` for an anonymous caller, who has no queue.
+    /// Waits until nothing holds a request back. Returns `None` for an anonymous caller, who has no
+    /// queue.
     async fn reach_head(&self, claim: Claim<'_>) -> Option<Head<'_>> {
         let ids = self.ids(claim);
         let (mut kind, id) = tenants(ids).next_back()?;

@@ -1,4 +1,5 @@
-//! Runs calls to read-only procedures, which any replica can serve, on a limited number of Luau runtimes.
+//! Runs calls to read-only procedures, which any replica can serve, on a limited number of Luau
+//! runtimes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -31,7 +32,8 @@ pub(crate) struct ReadCalls {
     made: AtomicU32,
 }
 
-/// A runtime, and the databases that its calls have opened. `databases.rs` explains how outdated ones are recognised.
+/// A runtime, and the databases that its calls have opened. `databases.rs` explains how outdated
+/// ones are recognised.
 struct Reader {
     runner: CallRunner,
     sql: SqlCommands,
@@ -63,9 +65,10 @@ impl ReadCalls {
     /// Runs the call on this node's newest state. Waits for its turn until the deadline.
     ///
     /// # Errors
-    /// NOT_READ_ONLY if the version to run does not declare the function read-only; PROCEDURE_SUSPENDED, LIBRARY_BUSY,
-    /// LIBRARY_BUDGET_EXCEEDED; DEADLINE_EXCEEDED. The answer contains the call's own errors, and CROSS_SHARD if the call
-    /// has met a lock or needs other shards. It must then run as a transaction.
+    /// NOT_READ_ONLY if the version to run does not declare the function read-only;
+    /// PROCEDURE_SUSPENDED, LIBRARY_BUSY, LIBRARY_BUDGET_EXCEEDED; DEADLINE_EXCEEDED. The answer
+    /// contains the call's own errors, and CROSS_SHARD if the call has met a lock or needs other
+    /// shards. It must then run as a transaction.
     pub(super) async fn run(
         &self,
         shard: &Shard,

@@ -1,8 +1,10 @@
-//! Runs queries on databases, outside the shard's executor and on any replica. Each query sees a consistent snapshot of the state.
+//! Runs queries on databases, outside the shard's executor and on any replica. Each query sees a
+//! consistent snapshot of the state.
 //!
-//! A pool keeps a limited number of databases open. Each has a generation: a random number that changes whenever one of the database's
-//! pages changes. A query uses an open database only if the stored one has the same generation, so it never sees outdated data, or the data
-//! of another shard.
+//! A pool keeps a limited number of databases open. Each has a generation: a random number that
+//! changes whenever one of the database's pages changes. A query uses an open database only if the
+//! stored one has the same generation, so it never sees outdated data, or the data of another
+//! shard.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -187,7 +189,8 @@ impl SqlReads {
     }
 }
 
-/// The leader stores an upgrade, so that not every query repeats it. A stale read must not need a quorum.
+/// The leader stores an upgrade, so that not every query repeats it. A stale read must not need a
+/// quorum.
 pub(super) fn staging_for_reads(
     catalog: &CatalogHandle,
     shard: &Shard,
@@ -203,7 +206,8 @@ pub(super) fn staging_for_reads(
     }
 }
 
-/// Visits the pages of a database in this node's current replica; see [`cirrus_sql::export`]. Blocks the calling thread.
+/// Visits the pages of a database in this node's current replica; see [`cirrus_sql::export`].
+/// Blocks the calling thread.
 ///
 /// # Errors
 /// DATABASE_NOT_FOUND, DATABASE_BUSY.
@@ -219,7 +223,8 @@ pub fn export_database(
     cirrus_sql::export(&view, &database_id(database), limits, visit)
 }
 
-/// Checks that no split has given the user's databases to another shard. Call this after taking a snapshot.
+/// Checks that no split has given the user's databases to another shard. Call this after taking a
+/// snapshot.
 ///
 /// # Errors
 /// NO_LEADER.

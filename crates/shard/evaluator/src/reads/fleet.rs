@@ -20,7 +20,8 @@ use tokio::time::Instant;
 
 use crate::databases::messages::{database_id, database_message, results, statements};
 
-/// A page ends at the first of these bounds, so that other reads get its thread, and its caller's share is checked again.
+/// A page ends at the first of these bounds, so that other reads get its thread, and its caller's
+/// share is checked again.
 const PAGE_DATABASES: usize = 256;
 const PAGE_TIME: Duration = Duration::from_millis(20);
 const PAGE_BYTES: usize = 256 << 10;

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Sets a flag when it is dropped. Each query has its own, so a late drop cannot stop the next query on the same database.
+/// Sets a flag when it is dropped. Each query has its own, so a late drop cannot stop the next
+/// query on the same database.
 #[derive(Default)]
 pub struct KillOnDrop {
     killed: Arc<AtomicBool>,

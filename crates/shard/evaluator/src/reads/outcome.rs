@@ -12,7 +12,8 @@ use cirrus_sql::{Databases, Staging};
 pub enum ReadOutcome {
     /// It has its result.
     Done(QueryResult),
-    /// It is a read-only call that has met a lock, or needs other shards. The scheduler of its shard's leader must run it.
+    /// It is a read-only call that has met a lock, or needs other shards. The scheduler of its
+    /// shard's leader must run it.
     Deferred,
 }
 

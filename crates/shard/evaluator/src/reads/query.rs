@@ -42,7 +42,8 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Waits until the replica may be read with the requested consistency, and then reads a consistent snapshot of it.
+    /// Waits until the replica may be read with the requested consistency, and then reads a
+    /// consistent snapshot of it.
     pub(crate) async fn answer(
         &self,
         shard: &Shard,
@@ -82,7 +83,8 @@ impl Reader {
                 });
             }
         }
-        // If the shard has been split by now, its data may be outdated or deleted. Then even a failure may be wrong.
+        // If the shard has been split by now, its data may be outdated or deleted. Then even a
+        // failure may be wrong.
         shard
             .own_slots()?
             .map_or(Ok(()), |own| own.check(slots_of_query(query)))
@@ -103,8 +105,8 @@ impl Reader {
         if !relies_on_clock || query.consistency() == ReadConsistency::Stale {
             return answer;
         }
-        // Store the clock, and repeat the read with the stored clock. In the meantime, a command may have renewed a value that the first
-        // read treated as expired.
+        // Store the clock, and repeat the read with the stored clock. In the meantime, a command
+        // may have renewed a value that the first read treated as expired.
         shard.store_clock(deadline).await?;
         self.read(shard, query, ReadTime::Stored, deadline)
             .await?
@@ -118,7 +120,8 @@ impl Reader {
         time: ReadTime,
         deadline: Instant,
     ) -> Result<Timed<Result<ReadOutcome, Failure>>, Failure> {
-        // Whatever waits for another thread is boxed, since the future of every get would otherwise be as large as its future.
+        // Whatever waits for another thread is boxed, since the future of every get would otherwise
+        // be as large as its future.
         match describe_query(query).source {
             Source::Procedure(request) if shard.id() != CATALOG_SHARD => {
                 Box::pin(
@@ -140,7 +143,8 @@ impl Reader {
         }
     }
 
-    /// Reads the state on this thread if everything is in memory. Otherwise, another thread waits for the disk.
+    /// Reads the state on this thread if everything is in memory. Otherwise, another thread waits
+    /// for the disk.
     async fn read_state(
         &self,
         shard: &Shard,

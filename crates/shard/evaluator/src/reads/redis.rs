@@ -16,7 +16,8 @@ use crate::calls::CallContext;
 use crate::quotas::Claim;
 use crate::redis::{Runner, run};
 
-/// Returns `None` if the executor must run the request: because it writes, fails, meets a lock, or needs time, the disk or another shard.
+/// Returns `None` if the executor must run the request: because it writes, fails, meets a lock, or
+/// needs time, the disk or another shard.
 pub(crate) async fn read(
     context: &CallContext,
     shard: &Shard,
@@ -71,7 +72,8 @@ pub(crate) async fn read(
     }))
 }
 
-/// The state after one entry, without the cost of a snapshot: reads fail once another entry is applied.
+/// The state after one entry, without the cost of a snapshot: reads fail once another entry is
+/// applied.
 struct Unchanged<'s> {
     shard: &'s Shard,
     applied: Option<cirrus_proto::internal::v1::LogId>,

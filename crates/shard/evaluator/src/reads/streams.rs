@@ -19,11 +19,12 @@ use crate::databases::messages::{column_message, database_id, row_message, state
 use crate::databases::metrics::{Owner, RequestKind, Sizes, SqlMeters};
 use crate::sql_transactions::LargeChanges;
 
-/// Maximum size of the rows in one message, in bytes. A single row that is larger gets its own message.
+/// Maximum size of the rows in one message, in bytes. A single row that is larger gets its own
+/// message.
 const ROWS_BYTES: usize = 256 * 1024;
 
-/// Runs a query on this node's current replica, and passes the results to `visit` until it returns `Break`. Blocks the calling thread.
-/// Another thread can stop the query by setting `killed`.
+/// Runs a query on this node's current replica, and passes the results to `visit` until it returns
+/// `Break`. Blocks the calling thread. Another thread can stop the query by setting `killed`.
 ///
 /// # Errors
 /// The query's own errors, possibly after some parts were visited.
@@ -85,7 +86,8 @@ fn stream_once(
         next: SqlQueryStreamResponse::default(),
         bytes: 0,
     };
-    // Do not use the pool, since a stream lasts as long as its client wants, and would keep short queries waiting.
+    // Do not use the pool, since a stream lasts as long as its client wants, and would keep short
+    // queries waiting.
     let mut databases = Databases::new(*limits)?;
     let mut meters = SqlMeters::new(Owner::Queries);
     let outcome = databases.stream(&view, head.clock_ms, request, &mut |part| {

@@ -1,9 +1,11 @@
-//! Serves `Sql.Run`. A connection's state travels with its client. The leader only keeps open transactions and temporary tables.
+//! Serves `Sql.Run`. A connection's state travels with its client. The leader only keeps open
+//! transactions and temporary tables.
 //!
 //! Invariants:
-//! - A statement that belongs to a transaction never runs outside it. If the leader does not have the transaction, all its statements fail
-//!   until the client ends it.
-//! - A transaction's handle is the request id of its commit. Before a client is told that nothing was written, that id is used up.
+//! - A statement that belongs to a transaction never runs outside it. If the leader does not have
+//!   the transaction, all its statements fail until the client ends it.
+//! - A transaction's handle is the request id of its commit. Before a client is told that nothing
+//!   was written, that id is used up.
 //! - A request that is dropped takes its transaction with it, and so leaves nothing half done.
 
 use std::collections::BTreeMap;
@@ -85,8 +87,8 @@ impl SqlConnections {
     /// Runs the request of a command. This node must lead the shard.
     ///
     /// # Errors
-    /// Those after which the connection is as it was, such as DATABASE_BUSY or NOT_LEADER, and OUTCOME_UNKNOWN. All others are in the
-    /// response.
+    /// Those after which the connection is as it was, such as DATABASE_BUSY or NOT_LEADER, and
+    /// OUTCOME_UNKNOWN. All others are in the response.
     pub async fn run(
         self: &Arc<Self>,
         shard: &Arc<Shard>,
@@ -264,8 +266,8 @@ impl Run<'_> {
         })
     }
 
-    /// Counts the request. One that ends a transaction always runs, and the others of a transaction do not queue behind those who wait
-    /// for its lock.
+    /// Counts the request. One that ends a transaction always runs, and the others of a transaction
+    /// do not queue behind those who wait for its lock.
     async fn admit(&self, is_open: bool) -> Result<(), Failure> {
         let (
             Target {
@@ -376,7 +378,8 @@ impl Run<'_> {
                 Err(failure) => Err(failure),
             };
         }
-        // Even a deferred BEGIN takes the lock. SQLite would take it at the first write, and fail if somebody has written since.
+        // Even a deferred BEGIN takes the lock. SQLite would take it at the first write, and fail
+        // if somebody has written since.
         let mut writes = matches!(
             self.kind,
             StatementKind::Modification | StatementKind::Vacuum
@@ -407,7 +410,8 @@ impl Run<'_> {
         }
     }
 
-    /// Keeps a transaction that is still open after a statement, and commits one that SQLite has committed.
+    /// Keeps a transaction that is still open after a statement, and commits one that SQLite has
+    /// committed.
     async fn conclude(
         &self,
         kept: &mut Kept,
@@ -465,7 +469,8 @@ impl Run<'_> {
             });
         }
         let SqlTransaction { copy, lock, .. } = open;
-        // After a rollback, free pages may still have the transaction's rows, so its pages are never stored.
+        // After a rollback, free pages may still have the transaction's rows, so its pages are
+        // never stored.
         let commits =
             lock.is_some() && response.failure.is_none() && self.kind != StatementKind::Rollback;
         let (change, temporary) = if commits { copy.finish() } else { (None, None) };

@@ -1,4 +1,5 @@
-//! Defers a shard's commands whose databases are in a SQL transaction, or need a private copy themselves.
+//! Defers a shard's commands whose databases are in a SQL transaction, or need a private copy
+//! themselves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +14,12 @@ use cirrus_sql::{DatabaseId, database_of_entry, decode_entry, entry_key};
 
 use super::large::LargeChanges;
 
-/// How long a rollout waits for one database. It then leaves the upgrade to that database's requests, so that nobody can hold it up.
+/// How long a rollout waits for one database. It then leaves the upgrade to that database's
+/// requests, so that nobody can hold it up.
 const ROLLOUT_PATIENCE: Duration = Duration::from_secs(1);
 
-/// One shard's checks. If one fails, the command's run is discarded, and [`Gate::take_deferral`] says why.
+/// One shard's checks. If one fails, the command's run is discarded, and [`Gate::take_deferral`]
+/// says why.
 pub(crate) struct Gate {
     shard_id: u32,
     large: Arc<LargeChanges>,
@@ -94,7 +97,8 @@ impl Gate {
                 continue;
             };
             if lock.needs_space {
-                // If this Lock does not ask for the user, an earlier one has, and a SQL transaction cannot commit before its release.
+                // If this Lock does not ask for the user, an earlier one has, and a SQL transaction
+                // cannot commit before its release.
                 let owner = lock_name_of_user(&id.user);
                 let asks_for_user = lock.users.iter().any(|user| user[..] == *owner);
                 let limit = if asks_for_user {
@@ -110,7 +114,8 @@ impl Gate {
             };
             let entry = decode_entry(&entry)?;
             let context = &self.large.context;
-            // This thread must not wait for the catalog. If that lags, the transaction finds the database outdated, and is retried.
+            // This thread must not wait for the catalog. If that lags, the transaction finds the
+            // database outdated, and is retried.
             let schema = context
                 .catalog
                 .schema(&id.dbname, 0, Duration::ZERO, &context.limits)?;

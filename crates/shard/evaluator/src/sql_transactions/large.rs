@@ -1,5 +1,6 @@
-//! Runs the upgrades and the `Execute` requests that are too large for the executor. They go on if their client leaves, since it usually
-//! comes back: an attempt of a client is shorter than they are.
+//! Runs the upgrades and the `Execute` requests that are too large for the executor. They go on if
+//! their client leaves, since it usually comes back: an attempt of a client is shorter than they
+//! are.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,9 +22,11 @@ use tokio::time::Instant;
 use super::target::{CommitId, CopyContext, Target};
 use crate::databases::messages::{database_id, failure_reply, results, statements};
 
-/// Statements have their own limits. This one only ends the wait for a lock, or for a shard that commits nothing.
+/// Statements have their own limits. This one only ends the wait for a lock, or for a shard that
+/// commits nothing.
 const TIMEOUT: Duration = Duration::from_secs(1800);
-/// Maximum number of large upgrades that run at once. Each may hold its database several times in memory.
+/// Maximum number of large upgrades that run at once. Each may hold its database several times in
+/// memory.
 const UPGRADES_MAX: usize = 4;
 
 type Upgrading = Shared<BoxFuture<'static, Result<(), Failure>>>;
@@ -45,8 +48,9 @@ impl LargeChanges {
         })
     }
 
-    /// Starts a database's upgrade, unless it is running. If the upgrade itself fails, that is recorded in the database's entry, where
-    /// the requests find it. Only a rollout is told directly.
+    /// Starts a database's upgrade, unless it is running. If the upgrade itself fails, that is
+    /// recorded in the database's entry, where the requests find it. Only a rollout is told
+    /// directly.
     pub(crate) fn upgrade(
         self: &Arc<Self>,
         shard_id: u32,
@@ -79,7 +83,8 @@ impl LargeChanges {
             .clone()
     }
 
-    /// Waits for a database's upgrade. Returns false if it cannot be stored: a full disk must not stop reads.
+    /// Waits for a database's upgrade. Returns false if it cannot be stored: a full disk must not
+    /// stop reads.
     pub(crate) async fn upgrade_for_reader(
         self: &Arc<Self>,
         shard_id: u32,
@@ -209,7 +214,8 @@ async fn run_execute(
         }
     };
     match outcome.await {
-        // Otherwise each attempt would begin anew, and none would last long enough to see the failure.
+        // Otherwise each attempt would begin anew, and none would last long enough to see the
+        // failure.
         Err(failure) if failure.advice() == Advice::FixRequest => {
             target
                 .send(Step::Abort(Done {}), &id, failure_reply(failure).kind)

@@ -12,7 +12,8 @@ pub(super) struct LastExchange {
     repeatable: Option<Encoded>,
 }
 
-/// Encoded messages take exactly the memory that is counted for them. Decoded rows of small values take ten times as much.
+/// Encoded messages take exactly the memory that is counted for them. Decoded rows of small values
+/// take ten times as much.
 struct Encoded {
     request: Vec<u8>,
     response: Vec<u8>,
@@ -26,7 +27,8 @@ impl LastExchange {
             ..state
         });
 
-        // A refused request has left the state as it was, and no memory is counted for it. It simply runs again.
+        // A refused request has left the state as it was, and no memory is counted for it. It
+        // simply runs again.
         let repeatable = leads_to(request, state.as_ref()).then(|| Encoded {
             request: request.encode_to_vec(),
             response: response.encode_to_vec(),

@@ -1,5 +1,6 @@
-//! SQL that runs on a private copy of its database, on the shard's leader but off its executor: clients' connections, large changes and
-//! large upgrades ([decision 79](../../../../../docs/decisions/0079-transactions-run-on-private-copies.md)).
+//! SQL that runs on a private copy of its database, on the shard's leader but off its executor:
+//! clients' connections, large changes and large upgrades
+//! ([decision 79](../../../../../docs/decisions/0079-transactions-run-on-private-copies.md)).
 //!
 //! ```text
 //! connections ─► transaction ─┐                 ┌─ small ─────────────────┐

@@ -159,7 +159,8 @@ impl Target {
         })
     }
 
-    /// Runs work on another thread, at the caller's cost. If the work crashes, whatever it owns is leaked, so it must own no lock.
+    /// Runs work on another thread, at the caller's cost. If the work crashes, whatever it owns is
+    /// leaked, so it must own no lock.
     pub(super) async fn blocking<R: Send + 'static>(
         &self,
         work: impl FnOnce(&Target) -> Result<R, Failure> + Send + 'static,
@@ -197,7 +198,8 @@ impl Target {
             .map_err(|_| busy())
     }
 
-    /// Locks the database, and waits until all earlier writes are applied. Also returns the earlier reply, if the id has one.
+    /// Locks the database, and waits until all earlier writes are applied. Also returns the earlier
+    /// reply, if the id has one.
     pub(super) async fn lock(
         &self,
         id: &CommitId,
@@ -287,7 +289,8 @@ impl Target {
             self.shard
                 .execute(staged.command(Step::Stage(part)), self.deadline)
                 .await?;
-            // Parts without a pause between them leave the replicas no time to flush, and then other users wait.
+            // Parts without a pause between them leave the replicas no time to flush, and then
+            // other users wait.
             tokio::time::sleep((began.elapsed() / 2).min(PAUSE_MAX)).await;
         }
         self.send(
@@ -298,7 +301,8 @@ impl Target {
         .await
     }
 
-    /// Refuses a change before its pages are replicated, if the executor would refuse the switch to them.
+    /// Refuses a change before its pages are replicated, if the executor would refuse the switch to
+    /// them.
     async fn check_quota(&self, change: PendingChange) -> Result<PendingChange, Failure> {
         let limit = self
             .context
@@ -382,14 +386,16 @@ fn stored_reply(executed: Executed) -> Option<reply::Kind> {
         .filter(|kind| !matches!(kind, reply::Kind::Done(_)))
 }
 
-/// Pages that are being staged. However their commit ends, they are deleted unless the database uses them.
+/// Pages that are being staged. However their commit ends, they are deleted unless the database
+/// uses them.
 struct StagedSet {
     target: Target,
     page_set: u64,
 }
 
 impl StagedSet {
-    /// The command has no caller, since the pages count towards a quota only once the database uses them.
+    /// The command has no caller, since the pages count towards a quota only once the database uses
+    /// them.
     fn command(&self, step: Step) -> Command {
         Command::own(Kind::SqlCommit(Box::new(SqlCommit {
             page_set: self.page_set,

@@ -23,10 +23,12 @@ use crate::reads::KillOnDrop;
 
 /// How long a transaction may go without a request while nobody waits for its lock.
 pub(super) const UNCONTENDED_IDLE_MAX: Duration = Duration::from_secs(60);
-/// How often an idle transaction that holds a lock checks whether somebody has begun to wait for it.
+/// How often an idle transaction that holds a lock checks whether somebody has begun to wait for
+/// it.
 const CONTENTION_CHECK: Duration = Duration::from_millis(100);
 
-/// A connection's temporary tables. A transaction works on a copy, so they stay as they are if it fails.
+/// A connection's temporary tables. A transaction works on a copy, so they stay as they are if it
+/// fails.
 pub(super) type Temporary = Option<Arc<Mutex<TemporaryTables>>>;
 
 pub(super) struct SqlTransaction {
@@ -47,7 +49,8 @@ pub(super) struct Beginning {
 }
 
 impl SqlTransaction {
-    /// Begins a transaction that writes if it has an id, and otherwise only reads. Breaks with the earlier reply if the id has one.
+    /// Begins a transaction that writes if it has an id, and otherwise only reads. Breaks with the
+    /// earlier reply if the id has one.
     pub(super) async fn begin(
         large: &Arc<LargeChanges>,
         target: &Target,
@@ -125,7 +128,8 @@ impl SqlTransaction {
         }))
     }
 
-    /// Returns until when the transaction may go on without another request. Ask again then, since it may get more time.
+    /// Returns until when the transaction may go on without another request. Ask again then, since
+    /// it may get more time.
     pub(super) fn lease_end(&self, used_at: Instant, limits: &SqlLimits) -> Instant {
         let if_contended = used_at + Duration::from_millis(limits.transaction_idle_ms);
         let if_alone = if_contended.max(used_at + UNCONTENDED_IDLE_MAX);

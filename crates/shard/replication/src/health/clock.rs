@@ -1,15 +1,18 @@
 //! The node's clock, which is kept close to the other nodes' clocks.
 //!
-//! A value expires according to the clock of its shard's leader, and then all replicas delete it. If that clock were a day ahead, values
-//! would be lost a day early. Therefore a node's clock stays within [`SKEW_MAX_MS`] of the median of all nodes' clocks. Nodes read each
-//! other's clocks over their links, and remember the clocks of nodes that they can no longer reach.
+//! A value expires according to the clock of its shard's leader, and then all replicas delete it.
+//! If that clock were a day ahead, values would be lost a day early. Therefore a node's clock stays
+//! within [`SKEW_MAX_MS`] of the median of all nodes' clocks. Nodes read each other's clocks over
+//! their links, and remember the clocks of nodes that they can no longer reach.
 //!
-//! Between comparisons, the clock advances with the monotonic clock. If somebody changes the system clock, the change only takes effect at
-//! the next comparison. A node without peers has to trust its system clock.
+//! Between comparisons, the clock advances with the monotonic clock. If somebody changes the system
+//! clock, the change only takes effect at the next comparison. A node without peers has to trust
+//! its system clock.
 //!
-//! After a restart, a node may know only one other clock. If the two differ, one of them is wrong. A clock that is behind the time of a
-//! committed change counts as wrong. Otherwise, the earlier one counts, so that no older value expires too early. If this clock is the
-//! wrong one, values that are stored in the meantime expire too early once it has been corrected.
+//! After a restart, a node may know only one other clock. If the two differ, one of them is wrong.
+//! A clock that is behind the time of a committed change counts as wrong. Otherwise, the earlier
+//! one counts, so that no older value expires too early. If this clock is the wrong one, values
+//! that are stored in the meantime expire too early once it has been corrected.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,12 +33,14 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 const FRESH_MAX: Duration = Duration::from_secs(5);
 /// A reading that took longer than this is too inaccurate to use.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
-/// The same for the first reading of a node's clock. A rough reading is better than none: this node's clock may be wrong by days.
+/// The same for the first reading of a node's clock. A rough reading is better than none: this
+/// node's clock may be wrong by days.
 const FIRST_ROUND_TRIP_MAX: Duration = crate::transport::timeouts::CONNECT_TIMEOUT;
 /// How often to log that the system clock is wrong.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Returns the time on the system clock, which may be wrong. Returns 0 if the system clock shows a date before 1970.
+/// Returns the time on the system clock, which may be wrong. Returns 0 if the system clock shows a
+/// date before 1970.
 pub fn wall_clock() -> Moment {
     Moment {
         now_ms: SystemClock::default().now_ms(),
@@ -108,12 +113,14 @@ impl NodeClock {
         }
     }
 
-    /// Returns the uncorrected time of the system clock, which this node reports to the other nodes.
+    /// Returns the uncorrected time of the system clock, which this node reports to the other
+    /// nodes.
     pub(crate) fn system_ms(&self) -> u64 {
         self.system.now_ms()
     }
 
-    /// Returns how far each known node's clock is ahead of this node's system clock, in milliseconds.
+    /// Returns how far each known node's clock is ahead of this node's system clock, in
+    /// milliseconds.
     pub fn peers_ahead_ms(&self) -> BTreeMap<u64, i64> {
         let own_ms = self.system_ms();
         let peers = self.peers.lock();
@@ -123,8 +130,8 @@ impl NodeClock {
             .collect()
     }
 
-    /// Stores what another node's clock showed, and corrects this node's clock. `round_trip` is the time between the question and its
-    /// answer.
+    /// Stores what another node's clock showed, and corrects this node's clock. `round_trip` is the
+    /// time between the question and its answer.
     pub(crate) fn compare_with(&self, node_id: u64, unix_ms: u64, round_trip: Duration) {
         let is_known = self.peers.lock().contains_key(&node_id);
         let round_trip_max = if is_known {
@@ -164,7 +171,8 @@ impl NodeClock {
     fn correct(&self) {
         let system_ms = self.system_ms();
         let own_ms = self.now().now_ms;
-        // A node's clock may have been wrong when the node failed, so its last reading only counts if it agrees with this node's time.
+        // A node's clock may have been wrong when the node failed, so its last reading only counts
+        // if it agrees with this node's time.
         let counts = |reading: &&Reading| {
             reading.at.elapsed() <= FRESH_MAX
                 || reading.now_ms().abs_diff(own_ms) <= 2 * SKEW_MAX_MS
@@ -205,9 +213,10 @@ impl NodeClock {
     }
 }
 
-/// A shard's time on this node: the node's time or the shard's stored clock, whichever is later. If the stored clock is ahead, because an
-/// earlier leader's clock was ahead, the shard's time continues from there at half speed, until the node's time has caught up. It must not
-/// stand still, since new values would otherwise not expire.
+/// A shard's time on this node: the node's time or the shard's stored clock, whichever is later. If
+/// the stored clock is ahead, because an earlier leader's clock was ahead, the shard's time
+/// continues from there at half speed, until the node's time has caught up. It must not stand
+/// still, since new values would otherwise not expire.
 pub struct ShardClock {
     node: Arc<NodeClock>,
     stored: Mutex<Reading>,
@@ -232,7 +241,8 @@ impl ShardClock {
         }
     }
 
-    /// Returns the shard's head (its clock and counters) for a read. The head's clock is set to the current time.
+    /// Returns the shard's head (its clock and counters) for a read. The head's clock is set to the
+    /// current time.
     ///
     /// # Errors
     /// If the state cannot be read.
@@ -243,8 +253,9 @@ impl ShardClock {
         Ok(head)
     }
 
-    /// Moves on to a time of another shard, so that the next command here comes after what has happened there. Ignores a time that is so
-    /// far ahead that its clock must be wrong, since values would expire too early.
+    /// Moves on to a time of another shard, so that the next command here comes after what has
+    /// happened there. Ignores a time that is so far ahead that its clock must be wrong, since
+    /// values would expire too early.
     pub fn catch_up(&self, other_ms: u64) {
         let node_ms = self.node.now().now_ms;
         let mut reading = self.stored.lock();
@@ -280,8 +291,8 @@ pub(crate) async fn keep_correct(clock: Weak<NodeClock>) {
     }
 }
 
-/// Returns the median. If the number of clocks is even, returns the earlier of the two in the middle. Of only two clocks, ignores one that
-/// is behind the time of a committed change.
+/// Returns the median. If the number of clocks is even, returns the earlier of the two in the
+/// middle. Of only two clocks, ignores one that is behind the time of a committed change.
 fn median(own_ms: u64, peers_ms: &[u64], committed_ms: u64) -> u64 {
     let mut all = [&[own_ms], peers_ms].concat();
     all.sort_unstable();

@@ -1,16 +1,18 @@
-//! Which links between running nodes are broken, as far as this node knows. `contacts` finds that out.
+//! Which links between running nodes are broken, as far as this node knows. `contacts` finds that
+//! out.
 
 use std::collections::BTreeSet;
 
-/// The links that do not work although both their nodes run. A link is written as the id of the node that opens it, and that of the other.
+/// The links that do not work although both their nodes run. A link is written as the id of the
+/// node that opens it, and that of the other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Connectivity {
     /// The links that are broken now.
     pub broken: BTreeSet<(u64, u64)>,
     /// The links that were broken a short time ago, and may break again.
     pub repaired: BTreeSet<(u64, u64)>,
-    /// Other nodes' links to the nodes with which this one has a broken link, unless they are known to have worked since. They may be
-    /// broken, too, and only not reported yet.
+    /// Other nodes' links to the nodes with which this one has a broken link, unless they are known
+    /// to have worked since. They may be broken, too, and only not reported yet.
     pub unproven: BTreeSet<(u64, u64)>,
 }
 

@@ -1,9 +1,10 @@
 //! Tells a broken link from a node that is down, and finds ways around it.
 //!
-//! Two nodes have two links, one opened by each, and a firewall can break either. A node records when it last heard from each other node on
-//! each of the two, and reports this in its pings. A link is broken if it stays silent while its other node is heard elsewhere: on the
-//! second link, or by a third node. Only the times of these messages are compared, not the present time. A node that dies falls silent
-//! everywhere at once, so none of its links ever counts as broken.
+//! Two nodes have two links, one opened by each, and a firewall can break either. A node records
+//! when it last heard from each other node on each of the two, and reports this in its pings. A
+//! link is broken if it stays silent while its other node is heard elsewhere: on the second link,
+//! or by a third node. Only the times of these messages are compared, not the present time. A node
+//! that dies falls silent everywhere at once, so none of its links ever counts as broken.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,9 +20,11 @@ use crate::transport::timeouts::SILENCE_MAX;
 const PING_GAP_MAX: Duration = Duration::from_millis(1500);
 /// A link is broken if it has been silent for this long while its node was heard elsewhere.
 const BROKEN_AFTER: Duration = Duration::from_millis(2500);
-/// The further time that the links of a node get after it was silent everywhere. They may have to be opened again.
+/// The further time that the links of a node get after it was silent everywhere. They may have to
+/// be opened again.
 const RETURN_GRACE: Duration = Duration::from_secs(1);
-/// For how long a report of a working link counts. It may be one ping old, and tell of the ping before.
+/// For how long a report of a working link counts. It may be one ping old, and tell of the ping
+/// before.
 pub(crate) const REPORT_AGE_MAX: Duration = Duration::from_millis(2500);
 /// How long a link that has broken for the first time must work before it is trusted again.
 const PROBATION_FIRST: Duration = Duration::from_secs(8);
@@ -113,7 +116,8 @@ impl Contact {
             .filter(|(arrived, _)| now < *arrived + SILENCE_MAX)
     }
 
-    /// Returns when this node last heard from a third one, on its outgoing and on its incoming link.
+    /// Returns when this node last heard from a third one, on its outgoing and on its incoming
+    /// link.
     fn heard_from(&self, node_id: u64) -> (Option<Instant>, Option<Instant>) {
         let Some((arrived, report)) = &self.report else {
             return (None, None);
@@ -296,7 +300,8 @@ impl Contacts {
                 let is_proven = match (&other.report, &cut_off.report) {
                     (Some(_), _) => works(other.heard_from(cut_off_id)),
                     (None, Some(_)) => works(cut_off.heard_from(other_id)),
-                    // Earlier versions prove nothing. But no node is worse off than one to which nobody can connect.
+                    // Earlier versions prove nothing. But no node is worse off than one to which
+                    // nobody can connect.
                     (None, None) => running().all(|(_, contact)| contact.incoming.is_broken),
                 };
                 found
@@ -312,7 +317,8 @@ impl Contacts {
 mod tests {
     use super::*;
 
-    /// Three nodes, each of whose links carries a ping and its answer once a second, at a time of its own.
+    /// Three nodes, each of whose links carries a ping and its answer once a second, at a time of
+    /// its own.
     struct Mesh {
         nodes: Vec<Contacts>,
         now: Instant,

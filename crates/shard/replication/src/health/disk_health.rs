@@ -1,4 +1,5 @@
-//! Whether the disk with a node's log works. Nodes report this in their pings, so that a node with a broken disk leads no shard.
+//! Whether the disk with a node's log works. Nodes report this in their pings, so that a node with
+//! a broken disk leads no shard.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Stops writes before the disk is full.
 //!
-//! If a node's disk is full, the node cannot write its log, and none of its replicas can continue. Therefore every node keeps a reserve of
-//! free space:
+//! If a node's disk is full, the node cannot write its log, and none of its replicas can continue.
+//! Therefore every node keeps a reserve of free space:
 //!
 //! | free space | the node |
 //! | --- | --- |
@@ -9,10 +9,11 @@
 //! | less than half of it | also refuses entries for its follower replicas, unless the shard needs this node for a majority |
 //! | less than a quarter of it | accepts entries for such shards only until they have used half of the space that was left |
 //!
-//! Nodes report low space in their pings, so that a leader refuses commands that a majority could not store. The leader still proposes
-//! deletions, but they need a majority, too. That is why a follower with little space still accepts entries if too many of the other voters
-//! are short of space or down. It always accepts the small entries with which a leader begins its term, since otherwise the shard could not
-//! even be read. Once it has space again, it catches up by itself.
+//! Nodes report low space in their pings, so that a leader refuses commands that a majority could
+//! not store. The leader still proposes deletions, but they need a majority, too. That is why a
+//! follower with little space still accepts entries if too many of the other voters are short of
+//! space or down. It always accepts the small entries with which a leader begins its term, since
+//! otherwise the shard could not even be read. Once it has space again, it catches up by itself.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,7 +37,8 @@ pub(crate) struct DiskSpace {
     reserved: AtomicU64,
     free: AtomicU64,
     free_gauge: metrics::Gauge,
-    /// How many bytes of entries the node still accepts while less than a quarter of the reserve is free.
+    /// How many bytes of entries the node still accepts while less than a quarter of the reserve is
+    /// free.
     last_bytes: AtomicU64,
     /// Space that running snapshot transfers may still need, in bytes.
     promised: AtomicU64,
@@ -77,7 +79,8 @@ impl DiskSpace {
         let (was_low, had_quarter) = (self.is_low(), !self.is_below(4));
         // The configured reserve could be most of a small disk, so limit it.
         let reserve = self.reserve.min(total / 8);
-        // Require a little more free space before the node stores data again, so that it does not have to stop again immediately.
+        // Require a little more free space before the node stores data again, so that it does not
+        // have to stop again immediately.
         self.reserved.store(
             if was_low {
                 reserve + reserve / 4
@@ -145,7 +148,8 @@ impl DiskSpace {
         self.low_peers.lock().contains(&node_id)
     }
 
-    /// Whether this node must refuse entries of this size for one of its follower replicas, so that its disk does not fill up.
+    /// Whether this node must refuse entries of this size for one of its follower replicas, so that
+    /// its disk does not fill up.
     pub(crate) fn refuses_entries(&self, bytes: u64, is_needed: impl FnOnce() -> bool) -> bool {
         let take_last = || {
             let left = |last: u64| last.checked_sub(bytes);
@@ -153,13 +157,15 @@ impl DiskSpace {
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, left)
                 .is_ok()
         };
-        // Always accept a request without data: it only begins a leader's term, changes the membership or reports a commit.
+        // Always accept a request without data: it only begins a leader's term, changes the
+        // membership or reports a commit.
         bytes > 0 && self.is_below(2) && (!is_needed() || (self.is_below(4) && !take_last()))
     }
 
-    /// Promises space for a snapshot, unless there is too little. The node's reserve must stay free even after the snapshot has been
-    /// written. If the snapshot is smaller than the state that it replaces, a quarter of the reserve is enough, since replacing the state
-    /// will free more space than the snapshot needs.
+    /// Promises space for a snapshot, unless there is too little. The node's reserve must stay free
+    /// even after the snapshot has been written. If the snapshot is smaller than the state that it
+    /// replaces, a quarter of the reserve is enough, since replacing the state will free more space
+    /// than the snapshot needs.
     pub(crate) fn promise(&self, bytes: u64, replaced_bytes: u64) -> Option<PromisedSpace<'_>> {
         let reserved = self.reserved.load(Ordering::Relaxed);
         let kept = if bytes < replaced_bytes {
@@ -182,8 +188,8 @@ impl DiskSpace {
     }
 }
 
-/// Space for a snapshot that is being received. All of it counts as needed until this is dropped, even if part of the snapshot has already
-/// been written.
+/// Space for a snapshot that is being received. All of it counts as needed until this is dropped,
+/// even if part of the snapshot has already been written.
 pub(crate) struct PromisedSpace<'a> {
     space: &'a DiskSpace,
     bytes: u64,
@@ -209,7 +215,8 @@ pub(crate) async fn watch(space: Weak<DiskSpace>) {
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
         let Some(space) = space.upgrade() else { return };
-        // The call may block if the disk hangs, so it must not run on a thread that sends heartbeats.
+        // The call may block if the disk hangs, so it must not run on a thread that sends
+        // heartbeats.
         if let Err(error) = threads::spawn_blocking(move || space.look()).await {
             tracing::warn!(%error, "the free disk space is unknown");
         }

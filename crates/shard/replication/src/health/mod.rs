@@ -1,4 +1,5 @@
-//! The condition of the nodes' clocks, disks and links. Nodes report it to each other in their pings.
+//! The condition of the nodes' clocks, disks and links. Nodes report it to each other in their
+//! pings.
 
 pub(crate) mod clock;
 pub(crate) mod connectivity;

@@ -1,8 +1,10 @@
-//! Limits the number and the total size of the append requests that a follower has not answered yet.
+//! Limits the number and the total size of the append requests that a follower has not answered
+//! yet.
 //!
-//! The number is limited per stream, which carries one shard's requests to one follower. The total size is limited per peer, for all shards
-//! together. When a node returns after an outage, every shard has many entries to send to it. Without the limits, all these entries would
-//! pile up in the memory of both nodes.
+//! The number is limited per stream, which carries one shard's requests to one follower. The total
+//! size is limited per peer, for all shards together. When a node returns after an outage, every
+//! shard has many entries to send to it. Without the limits, all these entries would pile up in the
+//! memory of both nodes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,7 +31,8 @@ impl PeerWindow {
     }
 }
 
-/// Limits the unanswered append requests on one stream. Dropping it frees the space that these requests take up in the peer's window.
+/// Limits the unanswered append requests on one stream. Dropping it frees the space that these
+/// requests take up in the peer's window.
 pub(crate) struct AppendWindow {
     peer: PeerWindow,
     requests: Semaphore,
@@ -46,8 +49,8 @@ impl AppendWindow {
         }
     }
 
-    /// Waits until a request with `bytes` bytes of entries may be sent. A request that is larger than the peer's whole window waits until
-    /// that window is empty.
+    /// Waits until a request with `bytes` bytes of entries may be sent. A request that is larger
+    /// than the peer's whole window waits until that window is empty.
     pub(crate) async fn enter(&self, bytes: usize) {
         let kib = u32::try_from(bytes.div_ceil(1024))
             .unwrap_or(u32::MAX)
@@ -62,7 +65,8 @@ impl AppendWindow {
         }
     }
 
-    /// Frees the space of the oldest request, which has just been answered. Returns when it was sent.
+    /// Frees the space of the oldest request, which has just been answered. Returns when it was
+    /// sent.
     pub(crate) fn answered(&self) -> Option<Instant> {
         let (_, sent) = self.waiting.lock().pop_front()?;
         self.requests.add_permits(1);

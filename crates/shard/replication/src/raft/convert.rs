@@ -1,4 +1,5 @@
-//! Converts between openraft's types and our own protobuf messages. Only the latter are sent to other nodes or stored on disk.
+//! Converts between openraft's types and our own protobuf messages. Only the latter are sent to
+//! other nodes or stored on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,8 @@ use crate::raft::types::{
     AppendRequest, AppendResult, Entry, LogId, Payload, ProposalBytes, StoredMembership, Vote,
 };
 
-/// Maximum term and index to accept from other nodes. Larger ones are refused, so that adding to them cannot overflow.
+/// Maximum term and index to accept from other nodes. Larger ones are refused, so that adding to
+/// them cannot overflow.
 const NUMBER_MAX: u64 = u64::MAX >> 2;
 
 pub(crate) fn log_id_to_pb(log_id: &LogId) -> pb::LogId {
@@ -218,8 +220,8 @@ pub(crate) fn append_result_to_pb(result: AppendResult) -> pb::AppendResponse {
     }
 }
 
-/// Converts the result of an append request. Returns `Err` with a description if the follower reported a problem, or if the response is
-/// malformed.
+/// Converts the result of an append request. Returns `Err` with a description if the follower
+/// reported a problem, or if the response is malformed.
 pub(crate) fn append_result_from_pb(response: pb::AppendResponse) -> Result<AppendResult, String> {
     use openraft::raft::AppendError;
     use pb::append_response::Outcome;

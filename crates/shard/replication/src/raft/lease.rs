@@ -1,13 +1,15 @@
-//! Serves reads under the leader's lease, the time during which no other leader can be elected. Such reads need no messages, but rely on
-//! clocks that run at the same rate.
+//! Serves reads under the leader's lease, the time during which no other leader can be elected.
+//! Such reads need no messages, but rely on clocks that run at the same rate.
 //!
-//! This lease is much shorter than openraft's, which `failover` gives up when a leader's process has ended. A leader reads for one lease
-//! after it has *sent* a message that a quorum accepted. A replica holds back its vote, even that for itself, for one lease after the last
-//! message from any leader has *arrived*. Every new leader needs a vote from that quorum, so it is elected after those reads have ended.
-//! Only a leader that hands over its leadership releases the votes early, and it stops reading first.
+//! This lease is much shorter than openraft's, which `failover` gives up when a leader's process
+//! has ended. A leader reads for one lease after it has *sent* a message that a quorum accepted. A
+//! replica holds back its vote, even that for itself, for one lease after the last message from any
+//! leader has *arrived*. Every new leader needs a vote from that quorum, so it is elected after
+//! those reads have ended. Only a leader that hands over its leadership releases the votes early,
+//! and it stops reading first.
 //!
-//! The leader records the times of sending itself, since openraft does not know which of its requests `network` has dropped, or sent
-//! without asking for an answer.
+//! The leader records the times of sending itself, since openraft does not know which of its
+//! requests `network` has dropped, or sent without asking for an answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +26,8 @@ use crate::raft::applied_index::AppliedIndex;
 use crate::raft::group::Group;
 use crate::raft::quorum::is_quorum;
 
-/// The length of the lease. It is no setting, since reads would be stale if two nodes differed in it.
+/// The length of the lease. It is no setting, since reads would be stale if two nodes differed in
+/// it.
 const LENGTH: Duration = Duration::from_millis(150);
 
 /// Both sides of the lease, for one replica.
@@ -55,7 +58,8 @@ impl Lease {
         *self.renewed.lock()
     }
 
-    /// Waits until no leader can read because of the messages that have arrived so far. Allows for clocks whose rates differ by a tenth.
+    /// Waits until no leader can read because of the messages that have arrived so far. Allows for
+    /// clocks whose rates differ by a tenth.
     pub(crate) async fn until_expired(&self) {
         let Some(renewed) = self.renewed() else {
             return;
@@ -82,7 +86,8 @@ impl Lease {
         })
     }
 
-    /// Returns once openraft considers this node the leader, and all committed entries are applied. Renews a lease that has run out.
+    /// Returns once openraft considers this node the leader, and all committed entries are applied.
+    /// Renews a lease that has run out.
     pub(crate) async fn confirm(
         &self,
         shard_id: u32,

@@ -21,23 +21,25 @@ use crate::raft::convert::{
 };
 use crate::raft::types::{Entry, LogId, Payload, ProposalBytes, TypeConfig, Vote};
 
-/// Maximum total size, in bytes, of the entries that are read in one step, to be sent to a follower or applied. A larger entry is read by
-/// itself.
+/// Maximum total size, in bytes, of the entries that are read in one step, to be sent to a follower
+/// or applied. A larger entry is read by itself.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
-/// A part of the log keeps its proposals on the way to the state machine if it begins within this many entries of the applied index. So at
-/// most this many parts, of [`READ_BYTES_MAX`] each, wait in memory.
+/// A part of the log keeps its proposals on the way to the state machine if it begins within this
+/// many entries of the applied index. So at most this many parts, of [`READ_BYTES_MAX`] each, wait
+/// in memory.
 const PREFETCH_DISTANCE_MAX: u64 = 8;
 
-/// How often to check whether the disk has caught up, if it is too slow for the entries that arrive.
+/// How often to check whether the disk has caught up, if it is too slow for the entries that
+/// arrive.
 const FULL_PAUSE: Duration = Duration::from_millis(2);
 
 /// Adapts [`ShardLog`] to openraft.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     log: ShardLog,
-    /// The shard's state. The log is its write-ahead log, so entries may only be purged once their effects are on disk in the state's own
-    /// files.
+    /// The shard's state. The log is its write-ahead log, so entries may only be purged once their
+    /// effects are on disk in the state's own files.
     state: Arc<ShardState>,
     applied: Arc<AppliedIndex>,
     completions: Completions,
@@ -99,7 +101,8 @@ fn defer(entry: &mut Entry) {
     }
 }
 
-/// Reads deferred proposals from the log, a part at a time, for one batch of entries that are applied.
+/// Reads deferred proposals from the log, a part at a time, for one batch of entries that are
+/// applied.
 #[derive(Default)]
 pub(super) struct DeferredReader {
     /// What is left of the part that was read last.
@@ -152,8 +155,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(start, end, usize::MAX).await
     }
 
-    /// Reads committed entries for openraft to apply. Reads them in parts, since a replica that is catching up may have gigabytes of them.
-    /// openraft collects the whole stream before it applies any of it, so all but the first proposals are deferred.
+    /// Reads committed entries for openraft to apply. Reads them in parts, since a replica that is
+    /// catching up may have gigabytes of them. openraft collects the whole stream before it applies
+    /// any of it, so all but the first proposals are deferred.
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -193,9 +197,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
         let entries = self.read(start, end, READ_BYTES_MAX).await?;
-        // The first of these entries may just have been purged. The others would leave a gap in the follower's log, but openraft only
-        // checks this in debug builds. Without entries, it sends a heartbeat. This does not continue for long: openraft purges entries only
-        // after it has decided to send a snapshot instead.
+        // The first of these entries may just have been purged. The others would leave a gap in the
+        // follower's log, but openraft only checks this in debug builds. Without entries, it sends
+        // a heartbeat. This does not continue for long: openraft purges entries only after it has
+        // decided to send a snapshot instead.
         let continues = entries
             .first()
             .is_some_and(|first| first.log_id.index == start);
@@ -275,8 +280,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .map(|log_id| log_id.index)
             .max();
         let kept = last_log_id.as_ref().map(|log_id| log_id.index);
-        // Raft removes committed entries only if a majority of the voters lost them. Refuse that, since this log may hold the last copy of
-        // them.
+        // Raft removes committed entries only if a majority of the voters lost them. Refuse that,
+        // since this log may hold the last copy of them.
         if kept < committed {
             let (kept, committed) = (kept.unwrap_or(0), committed.unwrap_or(0));
             return Err(io::Error::other(format!(
@@ -291,8 +296,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        // Only entries that a snapshot includes are purged, and taking the snapshot has flushed the state, so their effects should already
-        // be on disk. If not, flush the state first.
+        // Only entries that a snapshot includes are purged, and taking the snapshot has flushed the
+        // state, so their effects should already be on disk. If not, flush the state first.
         let flushed = self.state.flushed().map_err(into_io)?;
         if flushed.is_none_or(|flushed| flushed.index < log_id.index) {
             let state = self.state.clone();

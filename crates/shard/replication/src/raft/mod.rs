@@ -1,6 +1,8 @@
-//! What openraft needs from us: its types, and its traits for the log, the state machine and the network.
+//! What openraft needs from us: its types, and its traits for the log, the state machine and the
+//! network.
 //!
-//! The other files contain what these traits share with the rest of a replica, such as the applied index and the lease.
+//! The other files contain what these traits share with the rest of a replica, such as the applied
+//! index and the lease.
 
 pub(crate) mod append_window;
 pub(crate) mod applied_index;

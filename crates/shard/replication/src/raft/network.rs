@@ -1,4 +1,5 @@
-//! Implements openraft's network interface, with a client for each shard and peer. All clients share the node's links.
+//! Implements openraft's network interface, with a client for each shard and peer. All clients
+//! share the node's links.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -35,12 +36,14 @@ use crate::snapshot::source::SnapshotSource;
 use crate::transport::link::{Call, LinkDown, PeerLink, Target};
 use crate::transport::links::Links;
 
-/// How long an append stream waits for a link that is down. If the link returns in this time, the follower need not wait out a backoff.
+/// How long an append stream waits for a link that is down. If the link returns in this time, the
+/// follower need not wait out a backoff.
 const LINK_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How often it checks the link in this time.
 const LINK_WAIT_PAUSE: Duration = Duration::from_millis(20);
 
-/// A stream is busy if its entries are less than this far apart. When they stop, the follower learns of the last commit this much later.
+/// A stream is busy if its entries are less than this far apart. When they stop, the follower
+/// learns of the last commit this much later.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 
 type AppendResults<'s> = BoxStream<'s, Result<AppendResult, RPCError<TypeConfig>>>;
@@ -95,8 +98,8 @@ pub(crate) struct Network {
     lease: Arc<Lease>,
     /// The replica's term when this client was created.
     term: u64,
-    /// Whether this client only sends heartbeats. If so, each of its streams has a single request, which is sent as one call with one
-    /// answer.
+    /// Whether this client only sends heartbeats. If so, each of its streams has a single request,
+    /// which is sent as one call with one answer.
     single: bool,
 }
 
@@ -217,8 +220,8 @@ impl NetStreamAppend<TypeConfig> for Network {
                 let result = self.append_once(request, option.hard_ttl()).await?;
                 return Ok(futures::stream::iter([Ok(result)]).boxed());
             }
-            // openraft builds a request before it checks that it still leads. If the next leader has shortened the log, this fails one of
-            // its debug assertions.
+            // openraft builds a request before it checks that it still leads. If the next leader
+            // has shortened the log, this fails one of its debug assertions.
             let (followers, term) = (self.followers.clone(), self.term);
             let mut input =
                 futures::stream::poll_fn(move |context| match followers.term() == term {
@@ -229,10 +232,12 @@ impl NetStreamAppend<TypeConfig> for Network {
             while !self.link.is_connected() && Instant::now() < gives_up {
                 tokio::time::sleep(LINK_WAIT_PAUSE).await;
             }
-            // This comes before the first request, for which openraft reads up to a megabyte from the log.
+            // This comes before the first request, for which openraft reads up to a megabyte from
+            // the log.
             let (call, answers) = self.link.open_appends().map_err(unreachable)?;
 
-            // A follower learns of a stream by its first request. It would never answer the end of an empty one.
+            // A follower learns of a stream by its first request. It would never answer the end of
+            // an empty one.
             let Some(first) = input.next().await else {
                 return Ok(futures::stream::empty().boxed());
             };
@@ -272,11 +277,13 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// Sends a stream's requests. Requests with entries do not wait for earlier answers, as long as the window has room.
+/// Sends a stream's requests. Requests with entries do not wait for earlier answers, as long as the
+/// window has room.
 ///
-/// A request without entries only informs the follower about a commit. On a busy stream, it is dropped if entries follow, which bring the
-/// same news, since each request costs the follower a round of its Raft group. It gets no answer, since the answer to later entries covers
-/// everything before them.
+/// A request without entries only informs the follower about a commit. On a busy stream, it is
+/// dropped if entries follow, which bring the same news, since each request costs the follower a
+/// round of its Raft group. It gets no answer, since the answer to later entries covers everything
+/// before them.
 async fn pump<S>(
     target: Target,
     call: Arc<Call>,
@@ -286,7 +293,8 @@ async fn pump<S>(
 ) where
     S: Stream<Item = AppendRequest> + Unpin,
 {
-    // The first request on a stream determines the follower's position, so it needs an answer even if it has no entries.
+    // The first request on a stream determines the follower's position, so it needs an answer even
+    // if it has no entries.
     let mut probed = false;
     let (mut input, mut pace) = (input.fuse(), Pace::default());
     while let Some(mut request) = input.next().await {
@@ -300,7 +308,8 @@ async fn pump<S>(
             pace.note_entries();
         }
         let silent = request.entries.is_empty() && probed;
-        // Only entries that are older than the replica count as a copy of the shard's data. New writes must never wait for the budget.
+        // Only entries that are older than the replica count as a copy of the shard's data. New
+        // writes must never wait for the budget.
         if request
             .entries
             .first()

@@ -1,6 +1,8 @@
-//! Remembers places in a replica's log from which a reader can begin, and passes on the entries that are applied.
+//! Remembers places in a replica's log from which a reader can begin, and passes on the entries
+//! that are applied.
 //!
-//! A reader must skip the same proposals as the state machine, so it needs the fence at its first entry. Only the state machine knows it.
+//! A reader must skip the same proposals as the state machine, so it needs the fence at its first
+//! entry. Only the state machine knows it.
 
 use std::collections::VecDeque;
 
@@ -8,12 +10,14 @@ use cirrus_proto::internal::v1::{LogCursor, LoggedProposal};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-/// Two earlier positions are at most this many entries or bytes apart, so that even the short log of a quiet shard has several.
+/// Two earlier positions are at most this many entries or bytes apart, so that even the short log
+/// of a quiet shard has several.
 const STEP: u64 = 256;
 const STEP_BYTES: usize = 128 << 10;
 /// With the default limits, these cover a shard's whole log.
 const EARLIER_MAX: usize = 1024;
-/// If this many batches wait for the subscriber, it misses the next ones, and reads them from the log.
+/// If this many batches wait for the subscriber, it misses the next ones, and reads them from the
+/// log.
 const BATCHES_MAX: usize = 16;
 
 /// The entries that one write has applied.
@@ -46,7 +50,8 @@ impl Positions {
         };
     }
 
-    /// Passes on all batches after the returned index, until the receiver is closed. Replaces an earlier subscriber.
+    /// Passes on all batches after the returned index, until the receiver is closed. Replaces an
+    /// earlier subscriber.
     pub(crate) fn subscribe(&self) -> (u64, mpsc::Receiver<AppliedBatch>) {
         let ((sender, batches), mut known) = (mpsc::channel(BATCHES_MAX), self.0.lock());
         known.subscriber = Some(sender);
@@ -57,8 +62,8 @@ impl Positions {
         self.0.lock().subscriber.is_some()
     }
 
-    /// `proposals` are those since the last call; `None` if they were not collected, since there was no subscriber. `bytes` is their
-    /// size in either case.
+    /// `proposals` are those since the last call; `None` if they were not collected, since there
+    /// was no subscriber. `bytes` is their size in either case.
     pub(crate) fn advance(
         &self,
         applied: LogCursor,

@@ -32,9 +32,11 @@ pub(crate) type BeginChild =
 
 pub(crate) struct Splits {
     begin_child: BeginChild,
-    /// A copy of the applied head's field, which every read needs. `None` if only the state knows, such as while a snapshot replaces it.
+    /// A copy of the applied head's field, which every read needs. `None` if only the state knows,
+    /// such as while a snapshot replaces it.
     own_slots: Mutex<Option<Option<OwnSlots>>>,
-    /// The term in which this replica has proposed a split whose outcome it does not know yet; otherwise 0.
+    /// The term in which this replica has proposed a split whose outcome it does not know yet;
+    /// otherwise 0.
     proposed_in: AtomicU64,
 }
 
@@ -77,8 +79,8 @@ impl Splits {
         self.proposed_in.store(term.unwrap_or(0), Ordering::Release);
     }
 
-    /// Begins the new shard of a batch that ends with a split, and notes the split in the batch. The parent applies the batch only
-    /// afterwards, so a crash in between repeats this.
+    /// Begins the new shard of a batch that ends with a split, and notes the split in the batch.
+    /// The parent applies the batch only afterwards, so a crash in between repeats this.
     pub(crate) async fn split_off(
         &self,
         parent: &Arc<ShardState>,

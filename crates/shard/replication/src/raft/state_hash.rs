@@ -1,9 +1,10 @@
-//! Hashes a replica's state as of a certain log index, so that replicas can be compared. Later entries can be applied while the hash is
-//! being calculated.
+//! Hashes a replica's state as of a certain log index, so that replicas can be compared. Later
+//! entries can be applied while the hash is being calculated.
 //!
-//! A caller registers the index before the state machine reaches it ([`ApplyStops`]). The state machine then writes everything up to that
-//! entry, and pauses for a few milliseconds until a snapshot of the state has been taken. The hash is calculated from that snapshot, while
-//! the state machine continues.
+//! A caller registers the index before the state machine reaches it ([`ApplyStops`]). The state
+//! machine then writes everything up to that entry, and pauses for a few milliseconds until a
+//! snapshot of the state has been taken. The hash is calculated from that snapshot, while the state
+//! machine continues.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -20,10 +21,12 @@ use tokio::time::Instant;
 
 use crate::raft::applied_index::AppliedIndex;
 
-/// How long the state machine waits for a snapshot. A snapshot that is taken later belongs to a later index, which the result names.
+/// How long the state machine waits for a snapshot. A snapshot that is taken later belongs to a
+/// later index, which the result names.
 const STOP_BOUND: Duration = Duration::from_secs(1);
 
-/// How long the hashing sleeps before it checks whether its caller has given up. A node cannot stop before its hashing has ended.
+/// How long the hashing sleeps before it checks whether its caller has given up. A node cannot stop
+/// before its hashing has ended.
 const SLEEP_MAX: Duration = Duration::from_millis(100);
 
 /// The value of `next` if no index is registered.
@@ -76,8 +79,8 @@ impl ApplyStops {
         );
     }
 
-    /// Returns once the entry is applied. If the state machine could be paused there in time, it stays paused until the result is dropped.
-    /// `applied` waits for the entry, with a time limit.
+    /// Returns once the entry is applied. If the state machine could be paused there in time, it
+    /// stays paused until the result is dropped. `applied` waits for the entry, with a time limit.
     pub(crate) async fn pause_at(
         &self,
         index: u64,
@@ -85,7 +88,8 @@ impl ApplyStops {
         applied: impl Future<Output = Result<(), Failure>>,
     ) -> Result<Option<Pause>, Failure> {
         let stopped = self.ask(index);
-        // Check this only after `ask`, since the state machine can pause only at entries that it reaches after the index was registered.
+        // Check this only after `ask`, since the state machine can pause only at entries that it
+        // reaches after the index was registered.
         if applied_index.next() > index {
             drop(stopped);
             self.remove_cancelled();
@@ -94,7 +98,8 @@ impl ApplyStops {
         let outcome = tokio::select! {
             biased;
             stopped = stopped => Ok(stopped.ok()),
-            // Installing a snapshot can skip the entry. In that case, the state machine does not pause there.
+            // Installing a snapshot can skip the entry. In that case, the state machine does not
+            // pause there.
             applied = applied => applied.map(|()| None),
         };
         self.remove_cancelled();
@@ -113,8 +118,8 @@ impl ApplyStops {
         index >= self.next.load(Ordering::Acquire)
     }
 
-    /// Pauses until the callers for this index have their snapshots, or a time limit has passed. Callers that asked for an earlier index
-    /// are too late, so their requests are dropped.
+    /// Pauses until the callers for this index have their snapshots, or a time limit has passed.
+    /// Callers that asked for an earlier index are too late, so their requests are dropped.
     pub(crate) async fn stop_at(&self, index: u64) {
         let reached = {
             let mut waiting = self.waiting.lock();
@@ -138,7 +143,8 @@ impl ApplyStops {
     }
 }
 
-/// Hashes a state on a blocking thread, and ends the pause once it has a snapshot. Dropping the future stops the hashing.
+/// Hashes a state on a blocking thread, and ends the pause once it has a snapshot. Dropping the
+/// future stops the hashing.
 pub(crate) async fn hash_paused(
     state: Arc<ShardState>,
     stopped: Option<Pause>,

@@ -1,11 +1,12 @@
 //! Applies committed proposals to the shard's state. The result is the same on every replica.
 //!
-//! The state machine never evaluates commands; it only writes the effects that proposals contain. Two checks decide whether a proposal
-//! takes effect. They depend only on the log and the state:
+//! The state machine never evaluates commands; it only writes the effects that proposals contain.
+//! Two checks decide whether a proposal takes effect. They depend only on the log and the state:
 //!
-//! 1. The proposal's term is the term of its log entry. The proposal was therefore evaluated by the leader that appended it.
-//! 2. The proposal's sequence number directly follows the last one applied in that term. Everything that the proposal was based on
-//!    therefore took effect.
+//! 1. The proposal's term is the term of its log entry. The proposal was therefore evaluated by the
+//!    leader that appended it.
+//! 2. The proposal's sequence number directly follows the last one applied in that term. Everything
+//!    that the proposal was based on therefore took effect.
 
 use std::io;
 use std::path::PathBuf;
@@ -37,7 +38,8 @@ use crate::raft::types::{
 use crate::snapshot::source::{CurrentSnapshot, OwnState, SnapshotBuilder, SnapshotSource};
 use crate::state_view::StateView;
 
-/// The key of the fence in TABLE_META. The fence is the term and the sequence number of the last proposal that took effect.
+/// The key of the fence in TABLE_META. The fence is the term and the sequence number of the last
+/// proposal that took effect.
 const FENCE_KEY: &[u8] = b"fence";
 
 /// Maximum size of the effects in one write to the state, in bytes.
@@ -128,7 +130,8 @@ impl StateMachine {
                     membership: Some(membership_to_pb(&membership)),
                 });
             }
-            // An empty entry has no effects. A leader commits one only to derive the id of a new replica from its index.
+            // An empty entry has no effects. A leader commits one only to derive the id of a new
+            // replica from its index.
             Payload::Normal(ProposalBytes::Loaded(bytes)) if bytes.is_empty() => {}
             Payload::Normal(ProposalBytes::Deferred) => {
                 unreachable!("a proposal is loaded before it is staged")
@@ -227,13 +230,14 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Waits if the buffer has reached twice its intended size, which large values can cause. Without this wait, the state would write the
-    /// buffer back on this thread, which also carries heartbeats.
+    /// Waits if the buffer has reached twice its intended size, which large values can cause.
+    /// Without this wait, the state would write the buffer back on this thread, which also carries
+    /// heartbeats.
     async fn make_room(&mut self) -> io::Result<()> {
         while self.state.is_write_back_overdue() {
             metrics::counter!("cirrus_state_write_stalls_total").increment(1);
-            // If no write-back is running, an earlier one may have failed. Start another, which will return the same error and so end this
-            // loop.
+            // If no write-back is running, an earlier one may have failed. Start another, which
+            // will return the same error and so end this loop.
             let running = self.write_back.take().unwrap_or_else(|| self.write_back());
             running.await.map_err(io::Error::other)?.map_err(into_io)?;
         }
@@ -255,7 +259,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Starts to write back a full buffer on a blocking thread. If the last write-back failed, returns its error.
+    /// Starts to write back a full buffer on a blocking thread. If the last write-back failed,
+    /// returns its error.
     async fn write_back_if_due(&mut self) -> io::Result<()> {
         if let Some(ended) = self.write_back.take_if(|running| running.is_finished()) {
             ended.await.map_err(io::Error::other)?.map_err(into_io)?;
@@ -300,7 +305,8 @@ impl Staged {
     }
 }
 
-/// Whether a proposal in an entry with `entry_term` takes effect. `fence` describes the last proposal that took effect.
+/// Whether a proposal in an entry with `entry_term` takes effect. `fence` describes the last
+/// proposal that took effect.
 pub(crate) fn admits(fence: &pb::StoredFence, entry_term: u64, proposal: &pb::Proposal) -> bool {
     let last_in_term = if fence.term == proposal.term {
         fence.sequence
@@ -420,8 +426,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.splits.load(&self.state)?;
         self.applied.set_next(next_index(&self.state));
         tracing::info!(shard = self.shard_id, last = ?meta.last_log_id, "installed a snapshot");
-        // Store the snapshot's position. If this replica becomes the leader after purging entries that a follower needs, it must have a
-        // snapshot to send, or the group fails.
+        // Store the snapshot's position. If this replica becomes the leader after purging entries
+        // that a follower needs, it must have a snapshot to send, or the group fails.
         self.current.advance(meta);
         Ok(())
     }

@@ -29,7 +29,8 @@ struct Stores(SharedResources);
 
 impl Stores {
     fn open(&self, directory: &Path) -> Result<(LogStore, StateMachine), std::io::Error> {
-        // Use small segments, since the suite opens many logs, and each fills its first segment with zeros.
+        // Use small segments, since the suite opens many logs, and each fills its first segment
+        // with zeros.
         let config = LogConfig {
             segment_bytes: 256 << 10,
             ..LogConfig::default()
@@ -92,7 +93,8 @@ async fn nine_entries() -> (TempDir, LogStore) {
     (directory, log)
 }
 
-/// If a majority of the nodes were restarted on older copies of their data, they may have elected a leader that lacks committed entries.
+/// If a majority of the nodes were restarted on older copies of their data, they may have elected a
+/// leader that lacks committed entries.
 #[tokio::test]
 #[allow(clippy::unwrap_used)]
 async fn what_was_committed_is_not_given_up_for_a_leader_that_lacks_it() {
@@ -118,7 +120,8 @@ async fn a_follower_gets_no_entries_after_a_gap() {
     assert_eq!(log.limited_get_log_entries(6, 9).await.unwrap().len(), 3);
 }
 
-/// Returns the entry with the proposal of this sequence number. Every second index is left for a blank entry.
+/// Returns the entry with the proposal of this sequence number. Every second index is left for a
+/// blank entry.
 fn large_proposal(sequence: u64) -> Entry {
     let effect = pb::Effect {
         table: pb::Table::Meta.into(),

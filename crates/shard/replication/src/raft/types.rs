@@ -7,8 +7,8 @@ use openraft::raft::responder::Responder as RaftResponder;
 
 use crate::node::Node;
 
-/// openraft's type parameters. With `leader_id_std`, a term has at most one leader, so the term alone identifies the leader that evaluated
-/// a proposal.
+/// openraft's type parameters. With `leader_id_std`, a term has at most one leader, so the term
+/// alone identifies the leader that evaluated a proposal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TypeConfig {}
 
@@ -43,7 +43,8 @@ impl openraft::RaftTypeConfig for TypeConfig {
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum ProposalBytes {
     Loaded(Bytes),
-    /// Left in the log while the entry waits to be applied. Only `LogStore::entries_stream` makes this, for the state machine.
+    /// Left in the log while the entry waits to be applied. Only `LogStore::entries_stream` makes
+    /// this, for the state machine.
     Deferred,
 }
 
@@ -87,8 +88,9 @@ impl fmt::Display for ApplyOutcome {
     }
 }
 
-/// A function that is called with the result of a write, on the thread that delivers the result. If the `Completion` is dropped without a
-/// result, because the group has stopped, the function gets `None`.
+/// A function that is called with the result of a write, on the thread that delivers the result. If
+/// the `Completion` is dropped without a result, because the group has stopped, the function gets
+/// `None`.
 pub(crate) struct Completion<T>(Option<Box<dyn FnOnce(Option<T>) + Send>>);
 
 impl<T> Completion<T> {

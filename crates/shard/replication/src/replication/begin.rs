@@ -1,4 +1,5 @@
-//! Starts replicas on this node, either from the data on disk or, if a leader asks for a new one, empty.
+//! Starts replicas on this node, either from the data on disk or, if a leader asks for a new one,
+//! empty.
 
 use cirrus_platform::threads;
 use std::sync::Arc;
@@ -18,8 +19,9 @@ use crate::shard::Shard;
 use crate::transport::link::Target;
 
 impl Replication {
-    /// Starts a shard's replica from disk. Returns `None` if there is none, or if its data is unusable. In the latter case,
-    /// [`Replication::lost_replicas`] returns the reason, and the shard's leader will start a new replica.
+    /// Starts a shard's replica from disk. Returns `None` if there is none, or if its data is
+    /// unusable. In the latter case, [`Replication::lost_replicas`] returns the reason, and the
+    /// shard's leader will start a new replica.
     ///
     /// # Errors
     /// INTERNAL if the group cannot be started.
@@ -54,12 +56,13 @@ impl Replication {
         }
     }
 
-    /// Begins a new, empty replica of a shard. Removes what is left of an earlier replica, and stops a running one that the shard no longer
-    /// uses. If the wanted replica already exists but is not running, starts it.
+    /// Begins a new, empty replica of a shard. Removes what is left of an earlier replica, and
+    /// stops a running one that the shard no longer uses. If the wanted replica already exists but
+    /// is not running, starts it.
     ///
     /// # Errors
-    /// NODE_CONFLICT if the node runs on an older copy of its data; INTERNAL if the replica cannot be started, or if its id is lower than
-    /// that of the shard's last replica on this node.
+    /// NODE_CONFLICT if the node runs on an older copy of its data; INTERNAL if the replica cannot
+    /// be started, or if its id is lower than that of the shard's last replica on this node.
     pub async fn begin_replica(
         self: &Arc<Self>,
         wanted: WantedReplica,
@@ -100,7 +103,8 @@ impl Replication {
         }
     }
 
-    /// Stops a replica permanently. Its state stays open until `ReplicaFiles::close_retired` succeeds.
+    /// Stops a replica permanently. Its state stays open until `ReplicaFiles::close_retired`
+    /// succeeds.
     pub(super) async fn retire(&self, shard: Arc<Shard>) {
         let (shard_id, replica_id) = (shard.id(), shard.replica_id());
         tracing::info!(
@@ -119,10 +123,12 @@ impl Replication {
         shard.stop().await;
     }
 
-    /// Opens a replica's state. Returns `None` if its data is damaged or missing, which means that the replica is lost.
+    /// Opens a replica's state. Returns `None` if its data is damaged or missing, which means that
+    /// the replica is lost.
     ///
     /// # Errors
-    /// INTERNAL for a temporary failure, for example if the disk is full. In that case, the replica keeps its data.
+    /// INTERNAL for a temporary failure, for example if the disk is full. In that case, the replica
+    /// keeps its data.
     async fn open_state(&self, target: Target) -> Result<Option<Arc<ShardState>>, Failure> {
         let Target {
             shard_id,
@@ -163,8 +169,9 @@ impl Replication {
         Ok(None)
     }
 
-    /// Starts a failed group again. openraft treats everything that it finds in the log as durable, so this first waits until the disk has
-    /// what the failed group queued. Does nothing if the replica was removed or replaced in the meantime.
+    /// Starts a failed group again. openraft treats everything that it finds in the log as durable,
+    /// so this first waits until the disk has what the failed group queued. Does nothing if the
+    /// replica was removed or replaced in the meantime.
     pub(super) async fn restart_shard(
         self: &Arc<Self>,
         shard_id: u32,
@@ -178,7 +185,8 @@ impl Replication {
             return Ok(());
         }
         let log = self.context.log.shard(shard_id);
-        // Saving a vote waits for all earlier operations. A replica without a vote has received nothing from a leader.
+        // Saving a vote waits for all earlier operations. A replica without a vote has received
+        // nothing from a leader.
         if let Some(vote) = log.vote() {
             until_durable(|done| log.save_vote(vote, done))
                 .await
@@ -189,15 +197,16 @@ impl Replication {
         Ok(())
     }
 
-    /// Starts a shard's group with its opened state. The future is boxed, since the supervisor that is started here calls this function
-    /// again to restart the group.
+    /// Starts a shard's group with its opened state. The future is boxed, since the supervisor that
+    /// is started here calls this function again to restart the group.
     pub(super) fn run_shard(
         self: &Arc<Self>,
         shard_id: u32,
         state: Arc<ShardState>,
     ) -> BoxFuture<'_, Result<Arc<Shard>, Failure>> {
         async move {
-            // If the log has failed, its memory contains votes and entries that are not durable. No group may act on them.
+            // If the log has failed, its memory contains votes and entries that are not durable. No
+            // group may act on them.
             if let Some(error) = self.context.log.failure() {
                 return Err(Failure::internal(error));
             }
@@ -220,7 +229,8 @@ impl Replication {
             .await?;
             self.groups.insert(shard.clone());
             tokio::spawn(supervise(self.clone(), shard.clone()));
-            // If the node was found to be outdated while this replica was opened, all other groups are already stopped. Stop this one, too.
+            // If the node was found to be outdated while this replica was opened, all other groups
+            // are already stopped. Stop this one, too.
             if self.outdated().is_some() {
                 self.groups.clear();
                 shard.stop().await;

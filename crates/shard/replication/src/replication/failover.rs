@@ -1,10 +1,12 @@
 //! Replaces a leader early if its process has ended.
 //!
-//! Silence may mean a slow network or a busy machine, so openraft waits for about a second. But if a link breaks and the peer's machine
-//! then refuses a new connection, there is nothing to wait for. The followers give up openraft's lease, and stand for election in turn.
+//! Silence may mean a slow network or a busy machine, so openraft waits for about a second. But if
+//! a link breaks and the peer's machine then refuses a new connection, there is nothing to wait
+//! for. The followers give up openraft's lease, and stand for election in turn.
 //!
-//! A false alarm is safe. An election begins with a pre-vote, which fails while a majority hears from the leader, and `lease` protects the
-//! old leader's reads in any case. But the follower stays without openraft's lease for the rest of the term, so its timeout is shorter.
+//! A false alarm is safe. An election begins with a pre-vote, which fails while a majority hears
+//! from the leader, and `lease` protects the old leader's reads in any case. But the follower stays
+//! without openraft's lease for the rest of the term, so its timeout is shorter.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,7 +22,8 @@ use crate::replication::groups::Groups;
 use crate::shard::Shard;
 use crate::transport::peers::Peers;
 
-/// The time that a follower gets to win its election, apart from round trips. It covers the fsyncs of the votes.
+/// The time that a follower gets to win its election, apart from round trips. It covers the fsyncs
+/// of the votes.
 const ELECTION_INTERVAL: Duration = Duration::from_millis(50);
 /// How many turns each follower gets. After that, openraft's timeouts take over.
 const ROUNDS: u32 = 4;
@@ -66,7 +69,8 @@ async fn stand_for_election(
         return Ok(());
     }
     shard.sleep().forget_leader();
-    // No replica has the id 0, so this transfer only ends the lease. openraft refuses only transfers to this replica.
+    // No replica has the id 0, so this transfer only ends the lease. openraft refuses only
+    // transfers to this replica.
     let _ = group
         .handle_transfer_leader(TransferLeaderRequest::new(vote, 0, None))
         .await?;

@@ -23,7 +23,8 @@ pub(crate) struct Groups {
     log: Arc<NodeLog>,
     /// Until this time, the node grants no votes; see [`Groups::may_vote`].
     silent_until: Option<Instant>,
-    /// Reports the replicas that should be started on this node, because a leader already sends them entries.
+    /// Reports the replicas that should be started on this node, because a leader already sends
+    /// them entries.
     wanted: mpsc::Sender<WantedReplica>,
 }
 
@@ -100,7 +101,8 @@ impl Groups {
         self.running.write().clear();
     }
 
-    /// Records that a replica's data is unusable. The replica remains a member of the shard until a leader replaces it.
+    /// Records that a replica's data is unusable. The replica remains a member of the shard until a
+    /// leader replaces it.
     pub(crate) fn set_lost(&self, replica: Target, problem: String) {
         self.running.write().remove(&replica.shard_id);
         let lost = Lost {
@@ -119,7 +121,8 @@ impl Groups {
             .collect()
     }
 
-    /// Finds the replica that a peer addresses. If it is not running but may be started, passes it to `wanted`.
+    /// Finds the replica that a peer addresses. If it is not running but may be started, passes it
+    /// to `wanted`.
     pub(crate) fn find(&self, asked: Target, may_begin: bool) -> Found {
         if self.has_log_failed() {
             return Found::NotHere("the node's log has failed".to_owned());
@@ -158,7 +161,8 @@ impl Groups {
         if lost.is_some_and(|lost| replica_id <= lost) || replica_id < last {
             return Found::Gone;
         }
-        // If the replica already exists on this node, it may have failed to start. Let it try again.
+        // If the replica already exists on this node, it may have failed to start. Let it try
+        // again.
         if may_begin && (lost.is_some() || last == 0 || last == replica_id) {
             // If the channel is full, the peer will ask again.
             let _ = self.wanted.try_send(WantedReplica(asked));
@@ -212,9 +216,10 @@ impl Groups {
         claimed.leaderships.iter().filter_map(confirm).collect()
     }
 
-    /// Whether this node's replicas may vote. A restarted replica has forgotten which leader it granted a lease to, so it must not vote
-    /// until one election timeout has passed. Otherwise a new leader could be elected while the old one still serves lease reads, which
-    /// would be stale.
+    /// Whether this node's replicas may vote. A restarted replica has forgotten which leader it
+    /// granted a lease to, so it must not vote until one election timeout has passed. Otherwise a
+    /// new leader could be elected while the old one still serves lease reads, which would be
+    /// stale.
     pub(crate) fn may_vote(&self) -> bool {
         self.silent_until
             .is_none_or(|until| Instant::now() >= until)

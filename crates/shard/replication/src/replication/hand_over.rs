@@ -1,5 +1,6 @@
-//! Prepares a node's groups for a shutdown. The node hands over the shards that it leads, but continues as a follower that knows the new
-//! leaders, so that it can still forward requests to them.
+//! Prepares a node's groups for a shutdown. The node hands over the shards that it leads, but
+//! continues as a follower that knows the new leaders, so that it can still forward requests to
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use crate::transport::links::Links;
 
 /// Time limit for a voter to become leader. A healthy voter needs only a few milliseconds.
 const TRANSFER_BOUND: Duration = Duration::from_millis(500);
-/// The pause after each attempt. An attempt can end at once: if no voter has caught up, or if only the pings name the next leader so far.
+/// The pause after each attempt. An attempt can end at once: if no voter has caught up, or if only
+/// the pings name the next leader so far.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(20);
 
 /// Passes the leadership of a stopping node's shards to other nodes.
@@ -75,8 +77,8 @@ impl<'a> HandOver<'a> {
                 .into_iter()
                 .filter(|target| self.links.is_connected(*target));
             let unfit = unfit_to_lead(self.log, self.links.peers());
-            // Use the preferred target if possible, since a hand-over to it may already be running, and another target might compete with
-            // it.
+            // Use the preferred target if possible, since a hand-over to it may already be running,
+            // and another target might compete with it.
             let target = reached.min_by_key(|target| {
                 (
                     unfit.contains(target),
@@ -85,7 +87,8 @@ impl<'a> HandOver<'a> {
                 )
             });
             let attempt = async {
-                // Without a target, no reachable voter has caught up yet, or an election is running.
+                // Without a target, no reachable voter has caught up yet, or an election is
+                // running.
                 if let Some(target) = target.filter(|_| shard.believes_to_lead())
                     && let Err(failure) = shard.transfer_leader(target, TRANSFER_BOUND).await
                 {

@@ -1,4 +1,5 @@
-//! Sends one heartbeat to each node for all idle groups that this node leads. `shard/sleep.rs` decides which groups those are.
+//! Sends one heartbeat to each node for all idle groups that this node leads. `shard/sleep.rs`
+//! decides which groups those are.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -27,7 +28,8 @@ pub(crate) async fn share_heartbeats(groups: Weak<Groups>, links: Arc<Links>, ti
     );
     let asleep = metrics::gauge!("cirrus_replicas_asleep");
     let bound = Duration::from_millis(timing.election_min_ms);
-    // A sleeping leader wakes after `bound` without a confirmation, so two heartbeats in that time are enough.
+    // A sleeping leader wakes after `bound` without a confirmation, so two heartbeats in that time
+    // are enough.
     let sleeping_steps = (timing.election_min_ms / 2 / timing.heartbeat_ms.max(1)).max(1);
     for step in 0..u64::MAX {
         tokio::time::sleep(Duration::from_millis(timing.heartbeat_ms)).await;
@@ -43,7 +45,8 @@ pub(crate) async fn share_heartbeats(groups: Weak<Groups>, links: Arc<Links>, ti
             .filter(is_due)
             .for_each(|shard| shard.sleep().step(shard, now, &mut round));
         asleep.set(shards.values().filter(|shard| shard.is_asleep()).count() as f64);
-        // Version 0.1 does not know shared heartbeats. Without confirmations, the groups stay awake.
+        // Version 0.1 does not know shared heartbeats. Without confirmations, the groups stay
+        // awake.
         if links.peers().feature_level() < feature_level::LAYOUT {
             continue;
         }

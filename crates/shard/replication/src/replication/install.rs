@@ -19,10 +19,12 @@ use crate::snapshot::source::SnapshotSource;
 use crate::snapshot::transfer::{Received, Recipient, receive};
 use crate::transport::link::Target;
 
-/// Time limit for applying the entries up to a split. After that, the leader sends the snapshot again.
+/// Time limit for applying the entries up to a split. After that, the leader sends the snapshot
+/// again.
 const SPLIT_BOUND: Duration = Duration::from_secs(60);
 
-/// Receives a snapshot from a leader and installs it. `certified_id` is the node that the sender's certificate names.
+/// Receives a snapshot from a leader and installs it. `certified_id` is the node that the sender's
+/// certificate names.
 pub(super) async fn receive_snapshot(
     groups: &Groups,
     files: &ReplicaFiles,
@@ -92,8 +94,9 @@ async fn install(
         .map_err(stopped)?;
     let applied_next = shard.applied_next();
     if in_log.is_some() && in_log == last {
-        // The entries have arrived after all. If openraft installed the snapshot now, it would not apply the entries after it until the
-        // leader appends another one. The snapshot proves that its entries are committed, and once openraft knows that, it skips the files.
+        // The entries have arrived after all. If openraft installed the snapshot now, it would not
+        // apply the entries after it until the leader appends another one. The snapshot proves that
+        // its entries are committed, and once openraft knows that, it skips the files.
         metrics::counter!("cirrus_snapshots_skipped_total").increment(1);
         let commit = AppendRequest {
             vote,
@@ -106,7 +109,8 @@ async fn install(
             tracing::debug!(shard = shard.id(), %refusal, "the commit of a snapshot's entries was refused");
         }
     } else if last_index + 1 < applied_next {
-        // The snapshot is older than this replica's state, and not part of its log: a majority has lost acknowledged entries.
+        // The snapshot is older than this replica's state, and not part of its log: a majority has
+        // lost acknowledged entries.
         let problem = format!(
             "the leader's snapshot ends at entry {last_index}, this replica has applied {}",
             applied_next - 1
@@ -129,9 +133,10 @@ async fn install(
         .vote)
 }
 
-/// Applies a committed split if this replica has it in its log. The snapshot would skip the entry. But this replica may be part of the
-/// majority that committed it, and then the new shard's data would be left on a minority. Only the last split matters, since a split
-/// begins only after a majority has the data of the one before.
+/// Applies a committed split if this replica has it in its log. The snapshot would skip the entry.
+/// But this replica may be part of the majority that committed it, and then the new shard's data
+/// would be left on a minority. Only the last split matters, since a split begins only after a
+/// majority has the data of the one before.
 async fn apply_split(shard: &Shard, vote: Vote, split: LogId) -> Result<(), Status> {
     let in_log = shard
         .group()

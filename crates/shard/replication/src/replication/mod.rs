@@ -1,4 +1,5 @@
-//! Manages the node's Raft groups: starts them, serves requests from peers, restarts failed groups, and stops all groups at shutdown.
+//! Manages the node's Raft groups: starts them, serves requests from peers, restarts failed groups,
+//! and stops all groups at shutdown.
 
 mod begin;
 mod failover;
@@ -113,12 +114,14 @@ pub struct Replication {
 }
 
 impl Replication {
-    /// Opens the node's log, and records one more start in it. After that, start each shard with [`Replication::start_shard`]. The returned
-    /// receiver reports replicas that are not running although a leader sends them entries. Call [`Replication::begin_replica`] for those
-    /// that should run.
+    /// Opens the node's log, and records one more start in it. After that, start each shard with
+    /// [`Replication::start_shard`]. The returned receiver reports replicas that are not running
+    /// although a leader sends them entries. Call [`Replication::begin_replica`] for those that
+    /// should run.
     ///
     /// # Errors
-    /// NODE_CONFLICT if the log is missing, outdated, or another node's; INTERNAL if the data directory cannot be used.
+    /// NODE_CONFLICT if the log is missing, outdated, or another node's; INTERNAL if the data
+    /// directory cannot be used.
     pub fn open(
         config: ReplicationConfig,
         make_evaluator: MakeEvaluator,
@@ -220,7 +223,8 @@ impl Replication {
         Ok((replication, wanted_receiver))
     }
 
-    /// Returns the commands that need other shards, as the executors find them. Only the first call gets them.
+    /// Returns the commands that need other shards, as the executors find them. Only the first call
+    /// gets them.
     pub fn take_handovers(&self) -> Option<mpsc::UnboundedReceiver<Handover>> {
         self.handovers.lock().take()
     }
@@ -249,7 +253,8 @@ impl Replication {
             .low_nodes(self.config.node_id)
     }
 
-    /// Returns the owner that is recorded in the log. The same owner must also be stored in the file IDENTITY.
+    /// Returns the owner that is recorded in the log. The same owner must also be stored in the
+    /// file IDENTITY.
     pub fn owner(&self) -> LogOwner {
         let own = self.node();
         LogOwner {
@@ -268,13 +273,14 @@ impl Replication {
         disk_reports::disks(&self.context.log, self.context.links.peers())
     }
 
-    /// Returns the nodes that should lead no shard, because their disks hang, have failed or are nearly full.
+    /// Returns the nodes that should lead no shard, because their disks hang, have failed or are
+    /// nearly full.
     pub fn unfit_to_lead(&self) -> BTreeSet<u64> {
         disk_reports::unfit_to_lead(&self.context.log, self.context.links.peers())
     }
 
-    /// Returns what is wrong with each replica on this node whose data is unusable. A replica stays in this list until its shard's leader
-    /// has replaced it.
+    /// Returns what is wrong with each replica on this node whose data is unusable. A replica stays
+    /// in this list until its shard's leader has replaced it.
     pub fn lost_replicas(&self) -> BTreeMap<u32, String> {
         self.groups.lost()
     }
@@ -296,7 +302,8 @@ impl Replication {
         self.groups.all()
     }
 
-    /// Is notified if a shard that this node leads has a timer or a message that is due soon. Only one task may wait for it.
+    /// Is notified if a shard that this node leads has a timer or a message that is due soon. Only
+    /// one task may wait for it.
     pub fn timer_notice(&self) -> &tokio::sync::Notify {
         &self.context.timer_notice
     }
@@ -312,7 +319,8 @@ impl Replication {
         self.restarts.failure().or_else(of_log)
     }
 
-    /// Serves a peer's link, a connection that begins with [`LINK_FIRST_BYTE`](cirrus_proto::LINK_FIRST_BYTE), until it ends.
+    /// Serves a peer's link, a connection that begins with
+    /// [`LINK_FIRST_BYTE`](cirrus_proto::LINK_FIRST_BYTE), until it ends.
     pub fn serve_link<S>(
         &self,
         stream: S,
@@ -342,8 +350,9 @@ impl Replication {
         receive_snapshot(&self.groups, &self.files, space, incoming, certified_id).await
     }
 
-    /// Hands over the leadership of every shard that has another reachable voter, and waits until the new leader has taken over.
-    /// `preferred` suggests a voter, which is chosen if it is ready. All groups keep running, but no longer start elections.
+    /// Hands over the leadership of every shard that has another reachable voter, and waits until
+    /// the new leader has taken over. `preferred` suggests a voter, which is chosen if it is ready.
+    /// All groups keep running, but no longer start elections.
     pub async fn hand_over(
         &self,
         bound: Duration,
@@ -354,8 +363,8 @@ impl Replication {
             .await;
     }
 
-    /// Stops the groups that this node leads without a quorum, so that requests waiting for a commit are answered immediately instead of at
-    /// their deadline.
+    /// Stops the groups that this node leads without a quorum, so that requests waiting for a
+    /// commit are answered immediately instead of at their deadline.
     pub async fn stop_stranded(&self) {
         HandOver::new(&self.context.links, &self.context.log)
             .stop_stranded(&self.shards())

@@ -1,5 +1,6 @@
-//! Checks that the log in the data directory belongs to this node and is up to date. A node must not vote without the log that contains its
-//! earlier votes. A log that is missing or outdated, or that belongs to another node, is therefore refused before anything starts.
+//! Checks that the log in the data directory belongs to this node and is up to date. A node must
+//! not vote without the log that contains its earlier votes. A log that is missing or outdated, or
+//! that belongs to another node, is therefore refused before anything starts.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use cirrus_storage::{NodeLog, StorageError};
 
 use crate::replication::ReplicationConfig;
 
-/// Opens the node's log and records one more start in it. Returns the log, its owner, and the number of the record that marks this start.
+/// Opens the node's log and records one more start in it. Returns the log, its owner, and the
+/// number of the record that marks this start.
 pub(crate) fn claim_log(
     directory: &Path,
     config: &ReplicationConfig,

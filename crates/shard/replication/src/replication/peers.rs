@@ -1,4 +1,5 @@
-//! Tells the transport what the cluster knows about other nodes, and says which of them this node reaches, and how.
+//! Tells the transport what the cluster knows about other nodes, and says which of them this node
+//! reaches, and how.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,17 +42,20 @@ impl Replication {
         self.context.links.peers().set_cluster(cluster_id);
     }
 
-    /// Stores a node's entry from the catalog, and the node's earlier incarnations, whose data was lost.
+    /// Stores a node's entry from the catalog, and the node's earlier incarnations, whose data was
+    /// lost.
     pub fn learn_node(&self, node: Node, replaced: Vec<Incarnation>) {
         self.context.links.peers().learn(node, replaced);
     }
 
-    /// Refuses a node from now on, because it was removed from the cluster. If it is this node, all groups stop.
+    /// Refuses a node from now on, because it was removed from the cluster. If it is this node, all
+    /// groups stop.
     pub fn exclude_node(&self, node_id: u64) {
         self.context.links.peers().remove(node_id);
     }
 
-    /// Checks that a node was not removed, and that its program supports the cluster's feature level.
+    /// Checks that a node was not removed, and that its program supports the cluster's feature
+    /// level.
     ///
     /// # Errors
     /// NODE_CONFLICT.
@@ -69,7 +73,8 @@ impl Replication {
         self.context.links.peers().feature_level()
     }
 
-    /// Switches on the behaviour of a feature level. The data directory must already record that level.
+    /// Switches on the behaviour of a feature level. The data directory must already record that
+    /// level.
     pub fn raise_feature_level(&self, level: u32) {
         self.context.links.peers().raise_feature_level(level);
     }
@@ -84,7 +89,8 @@ impl Replication {
         self.context.links.peers().leaders().of(shard_id)
     }
 
-    /// Whether no other node has claimed to lead the shard for longer than an election takes. Version 0.1 makes no such claims.
+    /// Whether no other node has claimed to lead the shard for longer than an election takes.
+    /// Version 0.1 makes no such claims.
     pub fn is_long_unclaimed(&self, shard_id: u32) -> bool {
         let since = self
             .context
@@ -117,7 +123,8 @@ impl Replication {
         self.context.links.peers().foreigner()
     }
 
-    /// Returns the reason if the node must not take part in any group: it runs on an older copy of its data, or was removed.
+    /// Returns the reason if the node must not take part in any group: it runs on an older copy of
+    /// its data, or was removed.
     pub fn outdated(&self) -> Option<String> {
         self.context.links.peers().outdated()
     }
@@ -132,7 +139,8 @@ impl Replication {
         self.context.links.connected()
     }
 
-    /// Gives a shard that has just been split off the time for an election, before it counts as leaderless.
+    /// Gives a shard that has just been split off the time for an election, before it counts as
+    /// leaderless.
     pub fn expect_leader(&self, shard_id: u32) {
         self.context.links.peers().leaders().expect(shard_id);
     }

@@ -1,4 +1,5 @@
-//! Asks the other nodes to confirm that this node still leads the shards with waiting reads. `shard/read_index.rs` explains why that works.
+//! Asks the other nodes to confirm that this node still leads the shards with waiting reads.
+//! `shard/read_index.rs` explains why that works.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -17,8 +18,8 @@ use crate::shard::read_index::{Answer, LedShard, ReadIndex};
 use crate::transport::link::Target;
 use crate::transport::links::Links;
 
-/// Usually a round begins only after the previous one has ended, so that reads can gather in between. If a slow peer delays a round, the
-/// next one begins after this time.
+/// Usually a round begins only after the previous one has ended, so that reads can gather in
+/// between. If a slow peer delays a round, the next one begins after this time.
 const ROUND_HOLDS_UP_MAX: Duration = Duration::from_millis(10);
 /// Maximum number of concurrent rounds.
 const ROUNDS_IN_FLIGHT: usize = 64;
@@ -34,7 +35,8 @@ pub(crate) async fn run_read_rounds(
     let served = metrics::histogram!("cirrus_read_index_reads");
     while let Ok(permit) = rounds.clone().acquire_owned().await {
         reads.arrived().await;
-        // Yield once, so that other ready tasks run and sockets are polled: this way, reads that arrive together share a round.
+        // Yield once, so that other ready tasks run and sockets are polled: this way, reads that
+        // arrive together share a round.
         tokio::task::yield_now().await;
         let Some(groups) = groups.upgrade() else {
             return;
@@ -109,7 +111,8 @@ impl Round {
     /// Asks every voter. Answers a shard's reads as soon as a quorum has confirmed its leader.
     async fn run(mut self, links: &Links, bound: Duration) {
         let nodes = self.open.values().flat_map(|open| open.led.nodes());
-        // A node that lost its data may be a member of a shard twice, with its old and its new incarnation. Ask both incarnations.
+        // A node that lost its data may be a member of a shard twice, with its old and its new
+        // incarnation. Ask both incarnations.
         let nodes: BTreeMap<_, _> = nodes
             .map(|node| ((node.node_id, node.incarnation), node))
             .collect();

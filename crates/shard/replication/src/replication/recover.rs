@@ -1,4 +1,5 @@
-//! Makes a shard go on with a minority of its replicas, after an operator has declared the others lost.
+//! Makes a shard go on with a minority of its replicas, after an operator has declared the others
+//! lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +19,14 @@ use crate::shard::Shard;
 const LEADER_BOUND: Duration = Duration::from_secs(8);
 
 impl Replication {
-    /// Appends a membership to this node's replica without asking anybody, and restarts its group. The replica must have the most complete
-    /// log of all survivors. The entry has a new term, so that only this replica can win the next election. An entry before it
-    /// keeps the next leaders from giving out the versions of lost writes again.
+    /// Appends a membership to this node's replica without asking anybody, and restarts its group.
+    /// The replica must have the most complete log of all survivors. The entry has a new term, so
+    /// that only this replica can win the next election. An entry before it keeps the next leaders
+    /// from giving out the versions of lost writes again.
     ///
     /// # Errors
-    /// CHANGE_REFUSED if the shard has a leader, or if the members do not follow from the present ones; INTERNAL if the disk fails.
+    /// CHANGE_REFUSED if the shard has a leader, or if the members do not follow from the present
+    /// ones; INTERNAL if the disk fails.
     pub async fn force_members(
         self: &Arc<Self>,
         shard_id: u32,
@@ -107,7 +110,8 @@ impl Replication {
 fn leap_over_lost_versions(shard: &Shard) -> Result<pb::Proposal, Failure> {
     let head = ShardHead::load(&shard.view())?;
     let floor = revisions::above_lost_writes(head.revision, shard.clock().now().now_ms);
-    // The shard's clock stays as it is. Without a time, readers would take this for a proposal of version 0.1.
+    // The shard's clock stays as it is. Without a time, readers would take this for a proposal of
+    // version 0.1.
     let clock_ms = head.clock_ms.max(1);
     Ok(pb::Proposal {
         sequence: 1,

@@ -1,7 +1,8 @@
 //! Deletes a replica that its shard no longer uses.
 //!
-//! A leader just stops talking to a replica that it has removed. The replica's node deletes the data only once another replica has shown
-//! that the removal is committed. The log keeps the replica's id, so that a late message cannot begin it again without its vote.
+//! A leader just stops talking to a replica that it has removed. The replica's node deletes the
+//! data only once another replica has shown that the removal is committed. The log keeps the
+//! replica's id, so that a late message cannot begin it again without its vote.
 
 use cirrus_proto::internal::v1 as pb;
 use cirrus_proto::{Failure, feature_level};
@@ -18,7 +19,8 @@ impl Replication {
             && (!log.is_removed(shard_id) || self.files.is_undeleted(shard_id))
     }
 
-    /// Deletes this node's replica if the description of another replica proves that it was removed from the shard.
+    /// Deletes this node's replica if the description of another replica proves that it was removed
+    /// from the shard.
     ///
     /// # Errors
     /// INTERNAL if the replica is still being read, or the disk fails.
@@ -61,9 +63,11 @@ impl Replication {
     }
 }
 
-/// Whether what another replica has applied proves that `replica_id` is no member, and will never become one. That replica may lag, so it
-/// must have passed the entry that added `replica_id`. If a leader was deposed before it could commit this entry, there may be no later
-/// membership. The proof is then an entry from after `last_term`, the last term that the abandoned replica has seen.
+/// Whether what another replica has applied proves that `replica_id` is no member, and will never
+/// become one. That replica may lag, so it must have passed the entry that added `replica_id`. If a
+/// leader was deposed before it could commit this entry, there may be no later membership. The
+/// proof is then an entry from after `last_term`, the last term that the abandoned replica has
+/// seen.
 fn excludes(other: &pb::DescribeReplicaResponse, replica_id: u64, last_term: Option<u64>) -> bool {
     let Some(pb::StoredMembership {
         log_id: Some(changed),

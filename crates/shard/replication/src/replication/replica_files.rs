@@ -24,7 +24,8 @@ pub(super) struct ReplicaFiles {
     undeleted: Mutex<BTreeSet<u32>>,
     /// The states of replicas that have stopped for good, but are still being read.
     retired: Mutex<BTreeMap<u32, Arc<ShardState>>>,
-    /// Held while a replica is being started, so that no replica is started twice. A parent may wait for its child's lock.
+    /// Held while a replica is being started, so that no replica is started twice. A parent may
+    /// wait for its child's lock.
     locks: Mutex<HashMap<u32, Arc<tokio::sync::Mutex<()>>>>,
 }
 
@@ -63,12 +64,14 @@ impl ReplicaFiles {
         lock.lock_owned().await
     }
 
-    /// Keeps the state of a replica that has stopped for good, until [`Self::close_retired`] succeeds.
+    /// Keeps the state of a replica that has stopped for good, until [`Self::close_retired`]
+    /// succeeds.
     pub(super) fn retire(&self, shard_id: u32, state: Arc<ShardState>) {
         self.retired.lock().insert(shard_id, state);
     }
 
-    /// Waits for the last reader of a retired replica, if there is one, and closes its files. Only then may they be deleted or replaced.
+    /// Waits for the last reader of a retired replica, if there is one, and closes its files. Only
+    /// then may they be deleted or replaced.
     pub(super) async fn close_retired(&self, shard_id: u32) -> Result<(), Failure> {
         let deadline = Instant::now() + RETIRED_WITHIN;
         loop {
@@ -76,7 +79,8 @@ impl ReplicaFiles {
                 return Ok(());
             };
             match Arc::try_unwrap(state) {
-                // Closing flushes the state. It must not hold up this thread, nor go on elsewhere while the files are deleted.
+                // Closing flushes the state. It must not hold up this thread, nor go on elsewhere
+                // while the files are deleted.
                 Ok(state) => {
                     return threads::spawn_blocking(move || drop(state))
                         .await

@@ -31,13 +31,15 @@ use crate::transport::peers::{Caller, Peers};
 use crate::transport::timeouts::SILENCE_MAX;
 use crate::transport::wire::{self, MessageReader};
 
-/// Maximum number of terms by which a message may be ahead of a replica. Elections never get that far ahead. Without this limit, a single
-/// absurd term would permanently remain in the replica's vote.
+/// Maximum number of terms by which a message may be ahead of a replica. Elections never get that
+/// far ahead. Without this limit, a single absurd term would permanently remain in the replica's
+/// vote.
 const TERM_AHEAD_MAX: u64 = 1 << 32;
 /// Maximum number of append streams that a peer may have open.
 const APPEND_STREAMS_MAX: usize = 4096;
 
-/// Serves one peer's link until it breaks. If the peer has shown a certificate, it can act only as that node.
+/// Serves one peer's link until it breaks. If the peer has shown a certificate, it can act only as
+/// that node.
 pub(crate) async fn serve<S>(
     peers: Arc<Peers>,
     groups: Arc<Groups>,
@@ -176,7 +178,8 @@ async fn read<R: AsyncRead + Unpin>(
     Ok(())
 }
 
-/// Checks that this node's replica may take a request's entries. After a refusal, the leader opens the stream again.
+/// Checks that this node's replica may take a request's entries. After a refusal, the leader opens
+/// the stream again.
 fn check_entries(
     peers: &Peers,
     groups: &Groups,
@@ -298,9 +301,10 @@ impl Exchange {
                 Err(answer) => return self.answer(answer).await,
             },
         };
-        // If a request cannot be queued, end the stream, so that the sender opens another. The queue is full if the sender exceeded its
-        // window, and closed if the stream has ended with an error, which is on its way to the sender. A lost commit notice (`silent`) does
-        // no harm, since heartbeats also carry the commit index.
+        // If a request cannot be queued, end the stream, so that the sender opens another. The
+        // queue is full if the sender exceeded its window, and closed if the stream has ended with
+        // an error, which is on its way to the sender. A lost commit notice (`silent`) does no
+        // harm, since heartbeats also carry the commit index.
         if term > stream.term_max || (stream.requests.try_send(request).is_err() && !silent) {
             appends.remove(&call_id);
         }
@@ -309,7 +313,8 @@ impl Exchange {
     async fn answer_one(self, groups: Arc<Groups>, body: Body) {
         // A leader that hands over its leadership has given up its lease.
         let challenges_leader = matches!(&body, Body::Vote(request) if !request.leader_transfer);
-        // A candidate may start a replica, too. A new shard may need the vote of one whose parent has passed the split by a snapshot.
+        // A candidate may start a replica, too. A new shard may need the vote of one whose parent
+        // has passed the split by a snapshot.
         let may_begin = matches!(body, Body::Heartbeat(_))
             || challenges_leader && groups.has_room_for(self.target);
         let answer = match self.replica(&groups, may_begin) {
@@ -366,7 +371,8 @@ async fn run_appends(
     requests: mpsc::Receiver<Appended>,
     asked: Exchange,
 ) {
-    // Results arrive in the order of their requests, so the front of this queue shows whether the next result belongs to a silent request.
+    // Results arrive in the order of their requests, so the front of this queue shows whether the
+    // next result belongs to a silent request.
     let silent: Arc<Mutex<VecDeque<bool>>> = Arc::default();
     let asks = silent.clone();
     let requests = Box::pin(ReceiverStream::new(requests).map(
@@ -392,9 +398,11 @@ async fn run_appends(
     asked.answer(Body::AppendEnd(pb::Blank {})).await;
 }
 
-/// Returns the vote of the leader that has handed over to this candidate, if this replica follows that leader.
+/// Returns the vote of the leader that has handed over to this candidate, if this replica follows
+/// that leader.
 ///
-/// Our message only says that there was a hand-over. But its target stands in the very next term, and a term has only one leader.
+/// Our message only says that there was a hand-over. But its target stands in the very next term,
+/// and a term has only one leader.
 async fn transferring_leader(group: &Group, candidate: Vote) -> Result<Option<Vote>, String> {
     let own = group
         .with_raft_state(|state| *state.vote_ref())
@@ -440,7 +448,8 @@ async fn answer_one(shard: &Shard, body: Body) -> Result<Body, String> {
             if granted && !is_transfer {
                 let heard = shard.lease().renewed();
                 shard.lease().until_expired().await;
-                // After a false alarm (see `failover`), openraft grants pre-votes although it still hears from the leader.
+                // After a false alarm (see `failover`), openraft grants pre-votes although it still
+                // hears from the leader.
                 granted = !pre_vote || shard.lease().renewed() == heard;
             }
             Ok(Body::VoteResponse(pb::VoteResponse {

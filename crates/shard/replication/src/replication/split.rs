@@ -1,8 +1,11 @@
-//! Begins this node's replica of the new shard, the child, when a replica of its parent applies a split.
+//! Begins this node's replica of the new shard, the child, when a replica of its parent applies a
+//! split.
 //!
-//! The child has its parent's members under the same replica ids, and its log begins after the entry of the split. The steps are:
+//! The child has its parent's members under the same replica ids, and its log begins after the
+//! entry of the split. The steps are:
 //! 1. Fork the parent's state. A crash leaves a directory that the next attempt replaces.
-//! 2. Record the replica in the log. From now on, it starts like any other, and a repeated split only starts it.
+//! 2. Record the replica in the log. From now on, it starts like any other, and a repeated split
+//!    only starts it.
 //! 3. Start the group. The parent's leader stands for election at once.
 
 use std::sync::Arc;
@@ -19,7 +22,8 @@ use crate::raft::log::until_durable;
 use crate::raft::splits::{BeginChild, Child};
 use crate::shard::Shard;
 
-/// The pause between two requests for votes, apart from round trips. The other replicas begin at about the same time as this one.
+/// The pause between two requests for votes, apart from round trips. The other replicas begin at
+/// about the same time as this one.
 const ELECTION_INTERVAL: Duration = Duration::from_millis(10);
 /// After this many attempts, openraft's timeouts take over.
 const ELECTION_ATTEMPTS: u32 = 30;
@@ -54,7 +58,8 @@ impl Replication {
             )));
         }
         let one_at_a_time = self.files.lock_replica(shard_id).await;
-        // A replica that was added to the parent later also passes this entry, if it is filled from the log.
+        // A replica that was added to the parent later also passes this entry, if it is filled from
+        // the log.
         let members = batch
             .membership
             .clone()
@@ -97,8 +102,8 @@ impl Replication {
     }
 }
 
-/// If a forked state has never run, makes its log begin after the split, and returns true. Without the vote, the group would elect a leader
-/// in term 1, below its own log.
+/// If a forked state has never run, makes its log begin after the split, and returns true. Without
+/// the vote, the group would elect a leader in term 1, below its own log.
 pub(super) async fn prepare_log(log: &ShardLog, state: &ShardState) -> Result<bool, StorageError> {
     let (None, Some(split)) = (log.vote(), state.applied().log_id) else {
         return Ok(false);

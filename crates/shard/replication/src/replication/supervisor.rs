@@ -12,7 +12,8 @@ use crate::replication::groups::Groups;
 use crate::shard::Shard;
 use crate::transport::peers::Peers;
 
-/// Maximum number of restarts of one group within [`RESTART_WINDOW`]. If a group needs more, the node counts as failed.
+/// Maximum number of restarts of one group within [`RESTART_WINDOW`]. If a group needs more, the
+/// node counts as failed.
 const RESTARTS_MAX: usize = 5;
 const RESTART_WINDOW: Duration = Duration::from_secs(60);
 
@@ -47,8 +48,8 @@ impl Restarts {
     }
 }
 
-/// Waits until a group fails, counts the failure in a metric, and restarts the group from its log and state. If a group keeps failing, the
-/// node fails.
+/// Waits until a group fails, counts the failure in a metric, and restarts the group from its log
+/// and state. If a group keeps failing, the node fails.
 pub(super) async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) {
     let shard_id = shard.id();
     let Some(failure) = shard.failed().await else {
@@ -62,7 +63,8 @@ pub(super) async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) 
     // A log that has failed never works again.
     while replication.context.log.failure().is_none() && replication.restarts.may_restart(shard_id)
     {
-        // A restarted replica has forgotten which leader it granted a lease to, so it must not vote until that lease has expired.
+        // A restarted replica has forgotten which leader it granted a lease to, so it must not vote
+        // until that lease has expired.
         tokio::time::sleep(Duration::from_millis(
             replication.config.timing.election_max_ms,
         ))
@@ -79,7 +81,8 @@ pub(super) async fn supervise(replication: Arc<Replication>, shard: Arc<Shard>) 
         .give_up(format!("shard {shard_id} failed: {failure}"));
 }
 
-/// Stops every group once another node finds that this node runs on an older copy of its data: such a node must not vote.
+/// Stops every group once another node finds that this node runs on an older copy of its data: such
+/// a node must not vote.
 pub(super) async fn stop_outdated(groups: Weak<Groups>, peers: Arc<Peers>) {
     let why = peers.until_outdated().await;
     let Some(groups) = groups.upgrade() else {
@@ -91,7 +94,8 @@ pub(super) async fn stop_outdated(groups: Weak<Groups>, peers: Arc<Peers>) {
     futures::future::join_all(shards.values().map(|shard| shard.stop())).await;
 }
 
-/// Stops every group once the log has failed. An idle group would not notice the failure, and would keep its leadership.
+/// Stops every group once the log has failed. An idle group would not notice the failure, and would
+/// keep its leadership.
 pub(super) async fn stop_groups_if_log_fails(groups: Weak<Groups>) {
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;

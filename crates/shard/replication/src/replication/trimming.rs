@@ -1,7 +1,9 @@
-//! Keeps the logs of a node's shards within their limits: takes snapshots when they are due, and purges old entries.
+//! Keeps the logs of a node's shards within their limits: takes snapshots when they are due, and
+//! purges old entries.
 //!
-//! openraft's own policies count entries, whose size can be anything from a few bytes to megabytes. These policies are therefore switched
-//! off and replaced by this module. It checks every shard a few times per second.
+//! openraft's own policies count entries, whose size can be anything from a few bytes to megabytes.
+//! These policies are therefore switched off and replaced by this module. It checks every shard a
+//! few times per second.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -23,12 +25,13 @@ use crate::timing::Timing;
 use crate::transport::links::Links;
 
 const INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum number of snapshots that are started in one round. The number is limited because each snapshot flushes a state. The shards with
-/// the longest logs come first.
+/// Maximum number of snapshots that are started in one round. The number is limited because each
+/// snapshot flushes a state. The shards with the longest logs come first.
 const SNAPSHOTS_MAX: usize = 4;
 /// A sleeping shard gets no new entries, so it is only checked in one of this many rounds.
 const SLEEPING_ROUNDS: u64 = 10;
-/// Time limit for passing a request to a group. If a group hangs, it is asked again in the next round.
+/// Time limit for passing a request to a group. If a group hangs, it is asked again in the next
+/// round.
 const ASK_MAX: Duration = Duration::from_millis(50);
 
 /// Keeps the logs short until the groups are gone.
@@ -124,8 +127,8 @@ pub(crate) async fn keep_logs_short(
         }
         due.sort_unstable_by_key(|(_, bytes, _)| std::cmp::Reverse(*bytes));
         for (_, _, shard) in due.drain(..due.len().min(SNAPSHOTS_MAX)) {
-            // This has no effect while the shard is already taking a snapshot. Errors do not matter, since a stopped group needs no
-            // snapshot.
+            // This has no effect while the shard is already taking a snapshot. Errors do not
+            // matter, since a stopped group needs no snapshot.
             let _ = tokio::time::timeout(ASK_MAX, shard.group().trigger().snapshot()).await;
         }
         for (_, _, shard) in due.into_iter().filter(|(is_quiet, ..)| *is_quiet) {
@@ -180,7 +183,8 @@ fn log_status(shard: &Shard, links: &Links) -> LogStatus {
     }
 }
 
-/// Returns the last entry that all archives have, if the shard has any. Returns `None` if the state does not answer in time.
+/// Returns the last entry that all archives have, if the shard has any. Returns `None` if the state
+/// does not answer in time.
 async fn archived(shard: &Shard) -> Option<Option<u64>> {
     if let Ok(archived) = archiving::needed_after(&MemoryView::new(shard.state())) {
         return Some(archived);
@@ -199,7 +203,8 @@ async fn purge(shard: &Shard, upto: u64, left_behind: &[u64]) {
     if !matches!(asked, Ok(Ok(()))) {
         return;
     }
-    // openraft postpones a purge while it sends the same entries to a follower, so cancel what is being sent.
+    // openraft postpones a purge while it sends the same entries to a follower, so cancel what is
+    // being sent.
     for follower in left_behind {
         shard.followers().leave_behind(*follower);
     }

@@ -1,5 +1,6 @@
-//! Fills one batch: evaluates the commands that the scheduler chooses, and collects their effects. Each command sees the shard's applied
-//! state, the effects in flight (proposed, but not applied yet), and the effects of earlier commands in its batch.
+//! Fills one batch: evaluates the commands that the scheduler chooses, and collects their effects.
+//! Each command sees the shard's applied state, the effects in flight (proposed, but not applied
+//! yet), and the effects of earlier commands in its batch.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -35,11 +36,14 @@ const BATCH_COMMANDS_MAX: usize = 512;
 const BATCH_BYTES_TARGET: usize = 1024 * 1024;
 /// A batch on a runtime thread takes no further command once its evaluation has taken this long.
 const SHARED_TIME_TARGET: Duration = Duration::from_millis(2);
-/// A batch on the shard's own thread takes no further command once its evaluation has taken this long.
+/// A batch on the shard's own thread takes no further command once its evaluation has taken this
+/// long.
 pub(crate) const OWN_TIME_TARGET: Duration = Duration::from_millis(10);
-/// A command whose preparation was outdated this often holds its shard up instead, so that it does not starve.
+/// A command whose preparation was outdated this often holds its shard up instead, so that it does
+/// not starve.
 const YIELDS_MAX: u8 = 3;
-/// In a simulation, work takes no time. There, one of this many commands on the shard's own thread counts as a whole time slice.
+/// In a simulation, work takes no time. There, one of this many commands on the shard's own thread
+/// counts as a whole time slice.
 const SIMULATED_SLOW_ONE_IN: u32 = 32;
 
 /// The results of the commands that were evaluated for one proposal.
@@ -50,7 +54,8 @@ pub(crate) struct Batch {
     pub(crate) replies: Vec<PendingReply>,
     /// The command of the first reply.
     pub(crate) first: Option<Arc<pb::Command>>,
-    /// The shard's slots, if the last command has changed them, and the new shard's head if that command was a split.
+    /// The shard's slots, if the last command has changed them, and the new shard's head if that
+    /// command was a split.
     pub(crate) own_slots: Option<pb::OwnSlots>,
     pub(crate) new_shard_head: Option<pb::Effect>,
     bytes: usize,
@@ -66,7 +71,8 @@ pub(crate) struct PendingReply {
     pub(crate) span: tracing::Span,
 }
 
-/// The part of the executor's data that evaluating a batch requires. It moves to the evaluating thread and back.
+/// The part of the executor's data that evaluating a batch requires. It moves to the evaluating
+/// thread and back.
 pub(crate) struct BatchInput {
     pub(crate) leading: Leadership,
     pub(crate) scheduler: Box<Scheduler>,
@@ -127,7 +133,8 @@ impl Scheduling for CommandScheduling<'_> {
 
 /// Runs `what`. If it panics, returns the panic's message.
 pub(super) fn catch_panic<T>(what: impl FnOnce() -> T) -> Result<T, String> {
-    // A panic may leave the transaction and the evaluator half changed. That is safe, since both are dropped afterwards.
+    // A panic may leave the transaction and the evaluator half changed. That is safe, since both
+    // are dropped afterwards.
     catch_unwind(AssertUnwindSafe(what)).map_err(|payload| {
         let text = payload.downcast_ref::<String>().map(String::as_str);
         text.or_else(|| payload.downcast_ref::<&str>().copied())
@@ -188,8 +195,8 @@ impl Batcher {
         scheduler.set_clock(leading.head.clock_ms);
         let head_before = leading.head;
 
-        // All replies of a batch wait until the whole batch is applied. End the batch after some time, so that slow commands do not delay
-        // the replies to earlier ones.
+        // All replies of a batch wait until the whole batch is applied. End the batch after some
+        // time, so that slow commands do not delay the replies to earlier ones.
         let started = Instant::now();
         let ends_at = started
             + if thread == ThreadKind::Shared {
@@ -274,7 +281,8 @@ impl Batcher {
         ControlFlow::Continue(())
     }
 
-    /// Evaluates one command. Whatever it has concluded from a read that failed for want of the disk or the new key ring is void.
+    /// Evaluates one command. Whatever it has concluded from a read that failed for want of the
+    /// disk or the new key ring is void.
     fn evaluate(
         &mut self,
         leading: &Leadership,
@@ -336,7 +344,8 @@ impl Batcher {
         outcome
     }
 
-    /// Adds a command's effects to the batch and the overlay. If this fails, it has changed neither.
+    /// Adds a command's effects to the batch and the overlay. If this fails, it has changed
+    /// neither.
     fn add_to_batch(
         &self,
         leading: &mut Leadership,
@@ -417,7 +426,8 @@ impl Batcher {
     }
 }
 
-/// Runs a command in a transaction of its own, which respects users' locks and the ends of the shard.
+/// Runs a command in a transaction of its own, which respects users' locks and the ends of the
+/// shard.
 fn run_command(
     evaluator: &mut dyn Evaluator,
     envelope: &mut Envelope,
@@ -554,9 +564,10 @@ impl Batch {
         });
     }
 
-    /// Later leaders need to know which catalog index the shard requires, so a new index must be stored even if there are no other effects.
-    /// They also need the clock if a reply treats a value as expired that has not expired according to the stored clock. In all other
-    /// cases, a batch without effects stores nothing.
+    /// Later leaders need to know which catalog index the shard requires, so a new index must be
+    /// stored even if there are no other effects. They also need the clock if a reply treats a
+    /// value as expired that has not expired according to the stored clock. In all other cases, a
+    /// batch without effects stores nothing.
     fn store_head_if_needed(&mut self, leading: &mut Leadership, before: &ShardHead) {
         let required =
             |head: &ShardHead| (head.catalog_index, head.security_index, head.next_timer_ms);
@@ -573,8 +584,9 @@ impl Batch {
     }
 }
 
-/// Whether a failure is independent of the state that the command read, because the call was stopped or never ran. If so, the reply need
-/// not wait for a commit. Nor should it: if leadership were lost before the commit, the command would be forwarded and run again.
+/// Whether a failure is independent of the state that the command read, because the call was
+/// stopped or never ran. If so, the reply need not wait for a commit. Nor should it: if leadership
+/// were lost before the commit, the command would be forwarded and run again.
 pub fn is_final(reason: Reason) -> bool {
     matches!(
         reason,

@@ -1,7 +1,9 @@
-//! Notices a leader whose log contradicts what this replica has committed. That only happens if a majority has lost acknowledged entries.
+//! Notices a leader whose log contradicts what this replica has committed. That only happens if a
+//! majority has lost acknowledged entries.
 //!
-//! openraft takes every entry up to the committed index for its own, without comparing the terms. It would apply the leader's later entries
-//! on top of a different history, and so overwrite the last copy of the lost writes.
+//! openraft takes every entry up to the committed index for its own, without comparing the terms.
+//! It would apply the leader's later entries on top of a different history, and so overwrite the
+//! last copy of the lost writes.
 
 use std::cmp;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +24,8 @@ impl Divergence {
         self.is_found.load(Ordering::Relaxed)
     }
 
-    /// Checks a leader's request against the last committed entry. `term` returns the newest term in which the replica has voted.
+    /// Checks a leader's request against the last committed entry. `term` returns the newest term
+    /// in which the replica has voted.
     pub(super) fn check(
         &self,
         shard_id: u32,

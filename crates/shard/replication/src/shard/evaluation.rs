@@ -1,14 +1,17 @@
 //! Chooses the threads on which batches and preparations run.
 //!
-//! If all commands of a batch are expected to be quick, they are evaluated on the executor's thread, since moving a batch to another thread
-//! costs more than evaluating most commands. But the executor's thread belongs to the runtime, whose threads also carry heartbeats and must
-//! not wait for users' code. A batch with a command that may run long is therefore evaluated on the shard's own thread: it moves there with
-//! everything that evaluation needs, and returns afterwards. If a command turns out to be slow on the executor's thread, or needs the disk,
-//! which may hang, it is stopped and evaluated again on the shard's thread.
+//! If all commands of a batch are expected to be quick, they are evaluated on the executor's
+//! thread, since moving a batch to another thread costs more than evaluating most commands. But the
+//! executor's thread belongs to the runtime, whose threads also carry heartbeats and must not wait
+//! for users' code. A batch with a command that may run long is therefore evaluated on the shard's
+//! own thread: it moves there with everything that evaluation needs, and returns afterwards. If a
+//! command turns out to be slow on the executor's thread, or needs the disk, which may hang, it is
+//! stopped and evaluated again on the shard's thread.
 //!
-//! If a command panics, its client gets a final error, so that the command is not sent again to the next leader. The evaluator is dropped,
-//! and the next batch gets a new one. If the evaluator cannot be created or the thread cannot be started, the executor ends, and its group
-//! is restarted ([decision 28](../../../../../docs/decisions/0028-a-panic-costs-its-command.md)).
+//! If a command panics, its client gets a final error, so that the command is not sent again to the
+//! next leader. The evaluator is dropped, and the next batch gets a new one. If the evaluator
+//! cannot be created or the thread cannot be started, the executor ends, and its group is restarted
+//! ([decision 28](../../../../../docs/decisions/0028-a-panic-costs-its-command.md)).
 
 use std::sync::Arc;
 use std::sync::mpsc;
@@ -42,9 +45,11 @@ pub(crate) struct Evaluation {
     shard_id: u32,
     state: Arc<ShardState>,
     limits: CurrentLimits,
-    /// `None` while the shard's thread uses it, and also after an error has destroyed it ([`EvaluationError`]).
+    /// `None` while the shard's thread uses it, and also after an error has destroyed it
+    /// ([`EvaluationError`]).
     batcher: Option<Box<Batcher>>,
-    /// The shard's own thread. It is started for the first batch that may run long, and ends when this sender is dropped.
+    /// The shard's own thread. It is started for the first batch that may run long, and ends when
+    /// this sender is dropped.
     own_thread: Option<mpsc::Sender<Job>>,
 }
 
@@ -83,7 +88,8 @@ impl Evaluation {
         }
     }
 
-    /// Drops the evaluator when leadership ends. Its caches hold users' data unencrypted, and only a leader's evaluator learns of erasures.
+    /// Drops the evaluator when leadership ends. Its caches hold users' data unencrypted, and only
+    /// a leader's evaluator learns of erasures.
     pub(crate) fn drop_evaluator(&mut self) {
         let Some(batcher) = &mut self.batcher else {
             return;
@@ -94,7 +100,8 @@ impl Evaluation {
         }
     }
 
-    /// Runs a slow command's preparation on another thread. It sees a snapshot of the state, and the effects that are in flight now.
+    /// Runs a slow command's preparation on another thread. It sees a snapshot of the state, and
+    /// the effects that are in flight now.
     pub(crate) fn prepare(&self, leading: &Leadership, job: PreparationJob, mailbox: Mailbox) {
         let shard = self.shard_id;
         let state = self.state.clone();
@@ -116,7 +123,8 @@ impl Evaluation {
         });
     }
 
-    /// Evaluates waiting commands for the next proposal, in order. Adds their effects to the overlay, where later commands see them.
+    /// Evaluates waiting commands for the next proposal, in order. Adds their effects to the
+    /// overlay, where later commands see them.
     ///
     /// # Errors
     /// If the shard's evaluator cannot be created, or if its thread cannot be started or panics.
@@ -185,7 +193,8 @@ fn start_thread(shard_id: u32) -> Result<mpsc::Sender<Job>, Failure> {
         } in jobs
         {
             let batch = batcher.fill_batch(&mut input, ThreadKind::Own);
-            // If this fails, the executor was stopped. Dropping the batch then closes its reply channels, so its clients get an error.
+            // If this fails, the executor was stopped. Dropping the batch then closes its reply
+            // channels, so its clients get an error.
             let _ = done.send((batcher, input, batch));
         }
     };

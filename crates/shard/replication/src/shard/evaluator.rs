@@ -14,7 +14,8 @@ use futures::future::BoxFuture;
 
 /// Runs commands. Owns the tools that they need, such as Luau VMs and SQLite connections.
 pub trait Evaluator: Send + 'static {
-    /// Runs one command. Unless it is done, the executor discards the transaction, so no effect remains.
+    /// Runs one command. Unless it is done, the executor discards the transaction, so no effect
+    /// remains.
     fn evaluate(
         &mut self,
         command: &Arc<Command>,
@@ -22,7 +23,8 @@ pub trait Evaluator: Send + 'static {
         attempt: Attempt,
     ) -> Outcome;
 
-    /// Whether the command may keep the processor busy for a long time, as users' code can, and therefore needs the shard's own thread.
+    /// Whether the command may keep the processor busy for a long time, as users' code can, and
+    /// therefore needs the shard's own thread.
     fn may_run_long(&self, command: &Command) -> bool;
 
     /// Returns where the shard ends.
@@ -33,7 +35,8 @@ pub trait Evaluator: Send + 'static {
         })
     }
 
-    /// Returns the user with whose key one of a command's effects is sealed, if the cluster encrypts. `None`: it holds no user's data.
+    /// Returns the user with whose key one of a command's effects is sealed, if the cluster
+    /// encrypts. `None`: it holds no user's data.
     fn sealed_for<'a>(&self, _command: &'a Command, _effect: &'a Effect) -> Option<Cow<'a, [u8]>> {
         None
     }
@@ -46,14 +49,16 @@ pub struct Attempt {
     pub thread: ThreadKind,
     /// Whether the command's [`Preparation`] has just delivered its result.
     pub is_prepared: bool,
-    /// Whether the command may ask for a [`Preparation`]. If not, it holds its shard up for as long as it takes.
+    /// Whether the command may ask for a [`Preparation`]. If not, it holds its shard up for as long
+    /// as it takes.
     pub may_yield: bool,
 }
 
 /// The thread on which a command is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThreadKind {
-    /// A runtime thread. A command that needs the disk or more than a few milliseconds is deferred with [`Deferral::OwnThread`].
+    /// A runtime thread. A command that needs the disk or more than a few milliseconds is deferred
+    /// with [`Deferral::OwnThread`].
     Shared,
     /// The shard's own thread.
     Own,
@@ -108,7 +113,8 @@ pub enum Deferral {
         /// How long the command may wait for it.
         limit: WaitLimit,
     },
-    /// The end of a task, such as a database's upgrade. If the task fails, so does the command. It is dropped at the command's deadline.
+    /// The end of a task, such as a database's upgrade. If the task fails, so does the command. It
+    /// is dropped at the command's deadline.
     Task(BoxFuture<'static, Result<(), Failure>>),
     /// Data of other shards, which the coordinator locks and reads.
     OtherShards {
@@ -119,7 +125,8 @@ pub enum Deferral {
     },
     /// A new attempt of its transaction across shards, since this one cannot commit any more.
     NewTransaction,
-    /// More time or space than one log entry has. This task does the command's work instead, and goes on if the client leaves.
+    /// More time or space than one log entry has. This task does the command's work instead, and
+    /// goes on if the client leaves.
     Offload(BoxFuture<'static, Result<Reply, Failure>>),
 }
 
@@ -134,15 +141,18 @@ pub enum WaitLimit {
         /// The command's answer once it has passed.
         failure: Failure,
     },
-    /// Not at all, since the lock's holder needs a lock of the command's transaction. That transaction must begin again.
+    /// Not at all, since the lock's holder needs a lock of the command's transaction. That
+    /// transaction must begin again.
     WouldDeadlock,
 }
 
 /// The slow part of a command.
 pub trait Preparation: Send + Sync {
-    /// Does the work, on another thread, while the shard goes on. The transaction is dropped afterwards.
+    /// Does the work, on another thread, while the shard goes on. The transaction is dropped
+    /// afterwards.
     fn run(&mut self, transaction: &mut Transaction<'_>);
 
-    /// Passes the result to its evaluator, whose next command is the prepared one. The evaluator must check that the result still holds.
+    /// Passes the result to its evaluator, whose next command is the prepared one. The evaluator
+    /// must check that the result still holds.
     fn deliver(self: Box<Self>);
 }

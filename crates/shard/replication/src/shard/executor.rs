@@ -1,4 +1,5 @@
-//! The shard executor: one task that evaluates the shard's commands in order and proposes their effects.
+//! The shard executor: one task that evaluates the shard's commands in order and proposes their
+//! effects.
 //!
 //! ```text
 //! mailbox ─► evaluate each waiting command against state ⊕ overlay ─► one proposal per batch ─► Raft
@@ -6,18 +7,21 @@
 //!    └───────────── settled: overlay entry dropped ◄── applied, replies sent ◄───────────────────┘
 //! ```
 //!
-//! The executor does not wait for a commit before it evaluates the next batch: the overlay contains the effects in flight (proposed, but
-//! not applied yet), so later commands see them. The [`Window`] limits the proposals in flight. While it is full, new
-//! commands wait, so batches grow with the load. Without load, a command is proposed immediately.
+//! The executor does not wait for a commit before it evaluates the next batch: the overlay contains
+//! the effects in flight (proposed, but not applied yet), so later commands see them. The
+//! [`Window`] limits the proposals in flight. While it is full, new commands wait, so batches grow
+//! with the load. Without load, a command is proposed immediately.
 //!
-//! Every reply waits for a commit, even if its command has no effects: the command may have read effects in flight, and only a commit
-//! proves that this node was still the leader when it evaluated the command. Replies that do not depend on the state, for example the error
-//! for a killed call, are sent immediately.
+//! Every reply waits for a commit, even if its command has no effects: the command may have read
+//! effects in flight, and only a commit proves that this node was still the leader when it
+//! evaluated the command. Replies that do not depend on the state, for example the error for a
+//! killed call, are sent immediately.
 //!
-//! When leadership is lost, the overlay is dropped, and every waiting client gets an error. If a proposal is rejected or its outcome is
-//! unknown, all proposals that were evaluated on top of it are invalid. Replicas skip them when applying, since there is a gap in the
-//! sequence (see `state_machine`). The executor waits until all proposals in flight have ended, and then starts again from the applied
-//! state.
+//! When leadership is lost, the overlay is dropped, and every waiting client gets an error. If a
+//! proposal is rejected or its outcome is unknown, all proposals that were evaluated on top of it
+//! are invalid. Replicas skip them when applying, since there is a gap in the sequence (see
+//! `state_machine`). The executor waits until all proposals in flight have ended, and then starts
+//! again from the applied state.
 
 use std::sync::Arc;
 
@@ -47,7 +51,8 @@ use crate::shard::term::Leadership;
 use crate::shard::window::{Departure, Window};
 use crate::state_view::StateView;
 
-/// A leader gives [notice](crate::Replication::timer_notice) after each entry if a timer is due within this time.
+/// A leader gives [notice](crate::Replication::timer_notice) after each entry if a timer is due
+/// within this time.
 pub const TIMER_NOTICE_MS: u64 = 500;
 
 /// Evaluates and proposes the commands of one shard.
@@ -88,12 +93,13 @@ impl ExecutorMetrics {
 }
 
 impl Executor {
-    /// Runs until it is stopped, or until evaluation cannot continue ([`EvaluationError`]). Then the group must be restarted.
+    /// Runs until it is stopped, or until evaluation cannot continue ([`EvaluationError`]). Then
+    /// the group must be restarted.
     pub(crate) async fn run(mut self, mut scheduler: Box<Scheduler>) {
         let mut leadership: Option<Leadership> = None;
         while let Some(message) = self.next_message().await {
-            // Yield once, so that other ready tasks run and sockets are polled: this way, commands that arrive together are also evaluated
-            // together.
+            // Yield once, so that other ready tasks run and sockets are polled: this way, commands
+            // that arrive together are also evaluated together.
             tokio::task::yield_now().await;
             let mut next = Some(message);
             while let Some(message) = next {
@@ -152,7 +158,8 @@ impl Executor {
         }
     }
 
-    /// Loads the applied state to begin evaluating in a term, or to begin again after a failed proposal.
+    /// Loads the applied state to begin evaluating in a term, or to begin again after a failed
+    /// proposal.
     fn begin(&self, term: u64) -> Option<Leadership> {
         let loaded = revisions::head_for_leader(&StateView(&self.state)).and_then(|head| {
             let fence = read_fence(&self.state).map_err(Failure::internal)?;
@@ -211,7 +218,8 @@ impl Executor {
         }
     }
 
-    /// Fails all waiting commands. They had no effect, so another leader, or this one after its restart, can run them.
+    /// Fails all waiting commands. They had no effect, so another leader, or this one after its
+    /// restart, can run them.
     fn abort(&mut self, EvaluationError { failure, scheduler }: EvaluationError) {
         tracing::error!(shard = self.shard_id, %failure, "cannot lead any more");
         if let Some(mut scheduler) = scheduler {
@@ -220,7 +228,8 @@ impl Executor {
         self.close_inbox(&not_leader(self.shard_id));
     }
 
-    /// Answers the commands that have not reached the scheduler. If they were only dropped, their outcome would count as unknown.
+    /// Answers the commands that have not reached the scheduler. If they were only dropped, their
+    /// outcome would count as unknown.
     fn close_inbox(&mut self, failure: &Failure) {
         self.inbox.close();
         while let Some(message) = self.inbox.poll() {
@@ -316,12 +325,13 @@ impl Executor {
             .write(ProposalBytes::Loaded(Bytes::from(proposal.encode_to_vec())))
             .with_leader(term)
             .responder(completion);
-        // This waits only while openraft's queue is full. A stopped group drops the completion, which answers the clients and notifies this
-        // executor.
+        // This waits only while openraft's queue is full. A stopped group drops the completion,
+        // which answers the clients and notifies this executor.
         let _ = write.await;
     }
 
-    /// Returns the callback that runs once the proposal has ended. It sends the batch's replies, and then notifies the executor.
+    /// Returns the callback that runs once the proposal has ended. It sends the batch's replies,
+    /// and then notifies the executor.
     fn completion(
         &self,
         term: u64,

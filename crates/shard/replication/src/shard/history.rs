@@ -20,7 +20,8 @@ use crate::raft::state_machine::admits;
 const READ_BYTES: usize = 1 << 20;
 /// At most this many entries are compared with a cursor. The first one usually decides.
 const COMPARED_MAX: usize = 64;
-/// Replicas skip a proposal only if the one before it was rejected, so no log has this many in a row.
+/// Replicas skip a proposal only if the one before it was rejected, so no log has this many in a
+/// row.
 const SKIPPED_MAX: usize = 16;
 
 /// The applied part of a replica's log.
@@ -35,12 +36,14 @@ impl History {
         History { log, positions }
     }
 
-    /// Returns the position after the last applied entry. It has slots only if the shard has taken part in a split.
+    /// Returns the position after the last applied entry. It has slots only if the shard has taken
+    /// part in a split.
     pub(super) fn position(&self) -> LogCursor {
         self.positions.applied()
     }
 
-    /// Returns the earliest position from which the log can be read, with the slots of [`Self::position`].
+    /// Returns the earliest position from which the log can be read, with the slots of
+    /// [`Self::position`].
     pub(super) async fn first_position(&self) -> Result<LogCursor, Failure> {
         let (log, now) = (self.log.clone(), self.position());
         let Some(purged) = log.state().last_purged else {
@@ -58,7 +61,8 @@ impl History {
         let next = threads::spawn_blocking(move || log.entry_id(purged.index + 1))
             .await
             .map_err(Failure::internal)?;
-        // The fence of an earlier term says nothing about a later one. This is how the log of a shard that was split off begins.
+        // The fence of an earlier term says nothing about a later one. This is how the log of a
+        // shard that was split off begins.
         let begins_term = next
             .map_err(Failure::internal)?
             .is_some_and(|next| next.term > purged.term);
@@ -99,7 +103,8 @@ impl History {
     }
 }
 
-/// The entries that a replica applies, without reading or decoding them again. A replica has one of these at a time.
+/// The entries that a replica applies, without reading or decoding them again. A replica has one of
+/// these at a time.
 pub struct LogTail {
     history: History,
     /// The batches have the entries after this one. Earlier ones come from the log.
@@ -108,8 +113,9 @@ pub struct LogTail {
 }
 
 impl LogTail {
-    /// Waits for entries after a cursor that is known to fit the log. The segment may be empty. Returns `None` once no more entries come
-    /// this way: the reader was too slow, or the replica got a snapshot. Dropping the future loses nothing.
+    /// Waits for entries after a cursor that is known to fit the log. The segment may be empty.
+    /// Returns `None` once no more entries come this way: the reader was too slow, or the replica
+    /// got a snapshot. Dropping the future loses nothing.
     ///
     /// # Errors
     /// Like [`Shard::read_log`](crate::Shard::read_log).
@@ -143,10 +149,11 @@ impl LogTail {
     }
 }
 
-/// Whether the entries up to a cursor are those that its reader has passed. Entries that were purged cannot tell.
+/// Whether the entries up to a cursor are those that its reader has passed. Entries that were
+/// purged cannot tell.
 ///
-/// Nodes that are started from old copies of their directories use the same indexes again, and often the same terms and sequence numbers.
-/// But their changes have later times.
+/// Nodes that are started from old copies of their directories use the same indexes again, and
+/// often the same terms and sequence numbers. But their changes have later times.
 fn fits(log: &ShardLog, cursor: &LogCursor) -> Result<bool, Failure> {
     let (mut fence, mut skipped) = (cursor.fence.unwrap_or_default(), 0);
     for index in (0..=cursor.index).rev().take(COMPARED_MAX) {
@@ -281,7 +288,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let log = Arc::new(NodeLog::open(directory.path(), LogConfig::default()).unwrap()).shard(1);
         log.begin_replica(1, Box::new(drop)).unwrap();
-        // The entry's term, and the proposal's term and sequence. Entry 3 follows a rejected proposal, and entry 5 has a deposed leader's.
+        // The entry's term, and the proposal's term and sequence. Entry 3 follows a rejected
+        // proposal, and entry 5 has a deposed leader's.
         let proposals = [
             (1, 0, 0),
             (1, 1, 1),

@@ -1,9 +1,10 @@
 //! Detects that a shard's leader has become silent.
 //!
-//! openraft reports the last elected leader until another election starts. If a majority of the replicas is unreachable, none ever starts:
-//! a follower's pre-votes change nothing, and a leader without followers still reports itself. This module therefore filters openraft's
-//! reports. It stops announcing a leader that has been silent for longer than an election takes, until that leader is heard from again or
-//! another one is elected.
+//! openraft reports the last elected leader until another election starts. If a majority of the
+//! replicas is unreachable, none ever starts: a follower's pre-votes change nothing, and a leader
+//! without followers still reports itself. This module therefore filters openraft's reports. It
+//! stops announcing a leader that has been silent for longer than an election takes, until that
+//! leader is heard from again or another one is elected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -115,7 +116,8 @@ fn silence_of_quorum(
             *unacknowledged_since = None;
             acknowledged.elapsed()
         }
-        // Until now, this leader was the only voter. Its first followers have only just become voters.
+        // Until now, this leader was the only voter. Its first followers have only just become
+        // voters.
         None => unacknowledged_since
             .get_or_insert_with(Instant::now)
             .elapsed(),

@@ -15,13 +15,14 @@ pub struct LeaderView {
     pub leader: Option<Node>,
     /// Whether this replica leads.
     pub is_here: bool,
-    /// Whether there has been no leader for longer than an election takes, for example because a majority of the replicas is unreachable.
-    /// In that case, it is pointless to wait for a leader.
+    /// Whether there has been no leader for longer than an election takes, for example because a
+    /// majority of the replicas is unreachable. In that case, it is pointless to wait for a leader.
     pub is_overdue: bool,
 }
 
 impl LeaderView {
-    /// Returns the error that redirects a caller: NOT_LEADER with the leader's address, or NO_LEADER.
+    /// Returns the error that redirects a caller: NOT_LEADER with the leader's address, or
+    /// NO_LEADER.
     pub fn redirect(&self, shard_id: u32, address_of: impl FnOnce(&Node) -> String) -> Failure {
         match &self.leader {
             Some(node) if !self.is_here => {

@@ -11,7 +11,8 @@ use crate::raft::group::Group;
 use crate::shard::mailbox::{Mailbox, Message};
 use crate::transport::links::Links;
 
-/// Notifies the executor when this replica starts or stops leading, and announces the shard's leader through `leader`.
+/// Notifies the executor when this replica starts or stops leading, and announces the shard's
+/// leader through `leader`.
 pub(super) async fn follow_leadership(
     replica_id: u64,
     group: Group,
@@ -26,8 +27,8 @@ pub(super) async fn follow_leadership(
     loop {
         let (now_leading, view) = {
             let metrics = server.borrow_watched();
-            // Open a follower's links in advance. If an election first had to wait for connections, it would fail, and the next one would
-            // only begin after another timeout.
+            // Open a follower's links in advance. If an election first had to wait for connections,
+            // it would fail, and the next one would only begin after another timeout.
             let own = links.peers().own().node_id;
             for (_, node) in metrics
                 .membership_config
@@ -40,7 +41,8 @@ pub(super) async fn follow_leadership(
             let term = metrics.vote.leader_id().term;
             let leads =
                 metrics.state == ServerState::Leader && metrics.current_leader == Some(replica_id);
-            // If the leader is an earlier replica on this node, whose data was lost, it no longer leads.
+            // If the leader is an earlier replica on this node, whose data was lost, it no longer
+            // leads.
             let leader = metrics
                 .current_leader
                 .and_then(|id| {
@@ -67,8 +69,8 @@ pub(super) async fn follow_leadership(
             }
             (leading, told) = (now_leading, false);
         }
-        // A new leader may evaluate only once it has applied everything up to the first entry of its term. Otherwise it could miss effects
-        // that earlier leaders acknowledged.
+        // A new leader may evaluate only once it has applied everything up to the first entry of
+        // its term. Otherwise it could miss effects that earlier leaders acknowledged.
         if let Some(term) = leading
             && !told
             && data
@@ -105,7 +107,8 @@ pub(super) async fn follow_leadership(
     }
 }
 
-/// Keeps the other nodes informed about whether this node leads the shard, until the group has stopped.
+/// Keeps the other nodes informed about whether this node leads the shard, until the group has
+/// stopped.
 pub(super) async fn publish(
     shard_id: u32,
     mut leader: watch::Receiver<LeaderView>,

@@ -39,7 +39,8 @@ impl Lifecycle {
         }
     }
 
-    /// Waits until the group or its executor ends. Returns the reason, or `None` if it was stopped on purpose.
+    /// Waits until the group or its executor ends. Returns the reason, or `None` if it was stopped
+    /// on purpose.
     pub(super) async fn failed(&self) -> Option<String> {
         let mut server = self.group.server_metrics();
         // The channel closes when openraft's core ends, even if the core panics.

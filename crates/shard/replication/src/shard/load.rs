@@ -21,7 +21,8 @@ impl Load {
         }
     }
 
-    /// Returns the times for the other slots and for the `upper` ones, since the last call with the same slots.
+    /// Returns the times for the other slots and for the `upper` ones, since the last call with the
+    /// same slots.
     pub fn take(&self, upper: SlotRange) -> [Duration; 2] {
         let before = self.0.lock().replace((upper, Default::default()));
         before

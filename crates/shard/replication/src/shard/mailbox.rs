@@ -20,10 +20,12 @@ use crate::shard::transactions::run::Run;
 
 /// How long the client of a refused command should wait.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Until one part in this many of the mailbox is full, commands are not counted by user. That saves a lock and a table in the usual case.
+/// Until one part in this many of the mailbox is full, commands are not counted by user. That saves
+/// a lock and a table in the usual case.
 const UNSHARED_FRACTION: usize = 16;
 
-/// The outcome of a command. It is sent once a quorum has fsynced the effects and this replica has applied them.
+/// The outcome of a command. It is sent once a quorum has fsynced the effects and this replica has
+/// applied them.
 pub type CommandResult = Result<Executed, Failure>;
 
 /// A command that took effect.
@@ -110,7 +112,8 @@ impl Envelope {
         )
     }
 
-    /// Returns the user for whom the command counts: that of its first key or database. Empty if it has none.
+    /// Returns the user for whom the command counts: that of its first key or database. Empty if it
+    /// has none.
     #[inline]
     pub(crate) fn user(&self) -> &[u8] {
         self.on_behalf_of
@@ -118,7 +121,8 @@ impl Envelope {
             .unwrap_or_else(|| cirrus_kv::describe(&self.command).scope().user())
     }
 
-    /// Whether this is a later step of a SQL transaction. The commands that fill its user's share may be waiting for just that.
+    /// Whether this is a later step of a SQL transaction. The commands that fill its user's share
+    /// may be waiting for just that.
     pub(crate) fn continues_sql_transaction(&self) -> bool {
         matches!(self.command.kind, Some(Kind::SqlCommit(_))) && self.acquires.is_none()
     }
@@ -132,7 +136,8 @@ impl Envelope {
 /// A message for the executor.
 pub(crate) enum Message {
     Command(Box<Envelope>),
-    /// This replica has won an election, and has applied everything up to the first entry of its term.
+    /// This replica has won an election, and has applied everything up to the first entry of its
+    /// term.
     Lead {
         term: u64,
     },
@@ -162,8 +167,9 @@ pub(crate) enum Settlement {
     Unknown,
 }
 
-/// The sending side of a mailbox. Only commands count towards its limit. Other messages need no limit, since the executor has only a few
-/// proposals in flight, and each event belongs to a command.
+/// The sending side of a mailbox. Only commands count towards its limit. Other messages need no
+/// limit, since the executor has only a few proposals in flight, and each event belongs to a
+/// command.
 #[derive(Clone)]
 pub(crate) struct Mailbox {
     sender: mpsc::UnboundedSender<Message>,
@@ -202,7 +208,8 @@ impl Mailbox {
         )
     }
 
-    /// Queues a command. Fails immediately if the mailbox is full, or the command's user has its share of it.
+    /// Queues a command. Fails immediately if the mailbox is full, or the command's user has its
+    /// share of it.
     pub(crate) fn submit(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
         let is_contended = self.limiter.in_use() >= self.capacity / UNSHARED_FRACTION;
         let tenant = if is_contended {
@@ -217,7 +224,8 @@ impl Mailbox {
         self.send(envelope, permit)
     }
 
-    /// Queues a step of a transaction that holds locks. The waiting commands may be waiting for just that, so it must not be refused.
+    /// Queues a step of a transaction that holds locks. The waiting commands may be waiting for
+    /// just that, so it must not be refused.
     pub(crate) fn submit_beyond_bound(&self, envelope: Box<Envelope>) -> Result<(), Failure> {
         self.send(envelope, self.limiter.acquire_beyond_limit())
     }

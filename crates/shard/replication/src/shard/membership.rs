@@ -1,9 +1,10 @@
 //! Changes which nodes hold a shard, and which node leads it.
 //!
-//! A replica that lost its data must not return under its old id, since it might vote again in a term in which it has already voted.
-//! Therefore every replica that begins empty gets a new id, which only this crate sees; other crates identify replicas by their node. If a
-//! node's replica lost its data, the node gets a second replica as a learner. Once the learner has caught up, a single membership change
-//! puts it in the lost replica's place.
+//! A replica that lost its data must not return under its old id, since it might vote again in a
+//! term in which it has already voted. Therefore every replica that begins empty gets a new id,
+//! which only this crate sees; other crates identify replicas by their node. If a node's replica
+//! lost its data, the node gets a second replica as a learner. Once the learner has caught up, a
+//! single membership change puts it in the lost replica's place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,8 +38,9 @@ struct Member {
 }
 
 impl Shard {
-    /// Starts a new group whose voters are the replicas on these nodes. May be called on each of the nodes, if all calls name the same
-    /// nodes in the same order. Does nothing if the group already exists.
+    /// Starts a new group whose voters are the replicas on these nodes. May be called on each of
+    /// the nodes, if all calls name the same nodes in the same order. Does nothing if the group
+    /// already exists.
     ///
     /// # Errors
     /// INTERNAL if the group failed.
@@ -57,7 +59,8 @@ impl Shard {
         }
     }
 
-    /// Starts a new replica on a node, as a learner. Does not wait until it has caught up. Only the leader can do this.
+    /// Starts a new replica on a node, as a learner. Does not wait until it has caught up. Only the
+    /// leader can do this.
     ///
     /// # Errors
     /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
@@ -72,8 +75,8 @@ impl Shard {
         self.bounded(bound, change).await
     }
 
-    /// Commits an entry without effects, and returns its index. No other entry will ever have this index, so it can serve as the unique id
-    /// of a new replica.
+    /// Commits an entry without effects, and returns its index. No other entry will ever have this
+    /// index, so it can serve as the unique id of a new replica.
     async fn commit_empty_entry(&self) -> Result<u64, Failure> {
         let (sender, committed) = oneshot::channel();
         // If the receiver is gone, nobody is waiting for the result.
@@ -98,8 +101,8 @@ impl Shard {
         }
     }
 
-    /// Makes a node's learner a voter. If the node has a voter that lost its data, the learner replaces that voter. Never replaces a
-    /// healthy voter. Only the leader can do this.
+    /// Makes a node's learner a voter. If the node has a voter that lost its data, the learner
+    /// replaces that voter. Never replaces a healthy voter. Only the leader can do this.
     ///
     /// # Errors
     /// INVALID_FIELD if the node has no suitable learner; NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
@@ -108,11 +111,12 @@ impl Shard {
         self.demote(node_id, Some(node_id), bound).await
     }
 
-    /// Makes a node's voter a learner. If there is a `successor`, its learner becomes a voter in the same change. Only the leader can do
-    /// this.
+    /// Makes a node's voter a learner. If there is a `successor`, its learner becomes a voter in
+    /// the same change. Only the leader can do this.
     ///
     /// # Errors
-    /// INVALID_FIELD if the successor has no suitable learner; NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
+    /// INVALID_FIELD if the successor has no suitable learner; NOT_LEADER, NO_LEADER,
+    /// OUTCOME_UNKNOWN.
     pub async fn demote(
         &self,
         node_id: u64,
@@ -164,8 +168,9 @@ impl Shard {
         .await
     }
 
-    /// Completes an interrupted change of voters, for example after the leader died. Until the change is complete, every decision needs a
-    /// majority of the old voters and a majority of the new ones. Only the leader can do this.
+    /// Completes an interrupted change of voters, for example after the leader died. Until the
+    /// change is complete, every decision needs a majority of the old voters and a majority of the
+    /// new ones. Only the leader can do this.
     ///
     /// # Errors
     /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
@@ -174,7 +179,8 @@ impl Shard {
             .await
     }
 
-    /// Removes learners that lost their data, and learners on nodes that already have a working voter. Only the leader can do this.
+    /// Removes learners that lost their data, and learners on nodes that already have a working
+    /// voter. Only the leader can do this.
     ///
     /// # Errors
     /// NOT_LEADER, NO_LEADER, OUTCOME_UNKNOWN.
@@ -242,7 +248,8 @@ impl Shard {
         change: impl Into<ChangeMembers<u64, Node>>,
         bound: Duration,
     ) -> Result<(), Failure> {
-        // A voter that loses its vote stays as a learner, so that it hears of the change, whichever leader completes it.
+        // A voter that loses its vote stays as a learner, so that it hears of the change, whichever
+        // leader completes it.
         let change = self.group().change_membership(change, true);
         self.bounded(bound, async {
             change.await.map_err(|error| self.change_failure(error))
@@ -294,10 +301,12 @@ impl Shard {
         }
     }
 
-    /// Transfers leadership to another voter, which must have caught up, and waits until it leads. Only the leader can do this.
+    /// Transfers leadership to another voter, which must have caught up, and waits until it leads.
+    /// Only the leader can do this.
     ///
     /// # Errors
-    /// INVALID_FIELD if the target is not another voter; NO_LEADER if it lags too far behind, or did not take over in time.
+    /// INVALID_FIELD if the target is not another voter; NO_LEADER if it lags too far behind, or
+    /// did not take over in time.
     pub async fn transfer_leader(&self, to: u64, bound: Duration) -> Result<(), Failure> {
         let report = self.report();
         if report.leader == Some(to) || !report.voters.contains(&to) {
@@ -356,8 +365,8 @@ impl Shard {
         }
     }
 
-    /// Returns the other node that says that it leads the shard, in this replica's term or a later one. If this replica still seems to
-    /// lead, the news has not reached it.
+    /// Returns the other node that says that it leads the shard, in this replica's term or a later
+    /// one. If this replica still seems to lead, the news has not reached it.
     pub fn successor(&self) -> Option<u64> {
         let (term, node) = self.links().peers().leaders().of(self.id())?;
         (term >= self.term()).then_some(node.node_id)
@@ -373,10 +382,11 @@ impl Shard {
             .map(|member| member.replica_id)
     }
 
-    /// Whether the replica `replica_id`, which a leader wants to start on this node, may replace this one. Ids grow with the log, so a
-    /// higher id means that the group no longer uses this replica: either the leader that started it was deposed before it could commit the
-    /// membership change, or a later leader removed it. A voter, or one of the shard's first replicas, is never replaced, since its
-    /// acknowledgements may have counted towards a commit.
+    /// Whether the replica `replica_id`, which a leader wants to start on this node, may replace
+    /// this one. Ids grow with the log, so a higher id means that the group no longer uses this
+    /// replica: either the leader that started it was deposed before it could commit the membership
+    /// change, or a later leader removed it. A voter, or one of the shard's first replicas, is
+    /// never replaced, since its acknowledgements may have counted towards a commit.
     pub(crate) fn gives_way_to(&self, replica_id: u64) -> bool {
         let membership = self
             .group()
@@ -392,8 +402,9 @@ impl Shard {
         own < replica_id && own >= LATER_REPLICAS_FROM && !votes
     }
 
-    /// Whether this replica is a voter, and the change that made it one is complete. Until then, the shard may still need the votes of the
-    /// replica that this one replaces. An empty replica does not count: it knows the members before it has installed their snapshot.
+    /// Whether this replica is a voter, and the change that made it one is complete. Until then,
+    /// the shard may still need the votes of the replica that this one replaces. An empty replica
+    /// does not count: it knows the members before it has installed their snapshot.
     pub fn is_established(&self) -> bool {
         let server = self.group().server_metrics();
         self.applied_next() > 0
@@ -411,7 +422,8 @@ impl Shard {
         self.report().voters.len() < 2
     }
 
-    /// Returns the voters that could take over leadership, starting with those whose logs are most complete.
+    /// Returns the voters that could take over leadership, starting with those whose logs are most
+    /// complete.
     pub fn transfer_targets(&self) -> Vec<u64> {
         let report = self.report();
         let mut targets: Vec<(u64, u64)> = report
@@ -440,7 +452,8 @@ fn voters_after(members: &[Member], leaving: u64, promoted: Option<u64>) -> BTre
         .collect()
 }
 
-/// Whether the replica is a voter in all configurations of a membership. While a membership changes, it has two.
+/// Whether the replica is a voter in all configurations of a membership. While a membership
+/// changes, it has two.
 fn votes_in_all(configurations: &[BTreeSet<u64>], replica_id: u64) -> bool {
     !configurations.is_empty()
         && configurations

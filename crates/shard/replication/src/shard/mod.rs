@@ -120,7 +120,8 @@ pub(crate) struct ShardContext {
     /// Limits the number of snapshots that are being sent to followers.
     pub(crate) transfers: Arc<Semaphore>,
     pub(crate) timer_notice: Arc<tokio::sync::Notify>,
-    /// Takes the commands that need other shards to the coordinator. Their shards' schedulers bound their number.
+    /// Takes the commands that need other shards to the coordinator. Their shards' schedulers bound
+    /// their number.
     pub(crate) handovers: mpsc::UnboundedSender<Handover>,
 }
 
@@ -322,12 +323,14 @@ impl Shard {
         &self.state
     }
 
-    /// Returns the newest state in the form that the engine reads. Each single read or scan is consistent.
+    /// Returns the newest state in the form that the engine reads. Each single read or scan is
+    /// consistent.
     pub fn view(&self) -> StateView<'_> {
         StateView(&self.state)
     }
 
-    /// Returns the shard's slots, if it has taken part in a split. They only ever shrink, so a reader checks them after it has read.
+    /// Returns the shard's slots, if it has taken part in a split. They only ever shrink, so a
+    /// reader checks them after it has read.
     ///
     /// # Errors
     /// INTERNAL if the state is unreadable.
@@ -384,8 +387,9 @@ impl Shard {
         self.mailbox.waiting()
     }
 
-    /// Returns the term in which this replica leads, and the voters that must confirm this. Returns `None` if the replica does not lead, or
-    /// has not yet applied everything up to the first entry of its term.
+    /// Returns the term in which this replica leads, and the voters that must confirm this. Returns
+    /// `None` if the replica does not lead, or has not yet applied everything up to the first entry
+    /// of its term.
     pub(crate) fn led(&self) -> Option<LedShard> {
         let term = {
             let view = self.leader.borrow();
@@ -404,14 +408,16 @@ impl Shard {
         })
     }
 
-    /// Whether this replica's newest vote is for `replica_id` in `term`. A vote counts even while it is still being saved.
+    /// Whether this replica's newest vote is for `replica_id` in `term`. A vote counts even while
+    /// it is still being saved.
     pub(crate) fn holds_to(&self, replica_id: u64, term: u64) -> bool {
         self.log
             .vote()
             .is_some_and(|vote| vote.term == term && vote.replica_id == replica_id)
     }
 
-    /// Whether this replica runs, accepts that leader, and has applied a log that ends where the leader's does.
+    /// Whether this replica runs, accepts that leader, and has applied a log that ends where the
+    /// leader's does.
     pub(crate) fn rests_at(&self, claim: &Leadership) -> bool {
         self.takes_part()
             && self.holds_to(claim.replica_id, claim.term)
@@ -420,7 +426,8 @@ impl Shard {
             })
     }
 
-    /// Returns the error that redirects a caller: NOT_LEADER with the leader's address, or NO_LEADER.
+    /// Returns the error that redirects a caller: NOT_LEADER with the leader's address, or
+    /// NO_LEADER.
     pub fn elsewhere(&self) -> Failure {
         let view = self.leader.borrow().clone();
         view.redirect(self.id, |node| {
@@ -459,7 +466,8 @@ impl Shard {
         self.applied.wait(index, deadline)
     }
 
-    /// Checks a leader's request. After a contradiction, the replica takes no further part in its group.
+    /// Checks a leader's request. After a contradiction, the replica takes no further part in its
+    /// group.
     pub(crate) fn check_history(&self, request: &AppendRequest) -> Result<(), String> {
         let Some(committed) = self.log.committed() else {
             return Ok(());
@@ -474,12 +482,14 @@ impl Shard {
         !self.lifecycle.is_stopping() && !self.divergence.is_found()
     }
 
-    /// Waits until the group or its executor ends. Returns the reason, or `None` if it was stopped on purpose.
+    /// Waits until the group or its executor ends. Returns the reason, or `None` if it was stopped
+    /// on purpose.
     pub(crate) async fn failed(&self) -> Option<String> {
         self.lifecycle.failed().await
     }
 
-    /// Stops the group, or what is left of a failed one. The simulator uses this to let one replica fall behind the others on its node.
+    /// Stops the group, or what is left of a failed one. The simulator uses this to let one replica
+    /// fall behind the others on its node.
     pub async fn stop_to_restart(&self) {
         self.lifecycle.expect_restart();
         self.stop().await;
@@ -488,7 +498,8 @@ impl Shard {
     pub(crate) async fn stop(&self) {
         self.lifecycle.stop().await;
         self.followers.end_streams();
-        // A restarted group may split the same state while reads that began on this one are still running.
+        // A restarted group may split the same state while reads that began on this one are still
+        // running.
         self.splits.forget();
     }
 }

@@ -1,24 +1,30 @@
-//! Makes reads linearizable. One round of messages to a quorum serves all waiting reads of all shards.
+//! Makes reads linearizable. One round of messages to a quorum serves all waiting reads of all
+//! shards.
 //!
-//! Source: Ongaro's dissertation, section 6.4. A leader may answer a read from its state once a quorum has confirmed, after the read
-//! arrived, that it still leads. The node asks each peer about all shards with waiting reads in a single message, and the peer answers from
-//! its newest votes without involving the groups:
+//! Source: Ongaro's dissertation, section 6.4. A leader may answer a read from its state once a
+//! quorum has confirmed, after the read arrived, that it still leads. The node asks each peer about
+//! all shards with waiting reads in a single message, and the peer answers from its newest votes
+//! without involving the groups:
 //!
 //! ```text
 //! reads of shards 1, 4, 7 ─► [1 in term 3, 4 in term 9, 7 in term 3] ─► each peer ─► [1, 4, 7] ─► reads go on
 //! ```
 //!
-//! Why votes are sufficient: a later leader needs votes from a quorum, which shares a member with the quorum that answered. That member
-//! voted for the later leader only after it had confirmed this one: it stops confirming as soon as it begins to save another vote, before
-//! any other node learns of that vote. Every later leader was therefore elected, and acknowledged its first write, after the read arrived.
+//! Why votes are sufficient: a later leader needs votes from a quorum, which shares a member with
+//! the quorum that answered. That member voted for the later leader only after it had confirmed
+//! this one: it stops confirming as soon as it begins to save another vote, before any other node
+//! learns of that vote. Every later leader was therefore elected, and acknowledged its first write,
+//! after the read arrived.
 //!
-//! Why the state is new enough: a leader accepts reads only once it has applied everything up to the first entry of its term, which
-//! includes everything that earlier leaders acknowledged. Its own writes are acknowledged after they are applied. But a
-//! follower may apply an entry first, and show it to a watcher. So a read also waits for the highest commit index that the leader had sent
+//! Why the state is new enough: a leader accepts reads only once it has applied everything up to
+//! the first entry of its term, which includes everything that earlier leaders acknowledged. Its
+//! own writes are acknowledged after they are applied. But a follower may apply an entry first, and
+//! show it to a watcher. So a read also waits for the highest commit index that the leader had sent
 //! when the read arrived (`Shard::read_barrier`).
 //!
-//! A read that arrives during a round waits for the next one, since a round only covers reads that arrived before it. This file has the
-//! waiting reads, and `replication/read_rounds.rs` runs the rounds.
+//! A read that arrives during a round waits for the next one, since a round only covers reads that
+//! arrived before it. This file has the waiting reads, and `replication/read_rounds.rs` runs the
+//! rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,7 +57,8 @@ pub(crate) struct LedShard {
 }
 
 impl LedShard {
-    /// Returns the sets of voters: usually one, but two while the membership changes. A read needs a quorum of each set.
+    /// Returns the sets of voters: usually one, but two while the membership changes. A read needs
+    /// a quorum of each set.
     pub(crate) fn voters(&self) -> &[BTreeSet<u64>] {
         self.members.membership().get_joint_config()
     }

@@ -24,8 +24,9 @@ const SPLIT_POLL: Duration = Duration::from_millis(2);
 pub(super) type CachedHead = Mutex<Option<(Option<LogId>, ShardHead)>>;
 
 impl Shard {
-    /// Returns the state's head; `None` if reading it would need the disk, or fails. The head is cached until the state applies another
-    /// entry, since each read would otherwise need a second lookup in RocksDB.
+    /// Returns the state's head; `None` if reading it would need the disk, or fails. The head is
+    /// cached until the state applies another entry, since each read would otherwise need a second
+    /// lookup in RocksDB.
     pub fn head_in_memory(&self) -> Option<ShardHead> {
         // The log id is read first, so that the head is at least as new.
         let applied = self.state.applied_log_id();
@@ -65,8 +66,8 @@ impl Shard {
         }
     }
 
-    /// Returns once the leader's lease covers reads. This is cheaper than [`Shard::read_barrier`], but relies on clocks that run at the
-    /// same rate.
+    /// Returns once the leader's lease covers reads. This is cheaper than [`Shard::read_barrier`],
+    /// but relies on clocks that run at the same rate.
     ///
     /// # Errors
     /// Like [`Shard::read_barrier`].
@@ -99,14 +100,15 @@ impl Shard {
             .is_held(self.replica_id, members.membership().get_joint_config())
     }
 
-    /// Stores the shard's clock, so that later leaders agree about which values have expired. This replica must lead.
+    /// Stores the shard's clock, so that later leaders agree about which values have expired. This
+    /// replica must lead.
     ///
     /// # Errors
     /// Like [`Shard::execute`], but never OUTCOME_UNKNOWN, since the caller only reads.
     pub fn store_clock(&self, deadline: Instant) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
-            // A sweep removes expired values, and every change to the state also stores the clock. If many reads wait at the same time,
-            // their commands share one log entry.
+            // A sweep removes expired values, and every change to the state also stores the clock.
+            // If many reads wait at the same time, their commands share one log entry.
             let sweep = Command::own(Kind::SweepExpired(SweepExpired { limit: 1 }));
             match self.execute(sweep, deadline).await {
                 Ok(_) => Ok(()),
@@ -116,12 +118,14 @@ impl Shard {
         })
     }
 
-    /// Returns the position after the last applied entry. It has slots only if the shard has taken part in a split.
+    /// Returns the position after the last applied entry. It has slots only if the shard has taken
+    /// part in a split.
     pub fn position(&self) -> LogCursor {
         self.history.position()
     }
 
-    /// Returns the earliest position from which the log can be read, with the slots of [`Shard::position`].
+    /// Returns the earliest position from which the log can be read, with the slots of
+    /// [`Shard::position`].
     ///
     /// # Errors
     /// INTERNAL if the log is unreadable.
@@ -142,12 +146,14 @@ impl Shard {
         self.history.tail()
     }
 
-    /// Returns the hash of this replica's state after the entry at `index`. Reads the whole state on a blocking thread, at a rate of at
-    /// most `bytes_per_second` of keys and values. Dropping the future stops the hashing. If the replica is already past `index`, or a
-    /// snapshot installs a later state, the hash belongs to a later entry, which the result names.
+    /// Returns the hash of this replica's state after the entry at `index`. Reads the whole state
+    /// on a blocking thread, at a rate of at most `bytes_per_second` of keys and values. Dropping
+    /// the future stops the hashing. If the replica is already past `index`, or a snapshot installs
+    /// a later state, the hash belongs to a later entry, which the result names.
     ///
     /// # Errors
-    /// DEADLINE_EXCEEDED if the entry is not applied within `wait`; INTERNAL if the state is unreadable.
+    /// DEADLINE_EXCEEDED if the entry is not applied within `wait`; INTERNAL if the state is
+    /// unreadable.
     pub async fn hash_state(
         &self,
         index: u64,
@@ -158,7 +164,8 @@ impl Shard {
         hash_paused(self.state.clone(), pause, bytes_per_second).await
     }
 
-    /// Waits until the entry at `index` is applied, and pauses the state machine there. Returns `None` if it has gone on already.
+    /// Waits until the entry at `index` is applied, and pauses the state machine there. Returns
+    /// `None` if it has gone on already.
     pub(crate) async fn pause_after(
         &self,
         index: u64,
@@ -175,7 +182,8 @@ impl Shard {
         deadline: Instant,
         barrier: impl Future<Output = Result<(), Failure>>,
     ) -> Result<(), Failure> {
-        // A read that arrives before a split is proposed needs no wait, since it can be ordered before the split.
+        // A read that arrives before a split is proposed needs no wait, since it can be ordered
+        // before the split.
         while self.is_splitting() && self.leads() {
             if Instant::now() >= deadline {
                 let text = format!(
@@ -202,8 +210,9 @@ impl Shard {
         }
     }
 
-    /// Whether this leader has proposed a split, and has not applied it. The followers may be faster, and the new shard may already accept
-    /// writes on their nodes. A read here would miss these writes.
+    /// Whether this leader has proposed a split, and has not applied it. The followers may be
+    /// faster, and the new shard may already accept writes on their nodes. A read here would miss
+    /// these writes.
     fn is_splitting(&self) -> bool {
         self.splits
             .proposed_in()

@@ -25,14 +25,15 @@ pub struct ShardReport {
     pub voters: BTreeSet<u64>,
     /// Nodes whose replica may not vote.
     pub learners: BTreeSet<u64>,
-    /// Nodes with a replica that lost its data but still counts as a voter. While its replacement catches up, the node is also listed as a
-    /// learner.
+    /// Nodes with a replica that lost its data but still counts as a voter. While its replacement
+    /// catches up, the node is also listed as a learner.
     pub lost_voters: BTreeSet<u64>,
     /// Whether any learner has lost its data, or is on a node that also has a voter.
     pub has_idle_learners: bool,
     /// Whether a change of voters is running, or was interrupted.
     pub is_changing: bool,
-    /// The index of the entry that last changed the members. The change is only certain once this entry is applied.
+    /// The index of the entry that last changed the members. The change is only certain once this
+    /// entry is applied.
     pub membership_index: u64,
     /// The nodes of voters and learners.
     pub nodes: BTreeMap<u64, Node>,
@@ -53,7 +54,8 @@ impl ShardReport {
 }
 
 impl Shard {
-    /// Whether a replica may be on a node. One that this replica does not know may have been added by entries that it still lacks.
+    /// Whether a replica may be on a node. One that this replica does not know may have been added
+    /// by entries that it still lacks.
     pub(crate) fn may_be_on(&self, replica_id: u64, node_id: u64) -> bool {
         let members = self
             .group
@@ -142,7 +144,8 @@ impl Shard {
             } else if is_lost(replica_id, node) || report.matched.contains_key(&node_id) {
                 report.has_idle_learners = true;
             } else if report.nodes.contains_key(&node_id) {
-                // The group has two replicas on that node. The node runs only one of them, but this leader does not yet know which one.
+                // The group has two replicas on that node. The node runs only one of them, but this
+                // leader does not yet know which one.
             } else {
                 if votes {
                     &mut report.voters

@@ -13,11 +13,13 @@ use crate::shard::evaluator::Evaluator;
 #[derive(Default)]
 pub(crate) struct Sealed {
     pub(crate) effects: Vec<Effect>,
-    /// Whose data they change, for names that have had several holders. Keys and deletions are not sealed, so they do not show that.
+    /// Whose data they change, for names that have had several holders. Keys and deletions are not
+    /// sealed, so they do not show that.
     pub(crate) generations: Vec<UserGeneration>,
 }
 
-/// Seals the effects. Fails with NOT_READY if one of them needs the keys, and there is no `sealer` yet.
+/// Seals the effects. Fails with NOT_READY if one of them needs the keys, and there is no `sealer`
+/// yet.
 pub(crate) fn seal(
     sealer: Option<&dyn Sealer>,
     evaluator: &dyn Evaluator,

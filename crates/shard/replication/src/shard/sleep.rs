@@ -1,4 +1,5 @@
-//! Lets idle groups sleep: their timers stop, and one shared heartbeat to each node replaces all their own heartbeats.
+//! Lets idle groups sleep: their timers stop, and one shared heartbeat to each node replaces all
+//! their own heartbeats.
 //!
 //! | the leader is | when | it sends |
 //! | --- | --- | --- |
@@ -6,12 +7,13 @@
 //! | idle | after [`Timing::idle_heartbeats`] without one | both kinds |
 //! | asleep | while all replicas confirm the shared heartbeat | only the shared heartbeat |
 //!
-//! A follower that confirms a shared heartbeat stops its timer for one election timeout. If these heartbeats end, the timer runs again, and
-//! finds either the heartbeats of a leader that has woken, or that an election is due. A write to a sleeping group first waits for one
-//! round trip, since openraft only accepts writes from a leader that has recently heard from a quorum.
+//! A follower that confirms a shared heartbeat stops its timer for one election timeout. If these
+//! heartbeats end, the timer runs again, and finds either the heartbeats of a leader that has
+//! woken, or that an election is due. A write to a sleeping group first waits for one round trip,
+//! since openraft only accepts writes from a leader that has recently heard from a quorum.
 //!
-//! This file owns openraft's switches for heartbeats and elections. So it also knows whether the replica has resigned, which keeps its
-//! elections off when it wakes.
+//! This file owns openraft's switches for heartbeats and elections. So it also knows whether the
+//! replica has resigned, which keeps its elections off when it wakes.
 //!
 //! Sleep only decides when elections begin. Neither commits nor reads rely on a shared heartbeat.
 
@@ -46,7 +48,8 @@ struct State {
     is_asleep: bool,
     /// Whether the replica has slept since the last write.
     has_slept: bool,
-    /// When a shared heartbeat last showed that the leader is in touch: with this follower or, on the leader, with all followers.
+    /// When a shared heartbeat last showed that the leader is in touch: with this follower or, on
+    /// the leader, with all followers.
     contact: Option<Instant>,
     /// The last term in which this replica began to hand over its leadership.
     handed_over_in: Option<u64>,
@@ -109,8 +112,9 @@ impl Sleep {
 
     /// Lets a follower vote again, since its leader's process has ended.
     ///
-    /// Its timer stays off until the term changes or the sleep runs out. The elections of all sleeping followers are long overdue, so
-    /// they would begin at the same moment, and split the votes. `failover` gives them turns instead.
+    /// Its timer stays off until the term changes or the sleep runs out. The elections of all
+    /// sleeping followers are long overdue, so they would begin at the same moment, and split the
+    /// votes. `failover` gives them turns instead.
     pub(crate) fn forget_leader(&self) {
         self.state.lock().contact = None;
     }
@@ -133,7 +137,8 @@ impl Sleep {
         self.set_asleep(&mut state, false);
     }
 
-    /// Prepares a leader for a write. If the quorum does not answer, openraft will refuse the write.
+    /// Prepares a leader for a write. If the quorum does not answer, openraft will refuse the
+    /// write.
     pub(crate) async fn wake(&self) {
         self.stay_awake();
         if self.state.lock().has_slept {
@@ -150,7 +155,8 @@ impl Sleep {
         }
     }
 
-    /// Ends the shared heartbeats for the rest of the term. If the hand-over fails, the replicas must time out, and elect anew.
+    /// Ends the shared heartbeats for the rest of the term. If the hand-over fails, the replicas
+    /// must time out, and elect anew.
     pub(crate) fn hand_over(&self, term: u64) {
         self.state.lock().handed_over_in = Some(term);
     }

@@ -15,8 +15,8 @@ use crate::shard::mailbox::CommandResult;
 /// What a command's sender and the executor know of each other before the reply.
 #[derive(Default)]
 pub(crate) struct Ticket {
-    /// Set by the side that claims the command first. The executor claims a command to evaluate it. The sender claims it to give up, which
-    /// guarantees that the command will have no effect.
+    /// Set by the side that claims the command first. The executor claims a command to evaluate it.
+    /// The sender claims it to give up, which guarantees that the command will have no effect.
     is_claimed: AtomicBool,
     /// Set once the command waits for something other than the executor, such as a lock.
     is_blocked: AtomicBool,
@@ -29,7 +29,8 @@ impl Ticket {
         !self.is_claimed.swap(true, Ordering::AcqRel)
     }
 
-    /// Releases the executor's claim, because the command will be evaluated later. Until then, its sender may give up.
+    /// Releases the executor's claim, because the command will be evaluated later. Until then, its
+    /// sender may give up.
     pub(crate) fn unclaim(&self) {
         self.is_claimed.store(false, Ordering::Release);
     }
@@ -61,7 +62,8 @@ impl Submitted {
         self.outcome_holding(())
     }
 
-    /// Like [`Self::outcome`]. Drops `permit` as soon as the command waits for a lock, so that it holds no place that others need.
+    /// Like [`Self::outcome`]. Drops `permit` as soon as the command waits for a lock, so that it
+    /// holds no place that others need.
     ///
     /// # Errors
     /// Like [`Shard::execute`](super::Shard::execute).

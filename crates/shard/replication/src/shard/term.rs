@@ -19,10 +19,12 @@ pub(crate) struct Leadership {
     pub(crate) in_flight: usize,
     /// The sequence number of the last proposal that splits the shard.
     pub(crate) split_sequence: Option<u64>,
-    /// Whether a proposal has failed to take effect. If so, no command is evaluated until all other proposals in flight have ended.
+    /// Whether a proposal has failed to take effect. If so, no command is evaluated until all other
+    /// proposals in flight have ended.
     pub(crate) broken: bool,
-    /// The key ring with which the effects in flight were sealed. The overlay has them unsealed, so it must be empty before another key
-    /// ring is used: otherwise a command could read an erased user's value there, and store it under the new key.
+    /// The key ring with which the effects in flight were sealed. The overlay has them unsealed, so
+    /// it must be empty before another key ring is used: otherwise a command could read an erased
+    /// user's value there, and store it under the new key.
     pub(crate) sealer: Option<Arc<dyn Sealer>>,
 }
 

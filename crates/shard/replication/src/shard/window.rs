@@ -1,8 +1,9 @@
 //! Decides how many proposals a leader has in flight.
 //!
-//! Between near nodes, two are enough: while they are in flight, commands gather, so batches grow with the load. The second one leaves
-//! only once it is as large as the first, since an entry costs the replicas as much as several commands. Between distant nodes, a
-//! command would then wait up to a whole round trip before it is even proposed. There, further proposals leave at even intervals.
+//! Between near nodes, two are enough: while they are in flight, commands gather, so batches grow
+//! with the load. The second one leaves only once it is as large as the first, since an entry costs
+//! the replicas as much as several commands. Between distant nodes, a command would then wait up to
+//! a whole round trip before it is even proposed. There, further proposals leave at even intervals.
 //!
 //! ```text
 //!   2 in flight     ├─────── round trip ───────┼─────── round trip ───────┤
@@ -25,9 +26,11 @@ pub(crate) const IN_FLIGHT_MIN: usize = 2;
 const FURTHER_MAX: u32 = 24;
 /// No further proposal leaves while the effects in flight have this many bytes.
 const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
-/// Each proposal has a cost of its own on all replicas, so further ones leave at least this far apart.
+/// Each proposal has a cost of its own on all replicas, so further ones leave at least this far
+/// apart.
 const INTERVAL_MIN: Duration = Duration::from_millis(2);
-/// A shorter round trip may be nothing but the time for which a ping waits on a busy node. Further proposals would make that worse.
+/// A shorter round trip may be nothing but the time for which a ping waits on a busy node. Further
+/// proposals would make that worse.
 const DISTANT_FROM: Duration = Duration::from_millis(5);
 const MEASURE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -66,7 +69,8 @@ impl Window {
         (self.last_proposed, self.last_commands) = (Instant::now(), commands);
     }
 
-    /// `bytes` is the size of the effects in flight, and `waiting` the number of commands that could be proposed.
+    /// `bytes` is the size of the effects in flight, and `waiting` the number of commands that
+    /// could be proposed.
     pub(crate) fn departure(
         &mut self,
         in_flight: usize,

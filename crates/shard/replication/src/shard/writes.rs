@@ -15,7 +15,8 @@ use super::mailbox::{CommandResult, Envelope, Executed, PipelineId};
 use super::scheduler::LocalLock;
 use super::{Shard, Submitted};
 
-/// How long clients should wait before they retry. This is long, since somebody has to free some disk space first.
+/// How long clients should wait before they retry. This is long, since somebody has to free some
+/// disk space first.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// How a command that takes a lock has ended, unless it has failed.
@@ -27,11 +28,12 @@ pub enum LockOutcome {
 }
 
 impl Shard {
-    /// Queues a command without waiting. The commands of one `pipeline` take effect in the order in which they were queued.
+    /// Queues a command without waiting. The commands of one `pipeline` take effect in the order in
+    /// which they were queued.
     ///
     /// # Errors
-    /// NOT_LEADER or NO_LEADER if this replica does not lead, MAILBOX_FULL if too many commands wait, DISK_FULL if there is no space for
-    /// more data.
+    /// NOT_LEADER or NO_LEADER if this replica does not lead, MAILBOX_FULL if too many commands
+    /// wait, DISK_FULL if there is no space for more data.
     pub fn submit(
         &self,
         command: impl Into<Arc<Command>>,
@@ -47,8 +49,8 @@ impl Shard {
     /// Runs a command on this replica, which must lead, and waits until its effects are applied.
     ///
     /// # Errors
-    /// Those of [`Shard::submit`] and of the command; DEADLINE_EXCEEDED if it was never evaluated, OUTCOME_UNKNOWN if it may have been
-    /// committed.
+    /// Those of [`Shard::submit`] and of the command; DEADLINE_EXCEEDED if it was never evaluated,
+    /// OUTCOME_UNKNOWN if it may have been committed.
     pub async fn execute(
         &self,
         command: impl Into<Arc<Command>>,
@@ -57,7 +59,8 @@ impl Shard {
         self.execute_holding(command.into(), deadline, ()).await
     }
 
-    /// Like [`Shard::execute`], with the same errors. Drops `permit` as soon as the command waits for a lock.
+    /// Like [`Shard::execute`], with the same errors. Drops `permit` as soon as the command waits
+    /// for a lock.
     pub async fn execute_holding<P>(
         &self,
         command: Arc<Command>,
@@ -71,7 +74,8 @@ impl Shard {
         result.map_err(|failure| self.name_leader(failure))
     }
 
-    /// Like [`Shard::execute`], with the same errors, for a command that does not name its user. It takes turns with that user's others.
+    /// Like [`Shard::execute`], with the same errors, for a command that does not name its user. It
+    /// takes turns with that user's others.
     pub async fn execute_on_behalf_of(
         &self,
         user: &[u8],
@@ -87,7 +91,8 @@ impl Shard {
             .map_err(|failure| self.name_leader(failure))
     }
 
-    /// Like [`Shard::execute`], with the same errors. The command waits for its turn at the local lock with this key, and takes it.
+    /// Like [`Shard::execute`], with the same errors. The command waits for its turn at the local
+    /// lock with this key, and takes it.
     pub async fn execute_locking(
         &self,
         command: Command,
@@ -129,7 +134,8 @@ impl Shard {
                 Kind::Release(Release { clock_ms, .. })
                 | Kind::ForgetCommit(ForgetCommit { clock_ms, .. }),
             ) => {
-                // A batch has one time, so the clock must move before the command can become part of one.
+                // A batch has one time, so the clock must move before the command can become part
+                // of one.
                 self.clock.catch_up(clock_ms);
                 self.mailbox.submit_beyond_bound(envelope)
             }
@@ -143,7 +149,8 @@ impl Shard {
         })
     }
 
-    /// Refuses a command with DISK_FULL if this leader or a majority of the voters has no space for the data.
+    /// Refuses a command with DISK_FULL if this leader or a majority of the voters has no space for
+    /// the data.
     fn check_space(&self, command: &Command) -> Result<(), Failure> {
         let peers = self.links().peers();
         let (space, own_id) = (peers.space(), peers.own().node_id);
@@ -165,7 +172,8 @@ impl Shard {
         Err(Failure::new(Reason::DiskFull, text).retry_after(RETRY_DELAY))
     }
 
-    /// Whether the shard has already stored a reply to this request. If so, the client must get that reply again.
+    /// Whether the shard has already stored a reply to this request. If so, the client must get
+    /// that reply again.
     fn has_reply(&self, command: &Command) -> bool {
         let view = self.view();
         let Ok(head) = ShardHead::load(&view) else {

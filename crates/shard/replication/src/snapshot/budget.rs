@@ -6,7 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How far transfers may get ahead of their budget. Without this, the granularity of timers would limit the rate.
+/// How far transfers may get ahead of their budget. Without this, the granularity of timers would
+/// limit the rate.
 const BURST: Duration = Duration::from_millis(50);
 
 /// The budget that all transfers of a node share.

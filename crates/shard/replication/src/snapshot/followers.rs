@@ -1,4 +1,5 @@
-//! Sends snapshots to followers that lag behind their leader. A follower that is still too slow has to start over with a newer snapshot.
+//! Sends snapshots to followers that lag behind their leader. A follower that is still too slow has
+//! to start over with a newer snapshot.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,17 +20,17 @@ use crate::snapshot::transfer;
 use crate::transport::link::{Call, Target};
 use crate::transport::links::Links;
 
-/// Maximum number of snapshots that a node sends at the same time, for all shards together. The limit is low, since each transfer keeps
-/// files on disk that the shard itself no longer needs.
+/// Maximum number of snapshots that a node sends at the same time, for all shards together. The
+/// limit is low, since each transfer keeps files on disk that the shard itself no longer needs.
 pub(crate) const TRANSFERS_MAX: usize = 2;
-/// How long the log keeps the entries after a snapshot once the snapshot's transfer has ended or failed. During this time, openraft updates
-/// the follower's position or tries again.
+/// How long the log keeps the entries after a snapshot once the snapshot's transfer has ended or
+/// failed. During this time, openraft updates the follower's position or tries again.
 const GRACE: Duration = Duration::from_secs(10);
 /// How long to wait before each attempt to send a snapshot to a node whose disk is nearly full.
 const LOW_DISK_DELAY: Duration = Duration::from_secs(5);
 
-/// Keeps track of the streams and snapshots through which a shard's leader updates its followers, and of the commits that it has
-/// announced to them. Linearizable reads depend on the latter.
+/// Keeps track of the streams and snapshots through which a shard's leader updates its followers,
+/// and of the commits that it has announced to them. Linearizable reads depend on the latter.
 pub(crate) struct Followers {
     shard_id: u32,
     log: ShardLog,
@@ -47,8 +48,8 @@ struct Follower {
 }
 
 impl Follower {
-    /// openraft waits for all answers on a stream that it no longer needs, and keeps the shard's files open meanwhile. A follower
-    /// whose disk hangs would never send them.
+    /// openraft waits for all answers on a stream that it no longer needs, and keeps the shard's
+    /// files open meanwhile. A follower whose disk hangs would never send them.
     fn end_stream(&self) {
         if let Some(entries) = self.entries.upgrade() {
             entries.forget();
@@ -93,7 +94,8 @@ impl Followers {
         }
     }
 
-    /// Returns the highest commit index that this replica has sent. A follower may have applied that entry before this replica has.
+    /// Returns the highest commit index that this replica has sent. A follower may have applied
+    /// that entry before this replica has.
     pub(crate) fn announced_commit_index(&self) -> u64 {
         self.announced_commit_index.load(Ordering::Acquire)
     }
@@ -114,15 +116,16 @@ impl Followers {
             .for_each(Follower::end_stream);
     }
 
-    /// Returns the index of the last entry in the snapshot that a follower is receiving or has just received.
+    /// Returns the index of the last entry in the snapshot that a follower is receiving or has just
+    /// received.
     pub(crate) fn snapshot_sent_to(&self, follower: u64) -> Option<u64> {
         let followers = self.followers.lock();
         let snapshot = followers.get(&follower)?.snapshot.as_ref()?;
         snapshot.is_needed().then_some(snapshot.last_index)
     }
 
-    /// Cancels everything that is being sent to a follower whose next entries are about to be purged. openraft then starts over with a
-    /// snapshot.
+    /// Cancels everything that is being sent to a follower whose next entries are about to be
+    /// purged. openraft then starts over with a snapshot.
     pub(crate) fn leave_behind(&self, follower: u64) {
         let Some(left) = self.followers.lock().remove(&follower) else {
             return;
@@ -139,8 +142,9 @@ impl Followers {
         }
     }
 
-    /// Sends a snapshot to a follower. If too many transfers are already running, first waits until one of them has ended. Until the
-    /// transfer has ended, the log keeps the entries after the snapshot. Returns the follower's vote.
+    /// Sends a snapshot to a follower. If too many transfers are already running, first waits until
+    /// one of them has ended. Until the transfer has ended, the log keeps the entries after the
+    /// snapshot. Returns the follower's vote.
     pub(crate) async fn send_snapshot(
         &self,
         target: Target,
@@ -169,7 +173,8 @@ impl Followers {
             )));
         }
         let transfer = async {
-            // The node will probably refuse the snapshot. Do not try too often, since each attempt flushes the shard's state on this node.
+            // The node will probably refuse the snapshot. Do not try too often, since each attempt
+            // flushes the shard's state on this node.
             if links.peers().space().is_peer_low(node.node_id) {
                 tokio::time::sleep(LOW_DISK_DELAY).await;
             }

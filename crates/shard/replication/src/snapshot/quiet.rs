@@ -1,5 +1,5 @@
-//! Finds the shards that are hardly written. Flushes and purges follow the amount of writes, so these shards would keep their logs and
-//! their deleted data for good.
+//! Finds the shards that are hardly written. Flushes and purges follow the amount of writes, so
+//! these shards would keep their logs and their deleted data for good.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -11,7 +11,8 @@ use tokio::time::Instant;
 
 use super::retention::Sizes;
 
-/// A shard is quiet if its entries in one period have less than this many bytes. Its own upkeep stays far below.
+/// A shard is quiet if its entries in one period have less than this many bytes. Its own upkeep
+/// stays far below.
 const QUIET_BYTES_MAX: u64 = 256 << 10;
 /// Flushing deletions is not worth new files in a state that is smaller than this.
 const STATE_BYTES_MIN: u64 = 1 << 20;
@@ -36,7 +37,8 @@ impl Quiet {
     }
 }
 
-/// Frees the space of deleted values in the states of quiet shards, one after the other, until the channel is closed.
+/// Frees the space of deleted values in the states of quiet shards, one after the other, until the
+/// channel is closed.
 pub(crate) async fn reclaim_space(mut quiet: mpsc::Receiver<Weak<ShardState>>) {
     while let Some(state) = quiet.recv().await {
         while let Some(state) = state.upgrade().filter(|_| !quiet.is_closed()) {
@@ -81,7 +83,8 @@ impl Activity {
         last_index: u64,
         log: &impl Sizes,
     ) -> bool {
-        // A period begins anew as soon as it has too many writes. At its end, that could take twice as long.
+        // A period begins anew as soon as it has too many writes. At its end, that could take twice
+        // as long.
         let is_busy =
             last_index != self.after_index && log.bytes_after(self.after_index) >= QUIET_BYTES_MAX;
         if !is_busy && (period.is_zero() || self.began.elapsed() < period) {

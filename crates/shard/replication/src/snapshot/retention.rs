@@ -5,7 +5,8 @@
 //!     ├────────────┼───── keep ─────────────┼──── up to snapshot_* ──┤
 //!                  └ earlier if a reachable follower needs older entries, but at most catch_up_bytes are kept
 //! ```
-//! The decision is a pure function of these positions and sizes. `replication/trimming.rs` collects them, and carries out the plan.
+//! The decision is a pure function of these positions and sizes. `replication/trimming.rs` collects
+//! them, and carries out the plan.
 
 use cirrus_storage::ShardLog;
 
@@ -14,10 +15,12 @@ use crate::timing::Timing;
 /// Limits on one shard's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Bounds {
-    /// The next snapshot is due after this many applied entries or this many bytes of applied entries, whichever comes first.
+    /// The next snapshot is due after this many applied entries or this many bytes of applied
+    /// entries, whichever comes first.
     snapshot_entries: u64,
     snapshot_bytes: u64,
-    /// Maximum number and total size of the entries that are kept although a snapshot covers them, unless a follower needs more.
+    /// Maximum number and total size of the entries that are kept although a snapshot covers them,
+    /// unless a follower needs more.
     keep_entries: u64,
     keep_bytes: u64,
     /// Maximum total size of the entries kept for followers that are catching up, in bytes.
@@ -30,9 +33,10 @@ const NODE_BYTES_MIN: u64 = 64 << 20;
 const QUIET_BYTES_MIN: u64 = 1 << 20;
 
 impl Bounds {
-    /// Returns the limits for each shard of a node. `bytes` is the total size of the logs of all these shards, and `free` the free space on
-    /// their disk. If the logs are larger than the configured maximum, or take up more than a quarter of the space that they could have,
-    /// each shard is limited to an equal share.
+    /// Returns the limits for each shard of a node. `bytes` is the total size of the logs of all
+    /// these shards, and `free` the free space on their disk. If the logs are larger than the
+    /// configured maximum, or take up more than a quarter of the space that they could have, each
+    /// shard is limited to an equal share.
     pub(crate) fn new(timing: &Timing, bytes: u64, free: u64, shards: usize) -> Self {
         let own = Bounds {
             snapshot_entries: timing.snapshot_log_entries,
@@ -56,7 +60,8 @@ impl Bounds {
         }
     }
 
-    /// Returns the limits for a quiet shard. A follower that lacks more than a quarter of the state's size may as well get the state.
+    /// Returns the limits for a quiet shard. A follower that lacks more than a quarter of the
+    /// state's size may as well get the state.
     pub(crate) fn when_quiet(self, state_bytes: u64, has_deletions: bool) -> Self {
         let most = (state_bytes / 4).max(QUIET_BYTES_MIN);
         Bounds {
@@ -76,7 +81,8 @@ impl Bounds {
 pub(crate) trait Sizes {
     /// Returns the total size of the entries after `index`.
     fn bytes_after(&self, index: u64) -> u64;
-    /// Returns the last index to purge so that the remaining entries, up to and including `last`, take up at most `bytes`.
+    /// Returns the last index to purge so that the remaining entries, up to and including `last`,
+    /// take up at most `bytes`.
     fn index_before(&self, last: u64, bytes: u64) -> Option<u64>;
 }
 
@@ -90,16 +96,19 @@ impl Sizes for ShardLog {
     }
 }
 
-/// A replica's positions: the indexes of the last entry in its log, in its state and in its snapshot, and of the last purged entry.
+/// A replica's positions: the indexes of the last entry in its log, in its state and in its
+/// snapshot, and of the last purged entry.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogStatus {
     pub(crate) last: u64,
     pub(crate) applied: u64,
     pub(crate) snapshot: Option<u64>,
     pub(crate) purged: Option<u64>,
-    /// For a leader: the reachable followers, each with its last entry, or with the last entry of the snapshot that it is receiving.
+    /// For a leader: the reachable followers, each with its last entry, or with the last entry of
+    /// the snapshot that it is receiving.
     pub(crate) followers: Vec<(u64, u64)>,
-    /// The last entry that all archives have. Every replica keeps the later ones as if a follower needed them, since it may lead next.
+    /// The last entry that all archives have. Every replica keeps the later ones as if a follower
+    /// needed them, since it may lead next.
     pub(crate) archived: Option<u64>,
 }
 
@@ -134,7 +143,8 @@ impl Plan {
         let wanted = by_bytes
             .max(snapshot.checked_sub(bounds.keep_entries))
             .unwrap_or(0);
-        // A follower that needs entries which are already purged gets a snapshot instead, so the log need not keep any entries for it.
+        // A follower that needs entries which are already purged gets a snapshot instead, so the
+        // log need not keep any entries for it.
         let following = || {
             log_status
                 .followers

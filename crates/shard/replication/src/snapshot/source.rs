@@ -1,8 +1,10 @@
-//! Takes snapshots. A snapshot is a position up to which the state is on disk; its files are created only when a follower needs them.
+//! Takes snapshots. A snapshot is a position up to which the state is on disk; its files are
+//! created only when a follower needs them.
 //!
-//! openraft only purges the log up to a snapshot. Taking a snapshot only requires a flush: the state's own files are the snapshot, so
-//! nothing is linked or copied. A checkpoint with separate files is created only to send it to a follower. It is removed afterwards, since
-//! its hard links keep files on disk that the state has deleted.
+//! openraft only purges the log up to a snapshot. Taking a snapshot only requires a flush: the
+//! state's own files are the snapshot, so nothing is linked or copied. A checkpoint with separate
+//! files is created only to send it to a follower. It is removed afterwards, since its hard links
+//! keep files on disk that the state has deleted.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -21,8 +23,9 @@ use crate::raft::log::into_io;
 use crate::raft::splits::last_split;
 use crate::raft::types::{SnapshotMeta, TypeConfig};
 
-/// A directory with a snapshot. The directory is deleted when the last clone of this value is dropped. Work on a blocking thread must own a
-/// clone, because it continues even if nobody waits for it any more.
+/// A directory with a snapshot. The directory is deleted when the last clone of this value is
+/// dropped. Work on a blocking thread must own a clone, because it continues even if nobody waits
+/// for it any more.
 #[derive(Clone)]
 pub(crate) struct SnapshotDirectory(Arc<OwnedDirectory>);
 
@@ -58,7 +61,8 @@ impl Drop for OwnedDirectory {
                 tracing::warn!(path = %path.display(), %error, "could not remove a snapshot")
             }
         };
-        // A disk that does not respond must not hold up this thread, which may also send heartbeats.
+        // A disk that does not respond must not hold up this thread, which may also send
+        // heartbeats.
         match tokio::runtime::Handle::try_current() {
             Ok(_) => drop(threads::spawn_blocking(remove)),
             Err(_) => remove(),
@@ -104,8 +108,8 @@ impl SnapshotSource {
             .map_err(std::io::Error::other)?
     }
 
-    /// Returns the snapshot's files and their position. Received files end at the last entry of `meta`. Files that are created only now may
-    /// end at a later one.
+    /// Returns the snapshot's files and their position. Received files end at the last entry of
+    /// `meta`. Files that are created only now may end at a later one.
     pub(crate) async fn files(
         self,
         meta: SnapshotMeta,
@@ -137,8 +141,8 @@ fn meta_of(applied: Applied) -> Result<SnapshotMeta, Malformed> {
 pub(crate) struct CurrentSnapshot(Arc<Mutex<Option<SnapshotMeta>>>);
 
 impl CurrentSnapshot {
-    /// Sets the position of the latest snapshot. Keeps the current position if it is later, since a newer snapshot may have been installed
-    /// while this one was being built.
+    /// Sets the position of the latest snapshot. Keeps the current position if it is later, since a
+    /// newer snapshot may have been installed while this one was being built.
     pub(crate) fn advance(&self, meta: SnapshotMeta) {
         let mut current = self.0.lock();
         if current
@@ -166,7 +170,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(
         &mut self,
     ) -> Result<SnapshotOf<TypeConfig, SnapshotSource>, std::io::Error> {
-        // Read the position before the flush, so that the flush covers at least everything up to this position.
+        // Read the position before the flush, so that the flush covers at least everything up to
+        // this position.
         let applied = self.own.state.applied();
         let snapshot = SnapshotSource::Own(self.own.clone());
         if applied.log_id.is_none() {

@@ -1,8 +1,8 @@
-//! Sends a snapshot from one node to another, file by file, in chunks with checksums. Each transfer uses a separate connection, so that it
-//! does not delay heartbeats.
+//! Sends a snapshot from one node to another, file by file, in chunks with checksums. Each transfer
+//! uses a separate connection, so that it does not delay heartbeats.
 //!
-//! Blocking threads read, check, write and fsync the files; the runtime's threads only transport bytes. A transfer has no time limit as
-//! long as it makes progress.
+//! Blocking threads read, check, write and fsync the files; the runtime's threads only transport
+//! bytes. A transfer has no time limit as long as it makes progress.
 
 use std::io;
 use std::path::PathBuf;
@@ -42,7 +42,8 @@ const CHUNKS_WAITING: usize = 8;
 const STANDSTILL_MAX: Duration = Duration::from_secs(30);
 /// Time limit for the receiver to check and install the snapshot.
 const INSTALL_MAX: Duration = Duration::from_secs(300);
-/// Call fsync after this many bytes, since a single large fsync at the end would delay the fsyncs of the log.
+/// Call fsync after this many bytes, since a single large fsync at the end would delay the fsyncs
+/// of the log.
 const UNSYNCED_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// Sends a snapshot. Returns the receiver's vote once it has installed the snapshot.
@@ -235,7 +236,8 @@ pub(crate) struct Recipient {
     pub(crate) state_bytes: u64,
 }
 
-/// Receives a transfer, if the disk has room for it. `find` returns the replica that needs it, or the reason why there is none.
+/// Receives a transfer, if the disk has room for it. `find` returns the replica that needs it, or
+/// the reason why there is none.
 pub(crate) async fn receive(
     mut incoming: Streaming<pb::SnapshotChunk>,
     disk: &Arc<dyn Disk>,
@@ -333,7 +335,8 @@ struct OpenFile {
 }
 
 impl IncomingSnapshot {
-    /// Writes the next part. Returns true after the last one, when all files are complete and durable.
+    /// Writes the next part. Returns true after the last one, when all files are complete and
+    /// durable.
     async fn accept(&mut self, part: Part) -> Result<bool, String> {
         match (part, self.open.take()) {
             (Part::FileStart(start), None) => self.open = Some(self.create(start).await?),

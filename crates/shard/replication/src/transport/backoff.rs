@@ -16,7 +16,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Begins a pause, which is `first` long unless there were failures before. A failure during a pause only makes it begin again.
+    /// Begins a pause, which is `first` long unless there were failures before. A failure during a
+    /// pause only makes it begin again.
     pub fn fail(&mut self, now: Instant, first: Duration) {
         let pause = match self.latest {
             Some((_, pause)) if self.is_pausing(now) => pause,

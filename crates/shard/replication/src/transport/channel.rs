@@ -14,7 +14,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// For how long further attempts to connect fail at once after one has timed out.
 const REDIAL_PAUSE: Duration = Duration::from_millis(100);
 
-/// The flow-control windows of a connection: how many bytes the other node may send before this one has read them.
+/// The flow-control windows of a connection: how many bytes the other node may send before this one
+/// has read them.
 #[derive(Clone, Copy, Debug)]
 pub struct Windows {
     /// For each call.
@@ -30,8 +31,8 @@ impl Windows {
         connection_bytes: 16 << 20,
     };
 
-    /// For at most `streams_max` streams whose readers may stall. The connection has room for the unread data of all of them, so that a
-    /// stalled stream does not block the others.
+    /// For at most `streams_max` streams whose readers may stall. The connection has room for the
+    /// unread data of all of them, so that a stalled stream does not block the others.
     pub fn for_slow_streams(streams_max: usize) -> Windows {
         let (stream_bytes, streams_max) =
             (256u32 << 10, u32::try_from(streams_max).unwrap_or(u32::MAX));
@@ -43,8 +44,9 @@ impl Windows {
     }
 }
 
-/// Returns a connection to whichever node has `address`, which is opened when it is first used. Its settings limit how long a dead
-/// connection can go unnoticed. Calls to a known node use [`NodeChannels`](crate::NodeChannels) instead.
+/// Returns a connection to whichever node has `address`, which is opened when it is first used. Its
+/// settings limit how long a dead connection can go unnoticed. Calls to a known node use
+/// [`NodeChannels`](crate::NodeChannels) instead.
 ///
 /// # Errors
 /// If the address does not have the form host:port.
@@ -66,8 +68,9 @@ pub(crate) fn channel_with(
     Ok(with_shared_timeout(connector.clone()).channel(&endpoint))
 }
 
-/// Limits the time for connecting. tonic makes one attempt for each waiting call, one after the other, so the tenth call to a silent
-/// address would wait for ten timeouts. With this connector, all waiting calls fail with the first.
+/// Limits the time for connecting. tonic makes one attempt for each waiting call, one after the
+/// other, so the tenth call to a silent address would wait for ten timeouts. With this connector,
+/// all waiting calls fail with the first.
 fn with_shared_timeout(connector: Connector) -> Connector {
     let timed_out: Arc<Mutex<Option<Instant>>> = Arc::default();
     Connector::new(Arc::new(move |address, _| {

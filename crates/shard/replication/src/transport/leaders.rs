@@ -1,4 +1,5 @@
-//! Which node leads which shard, as the nodes report in their pings. This lets a node route requests to shards that it does not hold.
+//! Which node leads which shard, as the nodes report in their pings. This lets a node route
+//! requests to shards that it does not hold.
 
 use std::collections::BTreeMap;
 

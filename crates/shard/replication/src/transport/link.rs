@@ -1,8 +1,10 @@
 //! The connection to a peer, which carries the Raft messages of all shards.
 //!
-//! All shards share the connection, and one message can carry frames from several shards, so eight busy shards may need only one socket
-//! write instead of eight. A frame names its shard and its call, and the answer repeats both. If a link breaks, all its calls fail, and the
-//! node reconnects. Until it has reconnected, new calls fail immediately instead of waiting, since openraft itself waits and retries.
+//! All shards share the connection, and one message can carry frames from several shards, so eight
+//! busy shards may need only one socket write instead of eight. A frame names its shard and its
+//! call, and the answer repeats both. If a link breaks, all its calls fail, and the node
+//! reconnects. Until it has reconnected, new calls fail immediately instead of waiting, since
+//! openraft itself waits and retries.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -29,7 +31,8 @@ use crate::transport::wire::{self, MessageReader};
 /// How often to ping a peer.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Marks a ping that a node sends by itself on a link that it serves. No call has this number, so nobody takes the ping for an answer.
+/// Marks a ping that a node sends by itself on a link that it serves. No call has this number, so
+/// nobody takes the ping for an answer.
 pub(crate) const UNASKED_CALL_ID: u64 = u64::MAX;
 
 const RECONNECT_MIN: Duration = Duration::from_millis(20);
@@ -38,7 +41,8 @@ const RECONNECT_MAX: Duration = Duration::from_millis(500);
 /// Why a working link is closed and opened again: only a greeting lets the peer's log be checked.
 const MUST_GREET_AGAIN: &str = "the node must greet again";
 
-/// The reason why a call on a link failed: the link is down, or the peer reported a problem or did not answer in time.
+/// The reason why a call on a link failed: the link is down, or the peer reported a problem or did
+/// not answer in time.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("node {peer}: {problem}")]
 pub(crate) struct LinkDown {
@@ -83,7 +87,8 @@ enum Waiter {
 }
 
 impl PeerLink {
-    /// Opens the link to one incarnation of a node. If the node's address changes, the link connects to the new address.
+    /// Opens the link to one incarnation of a node. If the node's address changes, the link
+    /// connects to the new address.
     pub(crate) fn open(peers: Arc<Peers>, connector: Connector, node: Node) -> Self {
         let shared = Arc::new(Shared {
             peer: node.node_id,
@@ -256,7 +261,8 @@ impl Shared {
 
     /// Fails all waiting calls: dropping a waiter closes its channel.
     fn set_disconnected(&self, problem: String) {
-        // A peer that must greet again has just answered. It counts as connected unless the next attempt fails.
+        // A peer that must greet again has just answered. It counts as connected unless the next
+        // attempt fails.
         self.connected
             .store(problem == MUST_GREET_AGAIN, Ordering::Relaxed);
         let mut connection = self.connection.lock();
@@ -269,7 +275,8 @@ impl Shared {
 async fn keep_connected(node: Node, shared: Arc<Shared>) {
     let mut pause = RECONNECT_MIN;
     let mut attempt = 0;
-    // Which start of the node the link last reached, until the end of that process has been reported.
+    // Which start of the node the link last reached, until the end of that process has been
+    // reported.
     let mut last_start = None;
     // The channel has no receiver once this node has stopped its groups.
     let report_end = || _ = shared.peers.ended_processes().send(node.node_id);
@@ -319,7 +326,8 @@ async fn keep_connected(node: Node, shared: Arc<Shared>) {
 /// Why a link could not be opened.
 struct NoLink {
     problem: String,
-    /// Whether the peer's machine refused the connection, or a proxy in front of it closed the connection.
+    /// Whether the peer's machine refused the connection, or a proxy in front of it closed the
+    /// connection.
     has_no_process: bool,
 }
 
@@ -346,7 +354,8 @@ impl From<std::io::Error> for NoLink {
     }
 }
 
-/// Connects, and waits until the peer has identified itself, since the kernel accepts connections even for a suspended process.
+/// Connects, and waits until the peer has identified itself, since the kernel accepts connections
+/// even for a suspended process.
 async fn connect(shared: &Shared, node: &Node, address: &str) -> Result<(Socket, Node), NoLink> {
     let peers = &shared.peers;
     let opening = pb::LinkOpening {
@@ -378,7 +387,8 @@ async fn connect(shared: &Shared, node: &Node, address: &str) -> Result<(Socket,
     if (reached.node_id, reached.incarnation) != (node.node_id, node.incarnation) {
         return Err(format!("{reached} answered instead of node {}", node.node_id).into());
     }
-    // Compare the clocks before this node can receive a vote over this link and become a shard's leader.
+    // Compare the clocks before this node can receive a vote over this link and become a shard's
+    // leader.
     peers
         .clock()
         .compare_with(node.node_id, greeting.clock_ms, round_trip);
@@ -422,7 +432,8 @@ where
                 Ok(Some(message)) => {
                     let now = Instant::now();
                     silent_at = now + SILENCE_MAX;
-                    // A ping that answers nothing also arrives if this node's own messages are lost.
+                    // A ping that answers nothing also arrives if this node's own messages are
+                    // lost.
                     if message.frames.iter().any(|frame| frame.call_id != UNASKED_CALL_ID) {
                         listener.note_message(now);
                     }

@@ -48,7 +48,8 @@ impl Links {
         &self.connector
     }
 
-    /// Returns the link to a node, which is opened on first use. A node that lost its data counts as a new peer.
+    /// Returns the link to a node, which is opened on first use. A node that lost its data counts
+    /// as a new peer.
     pub(crate) fn to(&self, node: &Node) -> Arc<PeerLink> {
         let open = || {
             Arc::new(PeerLink::open(
@@ -80,7 +81,8 @@ impl Links {
             .collect()
     }
 
-    /// Records that a replica has responded. If it counted as lost, for example because its disk was not mounted, it no longer does.
+    /// Records that a replica has responded. If it counted as lost, for example because its disk
+    /// was not mounted, it no longer does.
     pub(crate) fn set_answering(&self, replica: Target) {
         if self.has_gone.load(Ordering::Relaxed) {
             self.gone.lock().remove(&replica);

@@ -1,8 +1,11 @@
-//! gRPC calls to known nodes. Each call names its receiver, and goes by way of a third node if the link to the receiver is broken.
+//! gRPC calls to known nodes. Each call names its receiver, and goes by way of a third node if the
+//! link to the receiver is broken.
 //!
-//! An address may lead to the wrong node for a while, for example because a name is stale. A connection that was opened then would stay
-//! wrong for good. So it is dropped as soon as its other end says that it is another node. Earlier versions do not say that. Therefore it
-//! is also replaced whenever the link to the node is opened again, which only succeeds once the address is right.
+//! An address may lead to the wrong node for a while, for example because a name is stale. A
+//! connection that was opened then would stay wrong for good. So it is dropped as soon as its other
+//! end says that it is another node. Earlier versions do not say that. Therefore it is also
+//! replaced whenever the link to the node is opened again, which only succeeds once the address is
+//! right.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,7 +86,8 @@ struct Open {
     channel: Channel,
 }
 
-/// What gRPC clients use to call one node. A call that certainly did not arrive fails with NO_LEADER.
+/// What gRPC clients use to call one node. A call that certainly did not arrive fails with
+/// NO_LEADER.
 #[derive(Clone)]
 pub struct NodeChannel {
     pool: Arc<Pool>,
@@ -110,7 +114,8 @@ impl NodeChannels {
         }
     }
 
-    /// Returns a channel that never goes by way of a third node, so that a call which is passed on cannot go round in circles.
+    /// Returns a channel that never goes by way of a third node, so that a call which is passed on
+    /// cannot go round in circles.
     ///
     /// # Errors
     /// NO_LEADER if the node is not known.
@@ -182,7 +187,8 @@ impl NodeChannel {
                 headers.insert(PASS_TO_METADATA, recipient.node_id.into());
                 pool.recipient(other_id)?
             }
-            // The connection may still look open, but a write that vanishes in it has an unknown outcome.
+            // The connection may still look open, but a write that vanishes in it has an unknown
+            // outcome.
             Way::Blocked => {
                 return Err(unreached(&recipient, "it runs, but the link to it is broken").into());
             }

@@ -1,7 +1,8 @@
 //! The outgoing queue of a link. It packs frames from all shards into shared messages.
 //!
-//! Most frames are sent immediately, together with all other frames that are ready. Heartbeats and commit notices are not urgent: they wait
-//! up to [`RIDE_MAX`] for the next message. A busy link therefore sends no extra messages for them.
+//! Most frames are sent immediately, together with all other frames that are ready. Heartbeats and
+//! commit notices are not urgent: they wait up to [`RIDE_MAX`] for the next message. A busy link
+//! therefore sends no extra messages for them.
 
 use std::time::Duration;
 
@@ -29,7 +30,8 @@ pub(crate) struct Outbox(mpsc::Sender<pb::LinkFrame>);
 #[derive(Debug)]
 pub(crate) struct Closed;
 
-/// Whether a frame may wait for the next message. A ping may not, since it measures the distance to its node.
+/// Whether a frame may wait for the next message. A ping may not, since it measures the distance to
+/// its node.
 fn rides(frame: &pb::LinkFrame) -> bool {
     match &frame.body {
         Some(Body::Append(append)) => append.silent,
@@ -128,7 +130,8 @@ impl Packer {
     }
 
     fn pack(&mut self, frame: pb::LinkFrame) {
-        // Drop the stream's earlier commit notices, since every later append request repeats the newest commit.
+        // Drop the stream's earlier commit notices, since every later append request repeats the
+        // newest commit.
         if let Some(Body::Append(_)) = &frame.body {
             let superseded = |packed: &pb::LinkFrame| {
                 packed.call_id == frame.call_id

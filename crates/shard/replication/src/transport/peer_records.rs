@@ -1,7 +1,8 @@
-//! The file PEERS. It stores what other nodes have reported, so that these reports survive a restart of this node.
+//! The file PEERS. It stores what other nodes have reported, so that these reports survive a
+//! restart of this node.
 //!
-//! The file may be outdated or missing. In that case, this node may fail to notice that another node was restarted on an older copy of its
-//! data.
+//! The file may be outdated or missing. In that case, this node may fail to notice that another
+//! node was restarted on an older copy of its data.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -61,7 +62,8 @@ impl PeerRecordsFile {
             let new = path.with_extension("new");
             let file = disk.open(&new, OpenMode::Empty)?;
             file.write_all_at(&bytes, 0)?;
-            // The new name must not become durable before the contents. The name itself may be lost, since the old file is good enough.
+            // The new name must not become durable before the contents. The name itself may be
+            // lost, since the old file is good enough.
             file.sync_data()?;
             disk.rename(&new, &path)
         };

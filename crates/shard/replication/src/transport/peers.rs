@@ -1,18 +1,22 @@
-//! Records what this node knows about other nodes, and checks that each node on a link is the node that it claims to be.
+//! Records what this node knows about other nodes, and checks that each node on a link is the node
+//! that it claims to be.
 //!
-//! Each side of a link begins with a greeting that states its cluster, node and incarnation, and the number of the log record that marks
-//! its start. A node is refused if it belongs to another cluster, returns with data that counts as lost, or runs on an older copy of its
-//! data. Such a copy lacks acknowledged entries and votes, so the node could vote for a leader that lacks those entries, too. A node
-//! therefore stops its groups as soon as another node refuses it for this reason.
+//! Each side of a link begins with a greeting that states its cluster, node and incarnation, and
+//! the number of the log record that marks its start. A node is refused if it belongs to another
+//! cluster, returns with data that counts as lost, or runs on an older copy of its data. Such a
+//! copy lacks acknowledged entries and votes, so the node could vote for a leader that lacks those
+//! entries, too. A node therefore stops its groups as soon as another node refuses it for this
+//! reason.
 //!
-//! To detect an older copy, each start writes a numbered record to the log, and each ping reports the number of the last record. When the
-//! node starts again, the number of its new record must therefore be higher than the highest reported number, by at least the number of
-//! starts since that report. Starting an older copy again and again does not get it accepted: each start adds only one record, but also
-//! raises the required number by one. Peers keep these reports on disk, so the check also works after all nodes have been restarted: see
-//! `peer_records`.
+//! To detect an older copy, each start writes a numbered record to the log, and each ping reports
+//! the number of the last record. When the node starts again, the number of its new record must
+//! therefore be higher than the highest reported number, by at least the number of starts since
+//! that report. Starting an older copy again and again does not get it accepted: each start adds
+//! only one record, but also raises the required number by one. Peers keep these reports on disk,
+//! so the check also works after all nodes have been restarted: see `peer_records`.
 //!
-//! Somebody may also start a copy while the original is still running. As long as a peer hears from the original, it does not accept the
-//! copy.
+//! Somebody may also start a copy while the original is still running. As long as a peer hears from
+//! the original, it does not accept the copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU32;
@@ -43,8 +47,8 @@ pub(crate) struct Peers {
     /// A random number above 0 that identifies this start.
     start_id: u64,
     log: Weak<NodeLog>,
-    /// Another node's message, if that node has found that this one runs on an older copy of its data. In that case, this node must not
-    /// take part in any group.
+    /// Another node's message, if that node has found that this one runs on an older copy of its
+    /// data. In that case, this node must not take part in any group.
     outdated: watch::Sender<Option<String>>,
     clock: Arc<NodeClock>,
     space: Arc<DiskSpace>,
@@ -75,9 +79,11 @@ struct Known {
     last_record: u64,
     disk: DiskHealth,
     round_trip: Option<Duration>,
-    /// The round trip without the waits that load adds: it falls with every quicker ping, and rises only slowly.
+    /// The round trip without the waits that load adds: it falls with every quicker ping, and rises
+    /// only slowly.
     distance: Option<Duration>,
-    /// When the node last reported a record since its latest start; `None` if it has not, or if its link has ended.
+    /// When the node last reported a record since its latest start; `None` if it has not, or if its
+    /// link has ended.
     heard: Option<Instant>,
     /// Another address at which the node may now be reachable.
     hint: String,
@@ -91,11 +97,12 @@ pub(crate) struct Caller {
 }
 
 const REFUSAL_LOGGED_EVERY: Duration = Duration::from_secs(60);
-/// Maximum number of different reasons for refusals that are logged within [`REFUSAL_LOGGED_EVERY`]. Without a limit, strangers could flood
-/// the log output.
+/// Maximum number of different reasons for refusals that are logged within
+/// [`REFUSAL_LOGGED_EVERY`]. Without a limit, strangers could flood the log output.
 const REFUSALS_LOGGED_MAX: usize = 32;
 
-/// The message that refuses a node which runs on an older copy of its data. The refused node recognises this text, and stops its groups.
+/// The message that refuses a node which runs on an older copy of its data. The refused node
+/// recognises this text, and stops its groups.
 pub(crate) const OLDER_COPY: &str = "runs on an older copy of its data, which lacks what it \
                                      acknowledged later. While most nodes are well, remove its \
                                      data directory and start it: they fill it again";
@@ -124,19 +131,21 @@ impl Known {
         self.last_record = self.last_record.max(greeting.start_record);
     }
 
-    /// Whether the process of the node's latest start is still running. When a process ends, its links close or become silent.
+    /// Whether the process of the node's latest start is still running. When a process ends, its
+    /// links close or become silent.
     fn runs(&self) -> bool {
         self.heard
             .is_some_and(|heard| heard.elapsed() < SILENCE_MAX)
     }
 
-    /// Whether the log of the greeting node lacks records that this incarnation has already reported.
+    /// Whether the log of the greeting node lacks records that this incarnation has already
+    /// reported.
     fn lacks_records(&self, node: &Node, greeting: &pb::Greeting) -> bool {
         match node.starts.checked_sub(self.node.starts) {
             None => true,
             Some(0) if self.start_id != 0 => greeting.start_id != self.start_id,
-            // If this node knows the latest start only from the catalog, the difference may be 0, although all reports are from earlier
-            // starts. Therefore count at least one.
+            // If this node knows the latest start only from the catalog, the difference may be 0,
+            // although all reports are from earlier starts. Therefore count at least one.
             Some(starts) => greeting.start_record < self.last_record.saturating_add(starts.max(1)),
         }
     }
@@ -205,7 +214,8 @@ impl Peers {
         &self.space
     }
 
-    /// Whether the voters that are up and have enough disk space are too few for a majority. Returns false if no voter is short of space.
+    /// Whether the voters that are up and have enough disk space are too few for a majority.
+    /// Returns false if no voter is short of space.
     pub(crate) fn is_majority_short_of_space(&self, voters: &BTreeSet<u64>) -> bool {
         let low = self.space.low_nodes(self.own.node_id);
         let known = self.known.lock();
@@ -255,13 +265,14 @@ impl Peers {
         }
     }
 
-    /// If another node has found that this one runs on an older copy of its data, returns that node's message. In that case, this node must
-    /// not take part in any group.
+    /// If another node has found that this one runs on an older copy of its data, returns that
+    /// node's message. In that case, this node must not take part in any group.
     pub(crate) fn outdated(&self) -> Option<String> {
         self.outdated.borrow().clone()
     }
 
-    /// Waits until another node finds that this one runs on an older copy of its data. Returns that node's message.
+    /// Waits until another node finds that this one runs on an older copy of its data. Returns that
+    /// node's message.
     pub(crate) async fn until_outdated(&self) -> String {
         let mut outdated = self.outdated.subscribe();
         loop {
@@ -290,8 +301,8 @@ impl Peers {
         }
     }
 
-    /// Checks a node that greets this one. Anybody could claim to be that node, so this only stores the stated address, to be tried if the
-    /// node cannot be reached elsewhere.
+    /// Checks a node that greets this one. Anybody could claim to be that node, so this only stores
+    /// the stated address, to be tried if the node cannot be reached elsewhere.
     ///
     /// # Errors
     /// The reason why this node refuses the other, as a sentence for that node's operator.
@@ -360,8 +371,8 @@ impl Peers {
             if known.lacks_records(&node, greeting) {
                 return Err(format!("{node} {OLDER_COPY}"));
             }
-            // This refusal is temporary: after a quick restart, a node may greet its peers before they notice that its old links have
-            // ended.
+            // This refusal is temporary: after a quick restart, a node may greet its peers before
+            // they notice that its old links have ended.
             if node.starts > known.node.starts && known.runs() {
                 let (id, address) = (node.node_id, &known.node.address);
                 return Err(format!(
@@ -372,7 +383,8 @@ impl Peers {
         Ok(node)
     }
 
-    /// Whether an admitted node may still send requests. Returns false once this node knows that the caller was restarted or lost its data.
+    /// Whether an admitted node may still send requests. Returns false once this node knows that
+    /// the caller was restarted or lost its data.
     pub(crate) fn is_still_admitted(&self, caller: &Caller) -> bool {
         if self.is_removed(caller.node.node_id) {
             return false;
@@ -399,8 +411,8 @@ impl Peers {
         }
     }
 
-    /// Stores the number of a node's last log record, as reported on its link. Returns false if the link must be closed, so that the node
-    /// greets this one again.
+    /// Stores the number of a node's last log record, as reported on its link. Returns false if the
+    /// link must be closed, so that the node greets this one again.
     pub(crate) fn is_still_current(&self, node: &Node, last_record: u64) -> bool {
         if self.is_removed(node.node_id) {
             return false;
@@ -415,8 +427,8 @@ impl Peers {
         if known.node.incarnation != node.incarnation {
             return true;
         }
-        // The node was restarted, or it greeted this one before the catalog listed its data directory. It must greet again, so that its log
-        // is checked.
+        // The node was restarted, or it greeted this one before the catalog listed its data
+        // directory. It must greet again, so that its log is checked.
         if known.node.starts != node.starts || known.start_id == 0 {
             return false;
         }
@@ -555,8 +567,8 @@ impl Peers {
         }
     }
 
-    /// Logs the reason why a link was refused. Each reason is logged at most once per minute, since a refused node tries again several
-    /// times per second.
+    /// Logs the reason why a link was refused. Each reason is logged at most once per minute, since
+    /// a refused node tries again several times per second.
     pub(crate) fn log_refusal(&self, why: String) {
         let mut logged = self.logged.lock();
         logged.retain(|_, at| at.elapsed() < REFUSAL_LOGGED_EVERY);

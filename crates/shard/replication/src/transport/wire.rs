@@ -4,9 +4,11 @@
 //! caller ─► 0x00 "CIRRUS2"  length  LinkOpening    length  LinkMessage  length  LinkMessage …
 //! called ─► 0x00 "CIRRUS2"  length  LinkAnswer     length  LinkMessage  length  LinkMessage …
 //! ```
-//! Lengths are 4 bytes, big-endian. The messages belong to the package `internal.v1`. Each side identifies itself first.
+//! Lengths are 4 bytes, big-endian. The messages belong to the package `internal.v1`. Each side
+//! identifies itself first.
 //!
-//! A link shares its port with gRPC. HTTP never begins with a zero byte, so the first byte distinguishes the two.
+//! A link shares its port with gRPC. HTTP never begins with a zero byte, so the first byte
+//! distinguishes the two.
 
 use std::io;
 use std::pin::pin;
@@ -18,15 +20,17 @@ use futures::{Stream, StreamExt as _};
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// Maximum size of a message between nodes, in bytes. Append requests are normally much smaller, but a very large entry is sent in a
-/// message of its own, which must not exceed this limit, either.
+/// Maximum size of a message between nodes, in bytes. Append requests are normally much smaller,
+/// but a very large entry is sent in a message of its own, which must not exceed this limit,
+/// either.
 pub const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 const PREFACE: [u8; 8] = *b"\0CIRRUS2";
 const LENGTH_BYTES: usize = 4;
 /// Maximum size of an opening, in bytes. Most openings take only a few hundred.
 const OPENING_BYTES_MAX: u32 = 8 * 1024;
-/// Maximum size of the buffer that is kept for the next message, in bytes. A larger buffer is freed after use.
+/// Maximum size of the buffer that is kept for the next message, in bytes. A larger buffer is freed
+/// after use.
 const BUFFER_BYTES_KEPT: usize = 1024 * 1024;
 
 fn refused(text: String) -> io::Error {
@@ -42,8 +46,8 @@ pub(crate) async fn call<S: AsyncRead + AsyncWrite + Unpin>(
     read_opening(stream).await
 }
 
-/// Opens a link from the called side. `judge` decides whether the caller is accepted. If it returns `Err`, the link is refused, and the
-/// caller gets the error's text as the reason.
+/// Opens a link from the called side. `judge` decides whether the caller is accepted. If it returns
+/// `Err`, the link is refused, and the caller gets the error's text as the reason.
 pub(crate) async fn answer<S: AsyncRead + AsyncWrite + Unpin, T>(
     stream: &mut S,
     greeting: impl FnOnce() -> pb::Greeting,
@@ -131,8 +135,9 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         }
     }
 
-    /// Reads the next message. Returns `None` if the peer has closed the link after a complete message. This is cancel-safe, so it can be
-    /// used with a timeout: bytes that were already read are kept for the next call.
+    /// Reads the next message. Returns `None` if the peer has closed the link after a complete
+    /// message. This is cancel-safe, so it can be used with a timeout: bytes that were already read
+    /// are kept for the next call.
     pub(crate) async fn next(&mut self) -> io::Result<Option<pb::LinkMessage>> {
         loop {
             let wanted = match self.buffer.get(..LENGTH_BYTES) {
@@ -214,7 +219,8 @@ mod tests {
 
     #[tokio::test]
     async fn messages_arrive_whole_however_the_bytes_are_cut() {
-        // Tiny pieces are slow. The 23rd message is the first that exceeds the 16 KiB which the reader reserves.
+        // Tiny pieces are slow. The 23rd message is the first that exceeds the 16 KiB which the
+        // reader reserves.
         let few = if std::env::var_os("CIRRUS_TEST_FULL").is_some() {
             50
         } else {

@@ -44,7 +44,8 @@ pub(super) struct Appender {
     buffer: RecordBuffer,
     batch_bytes_max: usize,
     segment_bytes: u64,
-    /// The last committed id of each shard in the batch. Earlier committed ids are not written, since the last one replaces them.
+    /// The last committed id of each shard in the batch. Earlier committed ids are not written,
+    /// since the last one replaces them.
     committed: Vec<(u32, Option<LogId>)>,
     fsync_seconds: metrics::Histogram,
     batch_operations: metrics::Histogram,
@@ -77,7 +78,8 @@ impl Appender {
         appender
     }
 
-    /// Writes the operations as one record, and fsyncs it. After an error, the caller must not write anything more.
+    /// Writes the operations as one record, and fsyncs it. After an error, the caller must not
+    /// write anything more.
     pub(super) fn write(
         &mut self,
         core: &Core,
@@ -147,8 +149,8 @@ impl Appender {
         if starts_segment || has_freed {
             self.report();
         }
-        // Prepare the next segment only once the first record of this one is durable, since recovery accepts at most one segment without
-        // records.
+        // Prepare the next segment only once the first record of this one is durable, since
+        // recovery accepts at most one segment without records.
         if self.end.offset >= self.end.file_bytes / 4 {
             self.preparer.prepare(segment + 1);
         }
@@ -181,8 +183,8 @@ impl Appender {
                 }
                 Change::Vote { vote, .. } => StoredChange::Vote(*vote),
                 Change::Replica { replica_id, .. } => {
-                    // Drop the old replica's committed id. Otherwise it would be written after this operation, and be mistaken for the new
-                    // replica's.
+                    // Drop the old replica's committed id. Otherwise it would be written after this
+                    // operation, and be mistaken for the new replica's.
                     self.committed.retain(|(shard, _)| shard != shard_id);
                     StoredChange::ReplicaId(*replica_id)
                 }
@@ -202,8 +204,8 @@ impl Appender {
         appended_bytes
     }
 
-    /// Switches to the next segment if the record does not fit into the current one. Returns whether the record is the first of its
-    /// segment.
+    /// Switches to the next segment if the record does not fit into the current one. Returns
+    /// whether the record is the first of its segment.
     fn make_room(&mut self, core: &Core) -> Result<bool, StorageError> {
         if self.end.offset > 0 && self.end.offset + self.buffer.disk_bytes() > self.end.file_bytes {
             let segment = self.end.segment + 1;
@@ -235,7 +237,8 @@ impl Appender {
         Ok(starts_segment)
     }
 
-    /// Updates each shard's `on_disk` data, and the used disk space, after a record has been written.
+    /// Updates each shard's `on_disk` data, and the used disk space, after a record has been
+    /// written.
     fn account(
         &mut self,
         core: &Core,

@@ -6,18 +6,21 @@ use prost::Message;
 
 use crate::StorageError;
 
-/// Memory that a cached entry needs in addition to its bytes: the struct, the reference counts and a slot in the cache.
+/// Memory that a cached entry needs in addition to its bytes: the struct, the reference counts and
+/// a slot in the cache.
 const OVERHEAD_BYTES: usize = 112;
 
-/// An encoded log entry. It is encoded only once, and then shared by the cache, the writer and replication.
+/// An encoded log entry. It is encoded only once, and then shared by the cache, the writer and
+/// replication.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EncodedEntry {
     /// The term of the leader that proposed the entry.
     pub term: u64,
     /// The entry's index in the shard's log.
     pub index: u64,
-    /// The encoded `internal.v1.Entry`. Give it its own allocation: a slice would keep the whole network buffer in memory as long as the
-    /// entry is cached, and the cache's limit would not include that memory.
+    /// The encoded `internal.v1.Entry`. Give it its own allocation: a slice would keep the whole
+    /// network buffer in memory as long as the entry is cached, and the cache's limit would not
+    /// include that memory.
     pub bytes: Bytes,
 }
 

@@ -1,8 +1,9 @@
 //! The node's log. Its segment files contain the Raft logs of all shards.
 //!
-//! [`NodeLog`] owns the files, the queue and the writer thread; a [`ShardLog`] is one shard's view of it. A call that changes the log
-//! updates it in memory and queues an operation, so readers see the change as soon as the call returns. The [writer] makes the change
-//! durable later. It writes the operations of all shards in the order in which they were queued.
+//! [`NodeLog`] owns the files, the queue and the writer thread; a [`ShardLog`] is one shard's view
+//! of it. A call that changes the log updates it in memory and queues an operation, so readers see
+//! the change as soon as the call returns. The [writer] makes the change durable later. It writes
+//! the operations of all shards in the order in which they were queued.
 //!
 //! | file | holds |
 //! | --- | --- |
@@ -61,23 +62,25 @@ use segment::SegmentFiles;
 use shard::Shard;
 use writer::Writer;
 
-/// Minimum and maximum size of a segment, in bytes. A configured size outside this range is adjusted.
+/// Minimum and maximum size of a segment, in bytes. A configured size outside this range is
+/// adjusted.
 const SEGMENT_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=1 << 30;
 
 /// Limits of the node's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogConfig {
-    /// Maximum memory for the cached entries of all shards, in bytes. Entries that are not on disk yet stay in memory even if they exceed
-    /// this limit.
+    /// Maximum memory for the cached entries of all shards, in bytes. Entries that are not on disk
+    /// yet stay in memory even if they exceed this limit.
     pub cache_bytes: usize,
-    /// Size of the waiting operations above which callers should not append, in bytes (see [`ShardLog::is_full`]). Nothing is refused.
+    /// Size of the waiting operations above which callers should not append, in bytes (see
+    /// [`ShardLog::is_full`]). Nothing is refused.
     pub queue_bytes_max: usize,
     /// Approximate maximum size of the operations that share one fsync, in bytes.
     pub batch_bytes_max: usize,
     /// Maximum time for which a committed id, a truncation or a purge waits to share an fsync.
     pub lazy_delay_max: Duration,
-    /// Size of each of the log's files, in bytes. The log takes up a few files, or four times the size of the entries that are still
-    /// needed, whichever is more.
+    /// Size of each of the log's files, in bytes. The log takes up a few files, or four times the
+    /// size of the entries that are still needed, whichever is more.
     pub segment_bytes: usize,
 }
 
@@ -95,7 +98,8 @@ impl Default for LogConfig {
 
 /// The log of all shards of a node.
 ///
-/// After an I/O error, every later change fails with that error. Dropping the log writes the queued operations first.
+/// After an I/O error, every later change fails with that error. Dropping the log writes the queued
+/// operations first.
 pub struct NodeLog {
     core: Arc<Core>,
     writer: Mutex<Option<Writer>>,
@@ -135,11 +139,12 @@ impl CacheBudget {
 }
 
 impl NodeLog {
-    /// Opens or creates the log in `directory`. Drops an incomplete record at the end of the log, and checks all other records.
+    /// Opens or creates the log in `directory`. Drops an incomplete record at the end of the log,
+    /// and checks all other records.
     ///
     /// # Errors
-    /// `Damaged` if acknowledged data is damaged or missing, with the shard and the index if they are known; `Refused` if the directory
-    /// contains a log from an earlier version of Cirrus.
+    /// `Damaged` if acknowledged data is damaged or missing, with the shard and the index if they
+    /// are known; `Refused` if the directory contains a log from an earlier version of Cirrus.
     pub fn open(directory: &Path, config: LogConfig) -> Result<Self, StorageError> {
         Self::open_on(Arc::new(SystemDisk), directory, config)
     }
@@ -239,7 +244,8 @@ impl NodeLog {
         })
     }
 
-    /// Returns one shard's log, which is empty if the node has not seen the shard before. All handles of a shard share the same data.
+    /// Returns one shard's log, which is empty if the node has not seen the shard before. All
+    /// handles of a shard share the same data.
     pub fn shard(self: &Arc<Self>, shard_id: u32) -> ShardLog {
         let known = self.core.shards.read().get(&shard_id).cloned();
         let shard = known.unwrap_or_else(|| {
@@ -277,14 +283,15 @@ impl NodeLog {
         written.recv().map_err(|_| StorageError::Closed)?
     }
 
-    /// Returns the sequence number of the last record that is on disk. It never decreases, so a lower number than before reveals an older
-    /// copy of the log.
+    /// Returns the sequence number of the last record that is on disk. It never decreases, so a
+    /// lower number than before reveals an older copy of the log.
     pub fn last_record(&self) -> u64 {
         self.core.last_record.load(Ordering::Acquire)
     }
 
-    /// Moves some entries out of the oldest file if the files are much larger than their entries, so that it can be freed. Every write does
-    /// a little of that, so only a log that nobody writes needs this call. Does not wait.
+    /// Moves some entries out of the oldest file if the files are much larger than their entries,
+    /// so that it can be freed. Every write does a little of that, so only a log that nobody writes
+    /// needs this call. Does not wait.
     ///
     /// # Errors
     /// The error that stopped the log, or `Closed`.
@@ -298,7 +305,8 @@ impl NodeLog {
         Ok(())
     }
 
-    /// Returns the id of the replica to which a shard's log belongs; 0 if this node has not had a replica of the shard yet.
+    /// Returns the id of the replica to which a shard's log belongs; 0 if this node has not had a
+    /// replica of the shard yet.
     pub fn replica_id(&self, shard_id: u32) -> u64 {
         self.core
             .shards
@@ -316,7 +324,8 @@ impl NodeLog {
             .is_some_and(|shard| shard.tail.lock().replica_id & shard::REMOVED != 0)
     }
 
-    /// Returns the ids of all shards that the log knows, in ascending order. Some of them may have no data yet.
+    /// Returns the ids of all shards that the log knows, in ascending order. Some of them may have
+    /// no data yet.
     pub fn shard_ids(&self) -> Vec<u32> {
         let mut shard_ids: Vec<u32> = self.core.shards.read().keys().copied().collect();
         shard_ids.sort_unstable();
@@ -331,12 +340,14 @@ impl NodeLog {
             .filter(|refusal| *refusal != StorageError::Closed)
     }
 
-    /// Returns how long the log has been waiting for its disk. This is more than a second only if the disk does not respond.
+    /// Returns how long the log has been waiting for its disk. This is more than a second only if
+    /// the disk does not respond.
     pub fn waits_for(&self) -> Duration {
         self.core.queue.waits_for()
     }
 
-    /// Writes the queued operations, and then refuses all further changes with `Closed`. Reads still work.
+    /// Writes the queued operations, and then refuses all further changes with `Closed`. Reads
+    /// still work.
     pub fn close(&self) {
         self.core.queue.close(StorageError::Closed);
         let writer = self.writer.lock().take();
@@ -424,7 +435,8 @@ impl Core {
         shard.ok_or_else(|| StorageError::Failed(format!("the log does not know shard {shard_id}")))
     }
 
-    /// Evicts entries until the cache is within its limit, but only those of shards that use more than an equal share of it.
+    /// Evicts entries until the cache is within its limit, but only those of shards that use more
+    /// than an equal share of it.
     fn evict(&self) {
         let mut over = self
             .cache
@@ -436,7 +448,8 @@ impl Core {
         if over == 0 {
             return;
         }
-        // Evict a little more than needed, so that the next batch does not have to evict entries again.
+        // Evict a little more than needed, so that the next batch does not have to evict entries
+        // again.
         over += self.cache.bytes_max / 32;
         let written = self.cache.written.load(Ordering::Acquire);
         let shards = self.shards.read();

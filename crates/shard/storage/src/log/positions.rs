@@ -1,8 +1,8 @@
 //! One shard's log on disk: its bounds, its vote, and the position of each entry.
 //!
-//! This is a pure data structure, like [`Tail`](super::tail::Tail). The tail contains all requested changes, but this structure contains
-//! only those that have been fsynced. The writer and recovery update it with the same methods, so recovery restores exactly the log that
-//! was written.
+//! This is a pure data structure, like [`Tail`](super::tail::Tail). The tail contains all requested
+//! changes, but this structure contains only those that have been fsynced. The writer and recovery
+//! update it with the same methods, so recovery restores exactly the log that was written.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -18,7 +18,8 @@ pub(super) struct Position {
     pub(super) offset: u32,
     pub(super) length: u32,
     pub(super) crc: u32,
-    /// Disk space that is attributed to the entry: its length, and its share of the record's header and padding.
+    /// Disk space that is attributed to the entry: its length, and its share of the record's header
+    /// and padding.
     pub(super) charge: u32,
 }
 
@@ -45,22 +46,24 @@ impl Position {
 /// The part of one shard's log that is on disk.
 #[derive(Debug, Default)]
 pub(super) struct OnDisk {
-    /// The id of the replica to which the log belongs; 0 if this node has not had a replica of the shard yet.
+    /// The id of the replica to which the log belongs; 0 if this node has not had a replica of the
+    /// shard yet.
     pub(super) replica_id: u64,
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     last_purged: Option<LogId>,
     first: u64,
     positions: VecDeque<Position>,
-    /// For each entry, the running total of all sizes up to and including its own. The total may include entries that were purged.
+    /// For each entry, the running total of all sizes up to and including its own. The total may
+    /// include entries that were purged.
     ends: VecDeque<u64>,
     /// The running total before the first entry.
     start: u64,
 }
 
 impl OnDisk {
-    /// Restores a shard's log from its summary in the first record of a segment. The entries' positions stay unknown until their relocated
-    /// copies are replayed.
+    /// Restores a shard's log from its summary in the first record of a segment. The entries'
+    /// positions stay unknown until their relocated copies are replayed.
     pub(super) fn restated(shard: &LogShard) -> Result<Self, String> {
         let mut positions = VecDeque::new();
         if let Some(last) = shard.last {
@@ -87,7 +90,8 @@ impl OnDisk {
         })
     }
 
-    /// Recalculates the running totals, since the sizes of relocated entries were unknown during replay.
+    /// Recalculates the running totals, since the sizes of relocated entries were unknown during
+    /// replay.
     pub(super) fn measure(&mut self) {
         let mut end = self.start;
         for (position, sum) in self.positions.iter().zip(&mut self.ends) {
@@ -96,7 +100,8 @@ impl OnDisk {
         }
     }
 
-    /// Returns the total size of all entries up to and including the one at `index`, counted as in [`Self::ends`].
+    /// Returns the total size of all entries up to and including the one at `index`, counted as in
+    /// [`Self::ends`].
     fn end_of(&self, index: u64) -> u64 {
         match index
             .checked_sub(self.first)
@@ -117,8 +122,8 @@ impl OnDisk {
         self.ends.back().map_or(0, |end| end - self.end_of(index))
     }
 
-    /// Returns the lowest index such that the entries after it, up to and including `last`, take at most `bytes`; `None` if all entries up
-    /// to `last` fit.
+    /// Returns the lowest index such that the entries after it, up to and including `last`, take at
+    /// most `bytes`; `None` if all entries up to `last` fit.
     pub(super) fn index_before(&self, last: u64, bytes: u64) -> Option<u64> {
         let wanted = self.end_of(last).saturating_sub(bytes);
         if self.start >= wanted {
@@ -127,7 +132,8 @@ impl OnDisk {
         Some(self.first + self.ends.partition_point(|end| *end < wanted) as u64)
     }
 
-    /// Returns the summary of the shard's log that the first record of every segment contains; `None` if the shard has no data.
+    /// Returns the summary of the shard's log that the first record of every segment contains;
+    /// `None` if the shard has no data.
     pub(super) fn restate(&self, shard_id: u32) -> Option<LogShard> {
         let entries = self.entries();
         let nothing = LogShard {
@@ -187,8 +193,9 @@ impl OnDisk {
         positions.filter(move |(_, position)| position.segment == segment)
     }
 
-    /// Sets the last entry's term if it is unknown. The summary in the oldest segment contains only the term of the log's last entry. If
-    /// that entry is truncated, the term of the new last entry is unknown.
+    /// Sets the last entry's term if it is unknown. The summary in the oldest segment contains only
+    /// the term of the log's last entry. If that entry is truncated, the term of the new last entry
+    /// is unknown.
     pub(super) fn learn_last_term(&mut self, term: u64) {
         if let Some(last) = self.positions.back_mut()
             && last.is_missing()
@@ -226,7 +233,8 @@ impl OnDisk {
         self.positions.push_back(position);
     }
 
-    /// Moves the entry at `index` to a new position. Returns the old one; `None` if there is no such entry.
+    /// Moves the entry at `index` to a new position. Returns the old one; `None` if there is no
+    /// such entry.
     pub(super) fn relocate(&mut self, index: u64, position: Position) -> Option<Position> {
         let place = usize::try_from(index.checked_sub(self.first)?).ok()?;
         Some(std::mem::replace(self.positions.get_mut(place)?, position))

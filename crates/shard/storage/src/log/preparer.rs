@@ -1,6 +1,8 @@
-//! A thread that prepares the next segment before the writer needs it, and recycles or removes freed ones.
+//! A thread that prepares the next segment before the writer needs it, and recycles or removes
+//! freed ones.
 //!
-//! It works in steps, and each step is durable before the next one begins, so a power cut never leaves a gap between segments.
+//! It works in steps, and each step is durable before the next one begins, so a power cut never
+//! leaves a gap between segments.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -168,8 +170,9 @@ struct SpareFiles {
 impl SpareFiles {
     /// Serves requests until the log is closed, and puts freed segments away in between.
     ///
-    /// A purge frees many segments at once, and a file system that discards their blocks needs 10 ms or more to remove each. All shards'
-    /// writes may be waiting for the next segment meanwhile, so that request goes first.
+    /// A purge frees many segments at once, and a file system that discards their blocks needs
+    /// 10 ms or more to remove each. All shards' writes may be waiting for the next segment
+    /// meanwhile, so that request goes first.
     fn serve_all(&mut self, requests: &Receiver<Request>, mut deliver: impl FnMut(Prepared)) {
         while let Ok(request) = requests.recv() {
             let mut next = Some(request);
@@ -197,7 +200,8 @@ impl SpareFiles {
 
     fn prepare(&mut self, number: u64) -> Prepared {
         if self.spares.is_empty() {
-            // Recycling a freed segment is much faster than filling a new file. If there is none, a new file does.
+            // Recycling a freed segment is much faster than filling a new file. If there is none, a
+            // new file does.
             let _ = self.put_away_oldest();
         }
 
@@ -210,8 +214,8 @@ impl SpareFiles {
         open(&*self.disk, &path)
     }
 
-    /// Recycles or removes the oldest freed segment. Breaks if there is none, or after a failure. That only wastes disk space, so the thread
-    /// tries again after the next request.
+    /// Recycles or removes the oldest freed segment. Breaks if there is none, or after a failure.
+    /// That only wastes disk space, so the thread tries again after the next request.
     fn put_away_oldest(&mut self) -> ControlFlow<()> {
         let Some((number, file)) = self.retired.pop_front() else {
             return ControlFlow::Break(());
@@ -241,7 +245,8 @@ impl SpareFiles {
     }
 }
 
-/// Keeps the usable spare segments from an earlier run of the node, and removes all other spare segments.
+/// Keeps the usable spare segments from an earlier run of the node, and removes all other spare
+/// segments.
 pub(super) fn keep_spares(
     disk: &dyn Disk,
     directory: &Path,
@@ -359,7 +364,8 @@ mod tests {
         let mut preparer = start(directory.path());
         preparer.prepare(1);
         assert!(preparer.receive().is_err());
-        // This request fails as well, but its result stays unread until `take` reads it and tries again.
+        // This request fails as well, but its result stays unread until `take` reads it and tries
+        // again.
         preparer.prepare(1);
         assert!(preparer.take(1).is_err());
         std::fs::remove_dir(&obstacle).unwrap();

@@ -1,12 +1,14 @@
 //! The queue that passes operations from the threads that change a log to the writer thread.
 //!
-//! Urgent operations (appends, votes) have a caller that waits for their fsync. Each of them wakes the writer immediately, instead of
-//! waiting for more operations. Lazy operations (committed ids, truncations, purges) wait for a limited time to share the fsync of an
-//! urgent one. The writer writes both kinds in the order in which they were queued. After writing, it stays awake for a moment, since
-//! waking it costs time.
+//! Urgent operations (appends, votes) have a caller that waits for their fsync. Each of them wakes
+//! the writer immediately, instead of waiting for more operations. Lazy operations (committed ids,
+//! truncations, purges) wait for a limited time to share the fsync of an urgent one. The writer
+//! writes both kinds in the order in which they were queued. After writing, it stays awake for a
+//! moment, since waking it costs time.
 //!
-//! Queueing an operation never waits for the disk, since it happens on threads that also carry heartbeats and requests. Callers with large
-//! operations check [`Queue::is_full`] first, and wait until there is room.
+//! Queueing an operation never waits for the disk, since it happens on threads that also carry
+//! heartbeats and requests. Callers with large operations check [`Queue::is_full`] first, and wait
+//! until there is room.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -22,11 +24,13 @@ use tokio::sync::Notify;
 use super::entry::EncodedEntry;
 use crate::StorageError;
 
-/// A callback that is called once, on the writer thread, after the fsync or its failure. It must not block or wait for the log.
+/// A callback that is called once, on the writer thread, after the fsync or its failure. It must
+/// not block or wait for the log.
 pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
-/// How long the writer polls for urgent operations before it sleeps. Waking it costs the caller a system call. If the processor has gone to
-/// sleep as well, the operation is delayed by tens of microseconds.
+/// How long the writer polls for urgent operations before it sleeps. Waking it costs the caller a
+/// system call. If the processor has gone to sleep as well, the operation is delayed by tens of
+/// microseconds.
 const AWAKE_MAX: Duration = Duration::from_micros(30);
 
 /// Memory that a queued operation needs in addition to its entries, in bytes.
@@ -65,7 +69,8 @@ pub(super) enum Change {
     Purge {
         log_id: LogId,
     },
-    /// Changes no entry, but lets the record move as many as it may. The operation's shard id is ignored.
+    /// Changes no entry, but lets the record move as many as it may. The operation's shard id is
+    /// ignored.
     Relocate,
 }
 
@@ -109,7 +114,8 @@ fn append_bytes(entries: &[Arc<EncodedEntry>]) -> usize {
 
 pub(super) struct Queue {
     state: Mutex<QueueState>,
-    /// Number of urgent operations in the queue. It is only changed while `state` is locked, but read without the lock.
+    /// Number of urgent operations in the queue. It is only changed while `state` is locked, but
+    /// read without the lock.
     urgent: AtomicUsize,
     wake: Condvar,
     /// Wakes the writer in a simulation, where it is a task.
@@ -124,7 +130,8 @@ struct QueueState {
     operations: VecDeque<Operation>,
     /// Total size of the operations that are queued or being written, in bytes.
     bytes: usize,
-    /// When the oldest of these operations was queued, or when an earlier one reached the disk, whichever is later.
+    /// When the oldest of these operations was queued, or when an earlier one reached the disk,
+    /// whichever is later.
     waits_since: Option<tokio::time::Instant>,
     pushed: u64,
     taken: u64,
@@ -160,8 +167,8 @@ impl Queue {
         }
     }
 
-    /// Whether an operation of `bytes` must wait until the disk has caught up. An operation that is larger than the whole queue only waits
-    /// until the queue is empty.
+    /// Whether an operation of `bytes` must wait until the disk has caught up. An operation that is
+    /// larger than the whole queue only waits until the queue is empty.
     pub(super) fn is_full(&self, bytes: usize) -> bool {
         let state = self.state.lock();
         state.refusal.is_none() && state.bytes > 0 && state.bytes + bytes > self.queue_bytes_max
@@ -200,8 +207,8 @@ impl Queue {
         Ok(sequence)
     }
 
-    /// Waits for operations, and moves a batch of them to `batch`. Returns the sequence number of the last one; `None` once the queue is
-    /// closed and empty.
+    /// Waits for operations, and moves a batch of them to `batch`. Returns the sequence number of
+    /// the last one; `None` once the queue is closed and empty.
     pub(super) fn take(&self, batch: &mut Vec<Operation>) -> Option<u64> {
         self.stay_awake();
         let mut state = self.state.lock();
@@ -246,8 +253,8 @@ impl Queue {
         (!batch.is_empty()).then_some(state.taken)
     }
 
-    /// Waits until the writer should write, like [`Self::take`], but for a writer that is a task. Returns false once the queue is closed
-    /// and empty.
+    /// Waits until the writer should write, like [`Self::take`], but for a writer that is a task.
+    /// Returns false once the queue is closed and empty.
     pub(super) async fn wait(&self) -> bool {
         loop {
             let (is_empty, is_closed) = {
@@ -271,8 +278,8 @@ impl Queue {
         }
     }
 
-    /// Returns when there is an urgent operation, or after [`AWAKE_MAX`]. Yields the processor while it waits. Only the writer's thread
-    /// calls this, which simulations do not have.
+    /// Returns when there is an urgent operation, or after [`AWAKE_MAX`]. Yields the processor
+    /// while it waits. Only the writer's thread calls this, which simulations do not have.
     #[allow(clippy::disallowed_methods)]
     fn stay_awake(&self) {
         let sleeps_at = Instant::now() + AWAKE_MAX;
@@ -300,7 +307,8 @@ impl Queue {
             .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Refuses new operations; queued ones are still written. If this is called several times, callers get the first reason.
+    /// Refuses new operations; queued ones are still written. If this is called several times,
+    /// callers get the first reason.
     pub(super) fn close(&self, reason: StorageError) {
         self.state.lock().refusal.get_or_insert(reason);
         self.wake.notify_one();
@@ -309,7 +317,8 @@ impl Queue {
         }
     }
 
-    /// Refuses new operations after a failed write, and returns the queued ones, which will never be written.
+    /// Refuses new operations after a failed write, and returns the queued ones, which will never
+    /// be written.
     pub(super) fn fail(&self, error: StorageError) -> VecDeque<Operation> {
         let mut state = self.state.lock();
         state.refusal = Some(error);

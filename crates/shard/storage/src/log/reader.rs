@@ -1,4 +1,5 @@
-//! Reads entries from segments. Adjacent entries are read together, and each has a separate checksum.
+//! Reads entries from segments. Adjacent entries are read together, and each has a separate
+//! checksum.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use super::positions::{OnDisk, Position};
 use super::segment::SegmentFiles;
 use crate::StorageError;
 
-/// Maximum gap between two entries that are read together, in bytes. Reading a header and some padding costs less than another read.
+/// Maximum gap between two entries that are read together, in bytes. Reading a header and some
+/// padding costs less than another read.
 const GAP_BYTES: u64 = 4 << 10;
 /// Maximum size of adjacent entries that are read together, in bytes.
 const READ_BYTES: u64 = 1 << 20;
@@ -42,8 +44,8 @@ pub(super) fn read(
 ) -> Result<Vec<Arc<EncodedEntry>>, StorageError> {
     let mut locations: Vec<EntryLocation> = Vec::new();
     {
-        // Get the files while holding this lock: a segment is only removed after its entries' positions have changed, so the files still
-        // exist.
+        // Get the files while holding this lock: a segment is only removed after its entries'
+        // positions have changed, so the files still exist.
         let on_disk = on_disk.lock();
         let mut bytes = 0;
         for index in range {

@@ -6,13 +6,14 @@
 //!   │magic │crc   │segment │sequence  │length │salt  │payload: internal.v1.LogRecord   │ zeros   │
 //!   └──────┴──────┴────────┴──────────┴───────┴──────┴─────────────────────────────────┴─────────┘
 //! ```
-//! All numbers are little-endian. The CRC-32C covers everything after itself, up to the end of the payload. Files are reused, so each
-//! record contains the number of its segment and its own sequence number. In records left from an earlier use of the file, both are lower.
-//! The salt is a random number for each segment. Without it, recovery could mistake a client's data inside an incomplete record for a real
-//! record.
+//! All numbers are little-endian. The CRC-32C covers everything after itself, up to the end of the
+//! payload. Files are reused, so each record contains the number of its segment and its own
+//! sequence number. In records left from an earlier use of the file, both are lower. The salt is a
+//! random number for each segment. Without it, recovery could mistake a client's data inside an
+//! incomplete record for a real record.
 //!
-//! Records begin on sector boundaries, so that writing a record never touches a sector of an earlier one. Only recovery writes a record
-//! again: the last one, with the same bytes.
+//! Records begin on sector boundaries, so that writing a record never touches a sector of an
+//! earlier one. Only recovery writes a record again: the last one, with the same bytes.
 
 use std::sync::Arc;
 
@@ -72,7 +73,8 @@ pub(super) struct RecordBuffer {
 }
 
 impl RecordBuffer {
-    /// Clears the buffer for a new record. If an unusually large record has made it larger than `bytes_max`, frees the memory above that.
+    /// Clears the buffer for a new record. If an unusually large record has made it larger than
+    /// `bytes_max`, frees the memory above that.
     pub(super) fn begin(&mut self, bytes_max: usize) {
         self.bytes.clear();
         self.bytes.shrink_to(bytes_max);
@@ -88,7 +90,8 @@ impl RecordBuffer {
         prost::encoding::message::encode(RECORD_OPERATIONS, &operation, &mut self.bytes);
     }
 
-    /// Encodes consecutive entries. The protobuf encoding is written by hand, so that each entry is copied only once.
+    /// Encodes consecutive entries. The protobuf encoding is written by hand, so that each entry is
+    /// copied only once.
     pub(super) fn entries(
         &mut self,
         shard_id: u32,
@@ -133,8 +136,9 @@ impl RecordBuffer {
         }
     }
 
-    /// Marks the record as the first one of a segment, and adds the data that every segment must repeat at its start. Protobuf fields may
-    /// come in any order, so this data can follow the operations that are already encoded.
+    /// Marks the record as the first one of a segment, and adds the data that every segment must
+    /// repeat at its start. Protobuf fields may come in any order, so this data can follow the
+    /// operations that are already encoded.
     pub(super) fn start_segment(&mut self, owner: Option<LogOwner>, shards: Vec<LogShard>) {
         let record = LogRecord {
             starts_segment: true,
@@ -183,7 +187,8 @@ pub(super) struct IntactRecord {
 }
 
 impl IntactRecord {
-    /// Returns the record at `offset` in the file of segment number `segment`; `None` if there is no complete record.
+    /// Returns the record at `offset` in the file of segment number `segment`; `None` if there is
+    /// no complete record.
     pub(super) fn parse(file: &Bytes, offset: usize, segment: u64) -> Option<Self> {
         let header = file.get(offset..)?.first_chunk::<HEADER_BYTES>()?;
         if header[..4] != MAGIC || header[8..16] != segment.to_le_bytes() {

@@ -1,13 +1,15 @@
 //! Reads a log back when a node starts.
 //!
-//! A power cut may leave an incomplete record at the end. It was not acknowledged, so it is dropped. Damage to *acknowledged* records must
-//! not be ignored, since a voter that forgets entries or votes breaks the safety of its Raft group. The two cases can be distinguished,
-//! since each record is fsynced before the next is written: **an intact record after a broken one proves that the broken one had been
-//! acknowledged**. If the very last record is damaged, it looks like an incomplete one, so the damage is not detected.
+//! A power cut may leave an incomplete record at the end. It was not acknowledged, so it is
+//! dropped. Damage to *acknowledged* records must not be ignored, since a voter that forgets
+//! entries or votes breaks the safety of its Raft group. The two cases can be distinguished, since
+//! each record is fsynced before the next is written: **an intact record after a broken one proves
+//! that the broken one had been acknowledged**. If the very last record is damaged, it looks like
+//! an incomplete one, so the damage is not detected.
 //!
-//! Even if the last record looks intact, it may never have reached the disk: if its fsync failed, the kernel keeps the data in memory, but
-//! considers it written, so another fsync would succeed without writing anything. Recovery therefore writes the last record again before it
-//! calls fsync.
+//! Even if the last record looks intact, it may never have reached the disk: if its fsync failed,
+//! the kernel keeps the data in memory, but considers it written, so another fsync would succeed
+//! without writing anything. Recovery therefore writes the last record again before it calls fsync.
 
 use std::collections::{HashMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -51,7 +53,8 @@ pub(super) fn check(disk: &dyn Disk, directory: &Path) -> Result<Checked, Storag
     let numbers = segment::list(disk, directory, SEGMENT)?;
     let mut replay = Replay::default();
     let mut files = HashMap::new();
-    // Segments and records are numbered from 1. If older segments were freed, the number of the first record is unknown.
+    // Segments and records are numbered from 1. If older segments were freed, the number of the
+    // first record is unknown.
     let mut expected = numbers.first().is_none_or(|first| *first == 1).then_some(1);
     let mut found: Option<Found> = None;
     let mut unused = None;
@@ -73,7 +76,8 @@ pub(super) fn check(disk: &dyn Disk, directory: &Path) -> Result<Checked, Storag
                 files.insert(number, segment::open(disk, &path)?);
                 found = Some(end);
             }
-            // The next segment is created before anything is written to it, so the last one may have no records.
+            // The next segment is created before anything is written to it, so the last one may
+            // have no records.
             None if place + 1 == numbers.len() && (found.is_some() || number == 1) => {
                 unused = Some(path)
             }
@@ -108,7 +112,8 @@ pub(super) fn recover(
     } = check(disk, directory)?;
     let owner = replay.owner.clone();
     let (shards, mut space) = replay.finish()?;
-    // Remove the unused segment. It may contain parts of an incomplete record, which must not remain in a file with this number.
+    // Remove the unused segment. It may contain parts of an incomplete record, which must not
+    // remain in a file with this number.
     if let Some(path) = unused {
         segment::remove(disk, &path)?;
     }
@@ -139,8 +144,8 @@ fn first_segment(
     directory: &Path,
     segment_bytes: u64,
 ) -> Result<End, StorageError> {
-    // There is no log, so any spare segments are left over from an earlier log. Remove them: their records have the same segment numbers,
-    // and could be mistaken for records of the new log.
+    // There is no log, so any spare segments are left over from an earlier log. Remove them: their
+    // records have the same segment numbers, and could be mistaken for records of the new log.
     for number in segment::list(disk, directory, SPARE)? {
         segment::remove(disk, &path_of(directory, number, SPARE))?;
     }
@@ -162,14 +167,16 @@ struct Found {
     next_sequence: u64,
     offset: u64,
     file_bytes: u64,
-    /// Whether other data follows the records: parts of an incomplete one, or data from an earlier use of the file.
+    /// Whether other data follows the records: parts of an incomplete one, or data from an earlier
+    /// use of the file.
     leftovers: bool,
     /// The last record, and its offset.
     last: (Bytes, u64),
 }
 
 impl Found {
-    /// Makes the last record durable, since the earlier process may have failed to do so, and removes the leftovers after it.
+    /// Makes the last record durable, since the earlier process may have failed to do so, and
+    /// removes the leftovers after it.
     fn make_durable(
         self,
         disk: &dyn Disk,
@@ -201,8 +208,8 @@ impl Found {
     }
 }
 
-/// Replays the records of one segment. Returns `None` if the segment has no records. `expected` is the sequence number of the next record,
-/// if it is known.
+/// Replays the records of one segment. Returns `None` if the segment has no records. `expected` is
+/// the sequence number of the next record, if it is known.
 fn read_segment(
     contents: &Bytes,
     number: u64,

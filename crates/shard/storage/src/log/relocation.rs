@@ -1,5 +1,5 @@
-//! Chooses entries in the oldest segment that are still needed. They are copied to the log's end, so that the segment can be freed. Only a
-//! limited amount is copied with each record.
+//! Chooses entries in the oldest segment that are still needed. They are copied to the log's end,
+//! so that the segment can be freed. Only a limited amount is copied with each record.
 
 use std::sync::Arc;
 
@@ -9,8 +9,9 @@ use super::reader::{EntryLocation, read_locations};
 use super::space::Space;
 use crate::StorageError;
 
-/// Minimum and maximum size of the entries that are moved with one record, in bytes. Within these limits, the moved entries are about as
-/// large as the record's own operations, but not larger than a quarter of a segment.
+/// Minimum and maximum size of the entries that are moved with one record, in bytes. Within these
+/// limits, the moved entries are about as large as the record's own operations, but not larger than
+/// a quarter of a segment.
 const BYTES_MIN: usize = 64 << 10;
 const BYTES_MAX: usize = 4 << 20;
 
@@ -20,8 +21,8 @@ pub(super) struct Run {
     pub(super) entries: Vec<Arc<EncodedEntry>>,
 }
 
-/// Chooses the entries to move with a record of `batch_bytes`. If that record is not written afterwards, the log must fail, since `space`
-/// already counts these entries as moved.
+/// Chooses the entries to move with a record of `batch_bytes`. If that record is not written
+/// afterwards, the log must fail, since `space` already counts these entries as moved.
 pub(super) fn collect(
     core: &Core,
     space: &mut Space,

@@ -1,7 +1,7 @@
 //! Replays the log's records when a node starts.
 //!
-//! Checks that every record is consistent with the earlier ones, since a replica must not vote or serve requests if anything is missing
-//! from its log.
+//! Checks that every record is consistent with the earlier ones, since a replica must not vote or
+//! serve requests if anything is missing from its log.
 
 use std::collections::HashMap;
 
@@ -46,7 +46,8 @@ impl Source<'_> {
 }
 
 impl Replay {
-    /// Replays the record at `offset` in its segment. `first` is true for the segment's first record.
+    /// Replays the record at `offset` in its segment. `first` is true for the segment's first
+    /// record.
     pub(super) fn record(
         &mut self,
         record: &IntactRecord,
@@ -172,8 +173,8 @@ impl Replay {
                         )
                     })?;
                     if old.is_missing() {
-                        // The segment with the entry's old copy no longer exists. Later segments repeat only the last entry's term, so only
-                        // this term can be compared.
+                        // The segment with the entry's old copy no longer exists. Later segments
+                        // repeat only the last entry's term, so only this term can be compared.
                         if old.term != UNKNOWN_TERM && old.term != term {
                             return Err(damaged(
                                 shard_id,

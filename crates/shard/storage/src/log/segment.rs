@@ -7,8 +7,8 @@
 //! | `prepared.tmp` | a file that is being filled with zeros |
 //! | `LOCK` | nothing; the process that has opened the log holds a lock on it |
 //!
-//! Files are filled with zeros before they are used, so that writing a record neither allocates blocks nor changes the file's size. The
-//! fsync after it therefore has no metadata to write.
+//! Files are filled with zeros before they are used, so that writing a record neither allocates
+//! blocks nor changes the file's size. The fsync after it therefore has no metadata to write.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

@@ -19,8 +19,8 @@ pub(super) const REMOVED: u64 = 1 << 63;
 
 /// A handle to one shard's log.
 ///
-/// Several threads may call methods that change the log, but the callers must ensure the right order. Any number of threads may read at any
-/// time.
+/// Several threads may call methods that change the log, but the callers must ensure the right
+/// order. Any number of threads may read at any time.
 #[derive(Clone)]
 pub struct ShardLog {
     shard_id: u32,
@@ -69,17 +69,18 @@ impl ShardLog {
         self.shard_id
     }
 
-    /// Returns the id of the replica to which the log belongs; 0 if this node has not had a replica of the shard yet.
+    /// Returns the id of the replica to which the log belongs; 0 if this node has not had a replica
+    /// of the shard yet.
     pub fn replica_id(&self) -> u64 {
         self.shard.tail.lock().replica_id & !REMOVED
     }
 
-    /// Begins the log of a new replica, without entries or a vote. Drops the log of the previous replica. `done` is called once the change
-    /// is durable.
+    /// Begins the log of a new replica, without entries or a vote. Drops the log of the previous
+    /// replica. `done` is called once the change is durable.
     ///
     /// # Errors
-    /// `Refused` if the id is not above that of the previous replica, since ids are never reused; the error that stopped the log; or
-    /// `Closed`.
+    /// `Refused` if the id is not above that of the previous replica, since ids are never reused;
+    /// the error that stopped the log; or `Closed`.
     pub fn begin_replica(&self, replica_id: u64, done: Done) -> Result<(), StorageError> {
         self.remove(|tail| {
             let previous = tail.replica_id & !REMOVED;
@@ -93,8 +94,8 @@ impl ShardLog {
         })
     }
 
-    /// Drops the replica's entries and vote. Keeps its id, so that the replica never begins again. `done` is called once the change is
-    /// durable.
+    /// Drops the replica's entries and vote. Keeps its id, so that the replica never begins again.
+    /// `done` is called once the change is durable.
     ///
     /// # Errors
     /// The error that stopped the log, or `Closed`.
@@ -116,17 +117,20 @@ impl ShardLog {
         self.shard.tail.lock().vote
     }
 
-    /// Returns the last committed id that was saved. After a crash, it may be an older one or missing.
+    /// Returns the last committed id that was saved. After a crash, it may be an older one or
+    /// missing.
     pub fn committed(&self) -> Option<LogId> {
         self.shard.tail.lock().committed
     }
 
-    /// Appends entries that continue the log. They can be read as soon as this returns. `done` is called after the fsync. This never waits
-    /// for the disk: first wait while [`Self::is_full`] returns true, so that entries do not pile up in memory. If this fails, `done` is
-    /// dropped without being called.
+    /// Appends entries that continue the log. They can be read as soon as this returns. `done` is
+    /// called after the fsync. This never waits for the disk: first wait while [`Self::is_full`]
+    /// returns true, so that entries do not pile up in memory. If this fails, `done` is dropped
+    /// without being called.
     ///
     /// # Errors
-    /// `Refused` if there would be a gap, or if a term would decrease; the error that stopped the log; or `Closed`.
+    /// `Refused` if there would be a gap, or if a term would decrease; the error that stopped the
+    /// log; or `Closed`.
     pub fn append(&self, entries: Vec<Arc<EncodedEntry>>, done: Done) -> Result<(), StorageError> {
         let core = &self.node.core;
         let mut tail = self.shard.tail.lock();
@@ -135,8 +139,9 @@ impl ShardLog {
             entries: entries.clone(),
             done,
         };
-        // This thread holds the tail's lock while it queues the entries and adds them to the tail. Readers therefore never see only one of
-        // these steps, and the queue has the same order as the log.
+        // This thread holds the tail's lock while it queues the entries and adds them to the tail.
+        // Readers therefore never see only one of these steps, and the queue has the same order as
+        // the log.
         let sequence = core.queue.push(Operation {
             shard_id: self.shard_id,
             change,
@@ -146,7 +151,8 @@ impl ShardLog {
         Ok(())
     }
 
-    /// Saves a vote. `done` is called once the vote and all earlier operations on the node's log are durable.
+    /// Saves a vote. `done` is called once the vote and all earlier operations on the node's log
+    /// are durable.
     ///
     /// # Errors
     /// The error that stopped the log, or `Closed`.
@@ -168,8 +174,8 @@ impl ShardLog {
         })
     }
 
-    /// Removes all entries after `log_id`, or all entries if it is `None`. As soon as this returns, reads no longer find them. The removal
-    /// becomes durable before any later append.
+    /// Removes all entries after `log_id`, or all entries if it is `None`. As soon as this returns,
+    /// reads no longer find them. The removal becomes durable before any later append.
     ///
     /// # Errors
     /// `Refused` if `log_id` was purged; the error that stopped the log; or `Closed`.
@@ -181,9 +187,10 @@ impl ShardLog {
         })
     }
 
-    /// Removes all entries up to `log_id`. Their effects must already be on disk in the state. If `log_id` is after the last entry, the
-    /// next entry must directly follow `log_id`. As soon as this returns, reads no longer find the entries. The removal becomes durable
-    /// before any later append.
+    /// Removes all entries up to `log_id`. Their effects must already be on disk in the state. If
+    /// `log_id` is after the last entry, the next entry must directly follow `log_id`. As soon as
+    /// this returns, reads no longer find the entries. The removal becomes durable before any later
+    /// append.
     ///
     /// # Errors
     /// `Refused` if a gap would be left; the error that stopped the log; or `Closed`.
@@ -207,7 +214,8 @@ impl ShardLog {
         })
     }
 
-    /// Changes the tail and queues the operation while holding the tail's lock, so that the queue has the same order as the log.
+    /// Changes the tail and queues the operation while holding the tail's lock, so that the queue
+    /// has the same order as the log.
     fn push(
         &self,
         change: impl FnOnce(&mut Tail) -> Result<Option<Change>, StorageError>,
@@ -222,8 +230,8 @@ impl ShardLog {
         Ok(())
     }
 
-    /// Returns the log's entries in `range`, in order and without a gap, up to about `max_bytes` but at least one. Reads them from memory
-    /// if possible, and otherwise from disk, which blocks.
+    /// Returns the log's entries in `range`, in order and without a gap, up to about `max_bytes`
+    /// but at least one. Reads them from memory if possible, and otherwise from disk, which blocks.
     ///
     /// # Errors
     /// `Damaged`, with the shard and the index; `Failed`.
@@ -238,7 +246,8 @@ impl ShardLog {
                 return Ok(plan.cached);
             }
             let outcome = self.read_disk(plan.disk.clone(), max_bytes);
-            // If entries were truncated or purged during the read, ignore its result and read again.
+            // If entries were truncated or purged during the read, ignore its result and read
+            // again.
             if self.shard.tail.lock().removals() != plan.removals {
                 continue;
             }
@@ -267,8 +276,8 @@ impl ShardLog {
         plan.disk.is_empty().then_some(plan.cached)
     }
 
-    /// Returns the id of the entry at `index`, which may also be the last purged entry; `None` if the entry was purged earlier or does not
-    /// exist.
+    /// Returns the id of the entry at `index`, which may also be the last purged entry; `None` if
+    /// the entry was purged earlier or does not exist.
     ///
     /// # Errors
     /// The same as for [`Self::read`].
@@ -287,8 +296,8 @@ impl ShardLog {
         self.shard.on_disk.lock().bytes_after(index)
     }
 
-    /// Returns the index up to which the log must be purged so that the remaining entries, up to and including `last`, take up at most
-    /// `bytes`. Returns `None` if they already do.
+    /// Returns the index up to which the log must be purged so that the remaining entries, up to
+    /// and including `last`, take up at most `bytes`. Returns `None` if they already do.
     pub fn index_before(&self, last: u64, bytes: u64) -> Option<u64> {
         self.shard.on_disk.lock().index_before(last, bytes)
     }

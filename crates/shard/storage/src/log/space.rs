@@ -1,9 +1,12 @@
-//! Keeps track of the segments and their live data (the entries that are still needed), and decides which segments to free.
+//! Keeps track of the segments and their live data (the entries that are still needed), and decides
+//! which segments to free.
 //!
-//! Segments are freed strictly in order, oldest first, so that their numbers have no gaps and a missing file is noticed. The oldest segment
-//! can be freed once it has no live entries. An idle shard's entries would therefore keep it, and all later segments, on disk forever. To
-//! prevent this, while live data makes up less than a quarter of the log's size, the oldest segment's live entries are copied to the log's
-//! end ("relocated"). That increases the amount of written data by at most a third, and limits the log to four times its live data.
+//! Segments are freed strictly in order, oldest first, so that their numbers have no gaps and a
+//! missing file is noticed. The oldest segment can be freed once it has no live entries. An idle
+//! shard's entries would therefore keep it, and all later segments, on disk forever. To prevent
+//! this, while live data makes up less than a quarter of the log's size, the oldest segment's live
+//! entries are copied to the log's end ("relocated"). That increases the amount of written data by
+//! at most a third, and limits the log to four times its live data.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -94,8 +97,9 @@ impl Space {
         self.segments.len() > SEGMENTS_KEPT && self.live_bytes() < self.file_bytes() / 4
     }
 
-    /// Returns the number of the oldest segment, a shard that may still have entries in it, and the lowest and highest index of these
-    /// entries. Relocate them, call [`Self::relocated`], and then call this again for the next shard.
+    /// Returns the number of the oldest segment, a shard that may still have entries in it, and the
+    /// lowest and highest index of these entries. Relocate them, call [`Self::relocated`], and then
+    /// call this again for the next shard.
     pub(super) fn oldest(&self) -> Option<(u64, u32, (u64, u64))> {
         let oldest = self.segments.front()?;
         oldest
@@ -105,7 +109,8 @@ impl Space {
             .map(|(shard_id, indexes)| (oldest.number, *shard_id, *indexes))
     }
 
-    /// Marks a shard's entries in the oldest segment as relocated: those before `next`, or all of them if `next` is `None`.
+    /// Marks a shard's entries in the oldest segment as relocated: those before `next`, or all of
+    /// them if `next` is `None`.
     pub(super) fn relocated(&mut self, shard_id: u32, next: Option<u64>) {
         let Some(oldest) = self.segments.front_mut() else {
             return;

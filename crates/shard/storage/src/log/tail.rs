@@ -1,6 +1,7 @@
 //! One shard's log in memory: its bounds, its vote, and the cache of its newest entries.
 //!
-//! This is a pure data structure, without locks or I/O. It contains all requested changes, which reach the disk later.
+//! This is a pure data structure, without locks or I/O. It contains all requested changes, which
+//! reach the disk later.
 //! ```text
 //!    last_purged        first                    cached_from              last
 //!         │               │                           │                    │
@@ -9,9 +10,9 @@
 //! ```
 //! Invariants:
 //! - Entries are contiguous, and the cache contains the newest of them without a gap.
-//! - Entries that are not on disk yet are in the cache. Every cached entry has the sequence number of the operation that writes it, and is
-//!   evicted only after that operation is on disk. (The entry's index would not be enough, since the same index is written twice after a
-//!   truncation.)
+//! - Entries that are not on disk yet are in the cache. Every cached entry has the sequence number
+//!   of the operation that writes it, and is evicted only after that operation is on disk. (The
+//!   entry's index would not be enough, since the same index is written twice after a truncation.)
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
@@ -25,7 +26,8 @@ use crate::StorageError;
 /// The bounds of a shard's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogState {
-    /// The last entry that was purged. The shard's state contains the effects of all entries up to this one.
+    /// The last entry that was purged. The shard's state contains the effects of all entries up to
+    /// this one.
     pub last_purged: Option<LogId>,
     /// The last entry, or `last_purged` if there is none.
     pub last: Option<LogId>,
@@ -33,7 +35,8 @@ pub struct LogState {
 
 #[derive(Debug, Default)]
 pub(super) struct Tail {
-    /// The id of the replica to which the log belongs; 0 if this node has not had a replica of the shard yet.
+    /// The id of the replica to which the log belongs; 0 if this node has not had a replica of the
+    /// shard yet.
     pub(super) replica_id: u64,
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
@@ -42,7 +45,8 @@ pub(super) struct Tail {
     entries: Option<(u64, LogId)>,
     cached: VecDeque<Cached>,
     cached_bytes: usize,
-    /// Increases whenever entries are removed, so that a thread that reads from the disk can notice a removal during the read.
+    /// Increases whenever entries are removed, so that a thread that reads from the disk can notice
+    /// a removal during the read.
     removals: u64,
 }
 
@@ -52,7 +56,8 @@ struct Cached {
     entry: Arc<EncodedEntry>,
 }
 
-/// How to read a range: first the entries in `disk`, which must be read from disk, and then those in `cached`. Either of them may be empty.
+/// How to read a range: first the entries in `disk`, which must be read from disk, and then those
+/// in `cached`. Either of them may be empty.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ReadPlan {
     pub(super) disk: Range<u64>,
@@ -130,8 +135,8 @@ impl Tail {
         Ok(())
     }
 
-    /// Adds entries that passed [`Self::check_append`]. `sequence` is the sequence number of the operation that writes them. Returns the
-    /// number of bytes added.
+    /// Adds entries that passed [`Self::check_append`]. `sequence` is the sequence number of the
+    /// operation that writes them. Returns the number of bytes added.
     pub(super) fn append(&mut self, entries: &[Arc<EncodedEntry>], sequence: u64) -> usize {
         let before = self.cached_bytes;
         for entry in entries {
@@ -146,7 +151,8 @@ impl Tail {
         self.cached_bytes - before
     }
 
-    /// Removes the entries after `log_id`, or all entries if it is `None`. Returns the indexes of the removed ones, if there were any.
+    /// Removes the entries after `log_id`, or all entries if it is `None`. Returns the indexes of
+    /// the removed ones, if there were any.
     pub(super) fn truncate_after(
         &mut self,
         log_id: Option<LogId>,
@@ -178,8 +184,9 @@ impl Tail {
         Ok(Some(from..=last.index))
     }
 
-    /// Removes the entries up to `log_id`, which may be after the last one if a snapshot was installed. Returns the indexes of the removed
-    /// entries, possibly an empty range. Returns `None` if these entries were already purged.
+    /// Removes the entries up to `log_id`, which may be after the last one if a snapshot was
+    /// installed. Returns the indexes of the removed entries, possibly an empty range. Returns
+    /// `None` if these entries were already purged.
     pub(super) fn purge(&mut self, log_id: LogId) -> Result<Option<Range<u64>>, StorageError> {
         if self
             .last_purged
@@ -209,8 +216,9 @@ impl Tail {
         Ok(Some(removed))
     }
 
-    /// Evicts the oldest entries until the cached ones take at most `bytes_target`. Keeps the entries of operations after `written`, which
-    /// are not on disk yet. Returns the number of bytes freed.
+    /// Evicts the oldest entries until the cached ones take at most `bytes_target`. Keeps the
+    /// entries of operations after `written`, which are not on disk yet. Returns the number of
+    /// bytes freed.
     pub(super) fn evict(&mut self, written: u64, bytes_target: usize) -> usize {
         let before = self.cached_bytes;
         while self.cached_bytes > bytes_target {
@@ -260,8 +268,8 @@ impl Tail {
         plan
     }
 
-    /// Returns the id at `index` if it is known without reading the disk. `Some(None)` means that the log has no such entry, and `None`
-    /// that the id must be read from disk.
+    /// Returns the id at `index` if it is known without reading the disk. `Some(None)` means that
+    /// the log has no such entry, and `None` that the id must be read from disk.
     pub(super) fn known_id(&self, index: u64) -> Option<Option<LogId>> {
         if let Some(purged) = self.last_purged.filter(|purged| purged.index == index) {
             return Some(Some(purged));
@@ -419,8 +427,9 @@ mod tests {
     }
 
     proptest! {
-        /// Compares the tail with a model (a simple map) and with a simulated disk that receives the operations later. A read plan must
-        /// always return exactly the model's entries, and every entry that it reads from the disk must be there.
+        /// Compares the tail with a model (a simple map) and with a simulated disk that receives
+        /// the operations later. A read plan must always return exactly the model's entries, and
+        /// every entry that it reads from the disk must be there.
         #[test]
         fn a_plan_always_finds_exactly_the_log(steps in steps()) {
             use std::collections::BTreeMap;

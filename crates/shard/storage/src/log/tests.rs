@@ -1,5 +1,5 @@
-//! Tests how often the log calls fsync. The appender counts the calls, since reading the files would only show what was written, not what
-//! was fsynced.
+//! Tests how often the log calls fsync. The appender counts the calls, since reading the files
+//! would only show what was written, not what was fsynced.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;

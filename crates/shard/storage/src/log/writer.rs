@@ -1,12 +1,14 @@
 //! Writes the node's log, on a thread of its own.
 //!
-//! It writes all waiting operations of all shards as one record with one fsync, and then calls their callbacks in order. Meanwhile,
-//! operations for the next batch arrive, so batches grow with the load. With a single client, each operation has its own fsync.
+//! It writes all waiting operations of all shards as one record with one fsync, and then calls
+//! their callbacks in order. Meanwhile, operations for the next batch arrive, so batches grow with
+//! the load. With a single client, each operation has its own fsync.
 //!
-//! Every batch is fsynced before the next one is written, even if no caller is waiting for it. [`super::recovery`] relies on that to
-//! distinguish an incomplete record at the end from damage.
+//! Every batch is fsynced before the next one is written, even if no caller is waiting for it.
+//! [`super::recovery`] relies on that to distinguish an incomplete record at the end from damage.
 //!
-//! In a simulation, the writer is a task instead, which waits as long as the simulated disk takes for an fsync.
+//! In a simulation, the writer is a task instead, which waits as long as the simulated disk takes
+//! for an fsync.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -73,7 +75,8 @@ impl Writer {
     pub(super) fn end(self) {
         self.write_if_task();
         let Writer::Thread(thread) = self else { return };
-        // If a callback drops the last handle, this runs on the writer thread itself, which cannot join itself.
+        // If a callback drops the last handle, this runs on the writer thread itself, which cannot
+        // join itself.
         if thread.thread().id() != std::thread::current().id() && thread.join().is_err() {
             tracing::error!("the log's writer thread panicked");
         }

@@ -29,9 +29,10 @@ pub struct CheckpointFile {
 }
 
 impl Checkpoint {
-    /// Checks a checkpoint, which may have come from another node, and reads its position in the log. Every table file that the
-    /// checkpoint's manifest lists must exist, with the right size and a readable index, and the checkpoint must contain an applied id. The
-    /// contents of blocks are only checked when they are read, so a transfer needs separate checksums.
+    /// Checks a checkpoint, which may have come from another node, and reads its position in the
+    /// log. Every table file that the checkpoint's manifest lists must exist, with the right size
+    /// and a readable index, and the checkpoint must contain an applied id. The contents of blocks
+    /// are only checked when they are read, so a transfer needs separate checksums.
     ///
     /// # Errors
     /// `Refused`, with a description of the problem.

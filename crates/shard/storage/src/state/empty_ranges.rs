@@ -1,7 +1,8 @@
 //! Ranges of a table that are known to have no keys, so that scans jump over their tombstones.
 //!
-//! A deleted key leaves a tombstone until a compaction removes it, and a scan must step over each. Without this, taking the first job of a
-//! queue would cost more with every job that was taken before.
+//! A deleted key leaves a tombstone until a compaction removes it, and a scan must step over each.
+//! Without this, taking the first job of a queue would cost more with every job that was taken
+//! before.
 //!
 //! ```text
 //!   keys     ✝ ✝ ✝ ✝ ✝ ✝ ✝ ✝ ✝ ✝ job11 job12        a scan steps over many tombstones, and notes the range
@@ -14,11 +15,14 @@ use std::sync::Arc;
 
 use rpds::RedBlackTreeMapSync;
 
-/// A scan notes a range if it has stepped over this many tombstones in a row. That takes about as long as a jump.
+/// A scan notes a range if it has stepped over this many tombstones in a row. That takes about as
+/// long as a jump.
 pub(super) const TOMBSTONES_MAX: usize = 32;
-/// Maximum memory for the ranges of one table, in bytes. Beyond it, half of them are forgotten, which only costs time.
+/// Maximum memory for the ranges of one table, in bytes. Beyond it, half of them are forgotten,
+/// which only costs time.
 const BYTES_MAX: usize = 128 << 10;
-/// A part of a range that was cut this often is only shortened by further keys, or a thousand new keys would make a thousand ranges.
+/// A part of a range that was cut this often is only shortened by further keys, or a thousand new
+/// keys would make a thousand ranges.
 const CUTS_MAX: u8 = 6;
 /// Memory that each range takes in addition to its keys.
 const RANGE_BYTES: usize = 160;
@@ -41,7 +45,8 @@ struct Range {
     /// About how many tombstones it has, or had before it was cut.
     tombstones: usize,
     cuts: u8,
-    /// Whether the last cut has left this part above the key. Queues keep growing in one direction, so that side is then kept.
+    /// Whether the last cut has left this part above the key. Queues keep growing in one direction,
+    /// so that side is then kept.
     is_upper: bool,
 }
 
@@ -136,7 +141,8 @@ impl EmptyRanges {
         self.evict();
     }
 
-    /// Keeps the newest ranges, and those that save the most for their memory. A user's many small ranges cannot push out a large one.
+    /// Keeps the newest ranges, and those that save the most for their memory. A user's many small
+    /// ranges cannot push out a large one.
     fn evict(&mut self) {
         if self.bytes <= BYTES_MAX {
             return;

@@ -1,6 +1,7 @@
 //! Estimates the space of values that were deleted or have shrunk, and frees it in steps.
 //!
-//! RocksDB compacts by the amount of new data, or by the number of tombstones. Fifty deleted values of a megabyte each cause neither.
+//! RocksDB compacts by the amount of new data, or by the number of tombstones. Fifty deleted values
+//! of a megabyte each cause neither.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -10,11 +11,13 @@ use super::store::Store;
 use super::tables::{TABLES, table_name};
 use crate::StorageError;
 
-/// For each table and buffer, the old values of this many deletions and of this many puts are looked up, until they have this many bytes.
+/// For each table and buffer, the old values of this many deletions and of this many puts are
+/// looked up, until they have this many bytes.
 const SAMPLED_DELETIONS: usize = 128;
 const SAMPLED_PUTS: usize = 16;
 const SAMPLED_BYTES: usize = 8 << 20;
-/// A compaction may rewrite the whole state, so it must free at least this part of it, and this many bytes.
+/// A compaction may rewrite the whole state, so it must free at least this part of it, and this
+/// many bytes.
 const STATE_PART_MIN: u64 = 10;
 const BYTES_MIN: u64 = 1 << 20;
 
@@ -43,7 +46,8 @@ impl Garbage {
                         .as_ref()
                         .map_or(0, Bytes::len);
                     (sampled, read) = (sampled + 1, read + old);
-                    // A value that was replaced by one of about its size brings enough new data for RocksDB's own compactions.
+                    // A value that was replaced by one of about its size brings enough new data for
+                    // RocksDB's own compactions.
                     freed += old.saturating_sub(2 * value.map_or(0, <[u8]>::len)) as u64;
                     if read >= SAMPLED_BYTES {
                         break;

@@ -1,13 +1,14 @@
-//! Keeps track of the directory that contains the live state, and replaces it atomically with a new one. Each of these directories is
-//! called a generation of the state.
+//! Keeps track of the directory that contains the live state, and replaces it atomically with a new
+//! one. Each of these directories is called a generation of the state.
 //!
 //! ```text
 //!   shard-3/LIVE            names the live generation: "state-000002", and a checksum
 //!   shard-3/state-000002/   its RocksDB instance
 //!   shard-3/state-000003/   a new generation that is not published yet, or an old one that is not removed yet
 //! ```
-//! `LIVE` is replaced atomically, and only after the new generation is complete and durable. It therefore always names a complete state.
-//! Any other generation is a leftover, which is removed the next time the state is opened.
+//! `LIVE` is replaced atomically, and only after the new generation is complete and durable. It
+//! therefore always names a complete state. Any other generation is a leftover, which is removed
+//! the next time the state is opened.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,7 +29,8 @@ pub(super) struct Generations {
 }
 
 impl Generations {
-    /// Opens the directory of a state. Also returns the live generation's directory, which may not exist yet if the state is new.
+    /// Opens the directory of a state. Also returns the live generation's directory, which may not
+    /// exist yet if the state is new.
     pub(super) fn open(disk: Arc<dyn Disk>, root: &Path) -> Result<(Self, PathBuf), StorageError> {
         create_directory(&*disk, root)?;
         let generations = Self {
@@ -39,7 +41,8 @@ impl Generations {
         let live = match generations.disk.read(&pointer) {
             Ok(sealed) => named_by(&pointer, &sealed)?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                // `LIVE` is written before a new state's data, so data without this file means damage.
+                // `LIVE` is written before a new state's data, so data without this file means
+                // damage.
                 if let Some(number) = generations.numbers()?.first() {
                     return Err(StorageError::Damaged(format!(
                         "{} is missing, but {} is there",
@@ -104,7 +107,8 @@ impl Generations {
         )
     }
 
-    /// Removes a generation that will not become the live one. If that fails, it is removed the next time the state is opened.
+    /// Removes a generation that will not become the live one. If that fails, it is removed the
+    /// next time the state is opened.
     pub(super) fn discard(&self, generation: &NextGeneration) {
         remove(&*self.disk, &generation.path);
     }
@@ -121,7 +125,8 @@ impl NextGeneration {
     }
 }
 
-/// The directory of a generation. If the generation was replaced, dropping this removes the directory.
+/// The directory of a generation. If the generation was replaced, dropping this removes the
+/// directory.
 pub(super) struct Directory {
     disk: Arc<dyn Disk>,
     path: PathBuf,

@@ -16,8 +16,9 @@ const STEP_BYTES: u64 = 256 * 1024;
 pub struct StateHash {
     /// The state's position in the log.
     pub applied: Applied,
-    /// The SHA-256 hash of all tables, in the order of their numbers. The keys of each table are in byte order. For each key, the hash
-    /// includes the table's number, the lengths of key and value (all three in 4 bytes, little-endian), the key and the value.
+    /// The SHA-256 hash of all tables, in the order of their numbers. The keys of each table are in
+    /// byte order. For each key, the hash includes the table's number, the lengths of key and value
+    /// (all three in 4 bytes, little-endian), the key and the value.
     pub hash: [u8; 32],
     /// Number of keys in all tables.
     pub keys: u64,
@@ -26,9 +27,10 @@ pub struct StateHash {
 }
 
 impl StateSnapshot<'_> {
-    /// Hashes the whole state without filling the block cache. The hash does not depend on the applied id, the membership or the physical
-    /// layout of the tables. `go_on` is called regularly with the number of bytes hashed so far, and may sleep to limit the rate. If
-    /// `go_on` returns `Break`, the hash is abandoned, and the result is `None`.
+    /// Hashes the whole state without filling the block cache. The hash does not depend on the
+    /// applied id, the membership or the physical layout of the tables. `go_on` is called regularly
+    /// with the number of bytes hashed so far, and may sleep to limit the rate. If `go_on` returns
+    /// `Break`, the hash is abandoned, and the result is `None`.
     ///
     /// # Errors
     /// `Damaged`, `Failed`.
@@ -203,7 +205,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-        /// Equal contents must have equal hashes, however they were written, and different contents must have different hashes.
+        /// Equal contents must have equal hashes, however they were written, and different contents
+        /// must have different hashes.
         #[test]
         fn it_tells_contents_apart_and_ways_to_them_not(
             changes in prop::collection::vec(

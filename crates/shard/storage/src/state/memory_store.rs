@@ -1,4 +1,5 @@
-//! A state's tables in memory, for simulations. A flush writes all of them to one file, which replaces the previous one.
+//! A state's tables in memory, for simulations. A flush writes all of them to one file, which
+//! replaces the previous one.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -59,7 +60,8 @@ impl MemoryStore {
 
 impl Store for MemoryStore {
     fn get_in_memory(&self, table: &str, key: &[u8]) -> Result<InMemory, StorageError> {
-        // Some keys count as not cached, so that simulations also run the code that waits for the disk.
+        // Some keys count as not cached, so that simulations also run the code that waits for the
+        // disk.
         if crc32c::crc32c(key).is_multiple_of(8) {
             return Ok(InMemory::Unknown);
         }

@@ -1,9 +1,10 @@
 //! The state of a shard's replica: the effects of all log entries up to its applied id.
 //!
-//! A state is a RocksDB instance without a write-ahead log: one column family for each table, and one, `applied`, for the applied id and
-//! the membership. New effects first go into a buffer. A single write batch later moves them to RocksDB, which flushes all tables
-//! atomically, so the state on disk always corresponds to exactly one applied id: [`ShardState::flushed`]. The simulator keeps the tables
-//! in memory instead.
+//! A state is a RocksDB instance without a write-ahead log: one column family for each table, and
+//! one, `applied`, for the applied id and the membership. New effects first go into a buffer. A
+//! single write batch later moves them to RocksDB, which flushes all tables atomically, so the
+//! state on disk always corresponds to exactly one applied id: [`ShardState::flushed`]. The
+//! simulator keeps the tables in memory instead.
 //!
 //! ```text
 //!            flushed()                                  applied()
@@ -89,7 +90,8 @@ pub struct StateStatistics {
     pub disk_bytes: u64,
     /// Size of the memtables and of the buffer with the latest effects, in bytes.
     pub memory_bytes: u64,
-    /// Estimated number of keys in the data table. Keys that were overwritten or deleted may be counted more than once.
+    /// Estimated number of keys in the data table. Keys that were overwritten or deleted may be
+    /// counted more than once.
     pub keys_estimate: u64,
     /// The same for all tables, without the buffer.
     pub entries_estimate: u64,
@@ -100,7 +102,8 @@ pub struct ShardState {
     resources: SharedResources,
     generations: Generations,
     live: RwLock<Arc<Live>>,
-    /// Locked while writing to the live instance or replacing it, so that no effect is written to an instance that has been replaced.
+    /// Locked while writing to the live instance or replacing it, so that no effect is written to
+    /// an instance that has been replaced.
     writes: Mutex<()>,
     applied_bytes: metrics::Counter,
 }
@@ -110,13 +113,15 @@ struct Live {
     store: Box<dyn Store>,
     applied: RwLock<Applied>,
     recent: Recent,
-    /// Number of bytes applied. `flushed_bytes` counts those that a flush or a checkpoint has written to disk.
+    /// Number of bytes applied. `flushed_bytes` counts those that a flush or a checkpoint has
+    /// written to disk.
     applied_bytes: AtomicU64,
     flushed_bytes: AtomicU64,
     /// Number of deletions since the last [`ShardState::flush`].
     deletions: AtomicU64,
     garbage: garbage::Garbage,
-    /// This must be declared after `store`, so that the directory of a replaced state is only removed after RocksDB has closed it.
+    /// This must be declared after `store`, so that the directory of a replaced state is only
+    /// removed after RocksDB has closed it.
     directory: Directory,
 }
 
@@ -152,8 +157,8 @@ impl Live {
     }
 }
 
-/// Writes the buffer to RocksDB before RocksDB closes. When it closes, RocksDB flushes its memtables, so closing a state normally loses
-/// nothing.
+/// Writes the buffer to RocksDB before RocksDB closes. When it closes, RocksDB flushes its
+/// memtables, so closing a state normally loses nothing.
 impl Drop for Live {
     fn drop(&mut self) {
         if let Err(error) = self.write_back() {
@@ -163,7 +168,8 @@ impl Drop for Live {
 }
 
 impl ShardState {
-    /// Opens or creates the state in `directory`. Finishes or undoes an install that a crash interrupted.
+    /// Opens or creates the state in `directory`. Finishes or undoes an install that a crash
+    /// interrupted.
     ///
     /// # Errors
     /// `Damaged`, `Failed`.
@@ -188,7 +194,8 @@ impl ShardState {
         self.live.read().clone()
     }
 
-    /// Returns the state's position in the log, including unflushed effects. It covers every effect that a reader may have seen.
+    /// Returns the state's position in the log, including unflushed effects. It covers every effect
+    /// that a reader may have seen.
     pub fn applied(&self) -> Applied {
         self.live().applied.read().clone()
     }
@@ -198,11 +205,13 @@ impl ShardState {
         self.live.read().applied.read().log_id
     }
 
-    /// Applies a batch atomically, together with its applied id and membership. Normally this only writes to memory. If the buffer has
-    /// reached twice its intended size, because nobody called [`Self::write_back`] in time, it is written back first.
+    /// Applies a batch atomically, together with its applied id and membership. Normally this only
+    /// writes to memory. If the buffer has reached twice its intended size, because nobody called
+    /// [`Self::write_back`] in time, it is written back first.
     ///
     /// # Errors
-    /// `Refused` if an effect names no table or no change, or if `applied` does not increase; `Failed`.
+    /// `Refused` if an effect names no table or no change, or if `applied` does not increase;
+    /// `Failed`.
     pub fn apply(&self, batch: &ApplyBatch) -> Result<(), StorageError> {
         let _ordered = self.writes.lock();
         let live = self.live();
@@ -227,7 +236,8 @@ impl ShardState {
             live.write_back()?;
         }
         let (mut bytes, mut deletions) = (0, 0);
-        // Hold this lock while the effects become readable, so that `applied` includes every effect that somebody has read.
+        // Hold this lock while the effects become readable, so that `applied` includes every effect
+        // that somebody has read.
         let mut applied = live.applied.write();
         live.recent
             .add(batch.applied, batch.membership.as_ref(), |buffer| {
@@ -242,7 +252,8 @@ impl ShardState {
             applied.membership = membership.clone();
         }
         drop(applied);
-        // Add one for the entry itself, since its applied id must be flushed even if it has no effects.
+        // Add one for the entry itself, since its applied id must be flushed even if it has no
+        // effects.
         live.applied_bytes.fetch_add(bytes + 1, Ordering::Relaxed);
         live.deletions.fetch_add(deletions, Ordering::Relaxed);
         self.applied_bytes.increment(bytes);
@@ -269,8 +280,8 @@ impl ShardState {
         self.live().recent.filling().0 >= self.buffer_bytes().saturating_mul(2)
     }
 
-    /// Writes the buffer with the latest effects to RocksDB's memtables. This takes milliseconds, or longer if flushes cannot keep up.
-    /// Reads and [`Self::apply`] can continue while it runs.
+    /// Writes the buffer with the latest effects to RocksDB's memtables. This takes milliseconds,
+    /// or longer if flushes cannot keep up. Reads and [`Self::apply`] can continue while it runs.
     ///
     /// # Errors
     /// `Failed`. Everything that could not be written stays in the buffer.
@@ -278,7 +289,8 @@ impl ShardState {
         self.live().write_back()
     }
 
-    /// Writes everything that has been applied so far to disk, so that [`Self::flushed`] includes it.
+    /// Writes everything that has been applied so far to disk, so that [`Self::flushed`] includes
+    /// it.
     ///
     /// # Errors
     /// `Failed`.
@@ -286,7 +298,8 @@ impl ShardState {
         flush(&self.live())
     }
 
-    /// Returns the applied id that survives a crash. It advances with [`Self::flush`], with a checkpoint, and whenever a memtable is full.
+    /// Returns the applied id that survives a crash. It advances with [`Self::flush`], with a
+    /// checkpoint, and whenever a memtable is full.
     ///
     /// # Errors
     /// `Failed`, `Damaged`.
@@ -302,13 +315,14 @@ impl ShardState {
             .saturating_sub(live.flushed_bytes.load(Ordering::Relaxed))
     }
 
-    /// Returns the number of deletions since the last [`Self::flush`]. A deletion frees its space only after a flush and a compaction.
+    /// Returns the number of deletions since the last [`Self::flush`]. A deletion frees its space
+    /// only after a flush and a compaction.
     pub fn unflushed_deletions(&self) -> u64 {
         self.live().deletions.load(Ordering::Relaxed)
     }
 
-    /// If a tenth of the state's space belongs to deleted values, frees a part of it, which takes about a second. Returns whether this
-    /// should be called again.
+    /// If a tenth of the state's space belongs to deleted values, frees a part of it, which takes
+    /// about a second. Returns whether this should be called again.
     ///
     /// # Errors
     /// `Failed`.
@@ -318,9 +332,10 @@ impl ShardState {
         live.garbage.collect(&*live.store)
     }
 
-    /// Creates a checkpoint in `directory`, which must not exist yet. It contains at least everything that has been applied so far.
-    /// [`Self::apply`] can continue while the checkpoint is being created. Table files are hard links, so `directory` must be on the
-    /// state's file system.
+    /// Creates a checkpoint in `directory`, which must not exist yet. It contains at least
+    /// everything that has been applied so far. [`Self::apply`] can continue while the checkpoint
+    /// is being created. Table files are hard links, so `directory` must be on the state's file
+    /// system.
     ///
     /// # Errors
     /// `Refused` if `directory` exists; `Failed`.
@@ -343,8 +358,8 @@ impl ShardState {
         Ok(checkpoint)
     }
 
-    /// Replaces the whole state with a checkpoint, whose directory is moved into the state's directory. Readers see either the old state or
-    /// the new one, even after a crash at any point.
+    /// Replaces the whole state with a checkpoint, whose directory is moved into the state's
+    /// directory. Readers see either the old state or the new one, even after a crash at any point.
     ///
     /// # Errors
     /// `Refused` if the checkpoint is incomplete, in which case nothing has changed; `Failed`.
@@ -352,7 +367,8 @@ impl ShardState {
         self.install_observed(checkpoint_directory, &mut |_| {})
     }
 
-    /// Like [`Self::install`], but calls `observe` between the steps, so that a test can simulate a crash there.
+    /// Like [`Self::install`], but calls `observe` between the steps, so that a test can simulate a
+    /// crash there.
     fn install_observed(
         &self,
         checkpoint_directory: &Path,

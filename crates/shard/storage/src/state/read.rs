@@ -41,7 +41,8 @@ impl ShardState {
         }
     }
 
-    /// Returns the value of a key if that needs no access to the disk. A disk that does not respond cannot delay this.
+    /// Returns the value of a key if that needs no access to the disk. A disk that does not respond
+    /// cannot delay this.
     ///
     /// # Errors
     /// Like [`Self::get`].
@@ -57,8 +58,9 @@ impl ShardState {
         }
     }
 
-    /// Visits the key-value pairs with `start` <= key < `end` in byte order, until `visit` returns `Break`. Without an `end`, the scan goes
-    /// up to the last key. It sees a consistent snapshot, and writes nothing. A run of deleted keys costs time only once.
+    /// Visits the key-value pairs with `start` <= key < `end` in byte order, until `visit` returns
+    /// `Break`. Without an `end`, the scan goes up to the last key. It sees a consistent snapshot,
+    /// and writes nothing. A run of deleted keys costs time only once.
     ///
     /// # Errors
     /// `Damaged`, `Failed`; `Refused` if `table` is `Unspecified`.
@@ -83,15 +85,16 @@ impl ShardState {
         scan.run(start, end, visit)
     }
 
-    /// Keeps the current state open, so that consistent snapshots of it can be taken with [`PinnedState::snapshot`]. This is a separate
-    /// step, since a snapshot borrows from the state's tables, which an install may replace.
+    /// Keeps the current state open, so that consistent snapshots of it can be taken with
+    /// [`PinnedState::snapshot`]. This is a separate step, since a snapshot borrows from the
+    /// state's tables, which an install may replace.
     pub fn pin(&self) -> PinnedState {
         PinnedState { live: self.live() }
     }
 }
 
-/// A state that stays open even if another one is installed. Drop it soon, since the files of a replaced state are only removed once no
-/// `PinnedState` refers to it.
+/// A state that stays open even if another one is installed. Drop it soon, since the files of a
+/// replaced state are only removed once no `PinnedState` refers to it.
 #[derive(Clone)]
 pub struct PinnedState {
     live: Arc<Live>,
@@ -161,7 +164,8 @@ impl StateSnapshot<'_> {
         self.table(table, true)?.run(start, end, visit)
     }
 
-    /// Visits a table's pairs from `start` on, without filling the cache. This suits a reader of everything.
+    /// Visits a table's pairs from `start` on, without filling the cache. This suits a reader of
+    /// everything.
     ///
     /// # Errors
     /// The same as for [`ShardState::scan`].

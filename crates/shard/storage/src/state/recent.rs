@@ -1,4 +1,5 @@
-//! A buffer of applied effects that are not in RocksDB yet. The state writes it to RocksDB in large batches, sorted by key.
+//! A buffer of applied effects that are not in RocksDB yet. The state writes it to RocksDB in large
+//! batches, sorted by key.
 //!
 //! ```text
 //!   apply ─► filling ──(full)──► leaving ──(one write batch, keys in order)──► RocksDB
@@ -7,13 +8,14 @@
 //!   flush, checkpoint: everything is written back first
 //! ```
 //!
-//! Adding an effect to this buffer costs a tenth as much as inserting it into a memtable, and a key that is overwritten before the buffer
-//! is full reaches RocksDB only once. A crash loses the buffer, but would lose a memtable as well; in both cases the lost entries are
-//! replayed from the log.
+//! Adding an effect to this buffer costs a tenth as much as inserting it into a memtable, and a key
+//! that is overwritten before the buffer is full reaches RocksDB only once. A crash loses the
+//! buffer, but would lose a memtable as well; in both cases the lost entries are replayed from the
+//! log.
 //!
 //! Invariants:
-//! - Each write batch contains all effects up to one applied id, and the id itself. Therefore the state in RocksDB, both in memory and on
-//!   disk, always corresponds to exactly one applied id.
+//! - Each write batch contains all effects up to one applied id, and the id itself. Therefore the
+//!   state in RocksDB, both in memory and on disk, always corresponds to exactly one applied id.
 //! - Effects that are being written stay readable here until RocksDB has them.
 //! - Batches are written one at a time, in the order in which their entries were applied.
 
@@ -28,7 +30,8 @@ use super::empty_ranges::{EmptyRanges, bounds, successor};
 use super::tables::TABLES;
 use crate::StorageError;
 
-/// Memory that each key takes in addition to the bytes of the key and its value: a slot of the map and two allocations.
+/// Memory that each key takes in addition to the bytes of the key and its value: a slot of the map
+/// and two allocations.
 const ENTRY_BYTES: usize = 96;
 /// Number of maps in a buffer: one for each variant of [`Table`], including the unspecified one.
 const PLACES: usize = TABLES.len() + 1;
@@ -43,7 +46,8 @@ pub(super) type SortedChanges = RedBlackTreeMapSync<Arc<[u8]>, Change>;
 #[derive(Default)]
 struct Changes {
     by_key: HashMap<Arc<[u8]>, Change>,
-    /// The same changes, once a scan has asked for them. A table that nobody scans does not pay for the order.
+    /// The same changes, once a scan has asked for them. A table that nobody scans does not pay for
+    /// the order.
     sorted: OnceLock<SortedChanges>,
 }
 
@@ -193,7 +197,8 @@ pub(super) struct Recent {
 }
 
 impl Recent {
-    /// Adds the effects of the entries up to `applied`. Readers see either all of these effects or none.
+    /// Adds the effects of the entries up to `applied`. Readers see either all of these effects or
+    /// none.
     pub(super) fn add(
         &self,
         applied: LogId,
@@ -208,12 +213,14 @@ impl Recent {
         }
     }
 
-    /// Keeps the buffers as they are while `read` runs. A snapshot of RocksDB that it takes lacks nothing but what they hold.
+    /// Keeps the buffers as they are while `read` runs. A snapshot of RocksDB that it takes lacks
+    /// nothing but what they hold.
     pub(super) fn freeze<R>(&self, read: impl FnOnce(&Buffers) -> R) -> R {
         read(&self.buffers.read())
     }
 
-    /// Remembers a range in which a scan that began in `epoch` has found only tombstones, either in RocksDB or altogether.
+    /// Remembers a range in which a scan that began in `epoch` has found only tombstones, either in
+    /// RocksDB or altogether.
     pub(super) fn note_empty(
         &self,
         table: Table,
@@ -247,8 +254,8 @@ impl Recent {
         }
     }
 
-    /// Passes a key's newest change to `read`. Returns `None` if the buffer does not change the key; in that case, the caller must read
-    /// from RocksDB.
+    /// Passes a key's newest change to `read`. Returns `None` if the buffer does not change the
+    /// key; in that case, the caller must read from RocksDB.
     pub(super) fn get<R>(
         &self,
         table: Table,
@@ -262,8 +269,8 @@ impl Recent {
         Some(read(change.as_deref()))
     }
 
-    /// Returns the number of keys that buffered effects change in a table. A key that changes again while it is being written to RocksDB
-    /// counts twice.
+    /// Returns the number of keys that buffered effects change in a table. A key that changes again
+    /// while it is being written to RocksDB counts twice.
     pub(super) fn keys(&self, table: Table) -> usize {
         self.buffers
             .read()
@@ -281,7 +288,8 @@ impl Recent {
             .sum()
     }
 
-    /// Returns the size of the buffer that is being filled, in bytes, and whether no other buffer is being written to RocksDB.
+    /// Returns the size of the buffer that is being filled, in bytes, and whether no other buffer
+    /// is being written to RocksDB.
     pub(super) fn filling(&self) -> (usize, bool) {
         let buffers = self.buffers.read();
         (buffers.filling.bytes, buffers.leaving.is_none())

@@ -1,8 +1,8 @@
 //! The file REPLICA in a state's directory. It names the replica that the state belongs to.
 //!
-//! If a shard's data on this node is lost, the shard gets a new, empty replica here, with a new id. The log records the new replica first,
-//! and then the state of the old one is removed. If the node crashes in between, the next start sees the old replica id in this file, and
-//! removes the state.
+//! If a shard's data on this node is lost, the shard gets a new, empty replica here, with a new id.
+//! The log records the new replica first, and then the state of the old one is removed. If the node
+//! crashes in between, the next start sees the old replica id in this file, and removes the state.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -19,8 +19,9 @@ use crate::{InspectedState, SharedResources, StorageError};
 const FILE_NAME: &str = "REPLICA";
 
 impl ShardState {
-    /// Opens or creates a replica's state in `directory`. Removes the state of any other replica first. `begins` says whether the replica's
-    /// log is still empty. If it is, a missing or invalid file REPLICA means that a crash interrupted such a removal, and the removal is
+    /// Opens or creates a replica's state in `directory`. Removes the state of any other replica
+    /// first. `begins` says whether the replica's log is still empty. If it is, a missing or
+    /// invalid file REPLICA means that a crash interrupted such a removal, and the removal is
     /// repeated. Otherwise, it means damage, unless `directory` is empty.
     ///
     /// # Errors
@@ -96,8 +97,8 @@ impl ShardState {
         })
     }
 
-    /// Creates the state of another replica in `directory`: this state plus `batch`. Both share their table files as hard links. Nothing
-    /// may be applied to this state in the meantime.
+    /// Creates the state of another replica in `directory`: this state plus `batch`. Both share
+    /// their table files as hard links. Nothing may be applied to this state in the meantime.
     ///
     /// # Errors
     /// `Refused` if this state already contains `batch`; `Failed`.
@@ -115,7 +116,8 @@ impl ShardState {
         let forked = Self::open(directory, &self.resources)?;
         forked.apply(batch)?;
         forked.flush()?;
-        // This comes last, so that a directory which a crash has left incomplete belongs to no replica.
+        // This comes last, so that a directory which a crash has left incomplete belongs to no
+        // replica.
         name(&**self.disk(), directory, replica_id)?;
         Ok(forked)
     }

@@ -1,5 +1,6 @@
 //! A state's tables in RocksDB: one column family for each table, without a write-ahead log.
-// RocksDB creates and opens its files itself, so they are on a real disk. Simulations use another store.
+// RocksDB creates and opens its files itself, so they are on a real disk. Simulations use another
+// store.
 #![allow(clippy::disallowed_methods)]
 
 use std::fs;
@@ -55,7 +56,8 @@ impl RocksDbStore {
         )))
     }
 
-    /// Opens all files of a checkpoint, which checks them, and returns the checkpoint's position in the log.
+    /// Opens all files of a checkpoint, which checks them, and returns the checkpoint's position in
+    /// the log.
     pub(super) fn applied_of_checkpoint(
         directory: &Path,
         config: &StorageConfig,
@@ -65,7 +67,8 @@ impl RocksDbStore {
         applied(|table, key| get(&db, table, key, &ReadOptions::default()))
     }
 
-    /// Reads all blocks of a state, which checks them. Returns the state's position in the log, and its number of keys.
+    /// Reads all blocks of a state, which checks them. Returns the state's position in the log, and
+    /// its number of keys.
     pub(super) fn inspect(
         directory: &Path,
         config: &StorageConfig,
@@ -103,7 +106,8 @@ impl RocksDbStore {
             DB::list_cf(&options, directory).map_err(StorageError::rocksdb("list its tables"))?;
         let families = column_families(config, resources)
             .into_iter()
-            // A checkpoint from an older version does not have the newer tables. They are created when the state is opened.
+            // A checkpoint from an older version does not have the newer tables. They are created
+            // when the state is opened.
             .filter(|family| {
                 !NEWER.contains(&family.name()) || present.iter().any(|name| name == family.name())
             });
@@ -133,8 +137,8 @@ impl Store for RocksDbStore {
     }
 
     fn flushed(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        // This reads only table files. The result is exact even if RocksDB has flushed by itself, since it uses a table file only once the
-        // file is durable.
+        // This reads only table files. The result is exact even if RocksDB has flushed by itself,
+        // since it uses a table file only once the file is durable.
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
         get(&self.0, APPLIED, key, &options)
@@ -187,7 +191,8 @@ impl Store for RocksDbStore {
         })
     }
 
-    /// Flushes the state, and then links or copies its files. The flush is necessary, since the state has no write-ahead log.
+    /// Flushes the state, and then links or copies its files. The flush is necessary, since the
+    /// state has no write-ahead log.
     fn checkpoint(&self, directory: &Path) -> Result<(), StorageError> {
         if let Some(parent) = directory.parent() {
             create_directory(&SystemDisk, parent)?;
@@ -228,15 +233,17 @@ impl StoreSnapshot for Snapshot<'_> {
             options.fill_cache(scan.fills_cache);
             options.set_max_skippable_internal_keys(skipped_max as u64);
             if let Some(end) = scan.end {
-                // Set a bound instead of checking keys in the loop, so that RocksDB does not step over tombstones after the bound.
+                // Set a bound instead of checking keys in the loop, so that RocksDB does not step
+                // over tombstones after the bound.
                 options.set_iterate_upper_bound(end);
             }
             let mut iterator = self.db.raw_iterator_cf_opt(table, options);
             iterator.seek(start);
             iterator
         };
-        // RocksDB tells of tombstones only by giving up among them. The scan then goes on after the last key that it has visited, and
-        // gives up later each time, which shows roughly how many there are.
+        // RocksDB tells of tombstones only by giving up among them. The scan then goes on after the
+        // last key that it has visited, and gives up later each time, which shows roughly how many
+        // there are.
         let (mut unseen, mut passed) = (scan.start.to_vec(), 0);
         let scanned = loop {
             let skipped_max = TOMBSTONES_MAX.max(passed * TOMBSTONES_STEP);
@@ -289,11 +296,13 @@ fn visit_all(mut iterator: DBRawIterator<'_>, visit: &mut Visit<'_>) -> Result<(
 }
 
 fn write_batch(db: &DB, buffer: &Buffer) -> Result<WriteBatch, StorageError> {
-    // A capacity equal to the buffer's size is more than enough. If the batch had to grow, it would use twice the memory.
+    // A capacity equal to the buffer's size is more than enough. If the batch had to grow, it would
+    // use twice the memory.
     let mut writes = WriteBatch::with_capacity_bytes(buffer.bytes);
     for table in TABLES {
         let column_family = column_family(db, table_name(table)?)?;
-        // Write the keys in order, since the memtable can insert a key faster if it comes right after the previous one.
+        // Write the keys in order, since the memtable can insert a key faster if it comes right
+        // after the previous one.
         for (key, value) in buffer.sorted(table) {
             match value {
                 Some(value) => writes.put_cf(column_family, key, value),
@@ -334,7 +343,8 @@ fn column_family<'db>(db: &'db DB, name: &str) -> Result<&'db ColumnFamily, Stor
 
 fn options(config: &StorageConfig, resources: &RocksDbResources) -> Options {
     let mut options = resources.options();
-    // Without this, a crash between the flushes of two tables would leave the tables with the effects of different entries.
+    // Without this, a crash between the flushes of two tables would leave the tables with the
+    // effects of different entries.
     options.set_atomic_flush(true);
     options.set_max_open_files(i32::from(config.state_open_files_max));
     options.set_write_buffer_size(config.state_memtable_bytes);
@@ -343,7 +353,8 @@ fn options(config: &StorageConfig, resources: &RocksDbResources) -> Options {
     options.set_arena_block_size(64 << 10);
     options.set_avoid_unnecessary_blocking_io(true);
     options.set_bottommost_compression_type(DBCompressionType::Zstd);
-    // At its default level of 3, Zstandard took two fifths of the compactions' time. The first argument is only for zlib.
+    // At its default level of 3, Zstandard took two fifths of the compactions' time. The first
+    // argument is only for zlib.
     options.set_bottommost_compression_options(-14, 1, 0, 0, true);
     options
 }
@@ -358,11 +369,12 @@ fn column_families(
         .chain(&[rocksdb::DEFAULT_COLUMN_FAMILY_NAME])
         .map(|name| {
             let mut options = options(config, resources);
-            // Filters only speed up lookups of single keys. The expiry table is only scanned, and the other tables without a filter are
-            // small.
+            // Filters only speed up lookups of single keys. The expiry table is only scanned, and
+            // the other tables without a filter are small.
             resources.set_table_format(&mut options, matches!(*name, "data" | "sessions" | "sql"));
             if *name == "data" {
-                // In a large state, few keys are in the memtable, and searching it costs a dozen cache misses. This filter has 80 KiB.
+                // In a large state, few keys are in the memtable, and searching it costs a dozen
+                // cache misses. This filter has 80 KiB.
                 options.set_memtable_whole_key_filtering(true);
                 options.set_memtable_prefix_bloom_ratio(0.005);
             }

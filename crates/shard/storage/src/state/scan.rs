@@ -1,4 +1,5 @@
-//! Scans one table of a state: the buffers merged with RocksDB, without the ranges that are known to be empty.
+//! Scans one table of a state: the buffers merged with RocksDB, without the ranges that are known
+//! to be empty.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;

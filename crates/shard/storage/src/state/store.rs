@@ -13,8 +13,8 @@ use crate::StorageError;
 
 /// The tables of one state. Each table is identified by its name, and its keys are in byte order.
 ///
-/// There is no write-ahead log: a crash loses everything since the last flush. All tables are written and flushed together, so the tables
-/// always correspond to exactly one applied id.
+/// There is no write-ahead log: a crash loses everything since the last flush. All tables are
+/// written and flushed together, so the tables always correspond to exactly one applied id.
 pub(super) trait Store: Send + Sync {
     /// Returns the newest value of a key.
     fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
@@ -31,7 +31,8 @@ pub(super) trait Store: Send + Sync {
     /// Writes all tables to disk.
     fn flush(&self) -> Result<(), StorageError>;
 
-    /// Frees the space of deleted values in a table, from `start` on, for about one file. Returns where the rest of the table begins.
+    /// Frees the space of deleted values in a table, from `start` on, for about one file. Returns
+    /// where the rest of the table begins.
     fn compact(&self, table: &str, start: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
 
     /// Returns a consistent snapshot.
@@ -75,8 +76,8 @@ pub(super) struct StoreScan<'s> {
     pub(super) note_empty: &'s NoteRange<'s>,
 }
 
-/// Reads a state's position in the log. It is stored under two keys, which are only guaranteed to match if `get` reads from a snapshot or
-/// if nothing is being written.
+/// Reads a state's position in the log. It is stored under two keys, which are only guaranteed to
+/// match if `get` reads from a snapshot or if nothing is being written.
 pub(super) fn applied(
     get: impl Fn(&str, &[u8]) -> Result<Option<Bytes>, StorageError>,
 ) -> Result<Applied, StorageError> {

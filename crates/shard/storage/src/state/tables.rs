@@ -9,10 +9,12 @@ pub(super) const APPLIED: &str = "applied";
 pub(super) const APPLIED_LOG_ID: &[u8] = b"log_id";
 pub(super) const APPLIED_MEMBERSHIP: &[u8] = b"membership";
 
-/// Tables that are missing in states written by older versions. They are created when the state is opened.
+/// Tables that are missing in states written by older versions. They are created when the state is
+/// opened.
 pub(super) const NEWER: [&str; 1] = ["sql"];
 
-/// Makes the lists of tables from the arms of a `match`, so that a table without a name does not compile.
+/// Makes the lists of tables from the arms of a `match`, so that a table without a name does not
+/// compile.
 macro_rules! names {
     ($($table:ident => $name:literal,)*) => {
         const COUNT: usize = [$($name),*].len();
@@ -32,7 +34,8 @@ macro_rules! names {
     };
 }
 
-// Neither rename nor reorder them: the names are on disk, and the hash of a replica follows this order.
+// Neither rename nor reorder them: the names are on disk, and the hash of a replica follows this
+// order.
 names! {
     Data => "data",
     Expiry => "expiry",

@@ -1,4 +1,5 @@
-//! Simulates a crash between any two steps of installing a checkpoint, and checks which state is found afterwards.
+//! Simulates a crash between any two steps of installing a checkpoint, and checks which state is
+//! found afterwards.
 #![allow(clippy::unwrap_used)]
 
 use std::fs;

@@ -1,4 +1,5 @@
-//! Helpers for these tests: settings for small logs and states, disk images, and functions that wait for the log's writer.
+//! Helpers for these tests: settings for small logs and states, disk images, and functions that
+//! wait for the log's writer.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +18,8 @@ use tempfile::TempDir;
 /// Maximum time to wait for a condition. Only a test that hangs takes that long.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Creates a directory, in memory if possible: these tests open thousands of logs and states, and simulate durability themselves.
+/// Creates a directory, in memory if possible: these tests open thousands of logs and states, and
+/// simulate durability themselves.
 pub(crate) fn scratch() -> TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() {
@@ -29,7 +31,8 @@ pub(crate) fn scratch() -> TempDir {
 
 pub(crate) fn resources() -> SharedResources {
     SharedResources::new(StorageConfig {
-        // Tests cut the power during a flush by mixing the files from before and after it, so no compaction may follow it.
+        // Tests cut the power during a flush by mixing the files from before and after it, so no
+        // compaction may follow it.
         compacts_deletions: false,
         block_cache_bytes: 4 << 20,
         write_buffer_bytes: 32 << 20,
@@ -40,10 +43,11 @@ pub(crate) fn resources() -> SharedResources {
     .unwrap()
 }
 
-/// Returns the configuration of a log that writes committed ids, truncations and purges only together with other operations, so that a test
-/// knows what each fsync covers.
+/// Returns the configuration of a log that writes committed ids, truncations and purges only
+/// together with other operations, so that a test knows what each fsync covers.
 pub(crate) fn log_config() -> LogConfig {
-    // Use small segments, since the tests open a log thousands of times, and each time it may fill two segments with zeros.
+    // Use small segments, since the tests open a log thousands of times, and each time it may fill
+    // two segments with zeros.
     LogConfig {
         segment_bytes: 128 << 10,
         lazy_delay_max: Duration::from_secs(3600),
@@ -172,7 +176,8 @@ impl DiskImage {
         }
     }
 
-    /// Returns the paths of the files that differ between the two images, or that exist in only one of them.
+    /// Returns the paths of the files that differ between the two images, or that exist in only one
+    /// of them.
     pub(crate) fn changed(&self, after: &Self) -> Vec<PathBuf> {
         let paths: std::collections::BTreeSet<_> = self.0.keys().chain(after.0.keys()).collect();
         paths
@@ -209,7 +214,8 @@ fn read_files(directory: &Path) -> std::io::Result<BTreeMap<PathBuf, Vec<u8>>> {
     Ok(files)
 }
 
-/// Returns the contents that a file has if only the first `cut` bytes of its new version reached the disk.
+/// Returns the contents that a file has if only the first `cut` bytes of its new version reached
+/// the disk.
 pub(crate) fn torn(before: &[u8], after: &[u8], cut: usize) -> Vec<u8> {
     let mut file = after[..cut].to_vec();
     if before.len() > cut {

@@ -1,5 +1,5 @@
-//! Tests that the log never silently drops an acknowledged record. If one is damaged or missing, the log reports an error with its
-//! position.
+//! Tests that the log never silently drops an acknowledged record. If one is damaged or missing,
+//! the log reports an error with its position.
 
 use std::sync::Arc;
 
@@ -176,9 +176,9 @@ fn an_entry_that_is_damaged_while_the_log_is_open_is_not_handed_out() {
     let node = Arc::new(NodeLog::open(directory.path(), config).unwrap());
     let log = node.shard(6);
     wait(|done| log.append(entries(1, 0..=9, b"stored text"), done)).unwrap();
-    // Make sure that the entries have left the cache. The log evicts entries after each batch, but the appended entries may not count
-    // towards the cache's size yet when their own batch ends. The eviction after the first vote removes them, and ends before the second
-    // vote is written.
+    // Make sure that the entries have left the cache. The log evicts entries after each batch, but
+    // the appended entries may not count towards the cache's size yet when their own batch ends.
+    // The eviction after the first vote removes them, and ends before the second vote is written.
     wait(|done| log.save_vote(vote(1, 1), done)).unwrap();
     wait(|done| log.save_vote(vote(1, 1), done)).unwrap();
     let path = directory.path().join(segment_file(1));

@@ -1,8 +1,10 @@
 //! Simulates a power cut after each byte that the log writes, and checks what the log recovers.
 //!
-//! The test takes an image of the disk after each acknowledged operation. Between two images the log calls fsync once, and then creates,
-//! renames or removes files, one after the other. Recovery must find exactly the acknowledged log, no matter how much of this had reached
-//! the disk when the power was cut. If the record that was being written is complete, recovery must find its operation, too.
+//! The test takes an image of the disk after each acknowledged operation. Between two images the
+//! log calls fsync once, and then creates, renames or removes files, one after the other. Recovery
+//! must find exactly the acknowledged log, no matter how much of this had reached the disk when the
+//! power was cut. If the record that was being written is complete, recovery must find its
+//! operation, too.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -86,7 +88,8 @@ impl Recorder {
         self.photograph();
     }
 
-    /// Returns the steps from one image to the next, but only those that changed exactly one existing file.
+    /// Returns the steps from one image to the next, but only those that changed exactly one
+    /// existing file.
     fn steps(&self) -> Vec<Step<'_>> {
         let pairs = self.history.windows(2);
         let steps = pairs.filter_map(|pair| {
@@ -144,7 +147,8 @@ impl Step<'_> {
         }
     }
 
-    /// Checks what the log recovers if the disk contains `file` instead of the file that was written.
+    /// Checks what the log recovers if the disk contains `file` instead of the file that was
+    /// written.
     fn check(&self, file: Vec<u8>, directory: &Path, what: &str) {
         let expected = self.expected(&file);
         self.image.with(&self.file, file).restore(directory);
@@ -182,7 +186,8 @@ impl Step<'_> {
                     }
                 }
             }
-            // If the write made the file longer, its length may now be anything between the old and the new one.
+            // If the write made the file longer, its length may now be anything between the old and
+            // the new one.
             if self.new.len() > self.old.len() && round % 2 == 0 {
                 file.truncate(random.random_range(self.old.len()..=self.new.len()));
             }
@@ -204,7 +209,8 @@ impl Step<'_> {
             cuts += 1;
         };
         check(&image);
-        // File names sort by number, so this frees the oldest segment first. The next segment is created after that.
+        // File names sort by number, so this frees the oldest segment first. The next segment is
+        // created after that.
         for removed in changed
             .iter()
             .filter(|file| !self.image_after.0.contains_key(*file))
@@ -391,8 +397,9 @@ fn a_cut_between_any_two_writes_of_a_relocation_loses_no_entry_of_an_idle_shard(
     assert!(freed > 10 && cuts > 100, "{freed} {cuts}");
 }
 
-/// If an fsync fails, the kernel may keep the data in memory and consider it written. Another fsync would succeed without writing anything,
-/// so the log must write its last record again when it is opened. The test recognises this write by the file's modification time.
+/// If an fsync fails, the kernel may keep the data in memory and consider it written. Another fsync
+/// would succeed without writing anything, so the log must write its last record again when it is
+/// opened. The test recognises this write by the file's modification time.
 #[test]
 fn the_last_record_is_written_again_before_it_is_trusted() {
     let directory = scratch();

@@ -77,7 +77,8 @@ fn killing_the_process_loses_nothing_acknowledged() {
         let mut acknowledged: HashMap<u32, u64> = HashMap::new();
         let mut count = 0;
         let mut killed = false;
-        // Continue to read after the kill, since the lines that the child wrote before it died also name acknowledged entries.
+        // Continue to read after the kill, since the lines that the child wrote before it died also
+        // name acknowledged entries.
         for line in BufReader::new(child.stdout.take().unwrap()).lines() {
             // The test harness may print its own text on the same line.
             let line = line.unwrap();
@@ -119,7 +120,8 @@ fn killing_the_process_loses_nothing_acknowledged() {
 #[ignore = "run as a child of the test below"]
 fn child_whose_disk_fails() {
     let Some(directory) = directory() else { return };
-    // A write beyond the limit on file sizes fails with EFBIG if the signal SIGXFSZ is blocked. The log's thread inherits this signal mask.
+    // A write beyond the limit on file sizes fails with EFBIG if the signal SIGXFSZ is blocked. The
+    // log's thread inherits this signal mask.
     let mut signals = SigSet::empty();
     signals.add(Signal::SIGXFSZ);
     signals.thread_block().unwrap();

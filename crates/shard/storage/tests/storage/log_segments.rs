@@ -77,7 +77,8 @@ fn an_idle_shard_does_not_keep_the_files_of_the_others() {
     }
     drop((log, node));
     most = most.max(segments(directory.path()).len());
-    // The live data takes 10 KB. The log may take four times as much, plus a few files for work in progress.
+    // The live data takes 10 KB. The log may take four times as much, plus a few files for work in
+    // progress.
     assert!(most <= 10, "{most} segments");
     assert!(segments(directory.path())[0] > 50);
     assert_eq!(
@@ -240,7 +241,8 @@ impl Model {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// Uses files that are so small that the log constantly frees them, relocates their entries, and reuses them.
+    /// Uses files that are so small that the log constantly frees them, relocates their entries,
+    /// and reuses them.
     #[test]
     fn the_log_is_what_was_asked_of_it_before_and_after_a_restart(steps in steps(), segment_kib in 4..12usize) {
         let directory = scratch();

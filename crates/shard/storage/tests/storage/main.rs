@@ -1,4 +1,5 @@
-//! Tests what the crate promises to its callers: the results of its calls, and recovery after power cuts.
+//! Tests what the crate promises to its callers: the results of its calls, and recovery after power
+//! cuts.
 #![allow(clippy::unwrap_used)]
 
 mod fixture;

@@ -1,6 +1,6 @@
-//! Tests the log and the state together, the way a replica uses them: it appends entries, applies them, sometimes flushes the state, and
-//! purges flushed entries from the log. After a power cut, the state and the remaining log together must contain everything that was
-//! acknowledged.
+//! Tests the log and the state together, the way a replica uses them: it appends entries, applies
+//! them, sometimes flushes the state, and purges flushed entries from the log. After a power cut,
+//! the state and the remaining log together must contain everything that was acknowledged.
 
 use std::sync::Arc;
 

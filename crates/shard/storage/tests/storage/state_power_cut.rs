@@ -1,5 +1,5 @@
-//! Simulates power cuts while the state is being written. The recovered state must correspond to exactly one applied id, which must not be
-//! older than the last id that was reported as flushed.
+//! Simulates power cuts while the state is being written. The recovered state must correspond to
+//! exactly one applied id, which must not be older than the last id that was reported as flushed.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -24,8 +24,8 @@ const TABLES: [Table; 6] = [
 /// Expected contents of all tables after a certain entry.
 pub(crate) type Model = BTreeMap<(i32, Vec<u8>), Vec<u8>>;
 
-/// Returns the effects of entry `index`. They change every table, so that the test notices if the tables contain the effects of different
-/// entries.
+/// Returns the effects of entry `index`. They change every table, so that the test notices if the
+/// tables contain the effects of different entries.
 pub(crate) fn effects_of(index: u64) -> Vec<Effect> {
     let mut random = StdRng::seed_from_u64(index);
     let mut effects = Vec::new();
@@ -145,7 +145,8 @@ fn a_cut_at_any_byte_of_a_flush_leaves_all_tables_at_one_index() {
     let (old, new) = (&before.0[&manifest], &after.0[&manifest]);
     let changed = difference(old, new);
     assert!(changed.len() > 100, "{changed:?}");
-    // Each cut opens RocksDB. The header of a record in the manifest has 7 bytes, so the quick tier still cuts every record.
+    // Each cut opens RocksDB. The header of a record in the manifest has 7 bytes, so the quick tier
+    // still cuts every record.
     let step = if std::env::var_os("CIRRUS_TEST_FULL").is_some() {
         1
     } else {

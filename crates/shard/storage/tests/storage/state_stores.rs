@@ -1,4 +1,5 @@
-//! Simulations keep the tables of a state in memory. This module checks that the state then behaves as with RocksDB.
+//! Simulations keep the tables of a state in memory. This module checks that the state then behaves
+//! as with RocksDB.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -1,9 +1,10 @@
 //! Cirrus: unary calls through `cirrus-client`, as users make them, and the pipelined stream.
 //!
-//! The client sends each request to the leader of its key's shard. It opens `--connections` connections to each node, and all of the
-//! bench's clients share them. Request ids are off, since etcd, Redis and memcached have no equivalent; a write is therefore never repeated
-//! once it may have been proposed. If the client repeats a request before that, for example because the leader has changed or the shard's
-//! mailbox is full, the extra time counts towards the latency.
+//! The client sends each request to the leader of its key's shard. It opens `--connections`
+//! connections to each node, and all of the bench's clients share them. Request ids are off, since
+//! etcd, Redis and memcached have no equivalent; a write is therefore never repeated once it may
+//! have been proposed. If the client repeats a request before that, for example because the leader
+//! has changed or the shard's mailbox is full, the extra time counts towards the latency.
 
 mod pipeline;
 #[cfg(test)]
@@ -28,7 +29,8 @@ use crate::recorder::OperationError;
 use crate::workload::Operation;
 use pipeline::Pipeline;
 
-/// The library that `--op call` uses: a read-modify-write of two keys, in the style of LightCloud's scripts.
+/// The library that `--op call` uses: a read-modify-write of two keys, in the style of LightCloud's
+/// scripts.
 const LIBRARY: &str = "bench";
 const LIBRARY_SOURCE: &str = "\
 function incr(key, amount)
@@ -66,8 +68,8 @@ const PROCEDURE: &str = "bench.incr";
 /// `--op transfer` calls this. It reads and writes as many keys as [`PROCEDURE`].
 const TRANSFER_PROCEDURE: &str = "bench.transfer";
 
-/// How often to refresh the shard map. Waiting for an error is not enough, since a pipeline does not notice when a node forwards its
-/// requests.
+/// How often to refresh the shard map. Waiting for an error is not enough, since a pipeline does
+/// not notice when a node forwards its requests.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A connection to one node, with the client's credentials.
@@ -110,7 +112,8 @@ impl CirrusDriver {
                     .filter(|shard| shard.leader_node_id == 0)
                     .count();
                 anyhow::ensure!(leaderless == 0, "{leaderless} shards have no leader yet");
-                // The client fetched its shard map when it connected, so the map may still lack some leaders.
+                // The client fetched its shard map when it connected, so the map may still lack
+                // some leaders.
                 client.raw().refresh().await?;
                 Ok(client)
             },
@@ -119,7 +122,8 @@ impl CirrusDriver {
         let authorized = |channel| Connection::new(channel, config.authorization.clone());
         let (mut channels, mut reaches_all) = (Vec::new(), true);
         for address in client.raw().addresses() {
-            // From outside a container's network, only the endpoints may be reachable. They forward the requests.
+            // From outside a container's network, only the endpoints may be reachable. They forward
+            // the requests.
             if client.admin().status_of(&address).await.is_err() {
                 reaches_all = false;
                 continue;
@@ -132,7 +136,8 @@ impl CirrusDriver {
         let refresher = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(REFRESH_INTERVAL).await;
-                // Ignore an error: if no node answers, the requests fail as well, and those failures are counted.
+                // Ignore an error: if no node answers, the requests fail as well, and those
+                // failures are counted.
                 drop(refreshed.raw().refresh().await);
             }
         });

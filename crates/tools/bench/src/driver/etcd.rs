@@ -1,8 +1,9 @@
 //! etcd, through its v3 API: `KV.Put` and linearizable `KV.Range`.
 //!
-//! The clients share `--connections` connections to each endpoint, as etcd's own benchmark tool does with `--conns`. A member that is not
-//! the leader forwards requests, as in any etcd cluster whose clients use all endpoints. To measure without this forwarding, name only the
-//! leader's endpoint.
+//! The clients share `--connections` connections to each endpoint, as etcd's own benchmark tool
+//! does with `--conns`. A member that is not the leader forwards requests, as in any etcd cluster
+//! whose clients use all endpoints. To measure without this forwarding, name only the leader's
+//! endpoint.
 
 use std::time::Duration;
 
@@ -26,12 +27,14 @@ use etcdserverpb::{PutRequest, RangeRequest};
 
 /// Connections to an etcd cluster.
 pub(crate) struct EtcdDriver {
-    /// The first connection to each endpoint, then the second one to each, and so on. Successive clients therefore use different members.
+    /// The first connection to each endpoint, then the second one to each, and so on. Successive
+    /// clients therefore use different members.
     channels: Vec<Channel>,
 }
 
 impl EtcdDriver {
-    /// Waits until every endpoint answers a linearizable read, which proves that the cluster has a leader.
+    /// Waits until every endpoint answers a linearizable read, which proves that the cluster has a
+    /// leader.
     pub(crate) async fn connect(
         endpoints: &[String],
         connections: usize,

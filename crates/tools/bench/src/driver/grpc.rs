@@ -10,7 +10,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::recorder::OperationError;
 
-/// Returns HTTP/2 connections to one endpoint. Each is opened when it is first used, and again after it breaks.
+/// Returns HTTP/2 connections to one endpoint. Each is opened when it is first used, and again
+/// after it breaks.
 pub(crate) fn connections(
     connector: &Connector,
     address: &str,
@@ -23,7 +24,8 @@ pub(crate) fn connections(
     Ok((0..count).map(|_| connector.channel(&endpoint)).collect())
 }
 
-/// Converts a failed call to an error. The error's kind is the failure's reason if there is one, and otherwise the status code.
+/// Converts a failed call to an error. The error's kind is the failure's reason if there is one,
+/// and otherwise the status code.
 pub(crate) fn operation_error(status: &Status, failure: Option<Failure>) -> OperationError {
     match failure {
         Some(failure) => OperationError {

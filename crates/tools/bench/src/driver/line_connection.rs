@@ -1,4 +1,5 @@
-//! A TCP connection to Redis or memcached. Their answers consist of lines, some of which announce the length of the data that follows.
+//! A TCP connection to Redis or memcached. Their answers consist of lines, some of which announce
+//! the length of the data that follows.
 
 use std::io;
 
@@ -48,7 +49,8 @@ impl LineConnection {
                 self.incoming.advance(2);
                 return Ok(line);
             }
-            // Search the last byte again, since the line break may be split between it and the next one.
+            // Search the last byte again, since the line break may be split between it and the next
+            // one.
             searched = self.incoming.len().saturating_sub(1);
             if searched > LINE_BYTES_MAX {
                 return Err(unexpected(&self.incoming));

@@ -52,8 +52,8 @@ impl Driver for MemcachedDriver {
 /// One client of memcached.
 pub(crate) struct MemcachedSession {
     address: String,
-    /// The client's connection. It is `None` after any error, since the rest of an answer may still arrive on the old connection. In that
-    /// case, the next request opens a new one.
+    /// The client's connection. It is `None` after any error, since the rest of an answer may still
+    /// arrive on the old connection. In that case, the next request opens a new one.
     connection: Option<LineConnection>,
 }
 

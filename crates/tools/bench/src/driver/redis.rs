@@ -1,7 +1,7 @@
 //! Redis: GET, SET and a script through EVALSHA, with one connection for each client.
 //!
-//! This file implements the protocol (RESP2) itself, since compiling the crate `redis` and its dependencies took 5 % of the time of a clean
-//! build.
+//! This file implements the protocol (RESP2) itself, since compiling the crate `redis` and its
+//! dependencies took 5 % of the time of a clean build.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -83,7 +83,8 @@ impl Driver for RedisDriver {
 /// One client of Redis.
 pub(crate) struct RedisSession {
     address: String,
-    /// The client's connection. It is `None` after any error, until the next request opens a new one.
+    /// The client's connection. It is `None` after any error, until the next request opens a new
+    /// one.
     connection: Option<LineConnection>,
     script_sha1: Bytes,
 }

@@ -15,7 +15,8 @@ CREATE INDEX contacts_by_name ON contacts (name);
 pub(crate) const INSERT: &str = "INSERT INTO contacts (name, email, phone) VALUES (?1, ?2, ?3)";
 pub(crate) const UPDATE: &str = "UPDATE contacts SET phone = ?2 WHERE id = ?1";
 pub(crate) const SELECT: &str = "SELECT name, email, phone FROM contacts WHERE id = ?1";
-/// Inserts one of a database's initial rows. The row has a fixed id, so if the request is sent again, it changes nothing.
+/// Inserts one of a database's initial rows. The row has a fixed id, so if the request is sent
+/// again, it changes nothing.
 pub(crate) const FILL: &str =
     "INSERT OR IGNORE INTO contacts (id, name, email, phone) VALUES (?1, ?2, ?3, ?4)";
 
@@ -137,8 +138,9 @@ pub(crate) enum Write {
     },
 }
 
-/// The endless sequence of one client's writes: half of them are inserts and half are updates, each in a random active database. The same
-/// client number always produces the same writes, on every system.
+/// The endless sequence of one client's writes: half of them are inserts and half are updates, each
+/// in a random active database. The same client number always produces the same writes, on every
+/// system.
 pub(crate) struct Writes {
     active: u32,
     rows: u32,

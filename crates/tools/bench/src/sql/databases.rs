@@ -1,4 +1,5 @@
-//! Generates the load on databases. All systems are measured by the same code, so that they do the same work and are timed in the same way.
+//! Generates the load on databases. All systems are measured by the same code, so that they do the
+//! same work and are timed in the same way.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -21,7 +22,8 @@ use crate::recorder::{OperationError, Recorder, Window};
 
 /// A system that holds databases, numbered from 0.
 pub(crate) trait Databases: Clone + Send + Sync + 'static {
-    /// Runs a client: as a task if it waits for a server, or on its own thread if SQLite runs in this process.
+    /// Runs a client: as a task if it waits for a server, or on its own thread if SQLite runs in
+    /// this process.
     fn spawn(&self, client: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()>;
 
     /// Creates the database with its rows. Returns false if it already existed.
@@ -41,7 +43,8 @@ pub(crate) trait Databases: Clone + Send + Sync + 'static {
         write: Write,
     ) -> impl Future<Output = Result<(), OperationError>> + Send;
 
-    /// Returns the processor time that the servers have used so far, or `None` if there are no servers.
+    /// Returns the processor time that the servers have used so far, or `None` if there are no
+    /// servers.
     fn processor_time(&self) -> impl Future<Output = Option<ServerTime>> + Send {
         async { None }
     }
@@ -55,7 +58,8 @@ pub(crate) struct Filled {
     pub(crate) created: u32,
 }
 
-/// Maximum number of attempts to create a database. The first attempts may fail, since a new cluster may still be electing its leaders.
+/// Maximum number of attempts to create a database. The first attempts may fail, since a new
+/// cluster may still be electing its leaders.
 const FILL_ATTEMPTS: u32 = 50;
 
 /// Creates the first `count` databases, `clients` of them at a time.
@@ -138,11 +142,12 @@ pub(crate) async fn fill<D: Databases>(
 
 /// Number of databases that are read repeatedly to measure reads of open databases.
 const OPEN_DATABASES: u32 = 100;
-/// How many times each of these databases is read before the measurement. Once is not enough, since a system may keep a database open
-/// several times, for example once for each thread.
+/// How many times each of these databases is read before the measurement. Once is not enough, since
+/// a system may keep a database open several times, for example once for each thread.
 const OPENING_READS: u32 = 16;
 
-/// Reads each database once, in random order and one at a time. Unless a database was used earlier, the system must open it for this read.
+/// Reads each database once, in random order and one at a time. Unless a database was used earlier,
+/// the system must open it for this read.
 pub(crate) async fn read_each_once<D: Databases>(
     databases: &D,
     title: &str,

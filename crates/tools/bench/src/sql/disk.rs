@@ -61,7 +61,8 @@ pub(crate) async fn settled(client: &Client, bound: Duration) -> anyhow::Result<
     Ok(last)
 }
 
-/// Returns the average size of a database's pages before compression, in bytes. Uses at most the first thousand databases.
+/// Returns the average size of a database's pages before compression, in bytes. Uses at most the
+/// first thousand databases.
 pub(crate) async fn stored_bytes_each(client: &Client) -> anyhow::Result<f64> {
     let request = SqlListRequest {
         dbname: Some(DBNAME.to_owned()),
@@ -77,8 +78,8 @@ pub(crate) async fn stored_bytes_each(client: &Client) -> anyhow::Result<f64> {
     Ok(bytes as f64 / page.databases.len().max(1) as f64)
 }
 
-/// Returns the disk space that the logs of all nodes of `cirrus dev` use, and the space that their snapshots use, in bytes. Files that the
-/// snapshots share with the state are not counted.
+/// Returns the disk space that the logs of all nodes of `cirrus dev` use, and the space that their
+/// snapshots use, in bytes. Files that the snapshots share with the state are not counted.
 pub(crate) fn of_nodes(directory: &Path) -> anyhow::Result<(u64, u64)> {
     let within = |folder: &'static str| move |path: &Path| path.iter().any(|name| name == folder);
     let log = of_directory(directory, &within("log"))?;
@@ -89,7 +90,8 @@ pub(crate) fn of_nodes(directory: &Path) -> anyhow::Result<(u64, u64)> {
     Ok((log, both.saturating_sub(state)))
 }
 
-/// Returns the disk usage of a directory's files, in bytes. Each file counts once, however many links it has.
+/// Returns the disk usage of a directory's files, in bytes. Each file counts once, however many
+/// links it has.
 pub(crate) fn of_directory(
     directory: &Path,
     counts: &dyn Fn(&Path) -> bool,

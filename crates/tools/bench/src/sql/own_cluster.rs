@@ -37,7 +37,8 @@ impl OwnCluster {
             .collect()
     }
 
-    /// Shuts the nodes down cleanly, which writes all of their state to disk, and starts them again with nothing in memory.
+    /// Shuts the nodes down cleanly, which writes all of their state to disk, and starts them again
+    /// with nothing in memory.
     pub(crate) async fn restart(&mut self) -> anyhow::Result<()> {
         self.stop().await?;
         *self = launch(&self.directory, self.base_port).await?;
@@ -83,7 +84,8 @@ async fn launch(directory: &Path, base_port: u16) -> anyhow::Result<OwnCluster> 
         .take()
         .context("cirrus dev has no standard output")?;
     let mut says = BufReader::new(output).lines();
-    // `cirrus dev` prints its nodes' addresses once they are ready, and exits if they fail to start.
+    // `cirrus dev` prints its nodes' addresses once they are ready, and exits if they fail to
+    // start.
     let first = says.next_line().await.context("waiting for cirrus dev")?;
     anyhow::ensure!(first.is_some(), "the cluster did not become ready");
     Ok(OwnCluster {

@@ -1,10 +1,11 @@
 //! Plain SQLite: one file for each user, on this machine's disk, accessed directly by this process.
 //!
-//! SQLite runs with its original file system, memory allocator and defaults. A Cirrus node replaces these for its whole process (through
-//! `cirrus-sql`), but no node runs in this process.
+//! SQLite runs with its original file system, memory allocator and defaults. A Cirrus node replaces
+//! these for its whole process (through `cirrus-sql`), but no node runs in this process.
 //!
-//! The bench uses the files as a well-written program would: it keeps as many databases open as the cluster does, with their compiled
-//! statements, and clients of the same file wait for each other instead of running into SQLite's locks.
+//! The bench uses the files as a well-written program would: it keeps as many databases open as the
+//! cluster does, with their compiled statements, and clients of the same file wait for each other
+//! instead of running into SQLite's locks.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -51,7 +52,8 @@ impl Journal {
 
 /// Number of directories over which the files are spread, so that no directory is large.
 const DIRECTORIES: u32 = 1024;
-/// File descriptors reserved for everything except kept connections: journals, directories, the program itself.
+/// File descriptors reserved for everything except kept connections: journals, directories, the
+/// program itself.
 const OTHER_FILES: usize = 1000;
 
 /// All users' files. Clones share them.
@@ -64,16 +66,17 @@ struct Files {
     journal: Journal,
     /// Each database's connection, if it is open. Locked while the database is in use.
     places: Vec<Mutex<Option<Connection>>>,
-    /// Open databases, in the order in which they were opened. All are used equally often, so closing the first one is as good as closing
-    /// the least recently used one.
+    /// Open databases, in the order in which they were opened. All are used equally often, so
+    /// closing the first one is as good as closing the least recently used one.
     open: Mutex<VecDeque<u32>>,
-    /// Maximum number of connections that stay open. If it is 0, each request opens the file and closes it again.
+    /// Maximum number of connections that stay open. If it is 0, each request opens the file and
+    /// closes it again.
     connections_max: usize,
 }
 
 impl PlainFiles {
-    /// Prepares files for `count` databases below `root`. At most `connections_max` stay open, or fewer if the system does not let this
-    /// process open that many files.
+    /// Prepares files for `count` databases below `root`. At most `connections_max` stay open, or
+    /// fewer if the system does not let this process open that many files.
     pub(crate) fn new(
         root: &Path,
         count: u32,
@@ -133,7 +136,8 @@ impl Files {
         Connection::open_with_flags(self.path(database), flags)
     }
 
-    /// Creates a database, or switches an existing one to another journal mode. The changes are not durable until [`sync`] is called.
+    /// Creates a database, or switches an existing one to another journal mode. The changes are not
+    /// durable until [`sync`] is called.
     fn fill(&self, database: u32) -> rusqlite::Result<bool> {
         let mut connection = self.open_file(database, OpenFlags::SQLITE_OPEN_CREATE)?;
         connection.execute_batch(&format!(
@@ -178,7 +182,8 @@ impl Files {
         outcome
     }
 
-    /// If more than `connections_max` databases are open, closes those that have been open the longest.
+    /// If more than `connections_max` databases are open, closes those that have been open the
+    /// longest.
     fn close_surplus(&self, opened: u32) {
         let mut open = self.open.lock();
         open.push_back(opened);
@@ -200,7 +205,8 @@ impl Files {
 }
 
 impl Databases for PlainFiles {
-    /// Runs the client on a blocking thread: SQLite works in its caller's thread, and waits for the disk there.
+    /// Runs the client on a blocking thread: SQLite works in its caller's thread, and waits for the
+    /// disk there.
     fn spawn(&self, client: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
         let runtime = Handle::current();
         tokio::task::spawn_blocking(move || runtime.block_on(client))

@@ -27,7 +27,8 @@ pub struct SqlReport {
     pub rows: u32,
     /// Number of clients that created the databases and wrote to them.
     pub clients: usize,
-    /// Length of each measurement, in seconds. Each kind of read, and each number of active databases, is measured separately.
+    /// Length of each measurement, in seconds. Each kind of read, and each number of active
+    /// databases, is measured separately.
     pub seconds: f64,
     /// Whether the cluster was restarted after the databases were created.
     pub restarted: bool,
@@ -43,10 +44,12 @@ pub struct SystemReport {
     /// Databases created per second; absent if the system uses databases that another one created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filled_per_second: Option<f64>,
-    /// The size of an idle database; absent if some databases already existed, or were created by another system.
+    /// The size of an idle database; absent if some databases already existed, or were created by
+    /// another system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle: Option<IdleSize>,
-    /// First reads of databases; absent if they were measured for another system with the same files.
+    /// First reads of databases; absent if they were measured for another system with the same
+    /// files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_cold: Option<Reads>,
     /// Reads of databases that are already open.
@@ -64,7 +67,8 @@ pub struct SystemReport {
 pub struct IdleSize {
     /// Size on the disk of each node that holds it.
     pub disk_bytes: f64,
-    /// Size of the changes that `disk_bytes` does not include yet, because they are only in memory and in the log so far.
+    /// Size of the changes that `disk_bytes` does not include yet, because they are only in memory
+    /// and in the log so far.
     pub unflushed_memory_bytes: f64,
     /// Size of its pages before compression; only for Cirrus.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -72,8 +76,8 @@ pub struct IdleSize {
     /// Total size of a node's log; only for a cluster that the bench started itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_bytes: Option<u64>,
-    /// Total size of a node's snapshots, not counting files that they share with the current state. Only for clusters that the bench has
-    /// started itself.
+    /// Total size of a node's snapshots, not counting files that they share with the current state.
+    /// Only for clusters that the bench has started itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot_bytes: Option<u64>,
 }
@@ -102,7 +106,8 @@ pub struct Writing {
     pub latency_us: Latencies,
     /// Failed writes by kind, including those of the warm-up.
     pub errors: BTreeMap<String, ErrorTally>,
-    /// Number of processors that this process kept busy: for the load generator and, if it is measured, for plain SQLite.
+    /// Number of processors that this process kept busy: for the load generator and, if it is
+    /// measured, for plain SQLite.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub generator_processors: Option<f64>,
     /// Processor time that all nodes used per write, in microseconds; absent if there are no nodes.

@@ -1,6 +1,7 @@
 //! Describes Luau's instructions: which registers each one reads and writes.
 //!
-//! The numbers of the instructions and the meanings of their operands are those of `LuauOpcode` in Luau's `Bytecode.h`.
+//! The numbers of the instructions and the meanings of their operands are those of `LuauOpcode` in
+//! Luau's `Bytecode.h`.
 
 use std::ops::Range;
 
@@ -11,7 +12,8 @@ pub(super) type Registers = Range<u16>;
 
 const NONE: Registers = 0..0;
 
-/// The end of a range that includes all further registers, for instructions with a variable number of values.
+/// The end of a range that includes all further registers, for instructions with a variable number
+/// of values.
 pub(super) const ALL: u16 = 256;
 
 /// The kinds of instructions that lint distinguishes.
@@ -47,13 +49,15 @@ pub(super) struct Instruction {
     pub(super) index: u32,
     /// Number of words that the instruction takes.
     pub(super) length: usize,
-    /// If the instruction may jump, the target, relative to the word after the instruction's first one.
+    /// If the instruction may jump, the target, relative to the word after the instruction's first
+    /// one.
     pub(super) jump: Option<i32>,
     pub(super) reads: [Registers; 3],
     pub(super) writes: Registers,
 }
 
-/// The kinds of variables that a function captures: a local variable that never changes after its declaration, or one that does.
+/// The kinds of variables that a function captures: a local variable that never changes after its
+/// declaration, or one that does.
 pub(super) const CAPTURE_VALUE: u8 = 0;
 pub(super) const CAPTURE_REFERENCE: u8 = 1;
 /// A variable that the enclosing function has itself captured.

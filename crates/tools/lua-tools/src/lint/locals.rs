@@ -60,8 +60,8 @@ pub(super) fn uses(function: &Function<'_>) -> Result<(Vec<LocalUse>, Vec<Join>)
             target,
             source: place,
         }));
-        // If the body of a numeric loop assigns the loop's variable, Luau first copies the internal counter to it, so the variable's scope
-        // only begins after this copy.
+        // If the body of a numeric loop assigns the loop's variable, Luau first copies the internal
+        // counter to it, so the variable's scope only begins after this copy.
         follows_loop = instruction.kind == Kind::ForPrepare
             || (follows_loop && instruction.kind == Kind::Move);
         place += instruction.length;

@@ -12,9 +12,10 @@
 //! | `not-linted` | Luau compiles the source, but lint cannot read the result |
 //! | `more` | there are more than [`WARNINGS_MAX`] warnings |
 //!
-//! Lint reads the bytecode from Luau's own compiler (`instruction.rs`). It therefore agrees with Luau about every source,
-//! and deeply nested hostile sources use up neither its stack nor its time (docs/decisions/0015). The known names are read from a real
-//! sandbox, and the numbers of arguments come from the functions' own checks.
+//! Lint reads the bytecode from Luau's own compiler (`instruction.rs`). It therefore agrees with
+//! Luau about every source, and deeply nested hostile sources use up neither its stack nor its time
+//! (docs/decisions/0015). The known names are read from a real sandbox, and the numbers of
+//! arguments come from the functions' own checks.
 
 mod instruction;
 mod locals;
@@ -46,13 +47,15 @@ pub struct Warning {
     pub message: String,
 }
 
-/// Returns warnings about probable mistakes in a source, sorted by line. If there are more than [`WARNINGS_MAX`], returns that many, and a
-/// last one with the code `more`. Takes about as long as compiling the source a few times, and cannot fail.
+/// Returns warnings about probable mistakes in a source, sorted by line. If there are more than
+/// [`WARNINGS_MAX`], returns that many, and a last one with the code `more`. Takes about as long as
+/// compiling the source a few times, and cannot fail.
 pub fn lint(source: &[u8]) -> Vec<Warning> {
     lint_in(source, Sandbox::get)
 }
 
-/// Like [`lint`], but for a test file, which can use more functions than a library ([`testing`](crate::testing)).
+/// Like [`lint`], but for a test file, which can use more functions than a library
+/// ([`testing`](crate::testing)).
 pub fn lint_test(source: &[u8]) -> Vec<Warning> {
     lint_in(source, Sandbox::of_tests)
 }
@@ -82,8 +85,9 @@ fn warnings(source: &[u8], sandbox: fn() -> mlua::Result<&'static Sandbox>) -> V
             message: message.to_owned(),
         }];
     }
-    // Without optimisation, the code keeps the source's order and all local variables. Comments such as `--!optimize 2` could change that,
-    // but Luau obeys them only before the first statement, which is now this empty block.
+    // Without optimisation, the code keeps the source's order and all local variables. Comments
+    // such as `--!optimize 2` could change that, but Luau obeys them only before the first
+    // statement, which is now this empty block.
     let compiler = Compiler::new()
         .set_optimization_level(0)
         .set_debug_level(2)

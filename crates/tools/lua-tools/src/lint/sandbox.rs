@@ -23,7 +23,8 @@ pub(super) struct Sandbox {
 }
 
 impl Sandbox {
-    /// Returns the sandbox for libraries. The first use creates a virtual machine, and reads the names from it.
+    /// Returns the sandbox for libraries. The first use creates a virtual machine, and reads the
+    /// names from it.
     ///
     /// Fails if there is not enough memory for the virtual machine.
     pub(super) fn get() -> mlua::Result<&'static Sandbox> {
@@ -71,7 +72,8 @@ impl Sandbox {
             };
             globals.insert(name.as_bytes().to_vec(), global);
         }
-        // The shared globals do not contain these two names, since each environment has its own values for them.
+        // The shared globals do not contain these two names, since each environment has its own
+        // values for them.
         for name in ["_G", "require"] {
             globals.insert(name.into(), Global::Other);
         }
@@ -87,7 +89,8 @@ impl Sandbox {
         self.globals.get(name)
     }
 
-    /// Returns the names with which to compare a mistyped name: all global variables, or the fields of `table`.
+    /// Returns the names with which to compare a mistyped name: all global variables, or the fields
+    /// of `table`.
     pub(super) fn names(&self, table: Option<&[u8]>) -> Vec<&[u8]> {
         match table {
             None => self.globals.keys().map(Vec::as_slice).collect(),
@@ -148,8 +151,9 @@ use Names::{All, AllBut, These};
 use cirrus_lua::sandbox::{Platform, VirtualMachine, signatures};
 use cirrus_lua_tyrant::EXTENSION;
 
-/// Functions that are only useful for their result, and `kv.cas`, whose result shows whether it stored the value. They are listed by table,
-/// and "" means the global functions. A test lists all others, so that no new function is forgotten.
+/// Functions that are only useful for their result, and `kv.cas`, whose result shows whether it
+/// stored the value. They are listed by table, and "" means the global functions. A test lists all
+/// others, so that no new function is forgotten.
 #[rustfmt::skip]
 const FOR_THEIR_RESULT: &[(&str, Names)] = &[
     ("kv", These(&["cas", "get", "scan", "ttl", "version"])),

@@ -1,10 +1,12 @@
 //! Scans a compiled source once for probable mistakes.
 //!
-//! The scan reads each function's code from start to end, and tracks which function or table of the sandbox each register holds. At the
-//! target of a jump, it forgets everything that it has learned since that jump. It also ignores a local variable that is assigned more than
-//! once. Therefore each finding is true on every path, and doubtful cases are not reported.
+//! The scan reads each function's code from start to end, and tracks which function or table of the
+//! sandbox each register holds. At the target of a jump, it forgets everything that it has learned
+//! since that jump. It also ignores a local variable that is assigned more than once. Therefore
+//! each finding is true on every path, and doubtful cases are not reported.
 //!
-//! Nothing here recurses, however deeply the source is nested, and the work is proportional to the code's length.
+//! Nothing here recurses, however deeply the source is nested, and the work is proportional to the
+//! code's length.
 
 use std::collections::HashSet;
 
@@ -70,7 +72,8 @@ pub(super) fn scan<'a>(
     };
     let mut captured: Vec<Vec<Option<Path<'a>>>> = Vec::new();
     captured.resize_with(chunk.functions.len(), Vec::new);
-    // A function comes after those that it contains. Scan in reverse order, so that a function's captured names are known before its scan.
+    // A function comes after those that it contains. Scan in reverse order, so that a function's
+    // captured names are known before its scan.
     for number in (0..chunk.functions.len()).rev() {
         let upvalues = std::mem::take(&mut captured[number]);
         scan.function(&chunk.functions[number], number, &upvalues, &mut captured)?;
@@ -82,7 +85,8 @@ struct Scan<'a, 's> {
     sandbox: &'s Sandbox,
     /// The global variables that the source sets.
     assigned: HashSet<&'a [u8]>,
-    /// Whether the source uses `_G` in a way that may set global variables whose names lint cannot know.
+    /// Whether the source uses `_G` in a way that may set global variables whose names lint cannot
+    /// know.
     environment_escapes: bool,
     found: Vec<Finding<'a>>,
 }
@@ -134,7 +138,8 @@ impl<'a> Scan<'a, '_> {
                 Kind::Move => value = registers.get(b),
                 Kind::GetGlobal => value = Some(self.global(name()?, line)),
                 Kind::GetImport => {
-                    // The two highest bits contain the number of names, followed by ten bits for each name.
+                    // The two highest bits contain the number of names, followed by ten bits for
+                    // each name.
                     let name = |place: u32| function.text((index >> (20 - 10 * place)) & 1023);
                     value = Some(self.global(name(0)?, line));
                     for place in 1..index >> 30 {
@@ -154,7 +159,8 @@ impl<'a> Scan<'a, '_> {
                         Kind::NewClosure => function.children.get(index as usize).copied(),
                         _ => function.shared_function(index),
                     };
-                    // Functions with higher numbers were scanned already, so what they capture no longer matters.
+                    // Functions with higher numbers were scanned already, so what they capture no
+                    // longer matters.
                     child = made.filter(|&made| made < number);
                 }
                 Kind::Capture => {
@@ -237,7 +243,8 @@ impl<'a> Scan<'a, '_> {
         }
     }
 
-    /// Checks a call. `arguments` and `results` are the numbers of values plus one, or 0 if the code does not determine them.
+    /// Checks a call. `arguments` and `results` are the numbers of values plus one, or 0 if the
+    /// code does not determine them.
     fn call(&mut self, function: Option<Path<'a>>, arguments: u8, results: u8, line: u32) {
         let Some(path) = function else { return };
         if let Some(count) = usize::from(arguments).checked_sub(1)

@@ -174,7 +174,8 @@ fn a_column_is_given_where_there_is_no_doubt() {
 #[test]
 fn what_is_no_mistake_is_not_reported() {
     for source in [
-        // The source defines these global variables itself, even if only later, elsewhere, or through `_G`.
+        // The source defines these global variables itself, even if only later, elsewhere, or
+        // through `_G`.
         "function f() return helper() end function helper() return x end x = 1",
         "_G.made = 1 function f() return made end",
         "local g = _G function f() g.made = 1 return made end",
@@ -229,7 +230,8 @@ fn what_is_no_mistake_is_not_reported() {
     }
 }
 
-/// Lint recognises a function of the API that is called through a variable, as long as the variable cannot have changed.
+/// Lint recognises a function of the API that is called through a variable, as long as the variable
+/// cannot have changed.
 #[test]
 fn other_names_for_our_functions_are_followed() {
     for source in [
@@ -317,7 +319,8 @@ fn no_syntax_of_luau_is_unknown() {
     );
 }
 
-/// For every function of the API and of Luau's library, lint knows whether it has an effect or is only useful for its result.
+/// For every function of the API and of Luau's library, lint knows whether it has an effect or is
+/// only useful for its result.
 #[test]
 fn every_function_is_known_to_have_an_effect_or_not() {
     const WITH_AN_EFFECT: &[&str] = &[
@@ -456,7 +459,8 @@ fn scripted_functions_check_the_numbers_that_lint_knows() {
     }
 }
 
-/// Returns the largest source that is accepted, found by a binary search. Luau refuses most kinds of sources beyond some depth.
+/// Returns the largest source that is accepted, found by a binary search. Luau refuses most kinds
+/// of sources beyond some depth.
 fn largest_accepted(make: &dyn Fn(usize) -> String, bytes_max: usize) -> String {
     let fits = |count: &usize| make(*count).len() <= bytes_max;
     let accepted = |count: &usize| fits(count) && compile("lib", make(*count).as_bytes()).is_ok();
@@ -465,7 +469,8 @@ fn largest_accepted(make: &dyn Fn(usize) -> String, bytes_max: usize) -> String 
         least *= 2;
     }
 
-    // Large sources compile slowly, and most of them are limited only by their size. So the largest that fits is tried first.
+    // Large sources compile slowly, and most of them are limited only by their size. So the largest
+    // that fits is tried first.
     let larger: Vec<usize> = (least + 1..2 * least).collect();
     let fitting = &larger[..larger.partition_point(fits)];
     let more = if fitting.last().is_some_and(accepted) {

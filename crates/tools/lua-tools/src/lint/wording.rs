@@ -12,7 +12,8 @@ use super::{WARNINGS_MAX, Warning};
 /// Maximum length of a name in a message, in characters.
 const NAME_CHARACTERS: usize = 64;
 
-/// Returns warnings for the first [`WARNINGS_MAX`] findings, sorted by line. If there are more, the last warning states how many.
+/// Returns warnings for the first [`WARNINGS_MAX`] findings, sorted by line. If there are more, the
+/// last warning states how many.
 pub(super) fn words(mut found: Vec<Finding<'_>>, source: &[u8], sandbox: &Sandbox) -> Vec<Warning> {
     let mut known = HashSet::new();
     found.retain(|finding| known.insert(*finding));
@@ -106,7 +107,8 @@ fn warning(finding: &Finding<'_>, lines: &[&str], sandbox: &Sandbox) -> Warning 
     }
 }
 
-/// Returns the line of a local variable's declaration. `line` may be later, since it is where the initial value ends.
+/// Returns the line of a local variable's declaration. `line` may be later, since it is where the
+/// initial value ends.
 fn declared(name: &str, line: u32, lines: &[&str]) -> u32 {
     let above = &lines[..lines.len().min(line as usize)];
     let declares = |text: &&str| text.contains("local") && places(text, name).next().is_some();

@@ -146,9 +146,9 @@ fn by_kind_and_value(a: &Value, b: &Value) -> Ordering {
     }
 }
 
-/// Returns the first difference between two values as a path like `.items[2].price`, which is empty if the values themselves differ.
-/// Returns `None` if they are equal. Numbers are compared by value, and NaN equals itself. Tables are compared by their contents, without
-/// metatables.
+/// Returns the first difference between two values as a path like `.items[2].price`, which is empty
+/// if the values themselves differ. Returns `None` if they are equal. Numbers are compared by
+/// value, and NaN equals itself. Tables are compared by their contents, without metatables.
 pub(super) fn difference(a: &Value, b: &Value) -> mlua::Result<Option<String>> {
     differ(a, b, 0)
 }

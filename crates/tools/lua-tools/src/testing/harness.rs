@@ -1,4 +1,5 @@
-//! Creates a virtual machine in which a test file runs once, either to list its tests or to run one of them.
+//! Creates a virtual machine in which a test file runs once, either to list its tests or to run one
+//! of them.
 
 mod natives;
 
@@ -34,7 +35,8 @@ pub(super) struct Harness<'a> {
     machine: VirtualMachine,
     /// The file's global variables.
     environment: Table,
-    /// The metatables of two kinds of errors: `failure` for failed calls, and `expectation` for failed expectations.
+    /// The metatables of two kinds of errors: `failure` for failed calls, and `expectation` for
+    /// failed expectations.
     failure: Table,
     expectation: Table,
     shards: RefCell<Shards<'a>>,
@@ -116,7 +118,8 @@ impl<'a> Harness<'a> {
         }
     }
 
-    /// Runs the file, and passes its tests to `work`, together with the function that records errors.
+    /// Runs the file, and passes its tests to `work`, together with the function that records
+    /// errors.
     fn in_file<R>(
         &self,
         work: impl FnOnce(&[Test], &Function) -> Result<R, Box<TestFailure>>,
@@ -236,7 +239,8 @@ impl<'a> Harness<'a> {
                     message: field(table, "message").unwrap_or_default(),
                     expected: field(table, "expected"),
                     actual: field(table, "actual"),
-                    // Use the line at which the expectation failed, since the error may have been raised again elsewhere.
+                    // Use the line at which the expectation failed, since the error may have been
+                    // raised again elsewhere.
                     line: table.raw_get("line").ok(),
                     ..TestFailure::default()
                 }

@@ -1,9 +1,11 @@
-//! Tests libraries without a server: a test file runs against shards in memory, with the same Lua runtime as on a server.
+//! Tests libraries without a server: a test file runs against shards in memory, with the same Lua
+//! runtime as on a server.
 //!
-//! The tests are the functions in a test file whose names begin with `test`, whether they are global or in the table that the file returns.
-//! They run one after another, in the order of the source. Each starts afresh: with a new virtual machine, in which the file runs from its
-//! beginning; with empty shards; with the clock at the beginning of 2026, until the test moves it; and with random numbers that depend only
-//! on the seed.
+//! The tests are the functions in a test file whose names begin with `test`, whether they are
+//! global or in the table that the file returns. They run one after another, in the order of the
+//! source. Each starts afresh: with a new virtual machine, in which the file runs from its
+//! beginning; with empty shards; with the clock at the beginning of 2026, until the test moves it;
+//! and with random numbers that depend only on the seed.
 //!
 //! A test can use everything that a procedure can. It also has these functions:
 //!
@@ -16,8 +18,9 @@
 //! | `expect.match(text, pattern[, message])` | nothing; fails the test if the text does not match the Lua pattern |
 //! | `advance(ms)` | the new time; moves the clock, and runs the timers and messages that fall due on the way |
 //!
-//! A test can also use `kv.*`, Tokyo Tyrant's functions, and `sql.*` with an explicit `user` outside calls. There, these functions work on
-//! all shards, and each use is committed immediately. `require` finds the same libraries as `call`. A test's output appears in its report.
+//! A test can also use `kv.*`, Tokyo Tyrant's functions, and `sql.*` with an explicit `user`
+//! outside calls. There, these functions work on all shards, and each use is committed immediately.
+//! `require` finds the same libraries as `call`. A test's output appears in its report.
 //!
 //! A test that uses up its CPU time, 10 s by default, is killed and reported as failed.
 
@@ -47,7 +50,8 @@ pub(crate) const FUNCTIONS: [&str; 3] = ["advance", "call", "call_text"];
 /// The functions in the table `expect`, which only tests have.
 pub(crate) const EXPECTATIONS: [&str; 3] = ["equal", "error", "match"];
 
-/// The type definitions of these functions for luau-lsp. Append them to [`TYPES`](crate::TYPES) to get a complete `.d.luau` file.
+/// The type definitions of these functions for luau-lsp. Append them to [`TYPES`](crate::TYPES) to
+/// get a complete `.d.luau` file.
 pub const TYPES: &str = include_str!("types.d.luau");
 
 /// A test file.
@@ -69,7 +73,8 @@ pub struct TestSettings {
     pub limits: Limits,
     /// Number of data shards. Keys are distributed as in a cluster with this many shards.
     pub shard_count: u32,
-    /// Seed for all random numbers in tests and calls. With the same seed, a test always behaves the same, whichever other tests run.
+    /// Seed for all random numbers in tests and calls. With the same seed, a test always behaves
+    /// the same, whichever other tests run.
     pub seed: u64,
     /// Maximum CPU time of one test, in milliseconds.
     pub test_cpu_ms: u64,
@@ -92,7 +97,8 @@ impl Default for TestSettings {
     }
 }
 
-/// Runs the file's tests whose names `wanted` accepts, and passes each report to `finished`. Returns the number of tests.
+/// Runs the file's tests whose names `wanted` accepts, and passes each report to `finished`.
+/// Returns the number of tests.
 ///
 /// Fails if the file itself does: if it does not compile, or raises an error at its top level.
 pub fn run_tests(

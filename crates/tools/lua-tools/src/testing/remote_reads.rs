@@ -12,7 +12,8 @@ use cirrus_proto::{Failure, Reason};
 
 use super::TestSettings;
 
-/// A view that measures what one call reads outside its shard. A cluster reads ahead, so it may count a little more.
+/// A view that measures what one call reads outside its shard. A cluster reads ahead, so it may
+/// count a little more.
 pub(super) struct RemoteReads<'v> {
     state: &'v dyn View,
     home: SlotRange,

@@ -34,7 +34,8 @@ pub struct TestFailure {
     pub actual: Option<String>,
     /// The reason, if a call failed.
     pub reason: Option<String>,
-    /// The stack, the innermost call first. It contains positions in the test file and in the libraries that the file requires.
+    /// The stack, the innermost call first. It contains positions in the test file and in the
+    /// libraries that the file requires.
     pub stack: Vec<Frame>,
 }
 

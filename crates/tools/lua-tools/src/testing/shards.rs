@@ -1,4 +1,5 @@
-//! The shards of a test, in memory. All their keys are in one store, since a call may use those of any shard.
+//! The shards of a test, in memory. All their keys are in one store, since a call may use those of
+//! any shard.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -37,7 +38,8 @@ pub(super) struct Shards<'a> {
     settings: &'a TestSettings,
     platform: Platform,
     state: MemoryView,
-    /// The clock and the latest version number. All shards share them, so versions are unique across all keys.
+    /// The clock and the latest version number. All shards share them, so versions are unique
+    /// across all keys.
     head: ShardHead,
     runtimes: BTreeMap<u32, Runtime>,
     /// The databases of all shards.
@@ -78,7 +80,8 @@ impl<'a> Shards<'a> {
         }
     }
 
-    /// Advances the clock, and returns the new time. On the way, runs each timer and message at its time, while the test has CPU time.
+    /// Advances the clock, and returns the new time. On the way, runs each timer and message at its
+    /// time, while the test has CPU time.
     pub(super) fn advance(&mut self, by_ms: u64, budget: &CpuBudget) -> Result<u64, Failure> {
         let until_ms = self.head.clock_ms.saturating_add(by_ms);
         while (1..=until_ms).contains(&self.head.next_timer_ms) {
@@ -139,8 +142,8 @@ impl<'a> Shards<'a> {
             .map(drop)
     }
 
-    /// Runs an API function that a test uses directly, instead of in a call. It can access all shards. Like [`Access::enter`], but the
-    /// changes are committed immediately.
+    /// Runs an API function that a test uses directly, instead of in a call. It can access all
+    /// shards. Like [`Access::enter`], but the changes are committed immediately.
     pub(super) fn operate(
         &mut self,
         lua: &Lua,
@@ -202,8 +205,8 @@ impl<'a> Shards<'a> {
             .entry(shard_id)
             .or_insert_with(|| Runtime::on_platform(platform.clone(), limits, &EXTENSION, 0));
         let ready = runtime.warm_up().and_then(|()| self.chosen(request));
-        // Begin the trace only now: a server also creates the virtual machine before a call arrives, so this does not count towards the
-        // call's time.
+        // Begin the trace only now: a server also creates the virtual machine before a call
+        // arrives, so this does not count towards the call's time.
         let trace = Trace::begin();
         let outcome = ready.and_then(|(linked, function)| {
             self.run((request, timer), &linked, function, shard_id, &trace)

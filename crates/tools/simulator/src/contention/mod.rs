@@ -1,7 +1,8 @@
 //! Lets SQL transactions, calls, timers, messages and schedules compete for the same databases.
 //!
-//! Each write gets the next id when it begins, and adds a row with this id to its databases. So the rows alone show how often it took
-//! effect, and who overtook it: in the rows 1, 3, 4, 2, write 2 was overtaken twice.
+//! Each write gets the next id when it begins, and adds a row with this id to its databases. So the
+//! rows alone show how often it took effect, and who overtook it: in the rows 1, 3, 4, 2, write 2
+//! was overtaken twice.
 //!
 //! | file | holds |
 //! | --- | --- |
@@ -109,7 +110,8 @@ impl Contention {
         self.layout.draw_writers()
     }
 
-    /// Lets several clients run transactions back to back on each busy database, as long as `goes_on` holds.
+    /// Lets several clients run transactions back to back on each busy database, as long as
+    /// `goes_on` holds.
     pub(crate) async fn keep_busy(&self, goes_on: impl Fn() -> bool) {
         let run_client = async |writer: Writer| {
             while goes_on() {
@@ -129,7 +131,8 @@ impl Contention {
         join_all(clients).await;
     }
 
-    /// Sends a write, and records the answer. A timer, a message or a schedule is only stored by then.
+    /// Sends a write, and records the answer. A timer, a message or a schedule is only stored by
+    /// then.
     pub(crate) async fn write(&self, writer: &Writer) -> WriteId {
         let id = self.register(writer);
         let answer = self.send(id, writer).await;
@@ -137,7 +140,8 @@ impl Contention {
         id
     }
 
-    /// Sends a write, and waits until it has taken effect or has failed. A schedule is deleted after its first tick.
+    /// Sends a write, and waits until it has taken effect or has failed. A schedule is deleted
+    /// after its first tick.
     async fn write_and_wait(&self, writer: &Writer) -> Result<WriteId> {
         let id = self.write(writer).await;
 
@@ -263,7 +267,8 @@ impl Contention {
             .collect()
     }
 
-    /// Waits until each acknowledged write has taken effect once. No write may be there twice, in part, or although it was refused.
+    /// Waits until each acknowledged write has taken effect once. No write may be there twice, in
+    /// part, or although it was refused.
     pub(crate) async fn check_exactly_once(&self) -> Result<()> {
         eventually_with_backoff("each contending write has taken effect once", async || {
             let mut runs: BTreeMap<WriteId, RunsByTarget> = BTreeMap::new();

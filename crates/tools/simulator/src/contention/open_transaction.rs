@@ -1,4 +1,5 @@
-//! Checks that an open transaction, and all the work that waits for it, holds up no other user of the shard.
+//! Checks that an open transaction, and all the work that waits for it, holds up no other user of
+//! the shard.
 
 use std::time::Duration;
 
@@ -20,12 +21,13 @@ const TIMERS_PER_BATCH: usize = 250;
 const SCHEDULES: usize = 24;
 const REQUESTS_PER_METHOD: usize = 50;
 
-/// How long the other user's work may take. That is enough to create a schedule, see its tick and delete it, but not to wait for the
-/// deadline of somebody else's timer.
+/// How long the other user's work may take. That is enough to create a schedule, see its tick and
+/// delete it, but not to wait for the deadline of somebody else's timer.
 const DELAY_MAX: Duration = Duration::from_secs(3);
 const PROBE_PAUSE: Duration = Duration::from_millis(300);
 
-/// Keeps a transaction open in a healthy cluster. Returns a line for each kind of another user's work that was held up.
+/// Keeps a transaction open in a healthy cluster. Returns a line for each kind of another user's
+/// work that was held up.
 pub(crate) async fn run(contention: &Contention) -> Result<Vec<String>> {
     let held = &contention.layout.own;
     let schedule = Writer::of_one(Method::Schedule, held);
@@ -65,7 +67,8 @@ async fn hold(mut transaction: Transaction, until: Instant) -> Result<()> {
         .context("the open transaction could not commit")
 }
 
-/// Makes timers and requests wait for the open transaction. The cluster may refuse requests that exceed the user's share.
+/// Makes timers and requests wait for the open transaction. The cluster may refuse requests that
+/// exceed the user's share.
 async fn pile_up(contention: &Contention) -> Result<()> {
     let held = &contention.layout.own;
     let timer = Writer::of_one(Method::Timer, held);

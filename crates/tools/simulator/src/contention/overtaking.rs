@@ -13,16 +13,20 @@ use super::{Contention, Write, WriteId};
 
 /// How many later transactions may commit in a database before a request that names this database.
 const DIRECT_OVERTAKES_MAX: usize = 20;
-/// The same for a procedure. It finds its databases one by one, may begin again, and may first have to become due.
+/// The same for a procedure. It finds its databases one by one, may begin again, and may first have
+/// to become due.
 const PROCEDURE_OVERTAKES_MAX: usize = 60;
-/// A round's transactions stop at this number for each database, on average, so that even a starved writer ends.
+/// A round's transactions stop at this number for each database, on average, so that even a starved
+/// writer ends.
 const ROUND_TRANSACTIONS_MAX: usize = 2 * PROCEDURE_OVERTAKES_MAX;
-/// They also stop after this time. A writer that still waits has starved, even if everybody else was stuck, too.
+/// They also stop after this time. A writer that still waits has starved, even if everybody else
+/// was stuck, too.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(40);
 /// How long the transactions run before the writers arrive, in milliseconds.
 const HEAD_START_MS: std::ops::Range<u64> = 150..350;
 
-/// Returns a writer of each kind, in groups that arrive together. In larger groups, timers would wait beyond their deadlines.
+/// Returns a writer of each kind, in groups that arrive together. In larger groups, timers would
+/// wait beyond their deadlines.
 pub(crate) fn draw_groups(contention: &Contention) -> Vec<Vec<Writer>> {
     contention
         .draw_writers()
@@ -31,7 +35,8 @@ pub(crate) fn draw_groups(contention: &Contention) -> Vec<Vec<Writer>> {
         .collect()
 }
 
-/// Lets the writers arrive at busy databases. Returns a line for each kind that has starved or failed, including the transactions.
+/// Lets the writers arrive at busy databases. Returns a line for each kind that has starved or
+/// failed, including the transactions.
 ///
 /// These are violations only if the cluster was healthy, and no leader has changed.
 pub(crate) async fn run_round(contention: &Contention, writers: &[Writer]) -> Result<Vec<String>> {

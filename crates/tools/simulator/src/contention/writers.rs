@@ -144,7 +144,8 @@ impl Layout {
         self.busy().into_iter().chain([&self.neighbour])
     }
 
-    /// Returns a writer of each kind, in a random order. Each has its own order of targets, which invites deadlocks.
+    /// Returns a writer of each kind, in a random order. Each has its own order of targets, which
+    /// invites deadlocks.
     pub(super) fn draw_writers(&self) -> Vec<Writer> {
         let writer = |kind, method, caller: &str, targets: &[&Target]| {
             let mut targets: Vec<Target> = targets.iter().copied().cloned().collect();

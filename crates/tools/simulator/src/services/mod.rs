@@ -1,4 +1,5 @@
-//! The services outside the cluster, and how they fail: an object store for the archive, and a key management service.
+//! The services outside the cluster, and how they fail: an object store for the archive, and a key
+//! management service.
 
 mod keys;
 mod store;

@@ -36,7 +36,8 @@ impl Bucket {
         Stores::simulated(Arc::new(Access(self.clone())))
     }
 
-    /// Returns a store that never fails, with the files that would be left if the cluster were lost now.
+    /// Returns a store that never fails, with the files that would be left if the cluster were lost
+    /// now.
     pub(crate) fn snapshot(&self) -> Stores {
         Stores::simulated(Arc::new(self.files().fork()))
     }

@@ -1,4 +1,5 @@
-//! Checks that code which crashes costs a healthy cluster one restart, and other users nothing (docs/decisions/0090).
+//! Checks that code which crashes costs a healthy cluster one restart, and other users nothing
+//! (docs/decisions/0090).
 //!
 //! [`Cluster`] itself checks that no two nodes restart at the same time.
 
@@ -29,7 +30,8 @@ use crate::workloads::poison::{self, DBNAME, QUERY, SCRIPT, USER};
 
 /// Less than the 30 s after which a node restarts without its turn.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(25);
-/// A simulated node has no alarm thread, so it stores and spreads an incident only after the request has failed.
+/// A simulated node has no alarm thread, so it stores and spreads an incident only after the
+/// request has failed.
 const GOSSIP_TIME: Duration = Duration::from_millis(500);
 /// Enough to send poison before, during and after its node's restart.
 const REPETITIONS: usize = 6;
@@ -121,7 +123,8 @@ fn check_one_restart(cluster: &mut Cluster, client: &Client, carrier: Carrier) -
     Ok(())
 }
 
-/// The latest incident must be the query's. One node's warning may outrun the queries to the others, so this can take several volleys.
+/// The latest incident must be the query's. One node's warning may outrun the queries to the
+/// others, so this can take several volleys.
 fn check_nodes_take_turns(cluster: &mut Cluster, client: &Client) -> Result<()> {
     for _ in 0..VOLLEYS_MAX {
         lift_latest(cluster, client)?;
@@ -187,7 +190,8 @@ fn lift_latest(cluster: &mut Cluster, client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Waits until all restarts are over, and returns the incidents. Each must have caused exactly one restart.
+/// Waits until all restarts are over, and returns the incidents. Each must have caused exactly one
+/// restart.
 fn settle(cluster: &mut Cluster) -> Result<Incidents> {
     let is_well = |host: &NodeHost| host.not_ready().is_none() && !host.is_tainted();
     cluster.within(
@@ -285,7 +289,8 @@ async fn send_stale_query(mut node: NodeClient) -> Result<()> {
     Ok(())
 }
 
-/// A client with default settings, which uses other users' keys and SQL. None of its requests may fail.
+/// A client with default settings, which uses other users' keys and SQL. None of its requests may
+/// fail.
 struct Bystander {
     goes_on: Rc<Cell<bool>>,
     task: JoinHandle<Result<()>>,

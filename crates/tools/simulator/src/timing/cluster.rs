@@ -1,4 +1,5 @@
-//! A healthy cluster of simulated nodes with default settings, which a scenario drives step by step.
+//! A healthy cluster of simulated nodes with default settings, which a scenario drives step by
+//! step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use crate::time;
 
 /// The ids of the nodes, unless a scenario has more.
 pub(super) const NODES: [usize; 3] = [1, 2, 3];
-/// How long a node that restarts itself is off. That is longer than a stop takes, so nodes that stop together are also off together.
+/// How long a node that restarts itself is off. That is longer than a stop takes, so nodes that
+/// stop together are also off together.
 const RESTART_TIME: Duration = Duration::from_secs(1);
 
 /// A node that has stopped itself, and has not been ready since.
@@ -28,7 +30,8 @@ struct Restart {
     starts_at: Duration,
 }
 
-/// The nodes, their network, and one host for all clients. Time passes only in the methods that wait.
+/// The nodes, their network, and one host for all clients. Time passes only in the methods that
+/// wait.
 pub(super) struct Cluster {
     network: Network,
     observer: Observer,
@@ -79,7 +82,8 @@ impl Cluster {
             .try_for_each(|id| Ok(self.nodes[id - 1].start(&self.network)?))
     }
 
-    /// Starts nodes that are off. Waits until all nodes are ready, and each data shard is led by another one.
+    /// Starts nodes that are off. Waits until all nodes are ready, and each data shard is led by
+    /// another one.
     pub(super) fn start_again(&mut self, ids: &[usize]) -> Result<()> {
         self.switch_on(ids)?;
         let has_settled = |cluster: &Cluster| {
@@ -145,7 +149,8 @@ impl Cluster {
         self.block_on(async move { NodeClient::with_connector(&address(id), timeout, connector) })?
     }
 
-    /// Ends a node's process at once. Its machine refuses connections, or does not answer at all if it `loses_power`.
+    /// Ends a node's process at once. Its machine refuses connections, or does not answer at all if
+    /// it `loses_power`.
     pub(super) fn kill(&mut self, id: usize, loses_power: bool) {
         self.observer.line(&format!("node {id} ends"));
         self.nodes[id - 1].crash(&self.network, loses_power);
@@ -202,7 +207,8 @@ impl Cluster {
         self.block_on(async move { tokio::time::sleep(duration).await })
     }
 
-    /// Lets time pass until the condition holds, and writes to the trace how long that took. Fails if it takes longer than `bound`.
+    /// Lets time pass until the condition holds, and writes to the trace how long that took. Fails
+    /// if it takes longer than `bound`.
     pub(super) fn within(
         &mut self,
         bound: Duration,

@@ -1,4 +1,5 @@
-//! A fixed load on three healthy nodes, for `scripts/ci/cost`. It is exactly the same in each run, so its instructions can be counted.
+//! A fixed load on three healthy nodes, for `scripts/ci/cost`. It is exactly the same in each run,
+//! so its instructions can be counted.
 
 use anyhow::Result;
 use cirrus_proto::v1::SqlExecuteRequest;

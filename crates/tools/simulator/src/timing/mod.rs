@@ -1,7 +1,8 @@
-//! Checks the promises about times: how soon a healthy cluster with default settings gets over a single fault.
+//! Checks the promises about times: how soon a healthy cluster with default settings gets over a
+//! single fault.
 //!
-//! Real processes cannot show these, since their times depend on what else the machine is doing. Here, a disk operation and a message each
-//! take up to 20 ms, and computing takes no time.
+//! Real processes cannot show these, since their times depend on what else the machine is doing.
+//! Here, a disk operation and a message each take up to 20 ms, and computing takes no time.
 
 mod backstop;
 mod cluster;
@@ -27,14 +28,16 @@ use crate::world::Outcome;
 
 /// The shard that the clients use.
 const SHARD: u32 = 1;
-/// How long a shard may take no writes after its leader's process has ended. An election timeout would take at least a second.
+/// How long a shard may take no writes after its leader's process has ended. An election timeout
+/// would take at least a second.
 const ENDED_OUTAGE_MAX: Duration = Duration::from_millis(900);
-/// The same after its leader has become silent. That is enough for more elections if the votes were split, but a node that still waited
-/// for the old leader's answer would need 4 s.
+/// The same after its leader has become silent. That is enough for more elections if the votes were
+/// split, but a node that still waited for the old leader's answer would need 4 s.
 const SILENT_OUTAGE_MAX: Duration = Duration::from_millis(3000);
 /// The same while its leader stops.
 const HANDOVER_OUTAGE_MAX: Duration = Duration::from_millis(500);
-/// How long a node may take to stop. If it waited for the deadlines of its requests, it would take 5 s or more.
+/// How long a node may take to stop. If it waited for the deadlines of its requests, it would take
+/// 5 s or more.
 const STOPS_WITHIN: Duration = Duration::from_secs(2);
 /// How long a node may take to report that it has lost the others.
 const REPORTS_WITHIN: Duration = Duration::from_secs(5);
@@ -131,7 +134,8 @@ fn keys(cluster: &mut Cluster, name: &str, count: usize) -> Result<Vec<String>> 
     Ok(keys_of_shard(&status, SHARD, name, count))
 }
 
-/// Starts clients that read and write through these nodes, without retries, and lets them work for a second.
+/// Starts clients that read and write through these nodes, without retries, and lets them work for
+/// a second.
 fn load(cluster: &mut Cluster, ids: &[usize]) -> Result<Running> {
     let keys = keys(cluster, &format!("key{}", time::now().as_millis()), 16)?;
     let nodes = ids
@@ -149,7 +153,8 @@ fn load(cluster: &mut Cluster, ids: &[usize]) -> Result<Running> {
     Ok(running)
 }
 
-/// Lets the clients work for `bound` and a second more. Fails if they ever had no write acknowledged for longer than `bound`.
+/// Lets the clients work for `bound` and a second more. Fails if they ever had no write
+/// acknowledged for longer than `bound`.
 fn check_outage(cluster: &mut Cluster, running: Running, bound: Duration) -> Result<()> {
     cluster.run_for(bound + Duration::from_secs(1))?;
     let (ended, history) = cluster.block_on(async move {
@@ -206,7 +211,8 @@ fn partition(cluster: &mut Cluster) -> Result<()> {
     check_refuses_in_time(cluster, leader)
 }
 
-/// Checks that a node without a majority answers a write and a read with an error, by their deadline.
+/// Checks that a node without a majority answers a write and a read with an error, by their
+/// deadline.
 fn check_refuses_in_time(cluster: &mut Cluster, id: usize) -> Result<()> {
     let deadline = Duration::from_secs(3);
     let (client, began) = (cluster.client(id, deadline)?, time::now());
@@ -280,7 +286,8 @@ fn minority(cluster: &mut Cluster) -> Result<()> {
             REPORTS_WITHIN,
         )?;
 
-        // From now on, requests fail long before their deadline, because the node does not wait for dead nodes.
+        // From now on, requests fail long before their deadline, because the node does not wait for
+        // dead nodes.
         let (client, began) = (
             cluster.client(survivor, Duration::from_secs(60))?,
             time::now(),
@@ -319,7 +326,8 @@ fn idle(cluster: &mut Cluster) -> Result<()> {
         NODES.into_iter().all(sleeps)
     };
     cluster.within(Duration::from_secs(10), "all replicas sleep", all_sleep)?;
-    // A refused pre-vote changes no term, so only the requests show a sleeping follower whose timer still runs.
+    // A refused pre-vote changes no term, so only the requests show a sleeping follower whose timer
+    // still runs.
     let vote_requests = cluster.counter("cirrus_vote_requests_total");
     ensure!(vote_requests > 0, "the first elections were not counted");
     cluster.run_for(Duration::from_secs(60))?;

@@ -73,7 +73,8 @@ fn check_returns(cluster: &mut Cluster) -> Result<()> {
     cluster.start_again(&[])
 }
 
-/// All nodes start while each address leads to another node. They open connections then, since requests arrive.
+/// All nodes start while each address leads to another node. They open connections then, since
+/// requests arrive.
 pub(super) fn stale_names(cluster: &mut Cluster) -> Result<()> {
     cluster.stop(&NODES, PATIENCE)?;
     cluster.network().misdirect(true);
@@ -202,7 +203,8 @@ pub(super) fn broken_link(cluster: &mut Cluster) -> Result<()> {
     check_returns(cluster)
 }
 
-/// Each of five nodes has a broken link, so that no choice of leaders lets all nodes call them directly.
+/// Each of five nodes has a broken link, so that no choice of leaders lets all nodes call them
+/// directly.
 pub(super) fn broken_links(cluster: &mut Cluster) -> Result<()> {
     let ids = [1, 2, 3, 4, 5];
     // The new cluster first spreads its replicas.
@@ -213,7 +215,8 @@ pub(super) fn broken_links(cluster: &mut Cluster) -> Result<()> {
         .network()
         .block(pairs.into_iter().flatten().collect(), false);
     check_serve(cluster, &ids, SERVES_WITHIN)?;
-    // One replica of the catalog cannot hear its leader, whichever that is. Its node forwards requests all the same.
+    // One replica of the catalog cannot hear its leader, whichever that is. Its node forwards
+    // requests all the same.
     check_steady(cluster, &[])?;
     check_serve(cluster, &ids, Duration::from_secs(1))?;
     let status = status_at(cluster, 1)?;
@@ -225,7 +228,8 @@ pub(super) fn broken_links(cluster: &mut Cluster) -> Result<()> {
     check_warns(cluster, 1, "the link between nodes 3 and 4 is broken")
 }
 
-/// A put takes hardly longer among many than alone: it does not wait a round trip until it is proposed.
+/// A put takes hardly longer among many than alone: it does not wait a round trip until it is
+/// proposed.
 pub(super) fn distance(cluster: &mut Cluster) -> Result<()> {
     const ONE_WAY: Duration = Duration::from_millis(30);
     cluster.network().set_distance(ONE_WAY);

@@ -1,4 +1,5 @@
-//! Makes backups while the faults go on, and takes the cluster at its word about what can be restored.
+//! Makes backups while the faults go on, and takes the cluster at its word about what can be
+//! restored.
 
 use std::sync::atomic::Ordering;
 
@@ -23,7 +24,8 @@ use crate::progress::PATIENCE;
 use crate::time::true_ms;
 
 const URL: &str = "s3://bucket/archive";
-/// How far a node's clock is from the true time if no clock was ever wrong, and otherwise. Each node stays within 500 ms of the median.
+/// How far a node's clock is from the true time if no clock was ever wrong, and otherwise. Each
+/// node stays within 500 ms of the median.
 const SKEW_MS: [u64; 2] = [5, 1500];
 /// A restore may time out because its machine is slow.
 const ATTEMPTS: usize = 3;
@@ -144,7 +146,8 @@ impl Backups {
             }
         })
         .await?;
-        // Nobody asks for a backup now, so after a gap or a loss, the cluster must make one by itself.
+        // Nobody asks for a backup now, so after a gap or a loss, the cluster must make one by
+        // itself.
         let last = within(2 * PATIENCE, "the present can be restored", async || {
             let status = client.admin().backup_status().await?;
             ensure!(
@@ -205,7 +208,8 @@ impl Backups {
             (&last, request(0, Some(at_ms)), at_ms),
         ];
         if let Some(midway) = &self.midway {
-            // If `verify` passes, everything must be restorable. Otherwise, the last moment that is offered must be.
+            // If `verify` passes, everything must be restorable. Otherwise, the last moment that is
+            // offered must be.
             let verified = midway.stores.open(URL).await?.verify(|_, _| {}).await?;
             let passes = verified.damage.is_empty() && verified.interruption.is_none();
             let until_ms = midway

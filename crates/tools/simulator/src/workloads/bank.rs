@@ -1,4 +1,5 @@
-//! Runs the bank of `cirrus_tests` while the faults go on, and checks it in the cluster and in restored ones.
+//! Runs the bank of `cirrus_tests` while the faults go on, and checks it in the cluster and in
+//! restored ones.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;

@@ -1,5 +1,6 @@
-//! Runs transactions that span requests, plain writes and rollouts. Each write adds a row with the number of rows that it has read, so
-//! a lost update or a second effect shows as a gap or a repetition.
+//! Runs transactions that span requests, plain writes and rollouts. Each write adds a row with the
+//! number of rows that it has read, so a lost update or a second effect shows as a gap or a
+//! repetition.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

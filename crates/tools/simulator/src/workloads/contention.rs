@@ -1,4 +1,5 @@
-//! Lets writers compete for busy databases. A fault may cost a waiter its place, so turns are only checked in a calm phase afterwards.
+//! Lets writers compete for busy databases. A fault may cost a waiter its place, so turns are only
+//! checked in a calm phase afterwards.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -70,7 +71,8 @@ impl Contenders {
 }
 
 async fn burst(contention: &Contention) {
-    // One schedule ticks all the time. A request for another one could be delayed until after its deletion.
+    // One schedule ticks all the time. A request for another one could be delayed until after its
+    // deletion.
     let mut writers = contention.draw_writers();
     writers.retain(|writer| writer.method != Method::Schedule);
 

@@ -1,4 +1,5 @@
-//! Destroys a majority of the nodes for good, mostly while the survivors' catalog is behind their data shards, and recovers.
+//! Destroys a majority of the nodes for good, mostly while the survivors' catalog is behind their
+//! data shards, and recovers.
 
 use std::time::Duration;
 

@@ -25,7 +25,8 @@ pub(super) struct KeyRingCopy {
     version: u64,
 }
 
-/// Returns a current copy, after the faults have ended. It is the earliest one that no erasure or rotation has made outdated.
+/// Returns a current copy, after the faults have ended. It is the earliest one that no erasure or
+/// rotation has made outdated.
 pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<KeyRingCopy> {
     let (mut copy, mut changes) = (None::<KeyRingCopy>, 0);
     let (pause_ms_max, changes_one_in) = if site.settings.is_bank_only {
@@ -35,7 +36,8 @@ pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<Ke
     };
     while site.goes_on(pause_ms_max).await {
         match &copy {
-            // The reason can only be told once all nodes answer. Until then, nothing else may give one.
+            // The reason can only be told once all nodes answer. Until then, nothing else may give
+            // one.
             Some(copy) if !site.services.keys.has(&copy.cluster_key_id) => {
                 while site.goes_on(1000).await {}
             }

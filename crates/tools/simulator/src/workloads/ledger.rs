@@ -1,4 +1,5 @@
-//! The model of the data at every moment. Each write adds a key and a row of SQL together, and nothing but an erasure removes them.
+//! The model of the data at every moment. Each write adds a key and a row of SQL together, and
+//! nothing but an erasure removes them.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -116,7 +117,8 @@ impl Ledger {
         self.check(client, u64::MAX..=u64::MAX).await
     }
 
-    /// Checks that a cluster has the state of a moment between two times. Erasures hold for all moments.
+    /// Checks that a cluster has the state of a moment between two times. Erasures hold for all
+    /// moments.
     pub(super) async fn check(
         &self,
         client: &Client,
@@ -174,7 +176,8 @@ fn operations(user: &str, number: usize) -> Vec<WriteOperation> {
         statements,
         request_id: None,
     };
-    // With another user's key first, the write often passes through another shard's commit record, which an erasure must reach, too.
+    // With another user's key first, the write often passes through another shard's commit record,
+    // which an erasure must reach, too.
     let clerk = PutRequest {
         key: format!("clerk-{}", rand::random::<u8>()).into(),
         ..Default::default()

@@ -1,5 +1,6 @@
-//! Keeps live queries open while the faults go on. Each batch adds one to a key and to a database of two users, so every result must have
-//! equal numbers, none may be lower than an earlier one, and the last must be that of a fresh query.
+//! Keeps live queries open while the faults go on. Each batch adds one to a key and to a database
+//! of two users, so every result must have equal numbers, none may be lower than an earlier one,
+//! and the last must be that of a fresh query.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -108,7 +109,8 @@ async fn run(client: Client, site: Site) -> Result<()> {
     }
 }
 
-/// Returns only if a promise is broken. Subscribes anew now and then, and must not go back in time even then.
+/// Returns only if a promise is broken. Subscribes anew now and then, and must not go back in time
+/// even then.
 async fn read<T>(
     subscribe: impl Fn() -> Live<T>,
     number_of: fn(T) -> Result<i64>,

@@ -1,4 +1,5 @@
-//! Increments a counter through memcached's protocol. Each reply must be the next number, unless a connection has broken since.
+//! Increments a counter through memcached's protocol. Each reply must be the next number, unless a
+//! connection has broken since.
 
 use anyhow::{Result, ensure};
 use cirrus_platform::Connector;

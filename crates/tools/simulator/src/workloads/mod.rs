@@ -84,7 +84,8 @@ pub(crate) struct Workloads {
 }
 
 impl Workloads {
-    /// Prepares the cluster, and starts the tasks. All clients that were made from `config` may get a token.
+    /// Prepares the cluster, and starts the tasks. All clients that were made from `config` may get
+    /// a token.
     pub(crate) async fn start(
         client: &Client,
         config: &ClientConfig,
@@ -148,7 +149,8 @@ impl Workloads {
         })
     }
 
-    /// Checks all promises, after the faults have ended. This comes last, since it may destroy nodes.
+    /// Checks all promises, after the faults have ended. This comes last, since it may destroy
+    /// nodes.
     pub(crate) async fn check(self) -> Result<()> {
         let Workloads {
             client,

@@ -1,4 +1,5 @@
-//! Sends poison: code that counts as crashed, so that its node quarantines it and restarts. `world/backstop.rs` checks the nodes.
+//! Sends poison: code that counts as crashed, so that its node quarantines it and restarts.
+//! `world/backstop.rs` checks the nodes.
 
 use std::sync::atomic::Ordering;
 
@@ -10,7 +11,8 @@ use tokio::task::{JoinHandle, spawn_local};
 
 use super::Site;
 
-/// All poison is for one user. With more, the quarantine would widen to their caller, whom the other workloads share.
+/// All poison is for one user. With more, the quarantine would widen to their caller, whom the
+/// other workloads share.
 pub(crate) const USER: &str = "mallory";
 pub(crate) const DBNAME: &str = "poison";
 pub(crate) const QUERY: &str = "SELECT 'poison'";
@@ -64,7 +66,8 @@ pub(super) async fn start(client: &Client, site: &Site) -> Result<JoinHandle<Res
     Ok(spawn_local(run(client.clone(), site.clone())))
 }
 
-/// Sets no timer or schedule. These would outlast the faults, and would also crash the clusters into which backups are restored.
+/// Sets no timer or schedule. These would outlast the faults, and would also crash the clusters
+/// into which backups are restored.
 async fn run(client: Client, site: Site) -> Result<()> {
     let progress = &site.progress;
     for _ in 0..rand::random_range(1..=2) {

@@ -1,4 +1,5 @@
-//! Sets timers and sends messages while the faults go on, and checks that each takes effect once, and in order.
+//! Sets timers and sends messages while the faults go on, and checks that each takes effect once,
+//! and in order.
 
 use anyhow::Result;
 use cirrus_client::Client;
@@ -28,7 +29,8 @@ pub(super) async fn start(client: &Client, site: &Site) -> Result<JoinHandle<Res
 async fn run(client: Client, site: Site) -> Result<()> {
     while site.goes_on(1500).await {
         let [user, other] = [(); 2].map(|()| post::user(rand::random_range(0..USERS)));
-        // Any request may fail during a fault. The library's own counts say which have taken effect.
+        // Any request may fail during a fault. The library's own counts say which have taken
+        // effect.
         let _ = match rand::random() {
             true => {
                 post::arm(

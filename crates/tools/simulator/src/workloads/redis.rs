@@ -50,7 +50,8 @@ pub(super) async fn run(connector: Connector, site: Site) -> Result<()> {
     appends.check(&within(PATIENCE, "Redis's port answers", read).await?)
 }
 
-/// A worker that has been blocked through the faults must get the next job, unless its connection has ended.
+/// A worker that has been blocked through the faults must get the next job, unless its connection
+/// has ended.
 async fn wake_worker(connector: &Connector, site: &Site) -> Result<()> {
     let Ok(Ok(mut worker)) = timeout(ATTEMPT_TIMEOUT, connect(connector, site)).await else {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Grants and revokes rights while the faults go on, and checks that an acknowledged change is in force on every node.
+//! Grants and revokes rights while the faults go on, and checks that an acknowledged change is in
+//! force on every node.
 
 use anyhow::{Result, ensure};
 use cirrus_client::{Authorization, Client, ClientConfig, ClientError};

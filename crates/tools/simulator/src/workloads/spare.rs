@@ -1,4 +1,5 @@
-//! A new cluster of one node, into which a backup is restored. It runs in the clients' process, and no fault reaches it.
+//! A new cluster of one node, into which a backup is restored. It runs in the clients' process, and
+//! no fault reaches it.
 
 use std::cell::Cell;
 use std::path::Path;

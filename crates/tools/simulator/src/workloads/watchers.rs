@@ -1,4 +1,5 @@
-//! Watches counters while the faults go on, and checks that each increment arrives once and in order.
+//! Watches counters while the faults go on, and checks that each increment arrives once and in
+//! order.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,7 +18,8 @@ use crate::progress::PATIENCE;
 
 /// Enough to have some in every shard.
 const COUNTERS: usize = 6;
-/// The prefixes, the sizes of their batches, and how long their clients pause at most, in milliseconds.
+/// The prefixes, the sizes of their batches, and how long their clients pause at most, in
+/// milliseconds.
 const WATCHERS: [(&str, u32, u64); 2] = [("watched", 0, 0), ("watched{0}", 1, 3000)];
 
 /// The last value that a watcher has seen of each counter.
@@ -41,7 +43,8 @@ pub(super) async fn run(client: Client, site: Site) -> Result<()> {
                 .await;
         }
         for counter in (0..COUNTERS).map(key) {
-            // A watcher that has just begun again sees only later increments, so each attempt makes a new one.
+            // A watcher that has just begun again sees only later increments, so each attempt makes
+            // a new one.
             let mut first = None;
             within(PATIENCE, "the watchers have caught up", async || {
                 let wanted = *first.get_or_insert(client.increment(counter.clone(), 1).await?);

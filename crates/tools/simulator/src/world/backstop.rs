@@ -1,6 +1,7 @@
 //! Restarts the nodes that poison has hit, and checks that all end up with the same incidents.
 //!
-//! The number of restarts is not checked here: a node that is cut off warns nobody, and a crash may destroy an incident's only copy.
+//! The number of restarts is not checked here: a node that is cut off warns nobody, and a crash may
+//! destroy an incident's only copy.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,7 +18,8 @@ const LATE_POISON_TIME: Duration = Duration::from_secs(10);
 const AGREES_WITHIN: Duration = Duration::from_secs(60);
 
 impl World {
-    /// Replaces the process of a node that has stopped itself. A paused process only gets that far once it resumes.
+    /// Replaces the process of a node that has stopped itself. A paused process only gets that far
+    /// once it resumes.
     pub(super) fn restart(&mut self, id: usize) -> Result<()> {
         if self.paused.contains(&id) {
             return Ok(());
@@ -27,7 +29,8 @@ impl World {
         self.start(id)
     }
 
-    /// Ends the poison, and waits for its last restart, since the checks that follow rely on a cluster that is well.
+    /// Ends the poison, and waits for its last restart, since the checks that follow rely on a
+    /// cluster that is well.
     pub(super) fn recover_from_poison(&mut self) -> Result<()> {
         self.progress
             .is_poison_forbidden

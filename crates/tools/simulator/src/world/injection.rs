@@ -21,7 +21,8 @@ pub(super) enum Later {
     End(Condition),
 }
 
-/// Something that stays wrong until it is put right. If it happens again in the meantime, the later end counts.
+/// Something that stays wrong until it is put right. If it happens again in the meantime, the later
+/// end counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Condition {
     Partition,
@@ -114,8 +115,8 @@ impl World {
             FaultKind::LostDisk { node } | FaultKind::FlippedBit { node } => {
                 self.in_service.contains(node) && self.survives_lost_disk()
             }
-            // The median of the clocks is right as long as most of them are. A node that was just restarted may know only one other
-            // clock, so there must not be two wrong ones.
+            // The median of the clocks is right as long as most of them are. A node that was just
+            // restarted may know only one other clock, so there must not be two wrong ones.
             FaultKind::WrongClock { .. } => {
                 has_others
                     && self

@@ -1,4 +1,5 @@
-//! Checks that a connected majority serves while a broken link lasts. The cluster must be otherwise well, so this follows the faults.
+//! Checks that a connected majority serves while a broken link lasts. The cluster must be otherwise
+//! well, so this follows the faults.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +13,15 @@ use crate::network::CLIENTS;
 use crate::randomness::Dice;
 use crate::time;
 
-/// How long the nodes may take to serve again. They need about 5 s, but messages and disks may be slow here, and a hand-over may fail.
+/// How long the nodes may take to serve again. They need about 5 s, but messages and disks may be
+/// slow here, and a hand-over may fail.
 const SERVES_WITHIN: Duration = Duration::from_secs(20);
 /// How long to wait for disks that still hang, and replicas that are still being filled.
 const SETTLES_WITHIN: Duration = Duration::from_secs(15);
 
 impl World {
-    /// In every second run whose shards have three replicas, breaks links until the spared nodes serve all shards and are ready.
+    /// In every second run whose shards have three replicas, breaks links until the spared nodes
+    /// serve all shards and are ready.
     pub(super) fn check_lasting_breakage(&mut self, seed: u64) -> Result<()> {
         let mut dice = Dice::new(seed, "lasting breakage");
         if dice.once_in(2) || self.in_service.len() < 3 {

@@ -46,7 +46,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether every shard has three voters or more, which all have their data. Replicas may be moving.
+    /// Whether every shard has three voters or more, which all have their data. Replicas may be
+    /// moving.
     pub(super) fn survives_lost_disk(&self) -> bool {
         let running = |host: &NodeHost| {
             if let Started::Runs(node) = host.started() {

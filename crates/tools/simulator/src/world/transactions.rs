@@ -62,7 +62,8 @@ impl World {
         });
     }
 
-    /// Waits until no shard has a lock or a commit record. The faults must have ended, and the clients must begin no further requests.
+    /// Waits until no shard has a lock or a commit record. The faults must have ended, and the
+    /// clients must begin no further requests.
     pub(super) fn wait_unlocked(&mut self) -> Result<()> {
         let bound = if self.settings.is_bank_only {
             UNLOCKED_WITHIN

@@ -14,13 +14,15 @@ pub(super) enum Codec {
     Bzip2,
 }
 
-/// Bits in the header's options, one for each kind of compression. `OTHERS` combines the kinds that `import` cannot read.
+/// Bits in the header's options, one for each kind of compression. `OTHERS` combines the kinds that
+/// `import` cannot read.
 const DEFLATE: u8 = 1 << 1;
 const BZIP2: u8 = 1 << 2;
 const OTHERS: u8 = 1 << 3 | 1 << 4;
 
 impl Codec {
-    /// Reads the header's options. `manager` is the tool that can rewrite the file without compression; errors name it.
+    /// Reads the header's options. `manager` is the tool that can rewrite the file without
+    /// compression; errors name it.
     pub(super) fn parse(options: u8, manager: &str) -> Result<Self, String> {
         if options & OTHERS != 0 {
             return Err(format!(

@@ -15,7 +15,8 @@ const FIRST_BLOCK_AT: usize = 64;
 /// The offset of a B+ tree's record count, in the part of the header that only trees use.
 const TREE_RECORDS_AT: usize = 128 + 56;
 
-/// Flags. `OPEN` means that a program has the file open for writing, and `FATAL` that an operation failed.
+/// Flags. `OPEN` means that a program has the file open for writing, and `FATAL` that an operation
+/// failed.
 const OPEN: u8 = 1;
 const FATAL: u8 = 2;
 /// The option for files of more than 2 GiB.
@@ -30,12 +31,14 @@ pub(super) enum Kind {
 #[derive(Debug)]
 pub(super) struct Header {
     pub(super) kind: Kind,
-    /// Whether numbers are big-endian. The specification says little-endian, but Debian's builds write big-endian on all machines.
+    /// Whether numbers are big-endian. The specification says little-endian, but Debian's builds
+    /// write big-endian on all machines.
     pub(super) big_endian: bool,
     pub(super) codec: Codec,
     /// Size of a link from one record to another, in bytes.
     pub(super) link_bytes: u64,
-    /// The number of records. For a tree, this is the number of its key-value pairs, not of the pages that contain them.
+    /// The number of records. For a tree, this is the number of its key-value pairs, not of the
+    /// pages that contain them.
     pub(super) records: u64,
     pub(super) first_block: u64,
     /// The end of the last block. The file may be longer.
@@ -71,7 +74,8 @@ impl Header {
         };
         let little = u64::from_le_bytes(field(bytes, FILE_BYTES_AT));
         let big = u64::from_be_bytes(field(bytes, FILE_BYTES_AT));
-        // In the wrong byte order, the file's size is a huge number, so the smaller number is right.
+        // In the wrong byte order, the file's size is a huge number, so the smaller number is
+        // right.
         let big_endian = big < little;
         let number = |at| {
             let bytes = field(bytes, at);

@@ -1,10 +1,13 @@
-//! Reads Tokyo Cabinet's files without its library. The specification describes their format ("File Format" in `spex-en.html`).
+//! Reads Tokyo Cabinet's files without its library. The specification describes their format ("File
+//! Format" in `spex-en.html`).
 //!
-//! A hash database consists of a header, an index, and blocks. A block is a record or free space. The blocks fill the file to its end, so
-//! they are read one after the other, without the index. A B+ tree is a hash database whose records are the tree's pages.
+//! A hash database consists of a header, an index, and blocks. A block is a record or free space.
+//! The blocks fill the file to its end, so they are read one after the other, without the index. A
+//! B+ tree is a hash database whose records are the tree's pages.
 //!
-//! In a damaged file, the size of a block or record can be any number. Therefore each size is compared with the file's end before anything
-//! is allocated or read, and the position only moves forward.
+//! In a damaged file, the size of a block or record can be any number. Therefore each size is
+//! compared with the file's end before anything is allocated or read, and the position only moves
+//! forward.
 
 mod blocks;
 mod codec;
@@ -113,8 +116,8 @@ impl Source for TokyoCabinet {
     }
 }
 
-/// Reads a number with seven bits in each byte, the least significant bits first. All bytes except the last are inverted, which sets their
-/// highest bit.
+/// Reads a number with seven bits in each byte, the least significant bits first. All bytes except
+/// the last are inverted, which sets their highest bit.
 fn variable_number(mut next: impl FnMut() -> Result<u8, String>) -> Result<u64, String> {
     let mut number = 0;
     for shift in (0..63).step_by(7) {

@@ -6,13 +6,14 @@ use super::variable_number;
 use crate::commands::import::keys::Pair;
 use crate::output::cell;
 
-/// Returns whether the page with this key contains records. All other pages only refer to further pages, and their keys begin with `#`.
+/// Returns whether the page with this key contains records. All other pages only refer to further
+/// pages, and their keys begin with `#`.
 pub(super) fn is_leaf(key: &[u8]) -> bool {
     !key.starts_with(b"#")
 }
 
-/// Returns the records of a leaf. A key may have several values. Tokyo Cabinet's `get` returns the first one, so this function returns an
-/// error for each further value.
+/// Returns the records of a leaf. A key may have several values. Tokyo Cabinet's `get` returns the
+/// first one, so this function returns an error for each further value.
 pub(super) fn records(page: &[u8]) -> Result<VecDeque<Result<Pair, String>>, String> {
     let mut rest = page;
     let mut records = VecDeque::new();

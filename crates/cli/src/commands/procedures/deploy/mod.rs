@@ -1,10 +1,13 @@
-//! `cirrus proc deploy`: tests the libraries of a directory, stores them, and activates them together.
+//! `cirrus proc deploy`: tests the libraries of a directory, stores them, and activates them
+//! together.
 //!
-//! 1. [`sources`] reads the directory's libraries. If they require libraries that are missing there, it fetches those from the cluster;
+//! 1. [`sources`] reads the directory's libraries. If they require libraries that are missing
+//!    there, it fetches those from the cluster;
 //! 2. the tests run, and a failure ends the deployment;
-//! 3. [`plan`] finds the libraries that differ from the cluster's active versions, and the libraries that require them;
-//! 4. [`rollout`] stores new versions of these libraries, which require each other's new versions, and then activates them all. If a step
-//!    fails, the earlier steps are undone.
+//! 3. [`plan`] finds the libraries that differ from the cluster's active versions, and the
+//!    libraries that require them;
+//! 4. [`rollout`] stores new versions of these libraries, which require each other's new versions,
+//!    and then activates them all. If a step fails, the earlier steps are undone.
 
 mod plan;
 mod rollout;

@@ -43,7 +43,8 @@ impl fmt::Display for Change {
     }
 }
 
-/// Compares the directory's libraries with the cluster's active versions. `local` must list each library after those that it requires.
+/// Compares the directory's libraries with the cluster's active versions. `local` must list each
+/// library after those that it requires.
 pub(super) fn plan(local: &[LocalLibrary], active: &[Library]) -> Vec<Planned> {
     let mut changed: BTreeSet<&str> = BTreeSet::new();
     let mut plan = Vec::with_capacity(local.len());

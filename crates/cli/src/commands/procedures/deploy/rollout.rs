@@ -12,7 +12,8 @@ use super::active_version;
 use super::plan::{Change, Planned};
 use crate::failure::CommandError;
 
-/// The requests that a rollout sends to the cluster. Tests implement this trait with a fake cluster.
+/// The requests that a rollout sends to the cluster. Tests implement this trait with a fake
+/// cluster.
 pub(super) trait Registry {
     async fn upload(
         &self,
@@ -76,7 +77,8 @@ impl Registry for Client {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Deployed {
     pub(super) name: String,
-    /// The previously active version. `None`: the library is new, and its first version became active immediately.
+    /// The previously active version. `None`: the library is new, and its first version became
+    /// active immediately.
     pub(super) was: Option<u64>,
     pub(super) version: u64,
     pub(super) change: Change,
@@ -167,8 +169,8 @@ pub(super) async fn roll_out(
     Ok(stored)
 }
 
-/// Stores one version. If the cluster stored it but did not pin the requested versions, the error comes with the stored version, so that
-/// the caller can remove it.
+/// Stores one version. If the cluster stored it but did not pin the requested versions, the error
+/// comes with the stored version, so that the caller can remove it.
 async fn store(
     registry: &impl Registry,
     library: &Planned,
@@ -251,7 +253,8 @@ async fn abort(
     author: &str,
 ) -> Aborted {
     let mut undone = Vec::new();
-    // Remove each library before those that it requires, so that no library ever requires a removed one.
+    // Remove each library before those that it requires, so that no library ever requires a removed
+    // one.
     for deployed in stored.iter().rev() {
         match undo(registry, deployed, author).await {
             Ok(done) => undone.push(done),
@@ -266,8 +269,8 @@ async fn abort(
     }
 }
 
-/// Restores the previously active version, and removes the new one. Returns a description of what was undone or, as the error, of what
-/// remains to be done by hand.
+/// Restores the previously active version, and removes the new one. Returns a description of what
+/// was undone or, as the error, of what remains to be done by hand.
 async fn undo(
     registry: &impl Registry,
     deployed: &Deployed,
@@ -339,7 +342,8 @@ pub(super) fn commands_to_undo(deployed: &[Deployed]) -> Vec<String> {
             continue;
         }
         commands.push(format!("cirrus proc rollback {}", library.name));
-        // This version requires new libraries. Delete it first, since a library that another one requires cannot be deleted.
+        // This version requires new libraries. Delete it first, since a library that another one
+        // requires cannot be deleted.
         if library.requires.iter().any(is_new) {
             commands.push(format!("cirrus proc delete {}", library.pinned()));
         }

@@ -34,8 +34,8 @@ pub(super) async fn plan(
     Ok(planned)
 }
 
-/// Stores the changed schemas. This must happen before any library is activated, since new versions of libraries may need new columns,
-/// while old versions can ignore them.
+/// Stores the changed schemas. This must happen before any library is activated, since new versions
+/// of libraries may need new columns, while old versions can ignore them.
 pub(super) async fn store(client: &Client, planned: &[PlannedSchema]) -> Result<(), ClientError> {
     for schema in planned.iter().filter(|schema| schema.is_changed) {
         client.admin().put_schema(schema.request.clone()).await?;

@@ -1,4 +1,5 @@
-//! Collects the libraries to deploy from a directory. If they require libraries that are missing there, fetches those from the cluster.
+//! Collects the libraries to deploy from a directory. If they require libraries that are missing
+//! there, fetches those from the cluster.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +26,8 @@ pub(super) struct LocalLibrary {
     pub(super) requires: Vec<Requirement>,
 }
 
-/// Finds a library's source, either in the directory or among the sources that were fetched from the cluster.
+/// Finds a library's source, either in the directory or among the sources that were fetched from
+/// the cluster.
 pub(super) struct Sources {
     directory: LibraryDirectory,
     fetched: BTreeMap<Wanted, Bytes>,
@@ -54,7 +56,8 @@ impl LibrarySources for Sources {
     }
 }
 
-/// Reads and inspects the libraries in the directory, and sorts them so that each comes after those that it requires.
+/// Reads and inspects the libraries in the directory, and sorts them so that each comes after those
+/// that it requires.
 pub(super) async fn read(
     directory: &LibraryDirectory,
     client: &Client,
@@ -91,8 +94,8 @@ pub(super) async fn read(
                 Ok(answer) => {
                     sources.fetched.insert(wanted.clone(), answer.source);
                 }
-                // Continue if the cluster lacks the library. The linker then reports that it is missing, and names the library that
-                // requires it.
+                // Continue if the cluster lacks the library. The linker then reports that it is
+                // missing, and names the library that requires it.
                 Err(error) if error.reason_name() == Reason::LibraryNotFound.as_str() => {}
                 Err(error) => return Err(error.into()),
             }

@@ -12,7 +12,8 @@ use tokio::task::AbortHandle;
 pub(crate) struct AnswerBody {
     stream: RecvStream,
     data_ended: bool,
-    /// The task that sends the rest of the request's body, if the answer began before everything was sent.
+    /// The task that sends the rest of the request's body, if the answer began before everything
+    /// was sent.
     upload: Option<AbortHandle>,
 }
 
@@ -60,8 +61,8 @@ impl http_body::Body for AnswerBody {
 
 impl Drop for AnswerBody {
     fn drop(&mut self) {
-        // Nobody is waiting for the answer any more. Stop the upload. This resets the stream, so that the node stops working on the
-        // request.
+        // Nobody is waiting for the answer any more. Stop the upload. This resets the stream, so
+        // that the node stops working on the request.
         if let Some(upload) = &self.upload {
             upload.abort();
         }

@@ -1,4 +1,5 @@
-//! Sends a request that has or gets a stream of messages. This is the HTTP service that tonic's codec uses.
+//! Sends a request that has or gets a stream of messages. This is the HTTP service that tonic's
+//! codec uses.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -36,8 +37,8 @@ impl tower_service::Service<Request<Body>> for Connection {
     }
 }
 
-/// Sends a request's body while it waits for the answer's headers. Dropping this future resets the stream, so that the node stops working
-/// on the request.
+/// Sends a request's body while it waits for the answer's headers. Dropping this future resets the
+/// stream, so that the node stops working on the request.
 pub(crate) enum Exchange {
     Refused(Option<h2::Error>),
     Sent {
@@ -73,12 +74,13 @@ impl Future for Exchange {
     }
 }
 
-/// Once at most this many bytes of a body are left, they are sent without waiting for flow control. A new stream has no capacity until the
-/// connection's task has opened it. If a small body waited for that, it would be sent separately from the request's headers.
+/// Once at most this many bytes of a body are left, they are sent without waiting for flow control.
+/// A new stream has no capacity until the connection's task has opened it. If a small body waited
+/// for that, it would be sent separately from the request's headers.
 const REST_BYTES_MAX: usize = 16 * 1024;
 
-/// Sends a request's body as fast as the node accepts it. Errors are only logged here, since they also end the answer, which reports them
-/// to the caller.
+/// Sends a request's body as fast as the node accepts it. Errors are only logged here, since they
+/// also end the answer, which reports them to the caller.
 pub(crate) struct Upload {
     body: Body,
     stream: SendStream<Bytes>,
@@ -125,11 +127,12 @@ impl Upload {
                     self.ended = true;
                     continue;
                 }
-                // No data is ready yet. If the node resets the stream in the meantime, the upload ends.
+                // No data is ready yet. If the node resets the stream in the meantime, the upload
+                // ends.
                 Poll::Pending => return self.stream.poll_reset(cx).map(|reset| reset.map(|_| ())),
             }
-            // Check whether the body ends here, as it does after a request's only message: sending the end together with the last data
-            // saves a frame.
+            // Check whether the body ends here, as it does after a request's only message: sending
+            // the end together with the last data saves a frame.
             match self.poll_data(cx) {
                 Poll::Ready(Some(data)) => self.following = Some(data),
                 Poll::Ready(None) => self.ended = true,

@@ -1,11 +1,13 @@
 //! Opens an HTTP/2 connection to a node, pings the node, and notices when the connection is lost.
 //!
-//! tonic only encodes and decodes streams here; this module transports the messages. tonic's own channel would pass every request to a
-//! worker task, which passes it to hyper's connection task, which spawns a task that waits for the answer. Here, the caller's task writes
-//! into the connection's send buffer, and the answer wakes it directly.
+//! tonic only encodes and decodes streams here; this module transports the messages. tonic's own
+//! channel would pass every request to a worker task, which passes it to hyper's connection task,
+//! which spawns a task that waits for the answer. Here, the caller's task writes into the
+//! connection's send buffer, and the answer wakes it directly.
 //!
-//! Each connection has one task, which drives the socket and sends pings. The task ends when the peer closes the connection, when a ping is
-//! not answered in time, or when the last handle is dropped. Every request in flight then fails immediately.
+//! Each connection has one task, which drives the socket and sends pings. The task ends when the
+//! peer closes the connection, when a ping is not answered in time, or when the last handle is
+//! dropped. Every request in flight then fails immediately.
 
 mod body;
 mod exchange;
@@ -27,10 +29,12 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use crate::{Authorization, ClientConfig};
 use socket::Socket;
 
-/// Flow-control windows: bytes that a node may send before a caller has read them, for one answer and for the whole connection.
+/// Flow-control windows: bytes that a node may send before a caller has read them, for one answer
+/// and for the whole connection.
 const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
-/// Number of requests that may be sent before the node has announced its limit on concurrent requests.
+/// Number of requests that may be sent before the node has announced its limit on concurrent
+/// requests.
 const INITIAL_STREAMS: usize = 200;
 
 /// A handle to an open connection; cheap to clone.
@@ -48,8 +52,9 @@ pub(crate) struct Connection {
 pub(crate) type ClusterName = Arc<OnceLock<HeaderValue>>;
 
 impl Connection {
-    /// Connects, and waits until the node has answered a ping. Without the ping, a frozen process would seem to be running, since the
-    /// kernel still accepts connections for it. `silent` is set when a later ping is not answered.
+    /// Connects, and waits until the node has answered a ping. Without the ping, a frozen process
+    /// would seem to be running, since the kernel still accepts connections for it. `silent` is set
+    /// when a later ping is not answered.
     pub(crate) async fn open(
         address: &str,
         config: &ClientConfig,
@@ -199,8 +204,9 @@ async fn drive(
                 _ = &mut connection => break false,
                 answer = timeout(keepalive.timeout, &mut ping) => match answer {
                     Ok(answer) => break answer.is_ok(),
-                    // The answer to the ping arrives after all data that the node sent earlier. A caller that reads slowly, such as a
-                    // pager, delays it, so keep the connection as long as data keeps arriving.
+                    // The answer to the ping arrives after all data that the node sent earlier. A
+                    // caller that reads slowly, such as a pager, delays it, so keep the connection
+                    // as long as data keeps arriving.
                     Err(_) if keepalive.arrivals.load(Ordering::Relaxed) != arrivals => {}
                     Err(_) => {
                         tracing::debug!(address, "connection closed: a ping was not answered");

@@ -35,7 +35,8 @@ impl AsyncWrite for Socket {
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
-    /// Returns false, because otherwise h2 would write each payload of 256 bytes or more separately, to save a copy.
+    /// Returns false, because otherwise h2 would write each payload of 256 bytes or more
+    /// separately, to save a copy.
     fn is_write_vectored(&self) -> bool {
         false
     }

@@ -13,8 +13,9 @@ use super::Connection;
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 impl Connection {
-    /// Sends a message that has its prefix. Returns the answer's headers, and its message of at most `bytes_max` bytes. Dropping the future
-    /// resets the stream, so that the node stops working on the request.
+    /// Sends a message that has its prefix. Returns the answer's headers, and its message of at
+    /// most `bytes_max` bytes. Dropping the future resets the stream, so that the node stops
+    /// working on the request.
     pub(crate) async fn unary(
         mut self,
         path: &'static str,
@@ -34,7 +35,8 @@ impl Connection {
             headers.insert(GRPC_TIMEOUT, deadline);
             let (answer, mut stream) = self.open_stream(request, false)?;
             if stream.send_data(message, true).is_err() {
-                // The answer then reports what has ended the stream first. The node may have refused the request.
+                // The answer then reports what has ended the stream first. The node may have
+                // refused the request.
                 stream.send_reset(h2::Reason::CANCEL);
             }
             answer

@@ -1,4 +1,5 @@
-//! Reads the logs around the wanted moment of a restore, and finds out which steps of transactions depend on which.
+//! Reads the logs around the wanted moment of a restore, and finds out which steps of transactions
+//! depend on which.
 
 mod needs;
 #[cfg(test)]
@@ -28,7 +29,8 @@ pub(super) struct Survey {
     available: Ends,
     needs: Needs,
     steps: BTreeMap<Step, ChangeAddress>,
-    /// Where each lock is dropped, in each shard that has it after splits. `None`: it is held where the survey ends.
+    /// Where each lock is dropped, in each shard that has it after splits. `None`: it is held where
+    /// the survey ends.
     unlocks: BTreeMap<LockId, Vec<Option<ChangeAddress>>>,
     /// The commands that delete commit records, with their times and each of the record's locks.
     forgets: Vec<((ChangeAddress, u64), LockId)>,
@@ -54,7 +56,8 @@ impl Survey {
         self.needs.list.extend(needs.list);
     }
 
-    /// Reads a shard's log, and those of the shards that were split off it, up to the wanted moment and a little further.
+    /// Reads a shard's log, and those of the shards that were split off it, up to the wanted moment
+    /// and a little further.
     pub(super) async fn read(
         &mut self,
         plan: &RestorePlan,
@@ -154,7 +157,8 @@ impl Survey {
         check_steps(self.steps.len())
     }
 
-    /// Nothing of a new shard can be restored without the split, which is the last command in its entry.
+    /// Nothing of a new shard can be restored without the split, which is the last command in its
+    /// entry.
     fn add_split(&mut self, split: ChangeAddress, child: &LogCursor) {
         let effect = Some((next_address(child), child.clock_ms));
         self.splits.push(Dependency {
@@ -206,7 +210,8 @@ impl Survey {
                     cause,
                 });
             }
-            // If the commit is loaded and its record is gone already, only the releases themselves have its writes.
+            // If the commit is loaded and its record is gone already, only the releases themselves
+            // have its writes.
             match (need.step, need.by) {
                 _ if self.loaded_commits.contains(&transaction_id) => {}
                 (Step::Lock(lock), None) => dependencies.extend(self.on_unlocks(lock, None)),

@@ -1,4 +1,5 @@
-//! What commits and releases say about the earlier steps of their transactions, which are in other shards' logs.
+//! What commits and releases say about the earlier steps of their transactions, which are in other
+//! shards' logs.
 
 use cirrus_proto::history::LoggedCommand;
 use cirrus_proto::internal::v1::Effect;
@@ -8,7 +9,8 @@ use cirrus_proto::{Failure, Reason};
 use crate::transactions::ledger::{LockId, commit_stored_by, one_slot};
 use crate::transactions::users_with_timers_of;
 
-/// Each takes a few hundred bytes. Only those near the wanted moment count, unless some shards are archived much further than others.
+/// Each takes a few hundred bytes. Only those near the wanted moment count, unless some shards are
+/// archived much further than others.
 const STEPS_MAX: usize = 4_000_000;
 
 pub(super) fn check_steps(count: usize) -> Result<(), Failure> {

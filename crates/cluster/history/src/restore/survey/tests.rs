@@ -8,7 +8,8 @@ use crate::transactions::examples::{ADA, BOB, Logs, cursor};
 /// How many commands of a shard are loaded before the survey, are wanted, and are in the archive.
 type Counts = (usize, usize, usize);
 
-/// Restores as `ClusterRestore` does. Returns the last transaction that ada and bob have, and the cut.
+/// Restores as `ClusterRestore` does. Returns the last transaction that ada and bob have, and the
+/// cut.
 fn restore(logs: &Logs, counts: [Counts; 2]) -> ([u64; 2], Cut) {
     let (mut survey, before) = (Survey::default(), |shard_id, count| ChangeAddress {
         shard_id,
@@ -61,7 +62,8 @@ fn restore(logs: &Logs, counts: [Counts; 2]) -> ([u64; 2], Cut) {
     ([last(ADA), last(BOB)], cut)
 }
 
-/// Three transfers, so each shard has six commands. The shards' clocks are ahead by these times, and neither follows the other.
+/// Three transfers, so each shard has six commands. The shards' clocks are ahead by these times,
+/// and neither follows the other.
 fn transfers([home_ms, other_ms]: [u64; 2]) -> Logs {
     let mut logs = Logs::default();
     for id in 1..=3 {

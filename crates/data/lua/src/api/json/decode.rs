@@ -11,8 +11,8 @@ use crate::api::pure::{Context, Returned};
 use crate::text::{EXACT_INTEGER_MAX, type_name};
 use crate::walk::Ticks;
 
-/// Maximum length of the text, in bytes. The CPU time is not checked while a single string is read. For a string of this length, that takes
-/// a few hundredths of a second.
+/// Maximum length of the text, in bytes. The CPU time is not checked while a single string is read.
+/// For a string of this length, that takes a few hundredths of a second.
 const TEXT_BYTES_MAX: usize = 16 << 20;
 
 pub(super) fn decode(

@@ -16,13 +16,15 @@
 //! | table with the keys 1 to n, or marked as an array | array |
 //! | table whose keys are strings, or that is empty | object |
 //!
-//! Decoding converts whole numbers up to 2^53 to Lua numbers. Beyond that, a double would lose digits, so whole numbers that fit in signed
-//! 64 bits become Luau's `integer`. The library `integer` has functions for these integers, and encoding preserves their digits. Whole
-//! numbers from 2^63 up to 2^64 are refused. Larger ones, and numbers with a fraction or an exponent, become the nearest double. Decoded
-//! arrays are marked, so that an empty array remains an array.
+//! Decoding converts whole numbers up to 2^53 to Lua numbers. Beyond that, a double would lose
+//! digits, so whole numbers that fit in signed 64 bits become Luau's `integer`. The library
+//! `integer` has functions for these integers, and encoding preserves their digits. Whole numbers
+//! from 2^63 up to 2^64 are refused. Larger ones, and numbers with a fraction or an exponent,
+//! become the nearest double. Decoded arrays are marked, so that an empty array remains an array.
 //!
-//! Encoding and decoding accept up to [`DEPTH_MAX`] levels of nesting. Metatables are ignored, except for the array mark. A value that JSON
-//! cannot express raises an error with its path, for example `$.items[3].price`. Invalid JSON raises an error with its line and column.
+//! Encoding and decoding accept up to [`DEPTH_MAX`] levels of nesting. Metatables are ignored,
+//! except for the array mark. A value that JSON cannot express raises an error with its path, for
+//! example `$.items[3].price`. Invalid JSON raises an error with its line and column.
 
 mod decode;
 mod encode;

@@ -7,11 +7,13 @@
 //! | `sql.query(database, statement, …)` | the rows of a statement that only reads; for a list of statements, a list with the rows of each |
 //! | `sql.blob(bytes)` | a buffer, which is bound as a blob, since strings are bound as text |
 //!
-//! A database is named by its dbname, or by `{dbname=, dbfile=, user=}`. The default user is the part of the call's key that determines its
-//! shard: the hash tag, or else the whole key. `request.rs` converts values to parameters, and `rows.rs` converts cells to Lua.
+//! A database is named by its dbname, or by `{dbname=, dbfile=, user=}`. The default user is the
+//! part of the call's key that determines its shard: the hash tag, or else the whole key.
+//! `request.rs` converts values to parameters, and `rows.rs` converts cells to Lua.
 //!
-//! The statements' changes are part of the call's transaction. A failed request raises an error that `pcall` can catch, and undoes its own
-//! changes. Statements share the call's CPU time, and end when the call is killed.
+//! The statements' changes are part of the call's transaction. A failed request raises an error
+//! that `pcall` can catch, and undoes its own changes. Statements share the call's CPU time, and
+//! end when the call is killed.
 
 mod request;
 mod rows;
@@ -58,8 +60,9 @@ pub struct Sql<'a> {
     pub context: &'a Context,
     /// The call's key, which determines the default user; `None` outside a call.
     pub key: Option<&'a Bytes>,
-    /// Whether other tasks are waiting for the call's thread. If so, the call is stopped at its first SQL request and repeated on a
-    /// separate thread, since SQL could keep this one busy for too long.
+    /// Whether other tasks are waiting for the call's thread. If so, the call is stopped at its
+    /// first SQL request and repeated on a separate thread, since SQL could keep this one busy for
+    /// too long.
     pub others_wait: bool,
 }
 
@@ -117,9 +120,11 @@ fn run(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value], read_only: b
             access.budget.exhaust();
             return Err(out_of_time());
         }
-        // Catching this error does not keep the call alive, since every later interrupt raises it again.
+        // Catching this error does not keep the call alive, since every later interrupt raises it
+        // again.
         Err(failure) if failure.reason == Reason::SqlKilled => return Err(out_of_time()),
-        // The database may only seem to lack its tables. A run that goes on finds the other databases that it needs, too.
+        // The database may only seem to lack its tables. A run that goes on finds the other
+        // databases that it needs, too.
         Err(_) if access.transaction.is_discarded() => vec![SqlResult::default(); statements.len()],
         Err(failure) => return Err(failure.into()),
     };

@@ -24,7 +24,8 @@ use super::super::{Raised, expect_text};
 use crate::text::type_name;
 use crate::walk::Ticks;
 
-/// Number of bytes that each statement and each parameter adds to the size of a request, in addition to its own length.
+/// Number of bytes that each statement and each parameter adds to the size of a request, in
+/// addition to its own length.
 const VALUE_BYTES: usize = 16;
 
 /// Maximum length of a statement's text in a description, in characters.
@@ -129,8 +130,8 @@ impl Reader<'_> {
         Ok(statements)
     }
 
-    /// Returns a table's elements. Fails if the table has other keys, or a nil between the elements, since the elements after it would be
-    /// lost.
+    /// Returns a table's elements. Fails if the table has other keys, or a nil between the
+    /// elements, since the elements after it would be lost.
     fn elements(&mut self, table: &Table, what: &str) -> Result<Vec<Value>, Raised> {
         let length = table.raw_len();
         let mut count = 0;
@@ -242,8 +243,8 @@ impl Reader<'_> {
         Ok(text.to_owned())
     }
 
-    /// Adds a value to the total size, and fails if that is too large. This happens before the value is copied, since a script could pass
-    /// one long string many times.
+    /// Adds a value to the total size, and fails if that is too large. This happens before the
+    /// value is copied, since a script could pass one long string many times.
     fn count(&mut self, bytes: usize) -> Result<(), Raised> {
         self.ticks.tick(self.context)?;
         self.bytes = self.bytes.saturating_add(VALUE_BYTES + bytes);
@@ -259,7 +260,8 @@ impl Reader<'_> {
     }
 }
 
-/// Returns the database's name and a description of the statements, for traces. Shows only the sizes of parameters, not their values.
+/// Returns the database's name and a description of the statements, for traces. Shows only the
+/// sizes of parameters, not their values.
 pub(super) fn description(database: &SqlDatabase, statements: &[SqlStatement]) -> (Bytes, String) {
     let mut named = [&database.user[..], b"/", database.dbname.as_bytes()].concat();
     if database.dbfile != 0 {

@@ -1,4 +1,5 @@
-//! DUMP and RESTORE, in a format that Redis can read and write: a value as in an RDB file, that format's version, and a checksum.
+//! DUMP and RESTORE, in a format that Redis can read and write: a value as in an RDB file, that
+//! format's version, and a checksum.
 
 mod rdb;
 

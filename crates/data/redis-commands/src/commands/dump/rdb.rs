@@ -1,4 +1,5 @@
-//! One value of an RDB file. The libraries for that format trust its lengths, which here come from clients.
+//! One value of an RDB file. The libraries for that format trust its lengths, which here come from
+//! clients.
 
 use bytes::Buf as _;
 use bytes::Bytes;
@@ -33,7 +34,8 @@ pub(super) fn write_string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Returns the elements, at least one. In a hash and a sorted set, each member is followed by its value or its score.
+/// Returns the elements, at least one. In a hash and a sorted set, each member is followed by its
+/// value or its score.
 pub(super) fn read(cx: &Context<'_, '_>, mut input: Bytes) -> Result<(ValueType, Vec<Bytes>)> {
     let (tag, mut words) = (input.get_u8(), Vec::new());
     let (value_type, width) = match tag {

@@ -1,4 +1,5 @@
-//! Places in sorted sets. A score interleaves 26 bits of longitude with 26 of latitude, exactly as in Redis.
+//! Places in sorted sets. A score interleaves 26 bits of longitude with 26 of latitude, exactly as
+//! in Redis.
 
 pub(crate) mod search;
 
@@ -152,7 +153,8 @@ pub(crate) fn geopos(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
     Members::open(cx, &args[1], ValueType::Zset)?.each(cx, &args[2..], position)
 }
 
-/// A standard geohash reaches to the poles. Its eleventh digit would need more bits than a score has.
+/// A standard geohash reaches to the poles. Its eleventh digit would need more bits than a score
+/// has.
 pub(crate) fn geohash(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     Members::open(cx, &args[1], ValueType::Zset)?.each(cx, &args[2..], |score| {
         let Some(hash) = score.map(|score| Point::of_score(decode_score(&score)).hash(90.0)) else {

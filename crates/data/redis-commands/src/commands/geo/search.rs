@@ -1,4 +1,5 @@
-//! GEOSEARCH and its older forms. A square of the grid is one range of scores, so a search reads the few squares that cover its area.
+//! GEOSEARCH and its older forms. A square of the grid is one range of scores, so a search reads
+//! the few squares that cover its area.
 
 use std::collections::BTreeSet;
 

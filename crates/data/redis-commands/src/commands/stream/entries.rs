@@ -11,7 +11,8 @@ use crate::error::ensure;
 use crate::request;
 use crate::{Context, Error, Reply, Result};
 
-/// With `~`, entries are trimmed in blocks of this many, as in Redis. By default, one command trims this many blocks at most.
+/// With `~`, entries are trimmed in blocks of this many, as in Redis. By default, one command trims
+/// this many blocks at most.
 const BLOCK: u64 = 100;
 
 /// The options of XADD and XTRIM.

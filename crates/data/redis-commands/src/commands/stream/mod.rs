@@ -241,7 +241,8 @@ impl Stream {
             .collect())
     }
 
-    /// Creates a consumer, or notes that it was seen unless that is more recent than `precision_ms`. Returns whether it is new.
+    /// Creates a consumer, or notes that it was seen unless that is more recent than
+    /// `precision_ms`. Returns whether it is new.
     fn note_consumer(
         &mut self,
         cx: &mut Context<'_, '_>,
@@ -322,8 +323,9 @@ impl Stream {
             .map(|_| true)
     }
 
-    /// Returns how many entries were added up to an id, if deletions leave that known. `counted` is the group's own count of them. See
-    /// "Consumer group lag" in Redis's documentation of XINFO GROUPS.
+    /// Returns how many entries were added up to an id, if deletions leave that known. `counted` is
+    /// the group's own count of them. See "Consumer group lag" in Redis's documentation of XINFO
+    /// GROUPS.
     fn entries_up_to(&self, id: Id, first_id: Id, counted: Option<i64>) -> Option<i64> {
         let has_gaps = self.length > 0 && self.max_deleted_id >= first_id;
         if self.entries_added == 0 {

@@ -94,7 +94,8 @@ pub(crate) fn xpending(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply
     Ok(Reply::Array(found))
 }
 
-/// Stores a delivery to the consumer that a claim names, and returns its part of the reply. Without fields, that is only the id.
+/// Stores a delivery to the consumer that a claim names, and returns its part of the reply. Without
+/// fields, that is only the id.
 fn claim(
     cx: &mut Context<'_, '_>,
     stream: &mut Stream,

@@ -13,7 +13,8 @@ use crate::error::ensure;
 use crate::request;
 use crate::{Context, Error, Reply, Result, fail};
 
-/// A read that finds nothing notes its consumer only this often. Each write wakes the blocked readers, who would otherwise write again.
+/// A read that finds nothing notes its consumer only this often. Each write wakes the blocked
+/// readers, who would otherwise write again.
 const SEEN_PRECISION_MS: u64 = 5000;
 const MISSING_GROUP: &str = " in XREADGROUP with GROUP option";
 

@@ -36,7 +36,8 @@ where
             return;
         }
         let Some(map) = self.shards.map() else { return };
-        // During a split, an earlier request may be held, or be in the lane of another shard than the one that has its key now.
+        // During a split, an earlier request may be held, or be in the lane of another shard than
+        // the one that has its key now.
         let is_stale = |(lane, shard_id): (&Lane<_>, u32)| {
             !lane.is_empty() && self.differs_in(Some(&map), shard_id)
         };

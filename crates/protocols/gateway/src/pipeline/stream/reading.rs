@@ -43,7 +43,8 @@ where
         {
             match queued.turn.as_mut().poll(context) {
                 Poll::Ready(granted) => turn = Some(granted),
-                // The first in the queue overtakes nobody, and learns of room sooner than the queue does.
+                // The first in the queue overtakes nobody, and learns of room sooner than the queue
+                // does.
                 Poll::Pending if queued.is_first && self.shards.has_share() => {}
                 Poll::Pending => {
                     self.queued = Some(queued);
@@ -62,7 +63,8 @@ where
             match self.requests.poll_next_unpin(context) {
                 Poll::Pending => break,
                 Poll::Ready(Some(Ok(request))) => {
-                    // Requests that have arrived together share a turn, as far as the share reaches.
+                    // Requests that have arrived together share a turn, as far as the share
+                    // reaches.
                     let has_turn = read > 0 || self.shards.waiting() == 0;
                     read += 1;
                     if !has_turn || !self.shards.has_share() {

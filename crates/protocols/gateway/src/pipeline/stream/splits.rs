@@ -1,11 +1,11 @@
 //! Keeps a pipeline's requests in order while a shard is split.
 //!
-//! A request in the new shard's lane could overtake one for the same key in the old lane. So once the shard map has changed, the pipeline
-//! holds back new requests for both shards, and those that the old one refuses. When the old lane is empty, it routes them again, in their
-//! original order.
+//! A request in the new shard's lane could overtake one for the same key in the old lane. So once
+//! the shard map has changed, the pipeline holds back new requests for both shards, and those that
+//! the old one refuses. When the old lane is empty, it routes them again, in their original order.
 //!
-//! The node to which requests are relayed may learn of a split first. Its refusals therefore state the size of its map, and the lanes pause
-//! until this node has that map too.
+//! The node to which requests are relayed may learn of a split first. Its refusals therefore state
+//! the size of its map, and the lanes pause until this node has that map too.
 
 use cirrus_proto::v1::PipelineRequest;
 use cirrus_proto::v1::pipeline_response::Response;
@@ -57,13 +57,15 @@ where
         self.has_newer_map() && self.shards.route(operation) != Ok(pending.shard_id)
     }
 
-    /// Takes a request that has had no effect out of its lane. It has no `runner` if it was relayed.
+    /// Takes a request that has had no effect out of its lane. It has no `runner` if it was
+    /// relayed.
     pub(super) fn hold(&mut self, runner: Option<Runner>, pending: Pending, operation: Operation) {
         self.lane(pending.shard_id).withdraw(runner);
         self.held.push((pending, operation));
     }
 
-    /// If the response refuses a request that another node has relayed, adds the size of this node's map.
+    /// If the response refuses a request that another node has relayed, adds the size of this
+    /// node's map.
     pub(super) fn add_shard_count(&self, response: &mut Response) {
         if !self.bounds.may_relay
             && is_refusal(response)
@@ -76,7 +78,8 @@ where
         }
     }
 
-    /// Records the map of the node that has refused a request, unless an earlier refusal has stated it.
+    /// Records the map of the node that has refused a request, unless an earlier refusal has stated
+    /// it.
     pub(super) fn note_map_of(&mut self, refusal: &Response, pending: &Pending) {
         let Response::Failure(failure) = refusal else {
             return;
@@ -97,7 +100,8 @@ where
         })
     }
 
-    /// Whether a held request has been overtaken in its old lane, by one for a shard that it uses now.
+    /// Whether a held request has been overtaken in its old lane, by one for a shard that it uses
+    /// now.
     fn is_overtaken(&mut self, pending: &Pending) -> bool {
         let first_slot = self
             .shards
@@ -118,7 +122,8 @@ where
         );
     }
 
-    /// Routes the held requests again once the lanes of the split shards are empty. Returns whether it did.
+    /// Routes the held requests again once the lanes of the split shards are empty. Returns whether
+    /// it did.
     pub(super) fn release_held(&mut self) -> bool {
         if self.held.is_empty() {
             return false;
@@ -138,7 +143,8 @@ where
             match self.shards.route(&operation) {
                 Ok(_) if self.is_overtaken(&pending) => self.answer_overtaken(pending),
                 Ok(shard_id) => {
-                    // The split may have separated the request's keys, so it passes the barriers again.
+                    // The split may have separated the request's keys, so it passes the barriers
+                    // again.
                     self.barriers.lift(pending.number);
                     self.admit(
                         Pending {

@@ -59,7 +59,8 @@ impl Shard {
         }
     }
 
-    /// Creates a shard with a database and a key. The database has two tables. Each table and the key contain the number 100.
+    /// Creates a shard with a database and a key. The database has two tables. Each table and the
+    /// key contain the number 100.
     fn with_accounts() -> Shard {
         let mut shard = Shard::new();
         shard
@@ -187,7 +188,8 @@ fn keys_and_databases_change_together_or_not_at_all() {
         ),
         ("return string.rep('x', 5000000)", Reason::ResultTooLarge),
     ] {
-        // The failed call leaves an open connection with changes that were never stored. Later calls must not see them.
+        // The failed call leaves an open connection with changes that were never stored. Later
+        // calls must not see them.
         assert_eq!(
             shard.fails(&format!("{TRANSFER} {end}")).reason,
             reason,
@@ -715,7 +717,8 @@ fn a_batchs_sql_shares_the_limits_of_one_request() {
         (failure.reason, &*failure.metadata["operation"]),
         (Reason::SqlReplyTooLarge, "2")
     );
-    // One such operation stays far below the limit of 500 ms, but 3000 of them exceed it, however fast the machine is.
+    // One such operation stays far below the limit of 500 ms, but 3000 of them exceed it, however
+    // fast the machine is.
     let mut shard = Shard::with_limits(
         AMPLE,
         SqlLimits {

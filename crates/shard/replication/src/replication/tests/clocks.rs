@@ -47,7 +47,8 @@ async fn a_leader_whose_clock_is_a_day_ahead_deletes_nothing() {
             .await;
         cluster.until_all_have("key", "1").await;
     }
-    // The shard's clock has not jumped ahead either, so a value with a short time to live still expires.
+    // The shard's clock has not jumped ahead either, so a value with a short time to live still
+    // expires.
     cluster
         .on_leader("put", async |shard| {
             shard.execute(put_for("short", 1), soon()).await
@@ -82,7 +83,8 @@ async fn a_value_that_an_answer_called_expired_never_comes_back() {
         .await;
     cluster.transfer_to(2).await;
     cluster.0[1].until_it_leads().await;
-    // This command only reads: its condition does not hold, since the value has expired according to the clock of node 2.
+    // This command only reads: its condition does not hold, since the value has expired according
+    // to the clock of node 2.
     let condition = Some(WriteCondition {
         kind: Some(write_condition::Kind::IfPresent(true)),
     });

@@ -1,4 +1,5 @@
-//! Tests that a nearly full disk stops writes early, and that everything continues once there is space again.
+//! Tests that a nearly full disk stops writes early, and that everything continues once there is
+//! space again.
 
 use cirrus_proto::v1::DeleteRequest;
 

@@ -210,7 +210,8 @@ async fn a_command_whose_deadline_passed_while_it_waited_is_never_evaluated() {
     let first = shard.submit(increment("counter"), soon(), None).unwrap();
     until("the executor is busy", || node.evaluations.begun() == 1).await;
     let deadline = Instant::now() + Duration::from_millis(20);
-    // The client of `impatient` gives up at the deadline. `forgotten` is still in the mailbox when the deadline passes.
+    // The client of `impatient` gives up at the deadline. `forgotten` is still in the mailbox when
+    // the deadline passes.
     let impatient = shard.execute(increment("counter"), deadline).await;
     let forgotten = shard.submit(increment("counter"), deadline, None).unwrap();
     let last = shard.submit(increment("counter"), soon(), None).unwrap();
@@ -299,8 +300,8 @@ async fn a_proposal_that_does_not_follow_the_last_one_in_its_own_term_is_skipped
         assert_eq!(read_fence(shard.state()).unwrap(), fence, "{why}");
     }
 
-    // This proposal is valid and takes the next sequence number, but does not come from the executor. The executor's own next proposal is
-    // therefore skipped.
+    // This proposal is valid and takes the next sequence number, but does not come from the
+    // executor. The executor's own next proposal is therefore skipped.
     assert_eq!(
         propose(&shard, fence.term, fence.sequence + 1).await,
         ApplyOutcome::Applied

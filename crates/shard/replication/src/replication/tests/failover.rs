@@ -1,4 +1,5 @@
-//! Tests elections that begin because the leader's process seems to have ended, and what a former leader keeps.
+//! Tests elections that begin because the leader's process seems to have ended, and what a former
+//! leader keeps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -242,7 +243,8 @@ async fn late_answers_do_not_extend_the_lease() {
         .for_each(|node| node.gateway.hold_requests(true));
     tokio::time::sleep(Duration::from_millis(200)).await;
 
-    // The followers may now vote for another leader. The first answer causes a commit notice, which the second one seems to confirm.
+    // The followers may now vote for another leader. The first answer causes a commit notice, which
+    // the second one seems to confirm.
     followers[0].gateway.hold_answers(false);
     submitted.outcome().await.unwrap();
     followers[1].gateway.hold_answers(false);

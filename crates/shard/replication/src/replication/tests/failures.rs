@@ -21,8 +21,8 @@ use crate::snapshot::followers::Followers;
 static METRICS: LazyLock<PrometheusHandle> =
     LazyLock::new(|| PrometheusBuilder::new().install_recorder().unwrap());
 
-/// Returns how often a shard's group has failed, according to the metric. Each test in this file uses a different shard, because all tests
-/// in the process share the metrics.
+/// Returns how often a shard's group has failed, according to the metric. Each test in this file
+/// uses a different shard, because all tests in the process share the metrics.
 fn failures(shard_id: u32) -> u64 {
     counted("cirrus_group_failures_total", shard_id)
 }
@@ -174,10 +174,12 @@ async fn a_restarted_follower_acknowledges_only_what_is_on_its_disk() {
     cluster.until_all_have("key", "last").await;
 }
 
-/// A restarted replica has forgotten the lease that it granted. If it voted at once, `LEASE` reads of the old leader could be stale.
+/// A restarted replica has forgotten the lease that it granted. If it voted at once, `LEASE` reads
+/// of the old leader could be stale.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_group_stays_down_until_its_leaders_lease_has_ended() {
-    // The lease is much longer than the panic and the restart take by themselves, even on a busy machine.
+    // The lease is much longer than the panic and the restart take by themselves, even on a busy
+    // machine.
     let mut settings = Settings {
         shard_id: 31,
         ..Settings::default()
@@ -197,7 +199,8 @@ async fn a_failed_group_stays_down_until_its_leaders_lease_has_ended() {
     assert!(failed.elapsed() >= Duration::from_millis(node.settings.timing.election_max_ms));
 }
 
-/// The failed log still has the vote in memory. A restarted group would report it, although it is not durable.
+/// The failed log still has the vote in memory. A restarted group would report it, although it is
+/// not durable.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_group_runs_again_after_its_nodes_log_has_failed() {
     let settings = Settings {
@@ -223,7 +226,8 @@ async fn no_group_runs_again_after_its_nodes_log_has_failed() {
     assert!(node.replication.failed().is_some());
 }
 
-/// Nobody waits until the last committed id is durable, so no group notices that it was not written.
+/// Nobody waits until the last committed id is durable, so no group notices that it was not
+/// written.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_log_failed_knows_it_before_the_next_write() {
     let node = TestNode::lead_alone(Settings {
@@ -247,8 +251,9 @@ async fn a_node_whose_log_failed_knows_it_before_the_next_write() {
     assert_eq!(node.replication.disk().wait, Duration::ZERO);
 }
 
-/// Reproduces openraft issue 2116: a snapshot replaces entries that a follower has received but not applied, while the follower waits for
-/// an fsync. If openraft's core panics, the supervisor must restart the group.
+/// Reproduces openraft issue 2116: a snapshot replaces entries that a follower has received but not
+/// applied, while the follower waits for an fsync. If openraft's core panics, the supervisor must
+/// restart the group.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_gets_a_snapshot_over_entries_it_did_not_apply_goes_on() {
     let settings = Settings {
@@ -265,7 +270,8 @@ async fn a_follower_that_gets_a_snapshot_over_entries_it_did_not_apply_goes_on()
         panic!("three nodes")
     };
 
-    // The follower gets an entry that cannot be committed: its disk hangs, and the other follower is cut off.
+    // The follower gets an entry that cannot be committed: its disk hangs, and the other follower
+    // is cut off.
     other.gateway.close();
     let stall = DiskStall::begin(follower);
     let last = follower.shard().report().last_log_index;
@@ -289,7 +295,8 @@ async fn a_follower_that_gets_a_snapshot_over_entries_it_did_not_apply_goes_on()
     };
     tokio::time::timeout(BOUND, heartbeats).await.unwrap();
 
-    // The other nodes continue without the follower, until they have purged the entries that it needs.
+    // The other nodes continue without the follower, until they have purged the entries that it
+    // needs.
     follower.gateway.close();
     other.gateway.open();
     pending.outcome().await.unwrap();
@@ -328,7 +335,8 @@ async fn last_heard(node: &TestNode) -> impl PartialEq {
         .unwrap()
 }
 
-/// Recreates the situation of the test above again and again, under load: links break and disks hang while short logs are purged.
+/// Recreates the situation of the test above again and again, under load: links break and disks
+/// hang while short logs are purged.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_go_on_while_followers_fall_behind_the_purge_again_and_again() {
     const WRITERS: usize = 8;

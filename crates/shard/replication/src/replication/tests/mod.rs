@@ -50,7 +50,8 @@ use crate::transport::wire::MESSAGE_BYTES_MAX;
 use gateway::Gateway;
 use service::NodeService;
 
-/// Time limit for waiting. It is long enough for a machine under load; only a failing test ever waits this long.
+/// Time limit for waiting. It is long enough for a machine under load; only a failing test ever
+/// waits this long.
 const BOUND: Duration = Duration::from_secs(30);
 
 /// Waits until a condition holds.
@@ -103,10 +104,12 @@ const HALF_WRITTEN: &str = "half-written";
 
 /// A put to this key begins on the runtime's thread.
 const QUICK: &str = "quick";
-/// A put to this key is expected to be quick, but is not. It writes [`HALF_WRITTEN`], and is then stopped.
+/// A put to this key is expected to be quick, but is not. It writes [`HALF_WRITTEN`], and is then
+/// stopped.
 const SLOW: &str = "slow";
 
-/// Evaluating a put to one of these keys panics: on the runtime's thread for the first, and on the shard's own for the second.
+/// Evaluating a put to one of these keys panics: on the runtime's thread for the first, and on the
+/// shard's own for the second.
 const PANICS: &str = "panics";
 const PANICS_APART: &str = "panics-apart";
 
@@ -139,8 +142,8 @@ impl Evaluations {
         self.released.notify_all();
     }
 
-    /// Makes the next `count` evaluators fail to start. The current evaluator remains until a put to [`PANICS`] or [`PANICS_APART`]
-    /// destroys it.
+    /// Makes the next `count` evaluators fail to start. The current evaluator remains until a put
+    /// to [`PANICS`] or [`PANICS_APART`] destroys it.
     fn refuse_evaluators(&self, count: usize) {
         self.counts.lock().unmade = count;
     }
@@ -256,7 +259,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Makes each node take a snapshot every 50 entries, and then purge almost all entries before it.
+    /// Makes each node take a snapshot every 50 entries, and then purge almost all entries before
+    /// it.
     fn with_short_log(mut self) -> Self {
         self.timing.snapshot_log_entries = 50;
         self.timing.keep_log_entries = 5;
@@ -474,8 +478,8 @@ impl TestNode {
         let shard = replication.shard(settings.shard_id).unwrap();
         shard.stop().await;
         replication.context.links.close();
-        // Dropping the last reference closes the files. Do that here, since another thread might otherwise still be closing them when they
-        // are opened again.
+        // Dropping the last reference closes the files. Do that here, since another thread might
+        // otherwise still be closing them when they are opened again.
         let (log, state) = (replication.context.log.clone(), shard.state().clone());
         drop((replication, shard));
         until("everybody else let go of the log", || {

@@ -147,7 +147,8 @@ async fn replicas_that_are_written_to_are_hashed_at_one_entry() {
     let (hashes, _) = join(hash, join_all((0..4).map(write))).await;
     assert_eq!(hashes, 10, "each entry changes the state");
 
-    // If the replica is already past the index, its current state is hashed. If the index is not reached in time, the request fails.
+    // If the replica is already past the index, its current state is hashed. If the index is not
+    // reached in time, the request fails.
     let shard = cluster.0[1].shard();
     let last = shard.applied_next() - 1;
     assert!(
@@ -236,8 +237,8 @@ async fn without_a_quorum_nothing_is_acknowledged() {
         )
         .await
         .unwrap_err();
-    // Usually the outcome is unknown, since the leader cannot know whether its peers received the entry. If it has already noticed that
-    // they do not answer, it refuses the command instead.
+    // Usually the outcome is unknown, since the leader cannot know whether its peers received the
+    // entry. If it has already noticed that they do not answer, it refuses the command instead.
     assert!(
         matches!(
             failure.reason,
@@ -278,7 +279,8 @@ async fn a_node_that_comes_after_a_purge_gets_a_snapshot_and_can_send_it_on() {
             cluster.until_all_have(&format!("key{nth}"), "v").await;
         }
         let newcomer = &cluster.0[cluster.0.len() - 1];
-        // After a snapshot has been installed, openraft purges the log up to it. The snapshot's values may be readable before that.
+        // After a snapshot has been installed, openraft purges the log up to it. The snapshot's
+        // values may be readable before that.
         until("the snapshot replaces the log", || {
             newcomer.purged_upto().is_some()
         })
@@ -290,7 +292,8 @@ async fn a_node_that_comes_after_a_purge_gets_a_snapshot_and_can_send_it_on() {
                 .any(|name| name.starts_with("received"))
         })
         .await;
-        // The next new node gets its snapshot from this one, which has never built a snapshot itself.
+        // The next new node gets its snapshot from this one, which has never built a snapshot
+        // itself.
         cluster.transfer_to(id).await;
         until("the newcomer leads", || {
             cluster.leader().is_some_and(|leader| leader.id == id)

@@ -11,7 +11,8 @@ use crate::transport::peers::OLDER_COPY;
 
 const CHANGE_BOUND: Duration = Duration::from_secs(5);
 
-/// Adds a replica on the node `without` and makes it a voter, in the same steps as the placement task of `cirrus-control-plane`.
+/// Adds a replica on the node `without` and makes it a voter, in the same steps as the placement
+/// task of `cirrus-control-plane`.
 async fn until_three_vote(cluster: &Cluster, without: &TestNode) {
     cluster
         .on_leader("three voters", async |shard| {
@@ -48,7 +49,8 @@ async fn a_learner_that_no_leader_knows_gives_way_to_the_next() {
     assert!(cluster.0[1].shard().replica_id() > 1001);
 }
 
-/// The new leader does not yet know that the voter has lost its data, but already sees the learner on the same node.
+/// The new leader does not yet know that the voter has lost its data, but already sees the learner
+/// on the same node.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_is_being_filled_outlives_a_change_of_leaders() {
     let cluster = Cluster::start(3, Settings::default()).await;

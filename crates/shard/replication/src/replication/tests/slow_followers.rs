@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{Cluster, DiskStall, Settings, soon, until};
 
-/// openraft does not purge entries that it is still sending. Without a limit, the log would therefore grow as long as a follower's disk
-/// hangs.
+/// openraft does not purge entries that it is still sending. Without a limit, the log would
+/// therefore grow as long as a follower's disk hangs.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_that_is_too_slow_for_the_log_starts_over_with_a_snapshot() {
     let mut settings = Settings {

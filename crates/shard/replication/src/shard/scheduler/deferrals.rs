@@ -1,4 +1,5 @@
-//! Takes the commands that an evaluation has deferred, and gets them what they need from outside the executor.
+//! Takes the commands that an evaluation has deferred, and gets them what they need from outside
+//! the executor.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use crate::shard::transactions::{Handover, RunOutcome};
 
 /// Maximum number of a shard's preparations that run at once. Each user has at most one.
 const PREPARATIONS_MAX: usize = 4;
-/// The client of an offloaded command that still runs is answered this long before its deadline, so that it learns why.
+/// The client of an offloaded command that still runs is answered this long before its deadline, so
+/// that it learns why.
 const ANSWER_MARGIN: Duration = Duration::from_millis(20);
 
 /// A preparation that the executor must run. It ends with [`Event::Prepared`].
@@ -39,7 +41,8 @@ pub(crate) struct RemoteView {
 impl Scheduler {
     /// Takes a claimed command that cannot be done now, or not here.
     pub(crate) fn defer(&mut self, envelope: Box<Envelope>, deferral: Deferral) {
-        // An offloaded command may take effect at any moment, so its client can no longer withdraw it.
+        // An offloaded command may take effect at any moment, so its client can no longer withdraw
+        // it.
         if !matches!(deferral, Deferral::Offload(_)) {
             envelope.ticket.unclaim();
         }
@@ -108,7 +111,8 @@ impl Scheduler {
                 self.preparing += 1;
                 return Some(job);
             }
-            // As an event, this also makes the executor look at those who have waited for the command.
+            // As an event, this also makes the executor look at those who have waited for the
+            // command.
             self.mailbox.notify(Event::Answered(job.place));
         }
         None
@@ -162,7 +166,8 @@ impl Scheduler {
     }
 
     fn wait_for_task(&mut self, envelope: Box<Envelope>) {
-        // A task may take minutes, so a transaction releases its locks first. Its next attempt waits without them.
+        // A task may take minutes, so a transaction releases its locks first. Its next attempt
+        // waits without them.
         if lock_holders_deadline(&envelope).is_some() {
             return self.return_to_coordinator(envelope, RunOutcome::Conflict);
         }
@@ -230,7 +235,8 @@ impl Scheduler {
         }
     }
 
-    /// Answers a run or a Lock that has had no effect. The answer need not wait for a commit, since it only makes the coordinator go on.
+    /// Answers a run or a Lock that has had no effect. The answer need not wait for a commit, since
+    /// it only makes the coordinator go on.
     pub(super) fn return_to_coordinator(&mut self, envelope: Box<Envelope>, outcome: RunOutcome) {
         match &envelope.run {
             Some(run) => {

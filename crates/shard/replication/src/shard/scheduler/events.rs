@@ -1,4 +1,5 @@
-//! What reaches the scheduler from outside the executor, and the names by which it refers to waiters and locks.
+//! What reaches the scheduler from outside the executor, and the names by which it refers to
+//! waiters and locks.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -29,7 +30,8 @@ pub(crate) enum Prepared {
     Failed(Failure),
 }
 
-/// A waiter's position in the list. Older ones are smaller. A transaction across shards has the same age in all shards.
+/// A waiter's position in the list. Older ones are smaller. A transaction across shards has the
+/// same age in all shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Place {
     pub(super) began_at_ms: u64,

@@ -1,7 +1,8 @@
 //! Locks that exist only in a leader's memory. A SQL transaction holds one on its database.
 //!
-//! They only keep their holders from failing: a holder's commit checks by itself that what it has read is unchanged. So it does no harm
-//! that another leader, or the new shard of a split, knows nothing of them.
+//! They only keep their holders from failing: a holder's commit checks by itself that what it has
+//! read is unchanged. So it does no harm that another leader, or the new shard of a split, knows
+//! nothing of them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,7 +68,8 @@ impl LocalLocks {
     }
 
     pub(super) fn grant(&mut self, request: &Arc<LockRequest>) {
-        // The release of a dropped request may have been handled already, and no other would follow.
+        // The release of a dropped request may have been handled already, and no other would
+        // follow.
         if request.is_dropped.load(Ordering::Acquire) {
             return;
         }

@@ -1,7 +1,8 @@
 //! Who waits for a lock, who gets it next, and who must begin again.
 //!
-//! There are two kinds of lock. Transactions across shards lock users, through the log. SQL transactions hold local locks. Most commands
-//! take neither, and only need all that they use to be free at one moment. Reservations make that moment come:
+//! There are two kinds of lock. Transactions across shards lock users, through the log. SQL
+//! transactions hold local locks. Most commands take neither, and only need all that they use to be
+//! free at one moment. Reservations make that moment come:
 //!
 //! | | database `one` | database `two` | a call that writes both |
 //! | --- | --- | --- | --- |
@@ -10,9 +11,10 @@
 //! | 3 | free | B ends; D waits for the call | runs |
 //! | 4 | C holds it | D holds it | |
 //!
-//! If B lasted for a minute, C would wait for a transaction that it has nothing to do with. So a reservation is only in force during its
-//! waiter's grace period (`Waiters::begin_grace`). The same period bounds how long a transaction that holds
-//! users' locks waits for a local lock, which also ends any deadlock between the two kinds.
+//! If B lasted for a minute, C would wait for a transaction that it has nothing to do with. So a
+//! reservation is only in force during its waiter's grace period (`Waiters::begin_grace`). The same
+//! period bounds how long a transaction that holds users' locks waits for a local lock, which also
+//! ends any deadlock between the two kinds.
 
 use std::time::Duration;
 
@@ -27,12 +29,14 @@ use crate::shard::evaluator::WaitLimit;
 use crate::shard::mailbox::Envelope;
 use crate::shard::transactions::RunOutcome;
 
-/// A command that waits for users' locks is evaluated again after this time, since they may have been in a proposal that failed.
+/// A command that waits for users' locks is evaluated again after this time, since they may have
+/// been in a proposal that failed.
 const USER_LOCKS_RECHECK: Duration = Duration::from_secs(1);
 /// The same for one that waits for a reservation, which lapses without an event.
 const RESERVATION_RECHECK: Duration = Duration::from_millis(50);
 
-/// If the command's transaction holds users' locks, returns until when it may wait for further ones.
+/// If the command's transaction holds users' locks, returns until when it may wait for further
+/// ones.
 pub(super) fn lock_holders_deadline(envelope: &Envelope) -> Option<Instant> {
     match (&envelope.run, &envelope.command.kind) {
         (Some(run), _) => run.parks_until,
@@ -42,7 +46,8 @@ pub(super) fn lock_holders_deadline(envelope: &Envelope) -> Option<Instant> {
 }
 
 impl Scheduler {
-    /// Returns the command, unless it is known without evaluating it that a lock or a reservation is in its way.
+    /// Returns the command, unless it is known without evaluating it that a lock or a reservation
+    /// is in its way.
     #[inline]
     pub(super) fn check_locks(&mut self, envelope: Box<Envelope>) -> Option<Box<Envelope>> {
         if let Some(key) = self.find_held_local_lock(&envelope) {
@@ -70,7 +75,8 @@ impl Scheduler {
             .cloned()
     }
 
-    /// Only a command that takes a lock respects reservations. Any other is over before it could be in somebody's way.
+    /// Only a command that takes a lock respects reservations. Any other is over before it could be
+    /// in somebody's way.
     fn find_older_reserver(&self, envelope: &Envelope) -> Option<Place> {
         if let Some(request) = &envelope.acquires {
             let age = envelope.place.map(Place::age);
@@ -113,7 +119,8 @@ impl Scheduler {
         );
     }
 
-    /// Wait-die: whoever holds locks waits only for younger transactions, so no transactions wait for each other in a circle.
+    /// Wait-die: whoever holds locks waits only for younger transactions, so no transactions wait
+    /// for each other in a circle.
     pub(super) fn wait_for_user_locks(&mut self, mut envelope: Box<Envelope>, blocked: Blocked) {
         let now = Instant::now();
         let place = self.waiters.enlist(&mut envelope);
@@ -121,7 +128,8 @@ impl Scheduler {
 
         let mut due_at = now + USER_LOCKS_RECHECK;
         if let Some(until) = lock_holders_deadline(&envelope) {
-            // A holder of the same age is this transaction's earlier attempt, whose release is on its way.
+            // A holder of the same age is this transaction's earlier attempt, whose release is on
+            // its way.
             let own_age = Place::first_of(place.age());
             let is_oldest = blocked
                 .holders
@@ -184,7 +192,8 @@ impl Scheduler {
         }
         if let Some(until) = lock_holders_deadline(&envelope) {
             gives_up_at = until.min(waiter.grace_until);
-            // In its home shard, a transaction keeps its reservation between attempts, so it need not keep others waiting at all.
+            // In its home shard, a transaction keeps its reservation between attempts, so it need
+            // not keep others waiting at all.
             if envelope.run.is_some() || gives_up_at <= now {
                 return self.return_to_coordinator(envelope, RunOutcome::Conflict);
             }
@@ -220,7 +229,8 @@ impl Scheduler {
         let Some(mut envelope) = self.leave_mailbox(envelope) else {
             return;
         };
-        // Only preparations that were outdated count. Otherwise a few locks would earn a command the right to hold its shard up.
+        // Only preparations that were outdated count. Otherwise a few locks would earn a command
+        // the right to hold its shard up.
         envelope.yields = 0;
         envelope.preparation = None;
 

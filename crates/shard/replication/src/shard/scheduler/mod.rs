@@ -8,12 +8,15 @@
 //!                        waiters ◄── defer ─► a preparation, a task, the coordinator
 //! ```
 //!
-//! A command that never waits only passes through `arrivals`. Any other gets a [`Place`] among the `waiters`, and keeps it until it has its
-//! answer, however often it is evaluated and whatever it waits for.
+//! A command that never waits only passes through `arrivals`. Any other gets a [`Place`] among the
+//! `waiters`, and keeps it until it has its answer, however often it is evaluated and whatever it
+//! waits for.
 //!
 //! Invariants:
-//! - Waiters that may run are evaluated before new arrivals, the oldest first, for one time slice at a time.
-//! - A waiter reserves each lock that it has met, and no younger command takes a reserved lock. See `locking`.
+//! - Waiters that may run are evaluated before new arrivals, the oldest first, for one time slice
+//!   at a time.
+//! - A waiter reserves each lock that it has met, and no younger command takes a reserved lock. See
+//!   `locking`.
 //! - The commands of a pipeline are done in the order of their arrival.
 //! - A user who has had a time slice goes behind all commands that have arrived by then.
 //! - A command that waits for a lock, a task or another shard takes no room in the mailbox.
@@ -63,7 +66,8 @@ enum Arrival {
     WaitersNextSlice,
 }
 
-/// The time slice that all waiters share. Without it, a release that wakes many users' commands would stop the shard for their sum.
+/// The time slice that all waiters share. Without it, a release that wakes many users' commands
+/// would stop the shard for their sum.
 #[derive(PartialEq, Eq)]
 enum WaitersSlice {
     Running { used: Duration },
@@ -91,7 +95,8 @@ pub(crate) struct Scheduler {
     local_locks: LocalLocks,
     slices: TimeSlices,
     waiters_slice: WaitersSlice,
-    /// The users with a command that is being prepared. Their other commands wait, since they would make its result outdated.
+    /// The users with a command that is being prepared. Their other commands wait, since they would
+    /// make its result outdated.
     slow_users: BTreeMap<Bytes, Place>,
     /// The preparations and tasks that the executor has not started yet.
     preparations: VecDeque<PreparationJob>,
@@ -149,7 +154,8 @@ impl Scheduler {
         }
     }
 
-    /// Does what only had to wait for time. Call this once all messages in the mailbox have been handled.
+    /// Does what only had to wait for time. Call this once all messages in the mailbox have been
+    /// handled.
     pub(crate) fn advance(&mut self) {
         self.waiters.wake_due();
         while let Some(user) = self.slices.take_newly_exhausted() {
@@ -197,7 +203,8 @@ impl Scheduler {
             .map(|envelope| &*envelope.command)
     }
 
-    /// Claims the next command that may run. Pass it to [`Self::complete`], [`Self::finish`], [`Self::fail`] or [`Self::defer`].
+    /// Claims the next command that may run. Pass it to [`Self::complete`], [`Self::finish`],
+    /// [`Self::fail`] or [`Self::defer`].
     pub(crate) fn next(&mut self, now: Instant) -> Option<Box<Envelope>> {
         loop {
             let envelope = self.next_candidate()?;
@@ -233,7 +240,8 @@ impl Scheduler {
                 return Some(envelope);
             }
             match self.arrivals.pop_front()? {
-                // The coordinator has sent a run of a command that was handed over before this replica lost its leadership.
+                // The coordinator has sent a run of a command that was handed over before this
+                // replica lost its leadership.
                 Arrival::Command(envelope)
                     if envelope
                         .place
@@ -259,7 +267,8 @@ impl Scheduler {
                 .pipeline
                 .is_some_and(|id| self.waiters.has_pipeline(id))
         {
-            // Keeping its order is no reason to refuse a command. If there is no other room, it stays in the mailbox.
+            // Keeping its order is no reason to refuse a command. If there is no other room, it
+            // stays in the mailbox.
             if let Ok(permit) = self.blocked.try_acquire(Self::tenant_of(&envelope)) {
                 let place = self.waiters.enlist(&mut envelope);
                 self.waiters.get_mut(place).permit = Some(permit);
@@ -289,7 +298,8 @@ impl Scheduler {
         self.waiters.wake_user(user);
     }
 
-    /// Gives a command a place, and exchanges its room in the mailbox for room among the blocked commands. Answers it if there is none.
+    /// Gives a command a place, and exchanges its room in the mailbox for room among the blocked
+    /// commands. Answers it if there is none.
     fn leave_mailbox(&mut self, mut envelope: Box<Envelope>) -> Option<Box<Envelope>> {
         envelope.permit = None;
         if envelope
@@ -414,7 +424,8 @@ impl Scheduler {
     pub(crate) fn finish(&mut self, envelope: &Envelope) {
         let Some(place) = envelope.place else { return };
         if envelope.run.is_some() {
-            // The coordinator still has the client's command, and gives up the place when it answers.
+            // The coordinator still has the client's command, and gives up the place when it
+            // answers.
             self.waiters.cancel_reservation(place);
             self.waiters.send_elsewhere(place);
         } else {

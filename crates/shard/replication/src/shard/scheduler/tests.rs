@@ -16,7 +16,8 @@ use crate::shard::mailbox::{Inbox, PipelineId};
 const CAPACITY: usize = 256;
 const NOTHING: [&str; 0] = [];
 
-/// A scheduler whose executor is the test. Each command is a put: its key is its name, and each byte of its value a lock that it needs.
+/// A scheduler whose executor is the test. Each command is a put: its key is its name, and each
+/// byte of its value a lock that it needs.
 struct Harness {
     scheduler: Box<Scheduler>,
     mailbox: Mailbox,
@@ -406,7 +407,8 @@ struct BusyLock {
     held_until: Option<Instant>,
 }
 
-/// Returns how long a command that needs all locks waits, if each is held for so many milliseconds at a time. `None`: beyond `bound`.
+/// Returns how long a command that needs all locks waits, if each is held for so many milliseconds
+/// at a time. `None`: beyond `bound`.
 async fn wait_among_transactions(holds_ms: &[u64], bound: Duration) -> Option<Duration> {
     let mut shard = Harness::new();
     let mut locks = Vec::new();
@@ -455,7 +457,8 @@ proptest! {
     #[test]
     fn no_waiter_is_overtaken_without_bound(holds_ms in prop::collection::vec(20..1500u64, 2..5)) {
         let longest = Duration::from_millis(*holds_ms.iter().max().unwrap()).max(GRACE_MIN);
-        // Its grace period outlasts any transaction after four of them. Then it waits for one on each lock.
+        // Its grace period outlasts any transaction after four of them. Then it waits for one on
+        // each lock.
         let bound = longest * (5 + holds_ms.len() as u32);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         prop_assert!(runtime.block_on(wait_among_transactions(&holds_ms, bound)).is_some());

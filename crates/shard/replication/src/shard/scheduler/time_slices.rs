@@ -1,4 +1,5 @@
-//! Counts how long each user has occupied the executor, so that a burst of one user's commands delays others by a slice, not by its sum.
+//! Counts how long each user has occupied the executor, so that a burst of one user's commands
+//! delays others by a slice, not by its sum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

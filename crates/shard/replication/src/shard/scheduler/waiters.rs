@@ -71,12 +71,14 @@ pub(super) struct Waiter {
     pub(super) envelope: Option<Box<Envelope>>,
     pub(super) user: Bytes,
     pub(super) wait: Wait,
-    /// The end of its grace period, during which it may keep others waiting although it cannot run itself.
+    /// The end of its grace period, during which it may keep others waiting although it cannot run
+    /// itself.
     pub(super) grace_until: Instant,
     pub(super) reservation: Reservation,
     pub(super) task: Option<TaskState>,
     pub(super) lock_timeout: Option<LockTimeout>,
-    /// Its room among the blocked commands. Without this, its envelope still has room in the mailbox.
+    /// Its room among the blocked commands. Without this, its envelope still has room in the
+    /// mailbox.
     pub(super) permit: Option<Permit>,
     /// The client's ticket. The runs of a transaction across shards have others.
     ticket: Arc<Ticket>,
@@ -117,7 +119,8 @@ impl Waiters {
         self.last_serial += 1;
         let age = match &envelope.command.kind {
             Some(Kind::Lock(lock)) => lock.age.unwrap_or_default(),
-            // The upper half keeps the order within this shard, and the lower one tells apart the transactions of different shards.
+            // The upper half keeps the order within this shard, and the lower one tells apart the
+            // transactions of different shards.
             _ => Age {
                 began_at_ms: self.now_ms,
                 tie_breaker: self.last_serial << 32 | u64::from(rand::random::<u32>()),
@@ -181,7 +184,8 @@ impl Waiters {
         due_at: Option<Instant>,
     ) {
         let place = self.enlist(&mut envelope);
-        // Behind a local lock, the period counts from its grant. Behind the same transactions as before, it goes on.
+        // Behind a local lock, the period counts from its grant. Behind the same transactions as
+        // before, it goes on.
         let is_stuck = matches!(wait, Wait::UserLocks { .. }) && self.get(place).wait == wait;
         if !is_stuck && !matches!(wait, Wait::LocalLock { .. }) {
             self.begin_grace(place, Instant::now());
@@ -197,15 +201,17 @@ impl Waiters {
         }
     }
 
-    /// Gives a waiter a grace period that counts from `start`, and is half as long as it had waited by then. So its grace periods grow
-    /// until they outlast the transactions that keep passing it, and one transaction that stays open earns it nothing.
+    /// Gives a waiter a grace period that counts from `start`, and is half as long as it had waited
+    /// by then. So its grace periods grow until they outlast the transactions that keep passing it,
+    /// and one transaction that stays open earns it nothing.
     pub(super) fn begin_grace(&mut self, place: Place, start: Instant) {
         let age = Duration::from_millis(self.now_ms.saturating_sub(place.began_at_ms));
         let age_at_start = age.saturating_sub(start.elapsed());
         self.get_mut(place).grace_until = start + GRACE_MIN.max(age_at_start / 2);
     }
 
-    /// Notes that a command has left the executor. If it stays away beyond its grace period, it counts as blocked.
+    /// Notes that a command has left the executor. If it stays away beyond its grace period, it
+    /// counts as blocked.
     pub(super) fn send_elsewhere(&mut self, place: Place) {
         if self.get(place).wait != Wait::Elsewhere {
             self.get_mut(place).wait = Wait::Elsewhere;
@@ -213,7 +219,8 @@ impl Waiters {
         }
         self.set_due(place, Some(self.get(place).grace_until));
 
-        // Wait-die already gives a transaction across shards its turn at users' locks, so it only keeps its local locks reserved.
+        // Wait-die already gives a transaction across shards its turn at users' locks, so it only
+        // keeps its local locks reserved.
         let local_locks = std::mem::take(&mut self.get_mut(place).reservation.local_locks);
         self.cancel_reservation(place);
         self.get_mut(place).reservation.local_locks = local_locks;
@@ -229,7 +236,8 @@ impl Waiters {
         }
     }
 
-    /// Returns the youngest waiter that is older than `age` and has such a reservation in force. Without an age, all waiters are older.
+    /// Returns the youngest waiter that is older than `age` and has such a reservation in force.
+    /// Without an age, all waiters are older.
     pub(super) fn find_reserver(
         &self,
         age: Option<Age>,
@@ -338,7 +346,8 @@ impl Waiters {
         )
     }
 
-    /// Removes a waiter, and wakes those who have waited for it. Returns `None` if it has been rejected before.
+    /// Removes a waiter, and wakes those who have waited for it. Returns `None` if it has been
+    /// rejected before.
     pub(super) fn remove(&mut self, place: Place) -> Option<Box<Waiter>> {
         if !self.contains(place) {
             return None;

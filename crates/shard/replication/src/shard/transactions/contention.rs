@@ -18,7 +18,8 @@ pub struct Contention {
     pub locks: u64,
     /// The age of the oldest lock.
     pub oldest_lock_ms: u64,
-    /// The users for whom requests have waited most in about the last 20 s, with the number of waits, the highest first.
+    /// The users for whom requests have waited most in about the last 20 s, with the number of
+    /// waits, the highest first.
     pub hot_users: Vec<(Bytes, u64)>,
 }
 

@@ -8,7 +8,8 @@ use tokio::time::Instant;
 
 use crate::shard::mailbox::{CommandResult, Envelope, PlaceGuard};
 
-/// A command whose first run has missed data of other shards. If this is dropped without an answer, the outcome is unknown to the client.
+/// A command whose first run has missed data of other shards. If this is dropped without an answer,
+/// the outcome is unknown to the client.
 pub struct Handover {
     /// The command's home shard.
     pub shard_id: u32,

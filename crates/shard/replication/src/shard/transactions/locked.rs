@@ -13,7 +13,8 @@ use crate::shard::Shard;
 use crate::state_view::{MemoryView, StateView};
 
 impl Shard {
-    /// Returns the applied locks that a read with this footprint must wait for; all locks without a footprint.
+    /// Returns the applied locks that a read with this footprint must wait for; all locks without a
+    /// footprint.
     ///
     /// # Errors
     /// INTERNAL if the state is unreadable.
@@ -41,8 +42,9 @@ impl Shard {
             .is_none_or(|head| head.lock_buckets != 0)
     }
 
-    /// Waits until the locks that are now in a read's way are released. Their transactions may have been acknowledged already. Later locks
-    /// do not matter, since their transactions can be ordered after the read.
+    /// Waits until the locks that are now in a read's way are released. Their transactions may have
+    /// been acknowledged already. Later locks do not matter, since their transactions can be
+    /// ordered after the read.
     ///
     /// # Errors
     /// DEADLINE_EXCEEDED; NOT_LEADER or NO_LEADER if the replica stops.

@@ -1,4 +1,5 @@
-//! A shard's side of transactions across shards ([decision 73](../../../../../../docs/decisions/0073-transactions-across-shards.md)).
+//! A shard's side of transactions across shards
+//! ([decision 73](../../../../../../docs/decisions/0073-transactions-across-shards.md)).
 //!
 //! ```text
 //!                       ┌─ met a lock ───────────► waits, until its Release

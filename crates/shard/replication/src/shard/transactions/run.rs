@@ -26,7 +26,8 @@ impl OpenIds {
     }
 }
 
-/// A transaction that may commit in one term of its home shard, until this is dropped. Its locks are not dropped in the meantime.
+/// A transaction that may commit in one term of its home shard, until this is dropped. Its locks
+/// are not dropped in the meantime.
 pub struct OpenTransaction {
     id: u64,
     term: u64,
@@ -42,13 +43,15 @@ impl Drop for OpenTransaction {
 /// How a run has ended.
 #[derive(Debug)]
 pub enum RunOutcome {
-    /// The command has its answer. The commit record, if there is one, is only certain to be stored if the answer is no error.
+    /// The command has its answer. The commit record, if there is one, is only certain to be stored
+    /// if the answer is no error.
     Ended(Box<CommandResult>, Option<Box<StoredCommit>>),
     /// The run was discarded, since it needs more.
     Incomplete(Needs),
     /// The run was discarded, and the transaction must release its locks and begin again.
     Conflict,
-    /// The same, since the term has ended, or this node and another shard disagree on whether a user was erased. That may last a while.
+    /// The same, since the term has ended, or this node and another shard disagree on whether a
+    /// user was erased. That may last a while.
     Closed,
 }
 
@@ -70,7 +73,8 @@ impl Run {
         *self.discarded.lock() = Some(outcome);
     }
 
-    /// Whether the locks are certain to be held, and the values that were read under them are not those of an erased user.
+    /// Whether the locks are certain to be held, and the values that were read under them are not
+    /// those of an erased user.
     pub(crate) fn may_commit(
         &self,
         open: &OpenIds,
@@ -90,7 +94,8 @@ impl Run {
                 .all(|user| generation(&user.name) == user.generation)
     }
 
-    /// Returns the effects that store the commit record, and adds the transaction to the command's record.
+    /// Returns the effects that store the commit record, and adds the transaction to the command's
+    /// record.
     pub(crate) fn commit(
         &self,
         writes: Vec<Effect>,
@@ -139,8 +144,8 @@ impl OpenTransaction {
         self.id
     }
 
-    /// Evaluates the command on the shard in which the transaction was opened. If the transaction holds locks, and the command meets a
-    /// younger one's, it waits until `parks_until` at most.
+    /// Evaluates the command on the shard in which the transaction was opened. If the transaction
+    /// holds locks, and the command meets a younger one's, it waits until `parks_until` at most.
     pub async fn run(
         &self,
         home: &Shard,

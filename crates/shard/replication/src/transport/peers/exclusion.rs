@@ -1,4 +1,5 @@
-//! Refuses nodes that were removed from the cluster, and nodes whose program is too old for it. Reports nodes of other clusters.
+//! Refuses nodes that were removed from the cluster, and nodes whose program is too old for it.
+//! Reports nodes of other clusters.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

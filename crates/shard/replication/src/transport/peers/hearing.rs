@@ -22,9 +22,11 @@ pub(crate) struct Listener<'p> {
 }
 
 impl Listener<'_> {
-    /// Records that a message has arrived. Any message counts, since pings may wait behind large entries.
+    /// Records that a message has arrived. Any message counts, since pings may wait behind large
+    /// entries.
     pub(crate) fn note_message(&mut self, now: Instant) {
-        // Without TLS, anybody can open a link under any id. Only the nodes of the cluster take up memory.
+        // Without TLS, anybody can open a link under any id. Only the nodes of the cluster take up
+        // memory.
         if now >= self.next_note && self.peers.node(self.node_id).is_some() {
             self.next_note = now + NOTE_INTERVAL;
             self.peers

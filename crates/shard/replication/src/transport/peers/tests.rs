@@ -93,14 +93,16 @@ fn only_nodes_that_are_who_they_should_be_are_met() {
         !peers.is_still_current(&node(2, 2, 3), 150),
         "a later start took its place"
     );
-    // This greeting comes from a copy that has the same number of starts and the same first record as the original.
+    // This greeting comes from a copy that has the same number of starts and the same first record
+    // as the original.
     let twin = pb::Greeting {
         start_id: 8,
         ..greeting("c", node(2, 2, 4), 151)
     };
     assert!(peers.meet(&twin).unwrap_err().contains("older copy"));
 
-    // The node greeted this one before the catalog listed it. It must greet once more before its reports count.
+    // The node greeted this one before the catalog listed it. It must greet once more before its
+    // reports count.
     meet("c", node(2, 7, 1), 1).unwrap();
     peers.learn(node(2, 7, 1), vec![Incarnation::new([2; 16])]);
     assert!(!peers.is_still_current(&node(2, 7, 1), 500));

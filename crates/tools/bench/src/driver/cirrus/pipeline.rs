@@ -1,8 +1,9 @@
 //! `KeyValue.Pipeline`: many requests in flight, over one stream to each node that leads a shard.
 //!
-//! A client's streams share its window, which limits the number of requests in flight: an answer from any node makes room for the next
-//! request to any node. If a stream breaks, its requests in flight fail, and the next request opens it again. The queue in front of a
-//! stream needs no limit, since the window already limits it.
+//! A client's streams share its window, which limits the number of requests in flight: an answer
+//! from any node makes room for the next request to any node. If a stream breaks, its requests in
+//! flight fail, and the next request opens it again. The queue in front of a stream needs no limit,
+//! since the window already limits it.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -36,15 +37,16 @@ pub(crate) struct Pipeline {
     in_flight: Vec<Option<usize>>,
     /// Requests that failed without an answer, for example because their stream broke.
     failed: VecDeque<(usize, OperationError)>,
-    /// Picks the lane (modulo the number of lanes) while a shard's leader is unknown. Any node forwards the request to the leader.
+    /// Picks the lane (modulo the number of lanes) while a shard's leader is unknown. Any node
+    /// forwards the request to the leader.
     fallback: usize,
 }
 
 /// The connection to one node.
 struct Lane {
     stub: KeyValueClient<Connection>,
-    /// Passes requests to the open stream; `None` if no stream is open. The queue needs no limit, because the window limits the number of
-    /// requests.
+    /// Passes requests to the open stream; `None` if no stream is open. The queue needs no limit,
+    /// because the window limits the number of requests.
     sender: Option<mpsc::UnboundedSender<PipelineRequest>>,
 }
 
@@ -55,8 +57,8 @@ struct Arrival {
 }
 
 impl Pipeline {
-    /// Creates a client. `nodes` contains the address of each node and a connection to it. `number` differs between clients, so that they
-    /// use different nodes while a shard's leader is unknown.
+    /// Creates a client. `nodes` contains the address of each node and a connection to it. `number`
+    /// differs between clients, so that they use different nodes while a shard's leader is unknown.
     pub(super) fn new(
         client: Client,
         nodes: Vec<(String, Connection)>,
@@ -105,7 +107,8 @@ impl Pipeline {
                 Err(status) => futures::stream::iter([Err(status)]).right_stream(),
             }
         };
-        // Add a final error, so that every stream ends with exactly one error: anything after the first error is ignored.
+        // Add a final error, so that every stream ends with exactly one error: anything after the
+        // first error is ignored.
         let ended = futures::stream::iter([Err(Status::unavailable("the node ended the stream"))]);
         let arrivals = answers
             .flatten_stream()

@@ -43,7 +43,8 @@ struct World {
     rotation: AtomicUsize,
     /// Number of requests that reached a node that does not lead the key's shard.
     astray: AtomicU64,
-    /// Whether a node that does not lead the key's shard refuses the request instead of forwarding it.
+    /// Whether a node that does not lead the key's shard refuses the request instead of forwarding
+    /// it.
     refuses_astray: AtomicBool,
     /// Whether the next pipeline's stream breaks at its first request.
     breaks_next_stream: AtomicBool,
@@ -470,7 +471,8 @@ async fn start() -> Arc<World> {
     world
 }
 
-/// Connects through the first node only. The client must learn the addresses of the other nodes from it.
+/// Connects through the first node only. The client must learn the addresses of the other nodes
+/// from it.
 async fn connect(world: &World) -> CirrusDriver {
     CirrusDriver::connect(
         &world.addresses[..1],

@@ -1,4 +1,5 @@
-//! Watchers and live queries, all on the cluster's first node: idle ones beside another load, or those that `--op watch` measures.
+//! Watchers and live queries, all on the cluster's first node: idle ones beside another load, or
+//! those that `--op watch` measures.
 
 use std::time::{Duration, Instant};
 
@@ -88,7 +89,8 @@ impl CirrusDriver {
             .collect())
     }
 
-    /// Creates a user's database, opens a stream with one query on it, as that user's page would, and waits for the result.
+    /// Creates a user's database, opens a stream with one query on it, as that user's page would,
+    /// and waits for the result.
     async fn subscribe(
         &self,
         number: usize,

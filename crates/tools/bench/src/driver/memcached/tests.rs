@@ -184,7 +184,8 @@ async fn a_whole_run_against_a_server_counts_what_it_did() {
         0.0 < latencies.p50 && latencies.p50 <= latencies.p99 && latencies.p99 <= latencies.max,
         "{report}"
     );
-    // Four clients always have a request in flight. By Little's law, latency times throughput is therefore four.
+    // Four clients always have a request in flight. By Little's law, latency times throughput is
+    // therefore four.
     let busy = latencies.mean * report.throughput_per_second / 1e6;
     assert!(
         (2.0..6.0).contains(&busy),
@@ -194,7 +195,8 @@ async fn a_whole_run_against_a_server_counts_what_it_did() {
 
 #[tokio::test]
 async fn values_that_are_not_there_are_errors_and_a_refused_preparation_ends_the_run() {
-    // Each connection to the fake server has separate values, so clients do not find what was stored before.
+    // Each connection to the fake server has separate values, so clients do not find what was
+    // stored before.
     let report = measure(Operation::Get, &listen(serve).await).await;
     assert_eq!((report.operations, report.errors.len()), (0, 1), "{report}");
     assert!(report.errors["MISSING_VALUE"].count > 0);

@@ -1,4 +1,5 @@
-//! The Rust functions with which expect.luau implements the functions for tests: calls, libraries, the clock.
+//! The Rust functions with which expect.luau implements the functions for tests: calls, libraries,
+//! the clock.
 
 use cirrus_lua::CallResult;
 use cirrus_lua::extension::{integer, text, type_name};
@@ -12,11 +13,13 @@ use crate::testing::describe::{describe, difference};
 use crate::testing::report::TestCall;
 use crate::testing::shards::CallReport;
 
-/// The results of a function for tests: the error to raise, or nil; the value; and, if the value is a 64-bit integer, its digits instead.
+/// The results of a function for tests: the error to raise, or nil; the value; and, if the value is
+/// a 64-bit integer, its digits instead.
 type Answer = mlua::Result<(Value, Value, Value)>;
 
 impl Harness<'_> {
-    /// Runs a call. If `typed` is set, its arguments and result have types; otherwise they are strings.
+    /// Runs a call. If `typed` is set, its arguments and result have types; otherwise they are
+    /// strings.
     pub(super) fn call(&self, lua: &Lua, given: MultiValue, typed: bool) -> Answer {
         let described = given
             .iter()
@@ -246,7 +249,8 @@ fn misuse(lua: &Lua, problem: &str, got: &Value) -> Answer {
     ))
 }
 
-/// Compares two values. Returns an error message if that is not possible, and the path of the first difference if there is one.
+/// Compares two values. Returns an error message if that is not possible, and the path of the first
+/// difference if there is one.
 pub(super) fn difference_for_lua(
     _: &Lua,
     (a, b): (Value, Value),

@@ -6,7 +6,8 @@ use cirrus_client::{Failure, Reason};
 
 use super::*;
 
-/// A fake cluster that stores and activates libraries like a real one, and logs all requested changes.
+/// A fake cluster that stores and activates libraries like a real one, and logs all requested
+/// changes.
 #[derive(Default)]
 struct Cluster {
     libraries: RefCell<BTreeMap<String, Entry>>,
@@ -224,7 +225,8 @@ fn planned(name: &str, change: Change, requires: &[&str]) -> Planned {
     }
 }
 
-/// Returns a plan: `text` is new, `stock` has changed, `shop` is deployed because it requires `stock`, and `idle` stays the same.
+/// Returns a plan: `text` is new, `stock` has changed, `shop` is deployed because it requires
+/// `stock`, and `idle` stays the same.
 fn plan() -> Vec<Planned> {
     vec![
         planned("text", Change::New, &[]),
