@@ -252,8 +252,8 @@ impl TestCluster {
             .into_iter()
             .map(|id| self.advertised(id))
             .collect::<Result<Vec<_>>>()?;
-        let (advertised, security_flags) =
-            (self.advertised(node_id)?, self.security_flags(node_id)?);
+        let advertised = self.advertised(node_id)?;
+        let security_flags = self.security_flags(node_id)?;
         let node = self
             .nodes
             .get_mut(&node_id)
@@ -378,7 +378,9 @@ impl TestCluster {
             .get_mut(&node_id)
             .with_context(|| format!("there is no node {node_id}"))?;
         ensure!(node.process.is_none(), "node {node_id} runs");
-        (node.listen, node.http, node._reserved) = (listen, http, reserved);
+        node.listen = listen;
+        node.http = http;
+        node._reserved = reserved;
         Ok(())
     }
 

@@ -240,7 +240,9 @@ fn sockets_of(processes: BTreeMap<u64, u32>) -> BTreeMap<Ends, u64> {
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
     let sockets = table.lines().skip(1).filter_map(|line| {
         let mut fields = line.split_whitespace();
-        let (own, other, inode) = (fields.nth(1)?, fields.next()?, fields.nth(6)?);
+        let own = fields.nth(1)?;
+        let other = fields.next()?;
+        let inode = fields.nth(6)?;
         owners
             .get(inode)
             .map(|node_id| ((own.to_owned(), other.to_owned()), *node_id))

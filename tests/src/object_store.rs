@@ -62,11 +62,9 @@ impl ObjectStore {
             String::from_utf8_lossy(&created.body)
         );
 
-        let (listener, (is_up, state), mut relay) = (
-            TcpListener::bind("127.0.0.1:0").await?,
-            watch::channel(true),
-            JoinSet::new(),
-        );
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let (is_up, state) = watch::channel(true);
+        let mut relay = JoinSet::new();
         let endpoint = format!("http://{}", listener.local_addr()?);
         relay.spawn(async move {
             while let Ok((mut client, _)) = listener.accept().await {

@@ -53,7 +53,8 @@ impl SecureSetup {
 
     /// Runs `cirrus dev --secure`.
     pub async fn by_dev() -> Result<SecureSetup> {
-        let (mut setup, (base_port, reserved)) = (SecureSetup::empty()?, reserve_dev_ports()?);
+        let mut setup = SecureSetup::empty()?;
+        let (base_port, reserved) = reserve_dev_ports()?;
         let mut command = Command::new(cirrus_binary()?);
         command.args([
             "dev",
@@ -107,7 +108,8 @@ impl SecureSetup {
         )?;
         setup.add(first, certificates, None).await?;
         for node_id in [2, 3] {
-            let (name, invitation) = (format!("node-{node_id}"), setup.invite(node_id, &[]).await?);
+            let name = format!("node-{node_id}");
+            let invitation = setup.invite(node_id, &[]).await?;
             let node = setup.join(&name, node_id, &invitation)?;
             setup
                 .add(node, setup.path(&format!("{name}/tls")), Some(invitation))

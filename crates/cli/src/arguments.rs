@@ -108,7 +108,8 @@ impl Global {
     /// commands need none.
     pub(crate) fn target(&self) -> Result<&Target, ClientError> {
         let found = self.target.get_or_init(|| {
-            let (endpoints, cluster_id) = (self.endpoints.clone(), self.cluster.clone());
+            let endpoints = self.endpoints.clone();
+            let cluster_id = self.cluster.clone();
             Target {
                 endpoints,
                 cluster_id,
@@ -149,7 +150,8 @@ impl Global {
 
     /// Connects a client to the cluster that the flags name.
     pub(crate) async fn client(&self) -> Result<Client, ClientError> {
-        let (target, timeout) = (self.target()?, Duration::from_millis(self.timeout_ms));
+        let target = self.target()?;
+        let timeout = Duration::from_millis(self.timeout_ms);
         let defaults =
             ClientConfig::new(&target.endpoints).with_credentials(&self.credentials()?)?;
         Client::connect(ClientConfig {

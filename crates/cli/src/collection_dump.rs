@@ -183,8 +183,9 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
     /// Any change shifts the indexes, so the list must keep its version meanwhile.
     async fn large_list(&mut self) -> Result<Words> {
         for _ in 0..LIST_ATTEMPTS {
-            let (version, mut elements, mut count) =
-                (self.ask("WATCH", &[]).await?, Words::new(), PAGE_ELEMENTS);
+            let version = self.ask("WATCH", &[]).await?;
+            let mut elements = Words::new();
+            let mut count = PAGE_ELEMENTS;
             while let page @ [_, ..] = &strings(
                 &self
                     .page(&mut count, |count| {
@@ -232,7 +233,9 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
         if self.ask("EXISTS", &[]).await? == Reply::Integer(0) {
             return Ok(());
         }
-        let (mut groups, mut start, mut count) = (Vec::new(), "-".to_owned(), PAGE_ELEMENTS);
+        let mut groups = Vec::new();
+        let mut start = "-".to_owned();
+        let mut count = PAGE_ELEMENTS;
         for group in self.ask("XINFO GROUPS", &[]).await?.elements() {
             self.group(group, &mut groups).await?;
         }
@@ -306,7 +309,8 @@ impl<A: AsyncFnMut(Bytes) -> Result<Reply>> Dump<'_, A> {
     async fn group(&mut self, group: &Reply, commands: &mut Vec<Words>) -> Result<()> {
         let state = ["name", "last-delivered-id", "entries-read"]
             .map(|name| field(group, name).unwrap_or("-1".into()));
-        let (name, mut start) = (&state[..1], "-".to_owned());
+        let name = &state[..1];
+        let mut start = "-".to_owned();
         commands.push(words("XGROUP CREATE ? ? ENTRIESREAD ?", &state));
         for consumer in self.ask("XINFO CONSUMERS ?", name).await?.elements() {
             commands.push(words(

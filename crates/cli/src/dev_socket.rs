@@ -132,7 +132,8 @@ pub(crate) fn listen() -> Result<(UnixListener, SocketFile), String> {
         // It gets its name only once it listens. Before that, another command would take it for
         // dead.
         let new = directory.join(format!("{:08x}", rand::random::<u32>()));
-        let (listener, socket) = (UnixListener::bind(&new)?, new.with_extension("sock"));
+        let listener = UnixListener::bind(&new)?;
+        let socket = new.with_extension("sock");
         fs::rename(&new, &socket)?;
         io::Result::Ok((listener, SocketFile(socket)))
     };
@@ -154,7 +155,8 @@ fn directory() -> Option<PathBuf> {
 
 /// Whoever can put a socket into the directory can receive this user's commands and credentials.
 fn check_private(directory: &Path) -> io::Result<()> {
-    let (found, own) = (fs::metadata(directory)?, fs::metadata("/proc/self")?);
+    let found = fs::metadata(directory)?;
+    let own = fs::metadata("/proc/self")?;
     if found.uid() != own.uid() || found.mode() & 0o077 != 0 {
         return Err(io::Error::other("must belong to you, and have mode 0700"));
     }

@@ -41,7 +41,8 @@ fn polling(waiting: Arc<Mutex<Waiting>>) -> std::io::Result<Runtime> {
     let mut builder = Builder::new_current_thread();
     builder.enable_all();
     builder.on_thread_park({
-        let (waiting, once_more) = (waiting.clone(), once_more.clone());
+        let waiting = waiting.clone();
+        let once_more = once_more.clone();
         move || {
             if waiting.lock().polls(Instant::now()) {
                 std::thread::yield_now();

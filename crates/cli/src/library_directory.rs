@@ -136,7 +136,8 @@ impl LibrarySources for LibraryDirectory {
             }
         }
         found.ok_or_else(|| {
-            let (directory, file) = (self.path.display(), self.path.join(format!("{wanted}.lua")));
+            let directory = self.path.display();
+            let file = self.path.join(format!("{wanted}.lua"));
             let problem = format!(
                 "there is no {wanted}.lua in {directory} (from a cluster: cirrus proc show \
                  {wanted} > {})",

@@ -58,7 +58,8 @@ pub(crate) fn read(libraries: &Path) -> Result<Vec<SqlPutSchemaRequest>, Command
 /// Reads a folder of migrations. Those of an ORM are numbered from 1 in its own order, and need
 /// foreign keys.
 pub(crate) fn migrations_folder(folder: &Path) -> Result<SqlPutSchemaRequest, CommandError> {
-    let (generated, mut request) = (generated_files(folder)?, SqlPutSchemaRequest::default());
+    let generated = generated_files(folder)?;
+    let mut request = SqlPutSchemaRequest::default();
     for (number, (name, generated_at_ms, path)) in (1..).zip(generated.clone()) {
         request.migrations.push(SqlMigration {
             number,

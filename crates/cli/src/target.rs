@@ -99,7 +99,8 @@ mod tests {
     use super::*;
 
     fn dev(id: &str) -> DevCluster {
-        let (endpoints, credentials) = (vec![format!("{id}:1")], Some("admin".into()));
+        let endpoints = vec![format!("{id}:1")];
+        let credentials = Some("admin".into());
         DevCluster {
             cluster_id: id.to_owned(),
             endpoints,

@@ -178,14 +178,12 @@ pub async fn run(
             connections,
             tls.clone(),
             move |stream, state| {
-                let (port, peer) = (
-                    port.clone(),
-                    state
-                        .peer
-                        .get()
-                        .map(ToString::to_string)
-                        .unwrap_or_default(),
-                );
+                let port = port.clone();
+                let peer = state
+                    .peer
+                    .get()
+                    .map(ToString::to_string)
+                    .unwrap_or_default();
                 async move { port.serve(stream, peer, &*state).await }
             },
         ));

@@ -43,7 +43,8 @@ impl SimulatedNode {
         machine: Machine,
         adjust: impl FnOnce(&mut NodeConfig),
     ) -> Result<SimulatedNode, ServeError> {
-        let (address, http_address) = (config.listen.clone(), config.http_listen.clone());
+        let address = config.listen.clone();
+        let http_address = config.http_listen.clone();
         let mut node_config = node_config(
             config,
             machine,
@@ -96,12 +97,10 @@ async fn accept(
     clients: mpsc::UnboundedSender<io::Result<Connection>>,
 ) {
     while let Some(stream) = accepted.recv().await {
-        let (clients, node, memcached, redis) = (
-            clients.clone(),
-            Arc::clone(&node),
-            memcached.clone(),
-            redis.clone(),
-        );
+        let clients = clients.clone();
+        let node = Arc::clone(&node);
+        let memcached = memcached.clone();
+        let redis = redis.clone();
         tokio::spawn(async move {
             let mut connection = Connection {
                 first: None,

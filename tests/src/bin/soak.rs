@@ -86,7 +86,8 @@ async fn run(lasts: Duration) -> Result<()> {
     cluster.node(1)?.upload("counter", COUNTER_LIBRARY).await?;
     let started = Instant::now();
     let mut usages: Vec<Usage> = Vec::new();
-    let (mut operations, mut faults) = (0, BTreeMap::<&str, u32>::new());
+    let mut operations = 0;
+    let mut faults = BTreeMap::<&str, u32>::new();
     say("   time  operations  faults  memory MiB  open files  disk MiB");
     while started.elapsed() < lasts {
         operations += round(&mut cluster, &mut faults).await?;
@@ -180,7 +181,8 @@ fn check_growth(usages: &[Usage]) -> Result<()> {
         return Ok(());
     }
     let most = |part: &[Usage], of: fn(&Usage) -> u64| part.iter().map(of).max().unwrap_or(0);
-    let (before, after) = (&usages[third..2 * third], &usages[2 * third..]);
+    let before = &usages[third..2 * third];
+    let after = &usages[2 * third..];
     for (what, of) in [
         (
             "memory",
@@ -188,7 +190,8 @@ fn check_growth(usages: &[Usage]) -> Result<()> {
         ),
         ("disk", |usage| usage.disk_bytes),
     ] {
-        let (before, after) = (most(before, of), most(after, of));
+        let before = most(before, of);
+        let after = most(after, of);
         ensure!(
             after as f64 <= before as f64 * GROWTH_MAX,
             "the {what} grew from {before} to {after} bytes"

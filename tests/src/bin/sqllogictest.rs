@@ -212,8 +212,8 @@ fn run_all(
             match receiver.recv_timeout(PROGRESS.saturating_sub(told.elapsed())) {
                 Ok(one) => done.push(one),
                 Err(mpsc::RecvTimeoutError::Timeout) => {
-                    let (records, different) =
-                        (records.load(Ordering::Relaxed), total_different(&done));
+                    let records = records.load(Ordering::Relaxed);
+                    let different = total_different(&done);
                     let line = format!(
                         "{} of {total} files, {records} records, {different} different",
                         done.len()

@@ -45,10 +45,8 @@ impl TestCluster {
             .nodes
             .get_mut(&node_id)
             .with_context(|| format!("there is no node {node_id}"))?;
-        (node.binary, node.flags) = (
-            binary.to_owned(),
-            flags.iter().map(ToString::to_string).collect(),
-        );
+        node.binary = binary.to_owned();
+        node.flags = flags.iter().map(ToString::to_string).collect();
         Ok(())
     }
 

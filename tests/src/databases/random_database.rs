@@ -175,7 +175,8 @@ impl RandomDatabase {
             .choose_multiple(&mut self.random, 2)
             .map(|name| quoted(name))
             .collect();
-        let (a, b) = (&names[0], &names[1]);
+        let a = &names[0];
+        let b = &names[1];
         let key = self.pick(&[
             "",
             "",
@@ -194,11 +195,9 @@ impl RandomDatabase {
         } else {
             &["", "TEXT", "REAL", "NUMERIC", "BLOB", "TEXT COLLATE NOCASE"]
         };
-        let (key, first, second) = (
-            if key.is_empty() { "INT" } else { key },
-            self.pick(types),
-            self.pick(types),
-        );
+        let key = if key.is_empty() { "INT" } else { key };
+        let first = self.pick(types);
+        let second = self.pick(types);
         let stored = self.pick(&["STORED", "VIRTUAL"]);
         let default = self.pick(&["0", "'AUTOINCREMENT;'", "'two\r\nlines'"]);
         self.statements.push(format!(
@@ -214,7 +213,8 @@ impl RandomDatabase {
         self.statements
             .push("PRAGMA ignore_check_constraints = ON".to_owned());
         for id in ids {
-            let (x, y) = (self.value(), self.value());
+            let x = self.value();
+            let y = self.value();
             self.statements.push(
                 match has_rowid && (!key.contains("KEY") || key.ends_with("DESC")) {
                     true => format!(
@@ -280,7 +280,8 @@ impl RandomDatabase {
     }
 
     fn full_text(&mut self, number: usize) {
-        let (index, content) = (format!("f{number}"), format!("content{number}"));
+        let index = format!("f{number}");
+        let content = format!("content{number}");
         let module = self.pick(&["fts3", "fts4", "fts5", "fts5"]);
         let kind = if module == "fts3" {
             "own"
@@ -341,7 +342,8 @@ impl RandomDatabase {
             "CREATE VIRTUAL TABLE r{number} USING {module}(id, low, high, +note)"
         ));
         for id in self.rowids() {
-            let (low, note) = (self.random.random_range(0.0..100.0), self.value());
+            let low = self.random.random_range(0.0..100.0);
+            let note = self.value();
             self.statements.push(format!(
                 "INSERT INTO r{number} VALUES ({id}, {low}, {low} + 10, {note})"
             ));

@@ -252,7 +252,8 @@ fn search(operations: &Operations<'_>, in_row_max: usize) -> KeyVerdict {
     };
     let mut seen = Seen::default();
     let mut path = vec![operations.branch(start, None)];
-    let (mut furthest, mut furthest_count) = ((path[0].done.clone(), path[0].state), 0);
+    let mut furthest = (path[0].done.clone(), path[0].state);
+    let mut furthest_count = 0;
     let mut steps = 0;
     while let Some(branch) = path.last_mut() {
         let count = branch.done.low + branch.done.answered.len();
@@ -260,7 +261,8 @@ fn search(operations: &Operations<'_>, in_row_max: usize) -> KeyVerdict {
             return KeyVerdict::Linearizable;
         }
         if count > furthest_count {
-            (furthest, furthest_count) = ((branch.done.clone(), branch.state), count);
+            furthest = (branch.done.clone(), branch.state);
+            furthest_count = count;
         }
         let Some((done, state)) = branch.untried.pop() else {
             path.pop();

@@ -63,7 +63,8 @@ pub async fn check(client: &Client) -> Result<(u64, u64)> {
         .map_ok(|pair| (text(&pair.key), text(&pair.value)))
         .try_collect()
         .await?;
-    let (mut timers, mut messages) = (0, 0);
+    let mut timers = 0;
+    let mut messages = 0;
     for (key, value) in &found {
         let (user, name) = key[1..].split_once("}.").unwrap_or_default();
         let counterpart = match name.split_once('.').unwrap_or((name, "")) {

@@ -76,7 +76,8 @@ impl SteadyLoad {
             .running
             .finish(&self.keys, &cluster.node(cluster.awake()[0])?)
             .await?;
-        let (history, status) = (recorder.history(), cluster.status().await?);
+        let history = recorder.history();
+        let status = cluster.status().await?;
         let mut writes: BTreeMap<u32, Vec<Duration>> = BTreeMap::new();
         for (key, events) in &history {
             writes.entry(shard_of(&status, key)?).or_default().extend(
@@ -96,7 +97,9 @@ impl SteadyLoad {
             .take(8)
             .map(|(gap, at)| format!("{gap:.0?} at {at:.1?}"))
             .collect();
-        let (operations, p99, quiet) = (recorder.counts().0, p99(&history), self.quiet_p99);
+        let operations = recorder.counts().0;
+        let p99 = p99(&history);
+        let quiet = self.quiet_p99;
         eprintln!(
             "{operations} operations; p99 {p99:?}, at first {quiet:?}; longest times without a \
              write to a shard: {gaps:?}"

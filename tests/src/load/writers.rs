@@ -29,12 +29,12 @@ impl Writers {
         W: Fn(usize, usize) -> F + Clone + Send + 'static,
         F: Future<Output = Result<()>> + Send,
     {
-        let (ends, acknowledged) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicUsize::new(0)),
-        );
+        let ends = Arc::new(AtomicBool::new(false));
+        let acknowledged = Arc::new(AtomicUsize::new(0));
         let run = |client: usize| {
-            let (write, ends, acknowledged) = (write.clone(), ends.clone(), acknowledged.clone());
+            let write = write.clone();
+            let ends = ends.clone();
+            let acknowledged = acknowledged.clone();
             tokio::spawn(async move {
                 let mut made = 0;
                 while !ends.load(Ordering::Relaxed) {

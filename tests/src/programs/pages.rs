@@ -111,7 +111,8 @@ pub fn comparable(text: &str) -> Vec<Vec<String>> {
     let lines = text.trim_end().lines().map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let hides = |index: usize| {
-            let (word, next) = (words[index], words.get(index + 1).copied().unwrap_or(""));
+            let word = words[index];
+            let next = words.get(index + 1).copied().unwrap_or("");
             let timed = is_number(word) && matches!(next, "ms" | "us" | "s" | "bytes");
             let step =
                 index < 2 && is_number(word) && words.get(2).is_some_and(|word| is_operation(word));

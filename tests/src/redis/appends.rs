@@ -74,7 +74,8 @@ impl Appends {
             .zip(&steps)
             .map(|(length, (_, appends))| length - usize::from(*appends))
             .collect();
-        let (mut all, was_refused) = (self.0.lock(), matches!(reply, Reply::Error(_)));
+        let mut all = self.0.lock();
+        let was_refused = matches!(reply, Reply::Error(_));
         all[number] = Transaction {
             steps,
             seen: (!was_refused).then_some(seen),
@@ -111,10 +112,8 @@ impl Appends {
     /// Checks the history against the final lists.
     pub fn check(&self, lists: &[Vec<usize>]) -> Result<()> {
         // Each with its lists, their lengths before it, and whether it appends.
-        let (all, mut open) = (
-            self.0.lock(),
-            Vec::<(usize, Vec<(usize, usize, bool)>)>::new(),
-        );
+        let all = self.0.lock();
+        let mut open = Vec::<(usize, Vec<(usize, usize, bool)>)>::new();
         for (number, transaction) in all.iter().enumerate() {
             let position = |list: usize| lists[list].iter().position(|element| *element == number);
             if transaction.seen.is_none() && (0..LISTS).all(|list| position(list).is_none()) {
@@ -142,7 +141,8 @@ impl Appends {
             }
             open.push((number, steps));
         }
-        let (mut lengths, mut observers) = ([0; LISTS], BTreeMap::<_, usize>::new());
+        let mut lengths = [0; LISTS];
+        let mut observers = BTreeMap::<_, usize>::new();
         open.iter()
             .flat_map(|(_, steps)| steps)
             .for_each(|(list, length, _)| *observers.entry((*list, *length)).or_default() += 1);

@@ -69,10 +69,8 @@ fn secure() -> ClusterOptions {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_users_token_changes_others_only_as_a_granted_procedure_says() -> TestResult {
     let (cluster, admin, [ada, bob, eve]) = &start(secure(), LIBRARY).await?;
-    let (cirrus, neighbour) = (
-        cluster.command_line(),
-        &keys_of_shard(&cluster.status().await?, 1, "next", 1)[0],
-    );
+    let cirrus = cluster.command_line();
+    let neighbour = &keys_of_shard(&cluster.status().await?, 1, "next", 1)[0];
     let app = cluster.account("app", &["allow read,write,call"]).await?;
     let hers = cluster
         .command_line_with(&[("CIRRUS_TOKEN", &app)])?
@@ -85,10 +83,8 @@ async fn one_users_token_changes_others_only_as_a_granted_procedure_says() -> Te
         refused.contains("without braces"),
         "this user would share bob's lock: {refused}"
     );
-    let (app, hers) = (
-        &cluster.client_with_token(&app).await?,
-        &cluster.client_with_token(&hers).await?,
-    );
+    let app = &cluster.client_with_token(&app).await?;
+    let hers = &cluster.client_with_token(&hers).await?;
     admin
         .batch(
             Batch::new()
@@ -283,7 +279,8 @@ async fn the_status_names_hot_users_only_to_those_who_look_after_the_cluster() -
     };
     let look = async {
         let seen = eventually("the status shows a lock and a hot user", async || {
-            let (full, narrow) = (status(admin).await?, status(&app).await?);
+            let full = status(admin).await?;
+            let narrow = status(&app).await?;
             assert!(!format!("{narrow:?}").contains(bob), "{narrow:?}");
             ensure!(narrow.shards[2].locks > 0, "no lock");
             ensure!(

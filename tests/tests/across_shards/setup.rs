@@ -16,7 +16,8 @@ pub(super) async fn start(
     library: &str,
 ) -> Result<(TestCluster, Client, [String; 3])> {
     let cluster = TestCluster::start(options).await?;
-    let (client, status) = (cluster.client(true).await?, cluster.status().await?);
+    let client = cluster.client(true).await?;
+    let status = cluster.status().await?;
     client
         .admin()
         .upload_library("app", library.to_owned())

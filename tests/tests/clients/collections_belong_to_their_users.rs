@@ -61,8 +61,10 @@ async fn a_restore_a_split_and_an_erasure_cover_all_pages() -> TestResult {
     })
     .await?;
     cluster.begin_archive().await?;
-    let (cirrus, mut redis) = (cluster.command_line(), cluster.redis(1).await?);
-    let (before, at) = (fill(&mut redis).await?, moment().await?.to_string());
+    let cirrus = cluster.command_line();
+    let mut redis = cluster.redis(1).await?;
+    let before = fill(&mut redis).await?;
+    let at = moment().await?.to_string();
     // The first change leaves the root as it was.
     redis
         .call("HSET h secret-700 new\nRENAME l other\nDEL s\nSET z 1\nXACK x g 0-1")
@@ -90,15 +92,11 @@ async fn a_restore_a_split_and_an_erasure_cover_all_pages() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_import_from_redis_and_an_export_keep_everything() -> TestResult {
-    let ((server, mut real), (cluster, _)) = (
-        RealRedis::start().await?,
-        TestCluster::with_shape(1, 2).await?,
-    );
-    let (cirrus, mut redis, expected) = (
-        cluster.command_line(),
-        cluster.redis(1).await?,
-        fill(&mut real).await?,
-    );
+    let (server, mut real) = RealRedis::start().await?;
+    let (cluster, _) = TestCluster::with_shape(1, 2).await?;
+    let cirrus = cluster.command_line();
+    let mut redis = cluster.redis(1).await?;
+    let expected = fill(&mut real).await?;
     real.call(&format!(
         "SELECT 7\n{}CONFIG SET requirepass p@ss",
         format!("RPUSH large {}\n", "x".repeat(500_000)).repeat(10)
@@ -131,7 +129,8 @@ async fn an_import_from_redis_and_an_export_keep_everything() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_procedure_changes_collections_in_all_shards_together_with_its_keys() -> TestResult {
     let (cluster, client) = TestCluster::with_shape(1, 4).await?;
-    let (cirrus, mut redis) = (cluster.command_line(), cluster.redis(1).await?);
+    let cirrus = cluster.command_line();
+    let mut redis = cluster.redis(1).await?;
     fill(&mut redis).await?;
     let source = "function take(key, outcome) kv.put(key, redis.call('LMOVE', '{db0}l', '{' .. \
                   key .. '}taken', 'LEFT', 'LEFT')) assert(outcome == 'commit') return \
@@ -161,7 +160,8 @@ async fn a_procedure_changes_collections_in_all_shards_together_with_its_keys() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_count_towards_a_quota_until_they_are_swept() -> TestResult {
     let cluster = TestCluster::secure(1, 1, "").await?;
-    let (cirrus, mut redis) = (cluster.command_line(), cluster.redis(1).await?);
+    let cirrus = cluster.command_line();
+    let mut redis = cluster.redis(1).await?;
     cirrus
         .succeeds(&["quota", "set", "db0", "--bytes", "1MB"])
         .await?;

@@ -77,7 +77,8 @@ const CONDITIONS: &[(Headers, [u16; 3], [u16; 3])] = &[
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditions_hold_for_every_method_and_every_retry() -> TestResult {
     let cluster = TestCluster::of_any_size().await?;
-    let (node, path) = (cluster.http_address(1)?, "/v1/keys/k");
+    let node = cluster.http_address(1)?;
+    let path = "/v1/keys/k";
     for (number, (headers, present, absent)) in CONDITIONS.iter().enumerate() {
         for (has_value, codes) in [(true, present), (false, absent)] {
             for (method, code) in ["GET", "PUT", "DELETE"].into_iter().zip(*codes) {
@@ -137,7 +138,8 @@ async fn conditions_hold_for_every_method_and_every_retry() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_range_is_a_part_of_one_version() -> TestResult {
     let cluster = TestCluster::of_any_size().await?;
-    let (node, path) = (cluster.http_address(1)?, "/v1/keys/k");
+    let node = cluster.http_address(1)?;
+    let path = "/v1/keys/k";
     let etag = exchange(node, "PUT", path, &[], b"hello").await?.headers["etag"].clone();
     let weak = format!("W/{etag}");
     for (range, version, code, part, body) in [
@@ -200,7 +202,8 @@ async fn proxies_neither_buffer_events_nor_find_them_idle() -> TestResult {
     stream
         .write_all(b"GET /v1/watch?prefix=quiet HTTP/1.0\r\nhost: localhost\r\n\r\n")
         .await?;
-    let (mut stream, mut text) = (BufReader::new(stream), String::new());
+    let mut stream = BufReader::new(stream);
+    let mut text = String::new();
     // Nothing changes, so the second event is a sign of life.
     while text.matches("\nid: ").count() < 2 {
         let read = tokio::time::timeout(cirrus_tests::wait::PATIENCE, stream.read_line(&mut text))

@@ -97,7 +97,8 @@ async fn runs_every_acknowledged_job(interpreter: &Path, program: &str, jobs: us
             .args(arguments);
         command
     };
-    let (enqueue, work) = (command(&["enqueue", &jobs.to_string()]), command(&["work"]));
+    let enqueue = command(&["enqueue", &jobs.to_string()]);
+    let work = command(&["work"]);
     let acknowledged = run_through_kills(&mut cluster, leader, enqueue, jobs, &[jobs * 2 / 5])
         .await
         .context("enqueueing")?;
@@ -126,7 +127,8 @@ async fn run_through_kills(
         .spawn()?;
     let mut permits = program.stdin.take().context("its input")?;
     let mut lines = BufReader::new(program.stdout.take().context("its output")?).lines();
-    let (mut ids, mut permitted) = (BTreeSet::new(), 0);
+    let mut ids = BTreeSet::new();
+    let mut permitted = 0;
     // A program may go this far beyond the point of a kill. So it is busy during each kill, but
     // cannot finish before the next.
     let leeway = jobs / 5;

@@ -13,7 +13,8 @@ use tokio::net::TcpStream;
 
 /// Sends lines, and returns all that the node answers. `|` stands for a line end.
 async fn exchange(address: std::net::SocketAddr, lines: &str) -> Result<String> {
-    let (mut stream, mut replies) = (TcpStream::connect(address).await?, String::new());
+    let mut stream = TcpStream::connect(address).await?;
+    let mut replies = String::new();
     stream
         .write_all(lines.replace('|', "\r\n").as_bytes())
         .await?;
@@ -92,7 +93,8 @@ async fn replies_are_those_of_memcached() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_value_is_never_run_and_a_flush_stays_within_its_user() -> TestResult {
     let cluster = start("[memcached]\nuser = 'cache'\nallow_flush = true\n").await?;
-    let (address, client) = (cluster.memcached_address(1)?, cluster.client(true).await?);
+    let address = cluster.memcached_address(1)?;
+    let client = cluster.client(true).await?;
     client.put("a", "other").await?;
     client.put("{cache}a", "item").await?;
     for lines in [

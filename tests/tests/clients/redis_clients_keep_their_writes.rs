@@ -19,11 +19,9 @@ async fn appends_in_multi_are_strictly_serializable_under_faults() -> TestResult
     let appends = Arc::<Appends>::default();
     let history = appends.clone();
     let writers = Writers::start(9, move |client, number| {
-        let (history, addresses, choice) = (
-            history.clone(),
-            addresses.clone(),
-            tier::seeded((client, number)).random(),
-        );
+        let history = history.clone();
+        let addresses = addresses.clone();
+        let choice = tier::seeded((client, number)).random();
         async move {
             // Each attempt is a transaction of its own.
             for address in addresses.iter().cycle().skip(client) {
@@ -54,12 +52,11 @@ async fn a_killed_leader_is_invisible_to_workers_subscribers_scripts_and_watcher
     let mut cluster = TestCluster::start(ClusterOptions::failover(1)).await?;
     cluster.wait_spread().await?;
     let leader = cluster.leader_of_shard(1).await?;
-    let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let (mut worker, mut subscriber, mut producer) = (
-        cluster.redis(one).await?,
-        cluster.redis(one).await?,
-        cluster.redis(other).await?,
-    );
+    let one = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
+    let mut worker = cluster.redis(one).await?;
+    let mut subscriber = cluster.redis(one).await?;
+    let mut producer = cluster.redis(other).await?;
     worker.send("BLPOP jobs 0").await?;
     subscriber.await_blocked(1).await?;
     subscriber
@@ -84,7 +81,8 @@ async fn a_killed_leader_is_invisible_to_workers_subscribers_scripts_and_watcher
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_reaches_only_what_its_roles_and_its_user_allow() -> TestResult {
     let cluster = TestCluster::secure(1, 2, "").await?;
-    let (cirrus, mut redis) = (cluster.command_line(), cluster.redis(1).await?);
+    let cirrus = cluster.command_line();
+    let mut redis = cluster.redis(1).await?;
     let rules = [
         "allow read,write prefix={db0}cache:",
         "allow read prefix={db0}shared",
@@ -92,12 +90,10 @@ async fn a_token_reaches_only_what_its_roles_and_its_user_allow() -> TestResult 
     ];
     let narrow = cluster.account("cache", &rules).await?;
     let ada = cirrus.token(&["--only-user", "ada"]).await?;
-    let (mut stranger, token) = (
-        cluster.redis(1).await?,
-        cluster
-            .account("general", &["allow read,write,call"])
-            .await?,
-    );
+    let mut stranger = cluster.redis(1).await?;
+    let token = cluster
+        .account("general", &["allow read,write,call"])
+        .await?;
     stranger
         .expect(&format!("AUTH {token}\nEVAL return 1 cache:l"), "-NOPERM…")
         .await?;
@@ -170,7 +166,8 @@ async fn a_redis_cluster_has_the_keys_of_grpc_and_redirects_to_their_leaders() -
     .await?;
     cluster.wait_spread().await?;
     let leader = cluster.leader_of("foo").await?;
-    let (other, mut redis) = (leader % 3 + 1, cluster.redis(leader).await?);
+    let other = leader % 3 + 1;
+    let mut redis = cluster.redis(leader).await?;
     cluster.client(true).await?.put("foo", "bar").await?;
     redis.expect("GET foo", "bar").await?;
     redis.expect("MGET foo bar", "-CROSSSLOT…").await?;

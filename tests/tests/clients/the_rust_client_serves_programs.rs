@@ -146,7 +146,8 @@ async fn ranges_conditions_and_values_mean_what_they_do_in_rust() -> TestResult 
         TransactionOutcome::Failed(vec![OperationResult::Get(None)])
     );
 
-    let (before, day) = (SystemTime::now(), Duration::from_secs(86_400));
+    let before = SystemTime::now();
+    let day = Duration::from_secs(86_400);
     client
         .put_with("brief", "v", PutOptions::new().ttl(2 * day).flags(7))
         .await?;

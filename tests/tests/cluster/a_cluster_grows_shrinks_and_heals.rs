@@ -79,10 +79,8 @@ async fn from_one_node_to_five_and_back_to_three_with_kills_in_between() -> Test
     // A drained node has deleted its data, and still serves every request.
     let shards = cluster.data_directory(1)?.join("shards");
     eventually_with_backoff("only the catalog is left", async || {
-        let (left, log) = (
-            std::fs::read_dir(&shards)?.collect::<Vec<_>>(),
-            cluster.log_of(1)?,
-        );
+        let left = std::fs::read_dir(&shards)?.collect::<Vec<_>>();
+        let log = cluster.log_of(1)?;
         let removals: Vec<&str> = log
             .lines()
             .filter(|line| line.contains("a replica"))
@@ -285,7 +283,8 @@ async fn the_printed_command_line_starts_a_node_that_gets_its_zones_share() -> T
         nodes: 1,
         ..ClusterOptions::default()
     })?;
-    let (cirrus, address) = (cluster.command_line(), spare.endpoint(1)?);
+    let cirrus = cluster.command_line();
+    let address = spare.endpoint(1)?;
     let added = cirrus
         .json(&["cluster", "add", &address, "--zone", "b", "--no-wait"])
         .await?;

@@ -66,7 +66,8 @@ impl Site {
     /// Starts a node, and waits until it listens. With TLS, only its certificate has its id.
     async fn start(&self, id: usize) -> Result<LooseNode> {
         let [grpc, http] = self.ports[id - 1].0;
-        let (data, join) = (self.path(&format!("data/{id}")), self.addresses(&[1, 2, 3]));
+        let data = self.path(&format!("data/{id}"));
+        let join = self.addresses(&[1, 2, 3]);
         let own = match self.is_secure {
             true => format!("--tls-dir {}", self.path(&format!("certs/node-{id}"))),
             false => format!("--node-id {id}"),
@@ -160,7 +161,8 @@ async fn nodes_that_all_lost_their_disks_create_no_second_cluster() -> TestResul
 #[tokio::test]
 async fn one_set_of_certificates_never_serves_two_clusters() -> TestResult {
     let site = Site::new(true).await?;
-    let (nodes, cirrus) = (site.start_all().await?, site.cirrus(&[3]));
+    let nodes = site.start_all().await?;
+    let cirrus = site.cirrus(&[3]);
     let stranger = CommandLine::at(site.addresses(&[3]));
     assert!(
         stranger

@@ -105,10 +105,8 @@ async fn requests_cross_shards_only_once_the_upgrade_is_final() -> TestResult {
         transfer_across_shards(&cluster).await?,
         [Some(Reason::CrossShard); 2]
     );
-    let (client, set_timer) = (
-        cluster.client(true).await?,
-        call_request("later.set", "foo", &[]),
-    );
+    let client = cluster.client(true).await?;
+    let set_timer = call_request("later.set", "foo", &[]);
     client
         .admin()
         .upload_library(
@@ -148,7 +146,8 @@ async fn wait_for_level(cluster: &TestCluster, level: u32) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: builds the previous release"]
 async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
-    let ((mut cluster, old), new) = (old_cluster("").await?, cirrus_binary()?);
+    let (mut cluster, old) = old_cluster("").await?;
+    let new = cirrus_binary()?;
     let cirrus = cluster.command_line();
     let load = SteadyLoad::start(&cluster).await?;
     let ends = Arc::new(AtomicBool::new(false));
@@ -197,11 +196,11 @@ async fn up_and_down_and_up_again_without_a_failed_request() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: builds the previous release"]
 async fn either_version_refills_the_other_until_the_upgrade_is_final() -> TestResult {
-    let ((mut cluster, old), new) = (
-        old_cluster("[replication]\nsnapshot_log_entries = 10\nkeep_log_entries = 1").await?,
-        cirrus_binary()?,
-    );
-    let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
+    let (mut cluster, old) =
+        old_cluster("[replication]\nsnapshot_log_entries = 10\nkeep_log_entries = 1").await?;
+    let new = cirrus_binary()?;
+    let cirrus = cluster.command_line();
+    let client = cluster.client(true).await?;
     for number in 0..200 {
         client.put(format!("key-{number}"), "value").await?;
     }
@@ -318,10 +317,8 @@ async fn a_cluster_that_gets_tls_too_early_can_still_be_finalized() -> TestResul
         &["--preserve-downgrade"],
     )?;
     cluster.start_all().await?;
-    let (mut cirrus, certificates) = (
-        cluster.command_line(),
-        cluster.certificates("")?.display().to_string(),
-    );
+    let mut cirrus = cluster.command_line();
+    let certificates = cluster.certificates("")?.display().to_string();
     cirrus.succeeds(&["put", "key", "value"]).await?;
     cirrus
         .succeeds(&[

@@ -125,10 +125,8 @@ async fn check_whole(cluster: &mut TestCluster, value: &str) -> Result<()> {
 /// Breaks the leader's disk, writes, and waits until `probe` and the status report it. Kills the
 /// node, and returns it.
 async fn break_disk(cluster: &mut TestCluster, fault: Fault, probe: &str) -> Result<u64> {
-    let (client, node_id) = (
-        cluster.client(true).await?,
-        cluster.leader_of_shard(1).await?,
-    );
+    let client = cluster.client(true).await?;
+    let node_id = cluster.leader_of_shard(1).await?;
     cluster.set_fault(node_id, fault, true)?;
     client.put("key", "written meanwhile").await?;
     eventually_with_backoff(
@@ -200,10 +198,8 @@ async fn freeing_space_needs_no_restart() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_clock_is_set() -> TestResult {
     let mut cluster = start().await?;
-    let (client, leader) = (
-        cluster.client(true).await?,
-        cluster.leader_of_shard(1).await?,
-    );
+    let client = cluster.client(true).await?;
+    let leader = cluster.leader_of_shard(1).await?;
     let put = |key: &'static str, ttl_ms| {
         client.raw().send(PutRequest {
             key: key.into(),

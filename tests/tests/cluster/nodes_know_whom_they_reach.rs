@@ -23,7 +23,8 @@ fn two_shards() -> ClusterOptions {
 async fn a_copied_id_or_address_is_refused_and_named() -> TestResult {
     let cluster = TestCluster::start(two_shards()).await?;
     let directory = cluster.directory()?.to_owned();
-    let (join, taken) = (cluster.endpoint(1)?, cluster.endpoint(2)?);
+    let join = cluster.endpoint(1)?;
+    let taken = cluster.endpoint(2)?;
     let start = |name: &str, node_id: &str, more: &[&str]| {
         let data = directory.join(name).display().to_string();
         let arguments = [
@@ -72,10 +73,8 @@ async fn a_copy_of_a_running_node_takes_nothing_from_it() -> TestResult {
         let cluster = TestCluster::start(two_shards()).await?;
         cluster.node(2)?.put("key", "before").await?;
         let directory = cluster.directory()?.to_owned();
-        let (original, copied) = (
-            cluster.data_directory(2)?,
-            directory.join("copy").display().to_string(),
-        );
+        let original = cluster.data_directory(2)?;
+        let copied = directory.join("copy").display().to_string();
         assert!(
             Command::new("cp")
                 .arg("-r")
@@ -91,7 +90,8 @@ async fn a_copy_of_a_running_node_takes_nothing_from_it() -> TestResult {
         // Waits until node 2 has reported the end of its log to the others, which happens once a
         // second.
         tokio::time::sleep(Duration::from_millis(2500)).await;
-        let (join, address) = (cluster.endpoint(1)?, cluster.endpoint(2)?);
+        let join = cluster.endpoint(1)?;
+        let address = cluster.endpoint(2)?;
         let listen = ["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"];
         let arguments = [
             &["--node-id", "2", "--data-dir", &copied, "--join", &join],
@@ -191,10 +191,8 @@ async fn another_cluster_at_a_dead_nodes_address_gets_none_of_its_requests() -> 
     client.put("key0", "value").await?;
     cluster.kill9(2).await?;
     let directory = cluster.directory()?.to_owned();
-    let (address, data) = (
-        cluster.endpoint(2)?,
-        directory.join("other").display().to_string(),
-    );
+    let address = cluster.endpoint(2)?;
+    let data = directory.join("other").display().to_string();
     let arguments = [
         "--listen",
         &address,

@@ -180,7 +180,8 @@ async fn prometheus_accepts_the_metrics_the_dashboard_and_the_alerts() -> TestRe
         nodes: 1,
         ..ClusterOptions::default()
     })?;
-    let (address, directory) = (spare.http_address(1)?, spare.directory()?);
+    let address = spare.http_address(1)?;
+    let directory = spare.directory()?;
     let config = serde_json::json!({
         "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
         "rule_files": [shipped.join("alerts.yml")],

@@ -105,10 +105,8 @@ async fn from_8_shards_to_64_with_a_kill_at_each_step() -> TestResult {
     })
     .await?;
     let client = cluster.client(true).await?;
-    let (keys, load) = (
-        fill(&client, 500, 16).await?,
-        SteadyLoad::start(&cluster).await?,
-    );
+    let keys = fill(&client, 500, 16).await?;
+    let load = SteadyLoad::start(&cluster).await?;
     for (step, shard_count) in STEPS.into_iter().zip(9..) {
         cluster.kill_at(step)?;
         ask_for(&client, shard_count).await?;
@@ -139,7 +137,8 @@ async fn from_8_shards_to_64_with_a_kill_at_each_step() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scans_lists_databases_and_request_ids_go_on_across_splits() -> TestResult {
     let (mut cluster, client) = start(1, 1, "[limits]\nscan_page_pairs = 8").await?;
-    let (keys, node) = (fill(&client, 200, 64 << 10).await?, cluster.node(1)?);
+    let keys = fill(&client, 200, 64 << 10).await?;
+    let node = cluster.node(1)?;
     let users: BTreeSet<String> = (0..40).map(|nth| format!("user{nth}")).collect();
     let request_id = |user: &String| {
         Some(RequestId {
@@ -168,14 +167,12 @@ async fn scans_lists_databases_and_request_ids_go_on_across_splits() -> TestResu
         })
         .await?
         .into_inner();
-    let (mut list, mut listed, mut scanned) = (
-        SqlListRequest {
-            page_size: 7,
-            ..Default::default()
-        },
-        Vec::new(),
-        Vec::new(),
-    );
+    let mut list = SqlListRequest {
+        page_size: 7,
+        ..Default::default()
+    };
+    let mut listed = Vec::new();
+    let mut scanned = Vec::new();
     let mut shard_counts = [3, 6].into_iter();
     while listed.is_empty() || !list.page_token.is_empty() {
         let page = client.admin().list_databases(list.clone()).await?;
@@ -531,7 +528,8 @@ async fn no_split_breaks_a_schedule_before_the_upgrade_is_complete() -> TestResu
     })?;
     cluster.set_program(1, &cirrus_binary()?, &["--preserve-downgrade"])?;
     cluster.start_all().await?;
-    let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
+    let cirrus = cluster.command_line();
+    let client = cluster.client(true).await?;
     let key_in = |quarter| {
         (0..1000)
             .map(|nth| format!("k{nth}"))
@@ -542,7 +540,8 @@ async fn no_split_breaks_a_schedule_before_the_upgrade_is_complete() -> TestResu
         .admin()
         .upload_library("work", "function run() return 1 end")
         .await?;
-    let (key, more_keys) = (key_in(1)?.into(), vec![key_in(2)?.into()]);
+    let key = key_in(1)?.into();
+    let more_keys = vec![key_in(2)?.into()];
     let schedule = ScheduleProcedureRequest {
         key,
         more_keys,

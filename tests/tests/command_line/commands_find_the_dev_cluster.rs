@@ -41,15 +41,14 @@ async fn run(home: &Path, line: &str) -> Result<Run> {
 /// Starts a cluster of one node. Returns its process, what it has printed, and the reservation of
 /// its ports.
 async fn dev(home: &Path, flags: &str) -> Result<(Child, Value, Vec<UdpSocket>)> {
-    let ((port, reserved), limit) = (reserve_dev_ports()?, PATIENCE.as_millis());
+    let (port, reserved) = reserve_dev_ports()?;
+    let limit = PATIENCE.as_millis();
     let line = format!(
         "dev --nodes 1 --shards 1 --base-port {port} --ready-timeout-ms {limit} -o json {flags}"
     );
     let mut process = cirrus(home, &line)?.stdout(Stdio::piped()).spawn()?;
-    let (mut output, mut text) = (
-        BufReader::new(process.stdout.take().context("a pipe")?),
-        String::new(),
-    );
+    let mut output = BufReader::new(process.stdout.take().context("a pipe")?);
+    let mut text = String::new();
     loop {
         ensure!(
             output.read_line(&mut text).await? > 0,

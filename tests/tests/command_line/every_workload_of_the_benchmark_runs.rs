@@ -50,10 +50,8 @@ async fn without_an_error() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn and_transfers_are_compared_with_calls_within_one_shard() -> TestResult {
-    let (cluster, small) = (
-        TestCluster::with_shape(1, 4).await?.0,
-        ["--clients", "4", "--keys", "2"],
-    );
+    let cluster = TestCluster::with_shape(1, 4).await?.0;
+    let small = ["--clients", "4", "--keys", "2"];
     let arguments = [
         "bench",
         "kv",

@@ -48,7 +48,8 @@ async fn a_session_on_the_command_line() -> TestResult {
         "{found}"
     );
     let scanned = cirrus.succeeds(&["scan"]).await?;
-    let (greeting, hits) = (scanned.find("greeting"), scanned.find("hits"));
+    let greeting = scanned.find("greeting");
+    let hits = scanned.find("hits");
     assert!(greeting.is_some() && greeting < hits, "{scanned}");
     assert!(
         cirrus
@@ -614,11 +615,9 @@ async fn lint_types_and_shipped_libraries(
             .map(str::to_owned)
             .context("a path in UTF-8")
     };
-    let (careless, clean, refused) = (
-        path("careless.lua")?,
-        path("clean.lua")?,
-        path("refused.lua")?,
-    );
+    let careless = path("careless.lua")?;
+    let clean = path("clean.lua")?;
+    let refused = path("refused.lua")?;
     std::fs::write(
         &careless,
         "function f(key)\n    kv.get(key)\n    return kv.gett(key)\nend\n",

@@ -374,12 +374,10 @@ async fn files(cirrus: &CommandLine, folder: &Path) -> TestResult {
             .map(str::to_owned)
             .context("a path in UTF-8")
     };
-    let (exported, again, plain, garbage) = (
-        path("exported.sqlite")?,
-        path("again.sqlite")?,
-        path("plain.sqlite")?,
-        path("garbage")?,
-    );
+    let exported = path("exported.sqlite")?;
+    let again = path("again.sqlite")?;
+    let plain = path("plain.sqlite")?;
+    let garbage = path("garbage")?;
 
     // Exports a database to a file, and opens the file with plain SQLite.
     let told = cirrus

@@ -71,10 +71,8 @@ pub(crate) async fn fill(cluster: &TestCluster, client: &Client) -> Result<()> {
                 vec![insert],
             ))
             .await?;
-        let (key, value) = (
-            vec![0xff, number as u8].into(),
-            vec![number as u8; 3000].into(),
-        );
+        let key = vec![0xff, number as u8].into();
+        let value = vec![number as u8; 3000].into();
         client
             .raw()
             .send(PutRequest {
@@ -181,11 +179,12 @@ async fn from_3_nodes_into_5_with_more_shards() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_backup_ships_only_the_changes_and_pruning_keeps_what_it_needs() -> TestResult {
     let (cluster, client) = TestCluster::with_shape(1, 2).await?;
-    let (cirrus, noise) = (cluster.command_line(), || {
+    let cirrus = cluster.command_line();
+    let noise = || {
         std::iter::repeat_with(rand::random)
             .take(10_000)
             .collect::<Vec<u8>>()
-    });
+    };
     for number in 0..200 {
         client.put(format!("key{number}"), noise()).await?;
     }
@@ -277,18 +276,14 @@ async fn a_flipped_byte_in_any_file_is_found_and_refused() -> TestResult {
     let contents = old.contents().await?;
     old.stop(1).await?;
     let (new, _) = TestCluster::with_shape(1, 2).await?;
-    let (cirrus, empty, files) = (
-        new.command_line(),
-        new.contents().await?,
-        files_below(url.as_ref())?,
-    );
+    let cirrus = new.command_line();
+    let empty = new.contents().await?;
+    let files = files_below(url.as_ref())?;
     assert!(files.len() >= 8, "{files:?}");
     let mut random = seeded("flips");
     for path in files {
-        let (whole, name) = (
-            std::fs::read(&path)?,
-            path.strip_prefix(&url)?.to_string_lossy(),
-        );
+        let whole = std::fs::read(&path)?;
+        let name = path.strip_prefix(&url)?.to_string_lossy();
         let mut flipped = whole.clone();
         flipped[random.random_range(0..whole.len())] ^= 1 << random.random_range(0..8);
         std::fs::write(&path, flipped)?;
@@ -320,15 +315,11 @@ async fn a_flipped_byte_in_any_file_is_found_and_refused() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_export_has_everything() -> TestResult {
-    let ((old, client), (new, _)) = (
-        TestCluster::with_shape(1, 4).await?,
-        TestCluster::with_shape(1, 3).await?,
-    );
+    let (old, client) = TestCluster::with_shape(1, 4).await?;
+    let (new, _) = TestCluster::with_shape(1, 3).await?;
     fill(&old, &client).await?;
-    let (export, cirrus) = (
-        old.command_line().succeeds(&["export"]).await?,
-        new.command_line(),
-    );
+    let export = old.command_line().succeeds(&["export"]).await?;
+    let cirrus = new.command_line();
     for kind in [
         "key",
         "database",

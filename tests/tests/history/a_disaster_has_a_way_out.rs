@@ -11,10 +11,8 @@ use cirrus_tests::wait::eventually;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_doctor_finds_damage_and_changes_nothing() -> TestResult {
     let (mut cluster, client) = TestCluster::with_shape(1, 1).await?;
-    let (cirrus, directory) = (
-        cluster.command_line(),
-        cluster.data_directory(1)?.to_owned(),
-    );
+    let cirrus = cluster.command_line();
+    let directory = cluster.data_directory(1)?.to_owned();
     let doctor = ["doctor", directory.to_str().context("a path")?];
     for number in 0..200 {
         client
@@ -80,7 +78,8 @@ async fn one_survivor_of_three_goes_on_after_consent() -> TestResult {
     let url = cluster.begin_archive().await?;
     wait_archived(&cluster).await?;
     cluster.identical_replicas(vec![]).await?;
-    let (cirrus, contents) = (cluster.command_line(), cluster.contents().await?);
+    let cirrus = cluster.command_line();
+    let contents = cluster.contents().await?;
     let position = client
         .raw()
         .watch(Default::default())
@@ -153,7 +152,8 @@ async fn two_survivors_of_five_go_on_if_every_shard_has_a_replica() -> TestResul
         .command_line()
         .succeeds(&["cluster", "verify"])
         .await?;
-    let (contents, first) = (cluster.contents().await?, status.shards[1].voters[0]);
+    let contents = cluster.contents().await?;
+    let first = status.shards[1].voters[0];
     let second = *status.shards[2]
         .voters
         .iter()
@@ -191,7 +191,8 @@ async fn recover_reports_an_unread_archive_and_its_own_interruption() -> TestRes
         ..Default::default()
     })
     .await?;
-    let (cirrus, url) = (cluster.command_line(), cluster.begin_archive().await?);
+    let cirrus = cluster.command_line();
+    let url = cluster.begin_archive().await?;
     cluster.identical_replicas(vec![]).await?;
     cluster.kill9(1).await?;
     cluster.kill9(3).await?;

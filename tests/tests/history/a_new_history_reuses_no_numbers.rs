@@ -53,15 +53,15 @@ async fn although_it_has_the_same_certificates() -> TestResult {
         secure: true,
         ..Default::default()
     })?;
-    let (certificates, saved) = (
-        cluster.certificates("node-1")?,
-        cluster.directory()?.join("saved"),
-    );
+    let certificates = cluster.certificates("node-1")?;
+    let saved = cluster.directory()?.join("saved");
     copy(&certificates, &saved)?;
     cluster.start_all().await?;
-    let (client, cirrus) = (cluster.client(true).await?, cluster.command_line());
+    let client = cluster.client(true).await?;
+    let cirrus = cluster.command_line();
     write(&client, "old", 1).await?;
-    let (position, url) = (position(&client).await?, cluster.begin_archive().await?);
+    let position = position(&client).await?;
+    let url = cluster.begin_archive().await?;
     cluster.kill9(1).await?;
     cluster.wipe(1)?;
     std::fs::remove_dir_all(&certificates)?;
@@ -86,7 +86,8 @@ async fn although_it_has_the_same_certificates() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cursor_that_does_not_fit_its_log_is_refused() -> TestResult {
     let (mut cluster, client) = TestCluster::with_shape(1, 1).await?;
-    let (cirrus, saved) = (cluster.command_line(), cluster.directory()?.join("saved"));
+    let cirrus = cluster.command_line();
+    let saved = cluster.directory()?.join("saved");
     write(&client, "first", 1).await?;
     cluster.begin_archive().await?;
     let common = position(&client).await?;
@@ -276,10 +277,8 @@ async fn a_retry_does_not_run_again_in_a_cluster_of_another_kind() -> TestResult
         assert_eq!(count_both(&old, 1).await?, None);
         let url = old.begin_archive().await?;
         for (shards, secure, encrypted, expected) in heirs.iter().copied() {
-            let (new, kind) = (
-                start(shards, secure, encrypted).await?,
-                (was_secure, shards, secure, encrypted),
-            );
+            let new = start(shards, secure, encrypted).await?;
+            let kind = (was_secure, shards, secure, encrypted);
             new.command_line().succeeds(&["restore", &url]).await?;
             assert_eq!(count_both(&new, 1).await?, expected, "{kind:?}");
             assert_eq!(count_both(&new, 2).await?, None, "{kind:?}");

@@ -76,9 +76,11 @@ async fn read(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn while_leaders_are_killed_and_shards_split() -> TestResult {
     let (mut cluster, client) = TestCluster::with_shape(3, 2).await?;
-    let (total, mut watchers) = (tokio::sync::watch::Sender::new(usize::MAX), Vec::new());
+    let total = tokio::sync::watch::Sender::new(usize::MAX);
+    let mut watchers = Vec::new();
     for batch_size in [0, 1, 3] {
-        let (mut changes, total) = (watch(&client, String::new(), batch_size), total.subscribe());
+        let mut changes = watch(&client, String::new(), batch_size);
+        let total = total.subscribe();
         changes.next().await?;
         watchers.push(tokio::spawn(async move {
             read(&mut changes, &mut BTreeMap::new(), || *total.borrow()).await
@@ -121,7 +123,8 @@ async fn after_an_absence_it_goes_on_from_the_archive() -> TestResult {
         ..Default::default()
     })
     .await?;
-    let (client, mut counters) = (cluster.client(true).await?, BTreeMap::new());
+    let client = cluster.client(true).await?;
+    let mut counters = BTreeMap::new();
     cluster.begin_archive().await?;
     let mut changes = watch(&client, String::new(), 1);
     changes.next().await?;

@@ -33,10 +33,8 @@ struct Model {
 /// Makes a random change to a user, and to the user's own model.
 async fn change(client: &Client, user: String, round: usize, model: &mut Model) -> Result<()> {
     let mut random = seeded((&user, round));
-    let (key, number) = (
-        format!("{{{user}}}.{}", random.random_range(0..4)),
-        random.random_range(1..1000),
-    );
+    let key = format!("{{{user}}}.{}", random.random_range(0..4));
+    let number = random.random_range(1..1000);
     match random.random_range(0..10) {
         0..3 => {
             client.put(key.clone(), number.to_string()).await?;
@@ -72,7 +70,8 @@ async fn change(client: &Client, user: String, round: usize, model: &mut Model) 
 }
 
 async fn read(client: &Client) -> Result<Model> {
-    let (mut model, mut pairs) = (Model::default(), client.raw().scan(ScanRequest::default()));
+    let mut model = Model::default();
+    let mut pairs = client.raw().scan(ScanRequest::default());
     while let Some(pair) = pairs.try_next().await? {
         model.keys.insert(
             String::from_utf8(pair.key.into())?,
@@ -107,11 +106,10 @@ async fn through_backups_splits_and_kills() -> TestResult {
     let count: usize =
         std::env::var("CIRRUS_TEST_MOMENTS").map_or(Ok(size(4, 8)), |text| text.parse())?;
     let (mut cluster, client) = TestCluster::with_shape(3, 2).await?;
-    let (url, rounds) = (
-        cluster.begin_archive().await?,
-        (2 * count).max(size(50, 100)),
-    );
-    let (mut users, mut recorded) = (vec![Model::default(); USERS], Vec::new());
+    let url = cluster.begin_archive().await?;
+    let rounds = (2 * count).max(size(50, 100));
+    let mut users = vec![Model::default(); USERS];
+    let mut recorded = Vec::new();
     for round in 0..rounds {
         let changes = users
             .iter_mut()
@@ -167,10 +165,8 @@ async fn through_backups_splits_and_kills() -> TestResult {
     .await?;
     wait_archived(&cluster).await?;
     for (at_ms, id, model) in recorded.iter().step_by(rounds / 25) {
-        let (moment, key) = (
-            Some(Moment::at(*at_ms)),
-            format!("{{user{}}}.0", id.sequence % USERS as u64),
-        );
+        let moment = Some(Moment::at(*at_ms));
+        let key = format!("{{user{}}}.0", id.sequence % USERS as u64);
         let found = client
             .raw()
             .send(HistoryGetRequest {

@@ -38,7 +38,8 @@ async fn such_as_a_wrong_clock_and_full_disks() -> TestResult {
         ..Default::default()
     };
     let cluster = TestCluster::start(options(3)).await?;
-    let (client, url) = (cluster.client(true).await?, cluster.begin_archive().await?);
+    let client = cluster.client(true).await?;
+    let url = cluster.begin_archive().await?;
     cluster.set_fault(
         cluster.leader_of_shard(1).await?,
         Fault::ClockIsADayAhead,
@@ -57,7 +58,8 @@ async fn such_as_a_wrong_clock_and_full_disks() -> TestResult {
     wait_archived(&cluster).await?;
 
     let heir = TestCluster::start(options(1)).await?;
-    let (cirrus, restore) = (heir.command_line(), ["restore", &url, "--at", &between]);
+    let cirrus = heir.command_line();
+    let restore = ["restore", &url, "--at", &between];
     fill_disks(&heir).await?;
     let free_space = async {
         eventually("the restore has begun", async || {
@@ -80,14 +82,12 @@ async fn such_as_a_wrong_clock_and_full_disks() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_backup_is_not_taken_for_an_earlier_one_with_its_number() -> TestResult {
     let (cluster, client) = TestCluster::with_shape(1, 1).await?;
-    let (cirrus, url) = (
-        cluster.command_line(),
-        cluster
-            .directory()?
-            .join("nightly")
-            .to_string_lossy()
-            .into_owned(),
-    );
+    let cirrus = cluster.command_line();
+    let url = cluster
+        .directory()?
+        .join("nightly")
+        .to_string_lossy()
+        .into_owned();
     let create = ["backup", "create", &url, "--once"];
     cirrus.json(&create).await?;
     std::fs::rename(&url, format!("{url}-yesterday"))?;

@@ -68,12 +68,11 @@ async fn transfer(client: &Client, from: &str, to: &str, amount: i64) -> Result<
 
 /// Reads accounts at a moment, or as they are now.
 async fn balances(client: &Client, accounts: &[&str], moment: Option<Moment>) -> Result<Vec<i64>> {
-    let (mut balances, raw) = (Vec::new(), client.raw());
+    let mut balances = Vec::new();
+    let raw = client.raw();
     for account in accounts {
-        let (database, statements) = (
-            Some(database(account, "bank")),
-            vec![statement(BALANCE, [])],
-        );
+        let database = Some(database(account, "bank"));
+        let statements = vec![statement(BALANCE, [])];
         let key = bytes::Bytes::from(account.to_string());
         let number = |value: Option<bytes::Bytes>| {
             anyhow::Ok(str::from_utf8(&value.unwrap_or("0".into()))?.parse()?)
@@ -116,7 +115,8 @@ async fn transactions_since(client: &Client, since_ms: u64) -> Result<BTreeMap<u
         until_now: true,
         ..Default::default()
     };
-    let (mut messages, mut found) = (client.raw().follow(request), BTreeMap::<_, Vec<_>>::new());
+    let mut messages = client.raw().follow(request);
+    let mut found = BTreeMap::<_, Vec<_>>::new();
     while let Some(message) = messages.next().await? {
         for change in message
             .changes
@@ -168,12 +168,14 @@ async fn every_restore_of_a_bank_has_the_right_total() -> TestResult {
         .await?;
     let writing = client.clone();
     let writers = Writers::start(6, move |_, number| {
-        let (client, mut random) = (writing.clone(), seeded(number));
+        let client = writing.clone();
+        let mut random = seeded(number);
         let pair: Vec<&str> = ACCOUNTS.choose_multiple(&mut random, 2).copied().collect();
         let amount = random.random_range(1..1_000_000);
         async move { transfer(&client, pair[0], pair[1], amount).await }
     });
-    let (url, cirrus) = (cluster.begin_archive().await?, cluster.command_line());
+    let url = cluster.begin_archive().await?;
+    let cirrus = cluster.command_line();
     let request = |backup_number, until| RestoreRequest {
         pause_timers: false,
         url: url.clone(),
@@ -204,10 +206,8 @@ async fn every_restore_of_a_bank_has_the_right_total() -> TestResult {
         .into_values()
         .collect();
     let is_spread = |parts: &&Vec<Change>| parts.iter().any(|part| part.at_ms != parts[0].at_ms);
-    let (spread, mut random) = (
-        transactions.iter().filter(is_spread).collect::<Vec<_>>(),
-        seeded("moments"),
-    );
+    let spread = transactions.iter().filter(is_spread).collect::<Vec<_>>();
+    let mut random = seeded("moments");
     let mut times: Vec<u64> = (0..size(1, 100))
         .map(|_| random.random_range(first_ms..last_ms))
         .collect();
@@ -277,13 +277,12 @@ async fn a_restore_finishes_a_sealed_commit_except_for_erased_users() -> TestRes
         ..Default::default()
     };
     let cluster = TestCluster::start(options()).await?;
-    let (client, url) = (cluster.client(true).await?, cluster.begin_archive().await?);
+    let client = cluster.client(true).await?;
+    let url = cluster.begin_archive().await?;
     let [ada, _, bob, ben] = &four_users(&cluster).await?;
     let (at_ms, count) = eventually("a release is later than its commit", async || {
-        let (since_ms, operations) = (
-            moment().await?,
-            vec![booking(ada, -2), booking(bob, 1), booking(ben, 1)],
-        );
+        let since_ms = moment().await?;
+        let operations = vec![booking(ada, -2), booking(bob, 1), booking(ben, 1)];
         client
             .raw()
             .send(BatchRequest {
@@ -345,7 +344,8 @@ fn json_lines(output: &str) -> Result<Vec<Value>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_changes_name_their_transaction_and_show_a_user_only_its_own_part() -> TestResult {
     let cluster = TestCluster::secure(1, 2, "").await?;
-    let (client, cirrus) = (cluster.client(true).await?, cluster.command_line());
+    let client = cluster.client(true).await?;
+    let cirrus = cluster.command_line();
     let [ada, amy, bob, _] = &four_users(&cluster).await?;
     transfer(&client, ada, amy, 1).await?;
     assert!(!cirrus.succeeds(&["history"]).await?.contains("TRANSACTION"));
@@ -382,14 +382,12 @@ async fn the_changes_name_their_transaction_and_show_a_user_only_its_own_part() 
         until_now: true,
         ..Default::default()
     };
-    let (mut messages, mut seen) = (
-        cluster
-            .client_with_token(&token)
-            .await?
-            .raw()
-            .follow(request),
-        Vec::new(),
-    );
+    let mut messages = cluster
+        .client_with_token(&token)
+        .await?
+        .raw()
+        .follow(request);
+    let mut seen = Vec::new();
     while let Some(message) = messages.next().await? {
         seen.extend(message.changes);
     }
@@ -419,7 +417,8 @@ async fn a_users_restore_names_its_partners_and_can_take_them_along() -> TestRes
         ..Default::default()
     })
     .await?;
-    let (client, cirrus) = (cluster.client(true).await?, cluster.command_line());
+    let client = cluster.client(true).await?;
+    let cirrus = cluster.command_line();
     let [ada, amy, bob, ben] = &four_users(&cluster).await?;
     let all = [ada.as_str(), amy, bob, ben, "gone"];
     cluster.begin_archive().await?;
@@ -497,7 +496,8 @@ async fn a_delivered_message_makes_its_sender_and_its_receiver_partners() -> Tes
         ..Default::default()
     };
     let cluster = TestCluster::start(options).await?;
-    let (client, cirrus) = (cluster.client(true).await?, cluster.command_line());
+    let client = cluster.client(true).await?;
+    let cirrus = cluster.command_line();
     let [ada, amy, bob, ben] = &four_users(&cluster).await?;
     client
         .admin()
@@ -574,8 +574,9 @@ async fn a_recovery_names_the_transactions_of_which_it_loses_one_side() -> TestR
     };
     let sorted_voters =
         |shard: usize| Vec::from_iter(BTreeSet::from_iter(status.shards[shard].voters.clone()));
-    let (behind, ahead, [ada, amy, bob, ben]) =
-        (only_in(1, 2)?, only_in(2, 1)?, &four_users(&cluster).await?);
+    let behind = only_in(1, 2)?;
+    let ahead = only_in(2, 1)?;
+    let [ada, amy, bob, ben] = &four_users(&cluster).await?;
     transfer(&client, ada, bob, 1).await?;
     balances(&client, &[ada, bob], None).await?;
     verify_identical(&client, vec![1], &sorted_voters(1)).await?;
@@ -589,13 +590,12 @@ async fn a_recovery_names_the_transactions_of_which_it_loses_one_side() -> TestR
         cluster.discard(*node_id).await?;
     }
     cluster.start_again(behind)?;
-    let (cirrus, named) = (
-        cluster.command_line(),
-        lost.iter()
-            .map(u64::to_string)
-            .collect::<Vec<_>>()
-            .join(","),
-    );
+    let cirrus = cluster.command_line();
+    let named = lost
+        .iter()
+        .map(u64::to_string)
+        .collect::<Vec<_>>()
+        .join(",");
     eventually_with_backoff("both survivors answer", async || {
         let plan = cirrus.run(&["recover"]).await?.output;
         ensure!(

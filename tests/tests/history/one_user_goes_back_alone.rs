@@ -38,10 +38,8 @@ async fn book(client: &Client, procedure: &str, user: usize) -> Result<()> {
 }
 
 async fn balance(client: &Client, user: &str) -> Result<i64> {
-    let (database, statements) = (
-        Some(database(user, "account")),
-        vec![statement("SELECT sum(amount) FROM bookings", [])],
-    );
+    let database = Some(database(user, "account"));
+    let statements = vec![statement("SELECT sum(amount) FROM bookings", [])];
     single_integer(
         &client
             .raw()
@@ -61,10 +59,8 @@ async fn a_bad_version_is_undone_in_one_command() -> TestResult {
     let users: usize =
         std::env::var("CIRRUS_TEST_USERS").map_or(Ok(size(200, 400)), |text| text.parse())?;
     let (cluster, client) = TestCluster::with_shape(3, 4).await?;
-    let (cirrus, victims) = (
-        cluster.command_line(),
-        (0..users).step_by(users / 100).collect::<Vec<_>>(),
-    );
+    let cirrus = cluster.command_line();
+    let victims = (0..users).step_by(users / 100).collect::<Vec<_>>();
     client.admin().upload_library("bank", GOOD).await?;
     stream::iter(0..users)
         .map(Ok)
@@ -94,7 +90,8 @@ async fn a_bad_version_is_undone_in_one_command() -> TestResult {
         .await?;
     cirrus.succeeds(&["proc", "rollback", "bank"]).await?;
 
-    let (writing, step) = (client.clone(), users / 100);
+    let writing = client.clone();
+    let step = users / 100;
     let others = Writers::start(2, move |writer, _| {
         let client = writing.clone();
         async move { book(&client, "bank.add", writer * step + 1).await }
@@ -224,7 +221,8 @@ async fn a_user_is_copied_and_restored_and_leaves_no_pages_behind() -> TestResul
                 .sum(),
         )
     };
-    let (earlier, bytes) = (moment().await?.to_string(), stored().await?);
+    let earlier = moment().await?.to_string();
+    let bytes = stored().await?;
     cirrus
         .json(&[
             "sql",
@@ -335,7 +333,8 @@ async fn a_restore_is_atomic_while_the_user_writes_and_leaders_die() -> TestResu
     client.admin().upload_library("bank", GOOD).await?;
     book(&client, "bank.add", 0).await?;
     cluster.begin_archive().await?;
-    let (earlier, writing) = (moment().await?.to_string(), client.clone());
+    let earlier = moment().await?.to_string();
+    let writing = client.clone();
     let writers = Writers::start(1, move |_, _| {
         let client = writing.clone();
         async move { book(&client, "bank.add", 0).await }
@@ -343,7 +342,8 @@ async fn a_restore_is_atomic_while_the_user_writes_and_leaders_die() -> TestResu
     let mut restored = 0;
     for round in 0..6 {
         writers.wait_for(10).await?;
-        let (leader, cirrus) = (cluster.leader_of_shard(1).await?, cluster.command_line());
+        let leader = cluster.leader_of_shard(1).await?;
+        let cirrus = cluster.command_line();
         let killing = async {
             writers.wait_for(round * 3).await?;
             if round % 2 == 1 {
@@ -378,10 +378,8 @@ async fn a_restore_that_was_undone_is_made_again() -> TestResult {
         client.admin().upload_library("bank", source).await?;
         book(&client, "bank.add", 0).await?;
     }
-    let (damaged, repair) = (
-        moment().await?.to_string(),
-        ["restore-user", "--changed-by", "bank@2"],
-    );
+    let damaged = moment().await?.to_string();
+    let repair = ["restore-user", "--changed-by", "bank@2"];
     for _ in 0..2 {
         assert!(
             cirrus

@@ -73,7 +73,8 @@ async fn on_s3_while_nodes_and_the_store_fail() -> TestResult {
         ..Default::default()
     };
     let mut cluster = TestCluster::start(options.clone()).await?;
-    let (client, cirrus) = (cluster.client(true).await?, cluster.command_line());
+    let client = cluster.client(true).await?;
+    let cirrus = cluster.command_line();
     set(&client, "archive_interval_ms", 200).await?;
     set(&client, "backup_mib_per_second", 1).await?;
     for number in 0..24 {
@@ -167,11 +168,9 @@ async fn an_outage_that_outlasts_the_log_is_reported_and_a_new_backup_follows() 
         ..Default::default()
     })
     .await?;
-    let (client, cirrus, url) = (
-        cluster.client(true).await?,
-        cluster.command_line(),
-        cluster.begin_archive().await?,
-    );
+    let client = cluster.client(true).await?;
+    let cirrus = cluster.command_line();
+    let url = cluster.begin_archive().await?;
     let away = format!("{url}.away");
     std::fs::rename(&url, &away)?;
     client.put("first", "").await?;
@@ -229,7 +228,8 @@ async fn an_outage_that_outlasts_the_log_is_reported_and_a_new_backup_follows() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_time_before_a_pause_can_still_be_restored() -> TestResult {
     let (cluster, client) = TestCluster::with_shape(1, 4).await?;
-    let (cirrus, url) = (cluster.command_line(), cluster.begin_archive().await?);
+    let cirrus = cluster.command_line();
+    let url = cluster.begin_archive().await?;
     client.put("key", "before").await?;
     let before = moment().await?.to_string();
     wait_archived(&cluster).await?;
@@ -276,11 +276,10 @@ async fn yesterdays_directory_does_not_continue_todays_archive() -> TestResult {
     // be reached.
     for writes in [3, 60] {
         let (mut cluster, client) = TestCluster::with_shape(1, 1).await?;
-        let (url, directory) = (
-            cluster.begin_archive().await?,
-            cluster.data_directory(1)?.to_owned(),
-        );
-        let (yesterday, away) = (directory.with_extension("yesterday"), format!("{url}.away"));
+        let url = cluster.begin_archive().await?;
+        let directory = cluster.data_directory(1)?.to_owned();
+        let yesterday = directory.with_extension("yesterday");
+        let away = format!("{url}.away");
         cluster.stop(1).await?;
         copy(&directory, &yesterday)?;
         cluster.restart(1).await?;

@@ -75,7 +75,8 @@ async fn scans_see_all_shards_in_key_order() -> TestResult {
         assert!(pairs(&pages).iter().all(|pair| pair.version > 0));
     }
 
-    let (start, end): (Bytes, Bytes) = ("scan/4".into(), "scan/c0".into());
+    let start: Bytes = "scan/4".into();
+    let end: Bytes = "scan/c0".into();
     let range = ScanRequest {
         start: start.clone(),
         end: end.clone(),

@@ -128,10 +128,8 @@ async fn a_batch_is_all_or_nothing() -> TestResult {
 async fn any_node_serves_a_request_with_keys_of_two_shards() -> TestResult {
     let cluster = TestCluster::three_nodes().await?;
     let status = cluster.status().await?;
-    let (here, there) = (
-        &keys_of_shard(&status, 1, "k", 1)[0],
-        &keys_of_shard(&status, 2, "k", 1)[0],
-    );
+    let here = &keys_of_shard(&status, 1, "k", 1)[0];
+    let there = &keys_of_shard(&status, 2, "k", 1)[0];
     let across = batch(vec![
         write(write_operation::Operation::Put(put(here, "x"))),
         write(write_operation::Operation::Put(put(there, "x"))),
@@ -234,7 +232,8 @@ async fn a_transaction_runs_one_of_its_two_lists() -> TestResult {
         })),
     };
     for (number, (compare, succeeds)) in cases.into_iter().enumerate() {
-        let (success, failure) = (format!("success {number}"), format!("failure {number}"));
+        let success = format!("success {number}");
+        let failure = format!("failure {number}");
         let write = |value: &str| TransactOperation {
             operation: Some(transact_operation::Operation::Put(put("{t}b", value))),
         };

@@ -28,7 +28,8 @@ async fn limit(
     concurrency: Option<u32>,
     cpu_percent: Option<u32>,
 ) -> Result<()> {
-    let (name, set_by) = (name.to_owned(), "ada".to_owned());
+    let name = name.to_owned();
+    let set_by = "ada".to_owned();
     let request = SetLibraryLimitsRequest {
         name,
         concurrency,
@@ -78,7 +79,8 @@ impl Fixture {
     /// leads both shards.
     async fn beside_another(&self, procedure: &str) -> Result<Vec<Result<Vec<u8>, Status>>> {
         let holding = tokio::spawn({
-            let (node, here) = (self.nodes[0].clone(), self.here.clone());
+            let node = self.nodes[0].clone();
+            let here = self.here.clone();
             async move { node.call("held.hold", &here, &[]).await }
         });
         let held = eventually("the call runs", async || {
@@ -246,7 +248,8 @@ struct Taken {
 async fn be_greedy(node: NodeClient, key: String, stop: Arc<AtomicBool>) -> Result<Taken> {
     let mut taken = Taken::default();
     while !stop.load(Ordering::Relaxed) {
-        let (procedure, key) = ("greedy.work".to_owned(), key.clone().into());
+        let procedure = "greedy.work".to_owned();
+        let key = key.clone().into();
         let request = CallRequest {
             procedure,
             key,
@@ -324,7 +327,8 @@ async fn beyond_its_share_of_cpu_time_calls_are_refused_and_others_go_on() -> Te
         .await?;
     limit(&node, "greedy", None, Some(PERCENT)).await?;
 
-    let (stop, began) = (Arc::new(AtomicBool::new(false)), Instant::now());
+    let stop = Arc::new(AtomicBool::new(false));
+    let began = Instant::now();
     let status = cluster.status().await?;
     let greedy: Vec<_> = (1..=SHARDS)
         .map(|shard_id| {

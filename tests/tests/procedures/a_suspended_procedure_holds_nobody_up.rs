@@ -75,14 +75,10 @@ async fn until_it_is_well_again_or_another_version_is_active() -> TestResult {
     .await?;
     cluster.wait_spread().await?;
     let status = cluster.status().await?;
-    let (here, there) = (
-        &keys_of_shard(&status, 1, "k", 1)[0],
-        &keys_of_shard(&status, 2, "k", 1)[0],
-    );
-    let (leader, other_leader) = (
-        cluster.leader_of_shard(1).await?,
-        cluster.leader_of_shard(2).await?,
-    );
+    let here = &keys_of_shard(&status, 1, "k", 1)[0];
+    let there = &keys_of_shard(&status, 2, "k", 1)[0];
+    let leader = cluster.leader_of_shard(1).await?;
+    let other_leader = cluster.leader_of_shard(2).await?;
     assert_ne!(leader, other_leader);
     let node = NodeClient::new(&cluster.endpoint(other_leader)?, Duration::from_secs(20))?;
     node.upload("loops", LIBRARY).await?;

@@ -158,10 +158,8 @@ async fn a_call_that_fails_leaves_no_effect() -> TestResult {
     "#;
     node.upload("effects", source).await?;
     let status = cluster.status().await?;
-    let (here, there) = (
-        &keys_of_shard(&status, 1, "k", 1)[0],
-        &keys_of_shard(&status, 2, "k", 1)[0],
-    );
+    let here = &keys_of_shard(&status, 1, "k", 1)[0];
+    let there = &keys_of_shard(&status, 2, "k", 1)[0];
     let cases = [
         (
             "effects.fails",

@@ -124,7 +124,8 @@ async fn whatever_it_does() -> TestResult {
     assert!(running(&nodes[0]).await?.is_empty());
     let patient = NodeClient::new(&nodes[1].address, Duration::from_secs(50))?;
     for (round, (function, _)) in ENDLESS.iter().enumerate() {
-        let (caller, procedure) = (patient.clone(), format!("stuck.{function}"));
+        let caller = patient.clone();
+        let procedure = format!("stuck.{function}");
         let called = tokio::spawn({
             let procedure = procedure.clone();
             async move { caller.call(&procedure, "{key}", &[]).await }

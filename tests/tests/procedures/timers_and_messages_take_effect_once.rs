@@ -58,7 +58,10 @@ async fn listed(cluster: &TestCluster, flags: &[&str]) -> Result<Vec<Value>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn while_leaders_are_killed() -> TestResult {
     let (mut cluster, client) = start(ClusterOptions::default()).await?;
-    let (users, rounds, timers, messages) = (size(10, 100), size(2, 4), size(50, 250), size(4, 10));
+    let users = size(10, 100);
+    let rounds = size(2, 4);
+    let timers = size(50, 250);
+    let messages = size(4, 10);
     for round in 0..rounds {
         let at_ms = moment().await? + size(200, 2000);
         for number in 0..users {
@@ -77,7 +80,8 @@ async fn while_leaders_are_killed() -> TestResult {
             )
             .await?;
         }
-        let (last, before) = (user(users - 1), round * timers);
+        let last = user(users - 1);
+        let before = round * timers;
         let leader = cluster.leader_of(&last).await?;
         eventually("this round's timers have begun to run", async || {
             let ended = client
@@ -150,7 +154,8 @@ async fn while_shards_split() -> TestResult {
 async fn a_message_that_fails_holds_up_only_its_pair_until_it_is_retried_or_dropped() -> TestResult
 {
     let (cluster, client) = start(one_node(4)).await?;
-    let (cirrus, [ada, bob, eve]) = (cluster.command_line(), [0, 1, 2].map(user));
+    let cirrus = cluster.command_line();
+    let [ada, bob, eve] = [0, 1, 2].map(user);
     client.put(format!("{{{bob}}}.closed"), "").await?;
     mail(&client, (&ada, &bob), 3, 0).await?;
     mail(&client, (&ada, &eve), 3, 0).await?;
@@ -288,7 +293,8 @@ async fn an_erasure_takes_them_along_and_a_quota_counts_them() -> TestResult {
         ..one_node(2)
     })
     .await?;
-    let (cirrus, [ada, bob]) = (cluster.command_line(), [0, 1].map(user));
+    let cirrus = cluster.command_line();
+    let [ada, bob] = [0, 1].map(user);
     let late_ms = moment().await? + DAY_MS;
     for user in [&ada, &bob] {
         arm(&client, user, (1, 3), late_ms).await?;
@@ -336,15 +342,14 @@ async fn a_users_token_forges_no_sender_and_reaches_nobody_without_a_grant() -> 
         ..one_node(4)
     })
     .await?;
-    let (cirrus, [ada, bob]) = (cluster.command_line(), [0, 1].map(user));
+    let cirrus = cluster.command_line();
+    let [ada, bob] = [0, 1].map(user);
     let relay = "function later(key, procedure, name) timer.set(name, 0, procedure, {number = 1, hops = 0}) return true end
                  function now_to(key, procedure, to) send(to, procedure, {number = 1, hops = 0}) return true end";
     admin.admin().upload_library("relay", relay).await?;
     let token = cluster.account(&ada, &["allow all user=$self"]).await?;
-    let (client, as_ada) = (
-        cluster.client_with_token(&token).await?,
-        cluster.command_line_with(&[("CIRRUS_TOKEN", &token)])?,
-    );
+    let client = cluster.client_with_token(&token).await?;
+    let as_ada = cluster.command_line_with(&[("CIRRUS_TOKEN", &token)])?;
 
     let refused = mail(&client, (&ada, &bob), 1, 0)
         .await

@@ -36,7 +36,8 @@ async fn longest_gap(
     let client = cluster.client(true).await?;
     let writers: Vec<_> = (0..WRITERS)
         .map(|writer| {
-            let (client, stop) = (client.clone(), stop.clone());
+            let client = client.clone();
+            let stop = stop.clone();
             tokio::spawn(async move {
                 let mut longest = Duration::ZERO;
                 while !stop.load(Relaxed) {

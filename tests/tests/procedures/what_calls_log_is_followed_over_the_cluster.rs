@@ -151,7 +151,8 @@ async fn kept(
 async fn lines_of_all_shards_reach_each_follower_once() -> TestResult {
     let cluster = TestCluster::three_nodes().await?;
     cluster.wait_spread().await?;
-    let (status, nodes) = (cluster.status().await?, cluster.all_nodes()?);
+    let status = cluster.status().await?;
+    let nodes = cluster.all_nodes()?;
     for library in ["talks", "other"] {
         nodes[0].upload(library, LIBRARY).await?;
     }
@@ -318,7 +319,8 @@ async fn a_flood_is_bounded_and_says_so() -> TestResult {
             all.lines.len() as u64 + all.dropped >= CALLS * 100
         })
         .await?;
-    let (lines, dropped) = (follower.lines.len() as u64, follower.dropped);
+    let lines = follower.lines.len() as u64;
+    let dropped = follower.dropped;
     eprintln!(
         "{lines} lines and {dropped} dropped in {:?}",
         began.elapsed()
@@ -396,7 +398,8 @@ async fn a_node_that_is_lost_is_reported_and_followed_again() -> TestResult {
         cluster.wait_ready().await?;
     }
     let client = cluster.client(true).await?;
-    let (mut interruptions, deadline) = (0, Instant::now() + TOLD_WITHIN);
+    let mut interruptions = 0;
+    let deadline = Instant::now() + TOLD_WITHIN;
     loop {
         // The client may miss lines until it notices that the node is lost.
         client

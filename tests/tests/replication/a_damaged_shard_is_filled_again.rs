@@ -65,7 +65,8 @@ async fn its_node_serves_on_and_its_leader_fills_it() -> TestResult {
             let (code, reason) = cluster.http_get(3, "/readyz").await?;
             ensure!(code == 503, "{code} {reason}");
             let status = cluster.node(3)?.status().await?;
-            let (lost, sound) = (shard_status(&status, 1)?, shard_status(&status, 2)?);
+            let lost = shard_status(&status, 1)?;
+            let sound = shard_status(&status, 2)?;
             ensure!(
                 lost.role == "lost" && !lost.problem.is_empty() && sound.role != "none",
                 "{lost:?} {sound:?}"

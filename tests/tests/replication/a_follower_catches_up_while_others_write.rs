@@ -61,7 +61,8 @@ async fn a_follower_that_was_down_catches_up_under_constant_writes() -> TestResu
     });
     writers.wait_for(200).await?;
     cluster.restart(follower).await?;
-    let (leading, following) = (cluster.node(leader)?, cluster.node(follower)?);
+    let leading = cluster.node(leader)?;
+    let following = cluster.node(follower)?;
     eventually(
         "the follower has what the leader had a moment before",
         async || {

@@ -93,7 +93,9 @@ async fn clients_of_that_node_alone_know_what_became_of_each_request() -> TestRe
     }
     cluster.wait_ready().await?;
     ends.store(true, Ordering::Relaxed);
-    let (mut acknowledged, mut refused, mut unknown) = (BTreeMap::new(), 0, Vec::new());
+    let mut acknowledged = BTreeMap::new();
+    let mut refused = 0;
+    let mut unknown = Vec::new();
     for client in clients {
         let found = client.await?;
         acknowledged.extend(found.acknowledged);
@@ -131,9 +133,11 @@ async fn a_rolling_restart_fails_no_request() -> TestResult {
         let client = cluster.client(request_ids).await?;
         let name = format!("rolling-{request_ids}");
         let writers = Writers::start(8, {
-            let (client, name) = (client.clone(), name.clone());
+            let client = client.clone();
+            let name = name.clone();
             move |of, number| {
-                let (client, key) = (client.clone(), format!("{name}-{}", number as u64 % KEYS));
+                let client = client.clone();
+                let key = format!("{name}-{}", number as u64 % KEYS);
                 async move {
                     client
                         .increment(key, 1)

@@ -35,7 +35,8 @@ async fn the_counter_ends_at_the_number_of_calls() -> TestResult {
     for _ in 0..size(16, 64) {
         // Each task has its own client, and therefore its own client id in the request ids.
         let client = cluster.client(true).await?;
-        let (started, finished) = (started.clone(), finished.clone());
+        let started = started.clone();
+        let finished = finished.clone();
         clients.spawn(async move {
             let mut sums = Vec::new();
             while started.fetch_add(1, Ordering::SeqCst) < calls {

@@ -75,10 +75,12 @@ async fn after_random_writes_and_a_leaders_death() -> TestResult {
         create(&client, one).await?;
     }
     let writers = Writers::start(CLIENTS, {
-        let (client, databases) = (client.clone(), databases.clone());
+        let client = client.clone();
+        let databases = databases.clone();
         move |of, number| {
             let turn = of + number / CLIENTS;
-            let (client, one) = (client.clone(), databases[turn % databases.len()].clone());
+            let client = client.clone();
+            let one = databases[turn % databases.len()].clone();
             async move {
                 client
                     .raw()

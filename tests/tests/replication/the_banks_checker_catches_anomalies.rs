@@ -197,12 +197,11 @@ fn the_books_have_each_transfer_as_often_as_its_ending_and_the_moment_allow() {
     use AnomalyKind::{
         LostTransfer, PhantomTransfer, RepeatedTransfer, TornTransfer, WrongBalance, WrongTotal,
     };
-    let (before, after) = ([(0, 0); 2], [(1, -10), (1, 10)]);
+    let before = [(0, 0); 2];
+    let after = [(1, -10), (1, 10)];
     let answered = Ending::Answered(states(&after));
-    let (unknown, refused) = (
-        Ending::Unknown(String::new()),
-        Ending::Refused(String::new()),
-    );
+    let unknown = Ending::Unknown(String::new());
+    let refused = Ending::Refused(String::new());
     // The transfer lasts from second 2 to second 4.
     for (ending, second, booked, found, expected) in [
         (&answered, 9, [1, 1], after, None),
@@ -230,13 +229,11 @@ fn the_books_have_each_transfer_as_often_as_its_ending_and_the_moment_allow() {
             .into_iter()
             .filter(|(_, times)| *times > 0)
             .collect();
-        let (books, moment) = (
-            Books {
-                states: states(&found),
-                receipts,
-            },
-            Duration::from_secs(second),
-        );
+        let books = Books {
+            states: states(&found),
+            receipts,
+        };
+        let moment = Duration::from_secs(second);
         let checked = check_books(
             &books,
             &[Event {

@@ -390,13 +390,11 @@ fn ten_thousand_operations_on_one_key_are_checked_in_seconds() {
         })
         .collect();
     let mut events = real_history(8, 127, &choices);
-    let (answered, total) = (
-        events
-            .iter()
-            .filter(|event| event.returned.is_some())
-            .count(),
-        events.len(),
-    );
+    let answered = events
+        .iter()
+        .filter(|event| event.returned.is_some())
+        .count();
+    let total = events.len();
     assert!(total > 10_000, "only {total} operations");
 
     // Other tests share the processors, so only this thread's time counts.

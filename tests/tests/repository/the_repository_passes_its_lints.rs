@@ -255,7 +255,8 @@ fn compiled(edges: &str) -> BTreeSet<String> {
 /// (docs/decisions/0054).
 #[test]
 fn tests_reuse_what_was_compiled_for_the_binary() {
-    let (for_programs, for_tests) = (compiled("normal,build"), compiled("normal,build,dev"));
+    let for_programs = compiled("normal,build");
+    let for_tests = compiled("normal,build,dev");
     assert!(
         for_programs.len() > 100,
         "only {} packages",

@@ -94,8 +94,10 @@ async fn no_node_and_no_backup_has_an_erased_users_data() -> TestResult {
     );
 
     let mut cluster = TestCluster::start(options(3, true)).await?;
-    let (url, cirrus) = (fill(&cluster).await?, cluster.command_line());
-    let (before, before_ms) = (cluster.contents().await?, moment().await?.to_string());
+    let url = fill(&cluster).await?;
+    let cirrus = cluster.command_line();
+    let before = cluster.contents().await?;
+    let before_ms = moment().await?.to_string();
     assert_eq!(
         cirrus
             .succeeds(&["get", "{ada}.value", "--at", &before_ms])
@@ -290,7 +292,8 @@ async fn no_shard_keeps_the_names_after_splits() -> TestResult {
         ..Default::default()
     })
     .await?;
-    let (client, cirrus) = (cluster.client(true).await?, cluster.command_line());
+    let client = cluster.client(true).await?;
+    let cirrus = cluster.command_line();
     // The sweeps reach the users only after these values.
     for number in 0..8 {
         client
@@ -386,7 +389,8 @@ async fn a_later_backup_reuses_no_copy_with_the_names() -> TestResult {
         ..Default::default()
     })
     .await?;
-    let (client, cirrus) = (cluster.client(true).await?, cluster.command_line());
+    let client = cluster.client(true).await?;
+    let cirrus = cluster.command_line();
     // The copy is so large that the log does not outgrow it.
     client.put("filler", vec![0; 100_000]).await?;
     client.put(format!("{{ada}}.{}", marker("ada")), "").await?;
@@ -492,7 +496,8 @@ async fn the_next_holder_of_a_name_has_its_whole_quota() -> TestResult {
         ..Default::default()
     };
     let cluster = TestCluster::start(options).await?;
-    let (client, admin) = (cluster.client(true).await?, cluster.command_line());
+    let client = cluster.client(true).await?;
+    let admin = cluster.command_line();
     admin
         .json(&["quota", "set", "ada", "--bytes", "1MB"])
         .await?;

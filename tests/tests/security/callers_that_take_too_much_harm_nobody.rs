@@ -77,7 +77,8 @@ impl Others {
         let longest_us = Arc::new(AtomicU64::new(0));
         let longest = longest_us.clone();
         let clients = Writers::start(nodes.len(), move |client, number| {
-            let (node, longest) = (nodes[client].clone(), longest.clone());
+            let node = nodes[client].clone();
+            let longest = longest.clone();
             async move {
                 let started = Instant::now();
                 let value = number.to_string();
@@ -509,7 +510,8 @@ async fn who_never_finishes_large_requests() -> TestResult {
         ..Default::default()
     };
     let begun = framed(&put).slice(..SENT);
-    let (mut answers, mut unfinished) = (FuturesUnordered::new(), Vec::new());
+    let mut answers = FuturesUnordered::new();
+    let mut unfinished = Vec::new();
     for _ in 0..100 {
         let (answer, body) = reader.begin("Put", begun.clone()).await?;
         answers.push(answer);

@@ -41,7 +41,8 @@ async fn renewal_and_rotation_fail_no_request() -> TestResult {
         &format!("[tls]\ncertificate_lifetime_ms = {LIFETIME_MS}\n"),
     )
     .await?;
-    let (cirrus, old) = (cluster.command_line(), cluster.certificates("old")?);
+    let cirrus = cluster.command_line();
+    let old = cluster.certificates("old")?;
     // Whoever has a copy of a node's certificate loses even an open connection.
     assert!(
         std::process::Command::new("cp")
@@ -57,11 +58,10 @@ async fn renewal_and_rotation_fail_no_request() -> TestResult {
     })?;
     let old = Client::connect(old).await?;
     old.put("before", "the rotation").await?;
-    let (load, old_token) = (SteadyLoad::start(&cluster).await?, cirrus.token(&[]).await?);
-    let (with_old_token, began_ms) = (
-        cluster.client_with_token(&old_token).await?,
-        moment().await?,
-    );
+    let load = SteadyLoad::start(&cluster).await?;
+    let old_token = cirrus.token(&[]).await?;
+    let with_old_token = cluster.client_with_token(&old_token).await?;
+    let began_ms = moment().await?;
     assert_eq!(cirrus.json(&["cert", "rotate"]).await?["rotating"], true);
     let with_new_token = cluster.client_with_token(&cirrus.token(&[]).await?).await?;
     with_old_token.put("during", "the rotation").await?;
@@ -234,7 +234,8 @@ async fn a_running_cluster_gets_tls_node_by_node() -> TestResult {
         ..Default::default()
     })
     .await?;
-    let (plain, cluster_id) = (cluster.command_line(), cluster.status().await?.cluster_id);
+    let plain = cluster.command_line();
+    let cluster_id = cluster.status().await?.cluster_id;
     let certificates = cluster.certificates("")?.display().to_string();
     plain.succeeds(&["put", "key", "plain"]).await?;
     plain

@@ -297,7 +297,8 @@ async fn keys_and_values_out_of_bounds_are_refused_by_name() -> TestResult {
         assert_eq!(failure.reason, expected, "case {index}: {failure}");
         assert_eq!(failed.code(), tonic::Code::InvalidArgument);
         if expected != Reason::KeyEmpty {
-            let (limit, actual) = (&failure.metadata["limit"], &failure.metadata["actual"]);
+            let limit = &failure.metadata["limit"];
+            let actual = &failure.metadata["actual"];
             assert!(
                 failure.message.contains(limit.as_str())
                     && failure.message.contains(actual.as_str()),

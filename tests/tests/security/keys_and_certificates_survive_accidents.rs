@@ -39,7 +39,8 @@ fn keys_in(directory: &Path) -> Result<Vec<String>> {
 /// Creates a key service in a directory. Returns the options of a cluster that uses it, and the
 /// directory with its keys.
 fn with_key_service(directory: &Path) -> Result<(ClusterOptions, PathBuf)> {
-    let (program, service) = (directory.join("keys"), directory.join("service"));
+    let program = directory.join("keys");
+    let service = directory.join("service");
     std::fs::create_dir(&service)?;
     std::fs::write(&program, KEY_SERVICE)?;
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o700))?;
@@ -157,7 +158,8 @@ async fn an_erasure_names_the_key_of_a_lost_machine() -> TestResult {
         ..Default::default()
     })
     .await?;
-    let (cirrus, keys) = (cluster.command_line(), cluster.key_directory(2)?);
+    let cirrus = cluster.command_line();
+    let keys = cluster.key_directory(2)?;
     cirrus.current_keys().await?;
     cluster.kill9(2).await?;
     let lost = keys_in(&keys)?.concat();
@@ -265,7 +267,8 @@ async fn a_wrong_clock_neither_ends_nor_extends_a_token() -> TestResult {
         ..Default::default()
     })
     .await?;
-    let (cirrus, leader) = (cluster.command_line(), cluster.leader_of_shard(1).await?);
+    let cirrus = cluster.command_line();
+    let leader = cluster.leader_of_shard(1).await?;
     let earlier = cirrus.token(&["--ttl", "1h"]).await?;
     cluster.set_fault(leader, Fault::ClockIsADayAhead, true)?;
     eventually("the cluster notices the wrong clock", async || {
@@ -280,10 +283,8 @@ async fn a_wrong_clock_neither_ends_nor_extends_a_token() -> TestResult {
     }
     .token(&["--ttl", "1s"])
     .await?;
-    let (earlier, brief) = (
-        cluster.command_line_with(&[("CIRRUS_TOKEN", &earlier)])?,
-        cluster.command_line_with(&[("CIRRUS_TOKEN", &brief)])?,
-    );
+    let earlier = cluster.command_line_with(&[("CIRRUS_TOKEN", &earlier)])?;
+    let brief = cluster.command_line_with(&[("CIRRUS_TOKEN", &brief)])?;
     eventually("the brief token expires", async || {
         ensure!(
             brief

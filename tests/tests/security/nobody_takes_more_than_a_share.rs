@@ -27,7 +27,8 @@ const ENDLESS_SQL: &str =
 async fn measure(clients: &[Client], time: Duration) -> Result<(f64, Duration)> {
     let began = Instant::now();
     let work = clients.iter().enumerate().map(async |(number, client)| {
-        let (key, mut times) = (Bytes::from(format!("{{user{number}}}.key")), Vec::new());
+        let key = Bytes::from(format!("{{user{number}}}.key"));
+        let mut times = Vec::new();
         while began.elapsed() < time {
             let sent = Instant::now();
             if times.len() % 2 == 0 {
@@ -50,15 +51,13 @@ async fn measure(clients: &[Client], time: Duration) -> Result<(f64, Duration)> 
 /// Makes one of the hog's requests, each for another user.
 async fn take(hog: &Client, kind: usize, large: &Bytes) -> Result<(), ClientError> {
     let user = format!("hog{}", rand::random::<u8>() % 16);
-    let (database, statements) = (
-        Some(database(&user, "main")),
-        vec![statement(ENDLESS_SQL, [])],
-    );
+    let database = database(&user, "main");
+    let statements = vec![statement(ENDLESS_SQL, [])];
     match kind {
         0 => hog
             .raw()
             .send(SqlQueryRequest {
-                database,
+                database: Some(database),
                 statements,
                 ..Default::default()
             })
@@ -66,7 +65,7 @@ async fn take(hog: &Client, kind: usize, large: &Bytes) -> Result<(), ClientErro
             .map(drop),
         1 => hog
             .raw()
-            .send(execute_request(database.unwrap_or_default(), statements))
+            .send(execute_request(database, statements))
             .await
             .map(drop),
         2 => hog
@@ -95,15 +94,11 @@ async fn take(hog: &Client, kind: usize, large: &Bytes) -> Result<(), ClientErro
 async fn a_caller_who_takes_everything_waits_for_the_others() -> TestResult {
     let setting =
         |name, default| std::env::var(name).map_or(Ok(default), |text| text.parse::<u64>());
-    let (time, pairs) = (
-        Duration::from_secs(setting("CIRRUS_TEST_SECONDS", 2)?),
-        setting("CIRRUS_TEST_PAIRS", 1)?,
-    );
+    let time = Duration::from_secs(setting("CIRRUS_TEST_SECONDS", 2)?);
+    let pairs = setting("CIRRUS_TEST_PAIRS", 1)?;
     let cluster = TestCluster::secure(3, 4, "").await?;
-    let (admin, token) = (
-        cluster.client(true).await?,
-        cluster.account("hog", &["allow read,write,call"]).await?,
-    );
+    let admin = cluster.client(true).await?;
+    let token = cluster.account("hog", &["allow read,write,call"]).await?;
     let config = cluster.config_as(&Credentials {
         token: Some(token),
         ..cluster.anonymous()?
@@ -118,16 +113,15 @@ async fn a_caller_who_takes_everything_waits_for_the_others() -> TestResult {
         })
     };
     let hogs = try_join_all((0..4).map(connect)).await?;
-    let (mut others, large) = (
-        Vec::new(),
-        Bytes::from_iter((0..1_000_000).map(|_| rand::random::<u8>())),
-    );
+    let mut others = Vec::new();
+    let large = Bytes::from_iter((0..1_000_000).map(|_| rand::random::<u8>()));
     admin
         .admin()
         .upload_library("hog", "function endless(key) while true do end end")
         .await?;
     for number in 0..64 {
-        let (account, user) = (format!("user{number}"), format!("hog{}", number % 16));
+        let account = format!("user{number}");
+        let user = format!("hog{}", number % 16);
         let change = Some(Change::SetAccount(SetAccount {
             name: account.clone(),
             roles: vec!["hog".into()],
@@ -194,10 +188,8 @@ async fn a_caller_who_takes_everything_waits_for_the_others() -> TestResult {
             .await
         };
         let beside = tokio::select! { beside = measuring => beside?, _ = hogging => unreachable!("the hog never stops") };
-        let (share, delay) = (
-            100.0 * beside.0 / alone.0,
-            beside.1.div_duration_f64(alone.1),
-        );
+        let share = 100.0 * beside.0 / alone.0;
+        let delay = beside.1.div_duration_f64(alone.1);
         eprintln!(
             "alone {alone:.0?}, beside the hog {beside:.0?}: {share:.0} %, p99 {delay:.2} times; \
              the hog got {outcomes:?}"
@@ -209,7 +201,8 @@ async fn a_caller_who_takes_everything_waits_for_the_others() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quotas_hold_single_users() -> TestResult {
     let cluster = TestCluster::secure(1, 2, "").await?;
-    let (cirrus, node) = (cluster.command_line(), cluster.node(1)?);
+    let cirrus = cluster.command_line();
+    let node = cluster.node(1)?;
     node.upload(
         "work",
         "function spin(key) for i = 1, 1e4 do end return 1 end",

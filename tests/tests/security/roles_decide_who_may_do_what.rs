@@ -46,7 +46,8 @@ struct Phase(AtomicU64);
 async fn a_withdrawn_right_allows_nothing_while_leaders_die() -> TestResult {
     let kills: u32 = std::env::var("CIRRUS_TEST_KILLS").map_or(Ok(2), |text| text.parse())?;
     let mut cluster = TestCluster::secure(3, 4, "").await?;
-    let (admin, phases) = (cluster.client(true).await?, <[Phase; 8]>::default());
+    let admin = cluster.client(true).await?;
+    let phases = <[Phase; 8]>::default();
     let set_role = async |team: usize, allows: bool| {
         let rules = vec![format!(
             "allow read,write prefix={}",
@@ -63,7 +64,8 @@ async fn a_withdrawn_right_allows_nothing_while_leaders_die() -> TestResult {
     };
     let mut clients = Vec::new();
     for number in 0..size(16, 64) {
-        let (account, team) = (format!("client{number}"), number % phases.len());
+        let account = format!("client{number}");
+        let team = number % phases.len();
         if number == team {
             set_role(team, true).await?;
         }
@@ -86,10 +88,12 @@ async fn a_withdrawn_right_allows_nothing_while_leaders_die() -> TestResult {
             .token;
         clients.push((cluster.client_with_token(&token).await?, &phases[team]));
     }
-    let (ends, [allowed, denied, late]) = (AtomicBool::new(false), <[AtomicU64; 3]>::default());
+    let ends = AtomicBool::new(false);
+    let [allowed, denied, late] = <[AtomicU64; 3]>::default();
     let work = clients.iter().map(async |(client, phase)| {
         while !ends.load(SeqCst) {
-            let (before, key) = (phase.0.load(SeqCst), format!("key{}", rand::random::<u8>()));
+            let before = phase.0.load(SeqCst);
+            let key = format!("key{}", rand::random::<u8>());
             let outcome = if rand::random() {
                 client.put(key, "value").await.map(drop)
             } else {
@@ -233,10 +237,8 @@ async fn rules_reach_down_to_one_users_data() -> TestResult {
     admin.succeeds(&["token", "revoke", &narrow]).await?;
     assert_eq!(reader.reason(&["get", "{ada}.mail"]).await?, UNKNOWN);
 
-    let (authorities, url) = (
-        cluster.certificates("admin/ca.crt")?,
-        format!("https://{}/v1/keys", cluster.http_address(2)?),
-    );
+    let authorities = cluster.certificates("admin/ca.crt")?;
+    let url = format!("https://{}/v1/keys", cluster.http_address(2)?);
     for (key, bearer, code) in [
         ("bob", &token, "200"),
         ("root", &token, "403"),
@@ -305,7 +307,8 @@ async fn rules_reach_down_to_one_users_data() -> TestResult {
 async fn a_call_reaches_only_its_own_user() -> TestResult {
     const PEEK: &str = "function peek(key, other) return kv.get(other) end";
     let cluster = TestCluster::secure(1, 1, "").await?;
-    let (cirrus, admin) = (cluster.command_line(), cluster.client(true).await?);
+    let cirrus = cluster.command_line();
+    let admin = cluster.client(true).await?;
     let mallory = cluster
         .client_with_token(
             &cluster
@@ -354,7 +357,8 @@ async fn a_call_reaches_only_its_own_user() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_side_door_leads_around_a_rule() -> TestResult {
     let cluster = TestCluster::secure(1, 1, "").await?;
-    let (cirrus, admin) = (cluster.command_line(), cluster.client(true).await?);
+    let cirrus = cluster.command_line();
+    let admin = cluster.client(true).await?;
     let reader = cluster
         .account("reader", &["allow read", "deny read prefix=secret/"])
         .await?;
@@ -442,10 +446,8 @@ async fn a_restore_brings_roles_back_and_locks_nobody_out() -> TestResult {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn passwords_and_jwts_identify_callers() -> TestResult {
-    let (keys, random) = (
-        tempfile::NamedTempFile::new()?,
-        ring::rand::SystemRandom::new(),
-    );
+    let keys = tempfile::NamedTempFile::new()?;
+    let random = ring::rand::SystemRandom::new();
     let [own, foreign] = [(); 2].map(|()| {
         Ed25519KeyPair::generate_pkcs8(&random)
             .ok()
@@ -508,10 +510,8 @@ async fn passwords_and_jwts_identify_callers() -> TestResult {
 
     let now = moment().await? / 1000;
     let with_jwt = |key: &[u8], audience: &str, expires: u64| {
-        let (header, claims) = (
-            jsonwebtoken::Header::new(jsonwebtoken::Algorithm::EdDSA),
-            json!({ "iss": "us", "aud": audience, "sub": "eve", "exp": expires }),
-        );
+        let header = jsonwebtoken::Header::new(jsonwebtoken::Algorithm::EdDSA);
+        let claims = json!({ "iss": "us", "aud": audience, "sub": "eve", "exp": expires });
         cluster.command_line_with(&[(
             "CIRRUS_TOKEN",
             &jsonwebtoken::encode(

@@ -65,7 +65,8 @@ struct Api {
 
 impl Api {
     fn new() -> Result<Api> {
-        let (mut methods, mut messages) = (Vec::new(), HashMap::new());
+        let mut methods = Vec::new();
+        let mut messages = HashMap::new();
         for file in FileDescriptorSet::decode(cirrus_proto::PUBLIC_FILE_DESCRIPTOR_SET)?.file {
             messages.extend(
                 file.message_type
@@ -94,7 +95,8 @@ impl Api {
 
     /// Returns a valid message with random contents.
     fn random(&self, name: &str, depth: u32) -> Vec<u8> {
-        let (mut random, mut encoded) = (rand::rng(), Vec::new());
+        let mut random = rand::rng();
+        let mut encoded = Vec::new();
         for field in self
             .messages
             .get(name)
@@ -102,12 +104,10 @@ impl Api {
             .iter()
             .flat_map(|message| &message.field)
         {
-            let (number, word) = (
-                field.number().unsigned_abs(),
-                WORDS
-                    .choose(&mut random)
-                    .map(|word| word.as_bytes().to_vec()),
-            );
+            let number = field.number().unsigned_abs();
+            let word = WORDS
+                .choose(&mut random)
+                .map(|word| word.as_bytes().to_vec());
             let nested = match field.r#type() {
                 _ if random.random_ratio(1, 3) => continue,
                 Type::Message => self.random(field.type_name(), depth + 1),
@@ -143,7 +143,8 @@ fn framed(prefix: &[u8], message: &[u8]) -> Vec<u8> {
 /// Sends bytes on a new connection, and returns all that comes back. The node may close the
 /// connection at any point.
 async fn send(connector: &Connector, address: &str, packet: &[u8]) -> Result<Vec<u8>> {
-    let (mut socket, mut answer): (Socket, _) = (connector.connect(address).await?, Vec::new());
+    let mut socket: Socket = connector.connect(address).await?;
+    let mut answer = Vec::new();
     let exchange = async {
         socket.write_all(packet).await?;
         socket.shutdown().await?;
@@ -330,10 +331,8 @@ async fn state(cirrus: &CommandLine, client: &Client) -> Result<String> {
         .iter()
         .map(|node| (node.node_id, &node.address))
         .collect();
-    let (roles, accounts) = (
-        cirrus.json(&["role", "list"]).await?,
-        cirrus.json(&["account", "list"]).await?,
-    );
+    let roles = cirrus.json(&["role", "list"]).await?;
+    let accounts = cirrus.json(&["account", "list"]).await?;
     Ok(format!(
         "{nodes:?} {} {roles} {accounts} {:?}",
         status.shards.len(),
@@ -364,7 +363,8 @@ async fn opening(
 
 /// Gets the certificate of node 9, which never joins, and returns a connector that shows it.
 async fn invited_node(setup: &SecureSetup, stranger: &Connector) -> Result<Connector> {
-    let (key, directory) = (NewKey::generate()?, setup.path("node-9"));
+    let key = NewKey::generate()?;
+    let directory = setup.path("node-9");
     let invitation = setup.invite(9, &[]).await?;
     let request = EnrollRequest {
         invitation,
@@ -434,11 +434,10 @@ async fn attack(setup: &SecureSetup) -> TestResult {
     let token = cirrus.token(&["--account", "nobody"]).await?;
 
     // All attackers know what node 2 says to node 1. With node 2's certificate, that opens a link.
-    let (address, http) = (&first.address, &first.http_address);
-    let (stranger, node_3) = (
-        connector(setup.path("certs/admin/ca.crt"))?,
-        connector(&third.certificates)?,
-    );
+    let address = &first.address;
+    let http = &first.http_address;
+    let stranger = connector(setup.path("certs/admin/ca.crt"))?;
+    let node_3 = connector(&third.certificates)?;
     let opening = opening(&node_3, &second.address, address).await?;
     assert_eq!(
         open_link(&connector(&second.certificates)?, address, &opening)
@@ -494,7 +493,8 @@ async fn attack(setup: &SecureSetup) -> TestResult {
             headers: vec![as_node()],
         },
     ];
-    let (api, before) = (Api::new()?, state(&cirrus, &client).await?);
+    let api = Api::new()?;
+    let before = state(&cirrus, &client).await?;
     for attacker in &attackers {
         let accepted = call_all(attacker, address, &api, &opening, count).await?;
         eprintln!(
@@ -560,12 +560,14 @@ async fn attack(setup: &SecureSetup) -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_members_votes_count_only_for_its_own_replicas() -> TestResult {
     let mut cluster = TestCluster::secure(3, 2, "").await?;
-    let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
+    let cirrus = cluster.command_line();
+    let client = cluster.client(true).await?;
     let [node_2, node_3] = [
         connector(cluster.certificates("node-2")?)?,
         connector(cluster.certificates("node-3")?)?,
     ];
-    let (address, before) = (cluster.endpoint(1)?, state(&cirrus, &client).await?);
+    let address = cluster.endpoint(1)?;
+    let before = state(&cirrus, &client).await?;
     let own = opening(&node_2, &cluster.endpoint(3)?, &address).await?;
     assert_eq!(open_link(&node_3, &address, &own).await?.refused, "");
     for shard in cluster.status().await?.shards {
@@ -612,7 +614,8 @@ async fn a_members_votes_count_only_for_its_own_replicas() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strangers_open_only_so_many_streams() -> TestResult {
     let cluster = TestCluster::secure(1, 1, "").await?;
-    let (address, mut watches) = (format!("http://{}", cluster.endpoint(1)?), Vec::new());
+    let address = format!("http://{}", cluster.endpoint(1)?);
+    let mut watches = Vec::new();
     for _ in 0..3 {
         let health = HealthClient::new(Endpoint::from_shared(address.clone())?.connect().await?);
         let watch = async |_| health.clone().watch(HealthCheckRequest::default()).await;

@@ -635,7 +635,8 @@ async fn once_while_leaders_are_killed() -> TestResult {
     let writers = Writers::start(CLIENTS, {
         let client = client.clone();
         move |of, number| {
-            let (client, user) = (client.clone(), user(of % DATABASES));
+            let client = client.clone();
+            let user = user(of % DATABASES);
             async move { transfer(&client, of < CLIENTS / 2, &user, number as i64).await }
         }
     });

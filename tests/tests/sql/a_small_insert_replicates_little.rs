@@ -58,7 +58,8 @@ const KINDS: [Kind; 4] = [
 
 /// Returns a statement that inserts `rows` rows with random contents.
 fn insert(kind: &Kind, rows: usize) -> String {
-    let (key, half) = (kind.key, ROW_BYTES / 2);
+    let key = kind.key;
+    let half = ROW_BYTES / 2;
     format!(
         "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < {rows}) INSERT \
          INTO t SELECT {key}, hex(randomblob({half})) FROM c"

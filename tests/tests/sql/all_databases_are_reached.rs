@@ -16,7 +16,8 @@ async fn start(users: i64) -> Result<(TestCluster, CommandLine)> {
         ..Default::default()
     })
     .await?;
-    let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
+    let cirrus = cluster.command_line();
+    let client = cluster.client(true).await?;
     cirrus
         .succeeds(&["sql", "schema", "set", "d", "CREATE TABLE t (n)"])
         .await?;

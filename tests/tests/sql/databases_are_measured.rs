@@ -45,10 +45,8 @@ async fn bench(arguments: &[&str], endpoints: &str) -> Result<(String, String)> 
     let output = tokio::time::timeout(Duration::from_secs(180), ended)
         .await
         .context("it takes over 3 min")??;
-    let (text, errors) = (
-        String::from_utf8(output.stdout)?,
-        String::from_utf8(output.stderr)?,
-    );
+    let text = String::from_utf8(output.stdout)?;
+    let errors = String::from_utf8(output.stderr)?;
     ensure!(output.status.success(), "{:?}: {errors}", output.status);
     Ok((text, errors))
 }
@@ -161,7 +159,8 @@ async fn in_a_cluster_of_its_own_beside_plain_sqlite() -> TestResult {
         (&Value::from(3), &Value::from(true))
     );
 
-    let (cirrus, sqlite) = (&systems[0]["idle"], &systems[1]["idle"]);
+    let cirrus = &systems[0]["idle"];
+    let sqlite = &systems[1]["idle"];
     assert_eq!(sqlite["disk_bytes"].as_f64(), Some(12_288.0), "three pages");
     let bytes = cirrus["disk_bytes"].as_f64().unwrap();
     assert!(

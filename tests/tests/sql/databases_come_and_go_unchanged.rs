@@ -96,7 +96,8 @@ impl Original {
             );
             for (got, want) in got.iter().zip(want) {
                 // As text, 0.0 differs from -0.0.
-                let (got, want) = (format!("{got:?}"), format!("{want:?}"));
+                let got = format!("{got:?}");
+                let want = format!("{want:?}");
                 ensure!(got == want, "{what}: {question}\n got {got}\nwant {want}");
             }
         }
@@ -111,7 +112,8 @@ impl Original {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_databases_answer_as_in_plain_sqlite() -> TestResult {
     let cluster = TestCluster::of_any_size().await?;
-    let (cirrus, client) = (cluster.command_line(), cluster.client(true).await?);
+    let cirrus = cluster.command_line();
+    let client = cluster.client(true).await?;
     let folder = tempfile::tempdir()?;
     let file = |name: &str| folder.path().join(name);
     let has_shell = std::process::Command::new("sqlite3")
@@ -128,7 +130,8 @@ async fn random_databases_answer_as_in_plain_sqlite() -> TestResult {
             questions,
             ..
         } = RandomDatabase::new(seeded(number));
-        let (name, path) = (format!("d{number}"), file(&format!("{number}.db")));
+        let name = format!("d{number}");
+        let path = file(&format!("{number}.db"));
         // The connection stays open, so in WAL mode the rows are only in the log.
         let plain = Connection::open(&path)?;
         for sql in statements {
@@ -140,10 +143,8 @@ async fn random_databases_answer_as_in_plain_sqlite() -> TestResult {
             name: name.clone(),
         };
 
-        let (imported, exported) = (
-            format!("imported/{name}"),
-            file(&format!("{number}.exported")),
-        );
+        let imported = format!("imported/{name}");
+        let exported = file(&format!("{number}.exported"));
         cirrus
             .succeeds(&["sql", "import", &imported, path_text(&path)?])
             .await?;
@@ -222,7 +223,8 @@ async fn an_import_has_what_was_committed_and_changes_no_file() -> TestResult {
     let cluster = TestCluster::of_any_size().await?;
     let cirrus = cluster.command_line();
     let root = tempfile::tempdir()?;
-    let (live, crashed) = (root.path().join("live"), root.path().join("crashed"));
+    let live = root.path().join("live");
+    let crashed = root.path().join("crashed");
     std::fs::create_dir(&live)?;
     std::fs::create_dir(&crashed)?;
     let mut writers = Vec::new();
@@ -304,13 +306,12 @@ async fn an_import_has_what_was_committed_and_changes_no_file() -> TestResult {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_import_skips_nothing_and_repeats_nothing() -> TestResult {
     let cluster = TestCluster::of_any_size().await?;
-    let (cirrus, root) = (cluster.command_line(), tempfile::tempdir()?);
+    let cirrus = cluster.command_line();
+    let root = tempfile::tempdir()?;
     let [migration, users, elsewhere, cut] =
         ["1-cents.sql", "users", "elsewhere", "cut.db"].map(|name| root.path().join(name));
-    let (schema, file) = (
-        ["sql", "schema", "set", "db", "CREATE TABLE t (n)"],
-        elsewhere.join("db.db"),
-    );
+    let schema = ["sql", "schema", "set", "db", "CREATE TABLE t (n)"];
+    let file = elsewhere.join("db.db");
     std::fs::create_dir(&users)?;
     std::fs::create_dir(&elsewhere)?;
     std::fs::write(&migration, "UPDATE t SET n = 100 * n;")?;

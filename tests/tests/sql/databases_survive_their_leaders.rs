@@ -63,9 +63,11 @@ async fn with_every_transfer_that_was_acknowledged_made_once() -> TestResult {
     }
 
     let writers = Writers::start(CLIENTS, {
-        let (client, databases) = (client.clone(), databases.clone());
+        let client = client.clone();
+        let databases = databases.clone();
         move |of, number| {
-            let (client, one) = (client.clone(), databases[of % DATABASES].clone());
+            let client = client.clone();
+            let one = databases[of % DATABASES].clone();
             async move { transfer(&client, &one, number as i64).await }
         }
     });
@@ -81,7 +83,8 @@ async fn with_every_transfer_that_was_acknowledged_made_once() -> TestResult {
             .iter()
             .map(|&number| vec![integer(number)])
             .collect();
-        let (node, all) = (cluster.node(1)?, "SELECT number FROM transfers ORDER BY 1");
+        let node = cluster.node(1)?;
+        let all = "SELECT number FROM transfers ORDER BY 1";
         let found = node
             .query_sql(one, all, ReadConsistency::Unspecified)
             .await?;
@@ -202,10 +205,8 @@ async fn with_a_follower_that_returns_by_snapshot() -> TestResult {
         "the follower caught up without a snapshot: the log was not purged"
     );
     for one in &users {
-        let (expected, found) = (
-            writer.export(one, ReadConsistency::Linearizable).await?,
-            node.export(one, ReadConsistency::Stale).await?,
-        );
+        let expected = writer.export(one, ReadConsistency::Linearizable).await?;
+        let found = node.export(one, ReadConsistency::Stale).await?;
         assert!(
             expected == found,
             "the follower's database differs from the leader's"

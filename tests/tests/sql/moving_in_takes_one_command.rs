@@ -185,10 +185,8 @@ async fn another_cluster(cirrus: &CommandLine, folder: &Path) -> TestResult {
             .collect::<Vec<_>>()
     };
     assert_eq!(without_versions(&moved), without_versions(&pairs));
-    let (before, after) = (
-        pairs[2]["expires_at_ms"].as_i64().unwrap(),
-        moved[2]["expires_at_ms"].as_i64().unwrap(),
-    );
+    let before = pairs[2]["expires_at_ms"].as_i64().unwrap();
+    let after = moved[2]["expires_at_ms"].as_i64().unwrap();
     assert!(
         (before - after).abs() < 60_000,
         "expires at {after}, not {before}"
@@ -473,7 +471,9 @@ async fn no_half_database_stays_of_a_client_that_left() -> TestResult {
     };
     let file = Bytes::from(std::fs::read(&path)?);
     eventually("a client leaves half-way", async || {
-        let (sender, target, file) = (client.clone(), database.clone(), file.clone());
+        let sender = client.clone();
+        let target = database.clone();
+        let file = file.clone();
         let sent = tokio::spawn(async move { sender.admin().import_database(target, file).await });
         let begun = eventually("a part is stored", async || {
             listed().await?.context("nothing yet")
@@ -551,7 +551,9 @@ async fn an_import_replaces_one_whose_node_was_killed() -> TestResult {
         .unwrap();
     let watching = cluster.client(true).await?;
     for attempt in 1.. {
-        let (node, target, file) = (cluster.node(sender)?, database.clone(), file.clone());
+        let node = cluster.node(sender)?;
+        let target = database.clone();
+        let file = file.clone();
         let sent = tokio::spawn(async move { node.import(&target, &file).await });
         eventually("a part is stored", async || {
             listed(&watching).await?.context("nothing yet")

@@ -26,7 +26,8 @@ async fn by_kind() -> TestResult {
         ..ClusterOptions::default()
     };
     let cluster = TestCluster::start(options).await?;
-    let (node, client) = (cluster.node(1)?, cluster.client(true).await?);
+    let node = cluster.node(1)?;
+    let client = cluster.client(true).await?;
     let put = async |ddl: &str| {
         let request = SqlPutSchemaRequest {
             dbname: "book".to_owned(),
@@ -41,7 +42,8 @@ async fn by_kind() -> TestResult {
             [text(value)],
         )]
     };
-    let (ada, bob) = (database("ada", "book"), database("bob", "book"));
+    let ada = database("ada", "book");
+    let bob = database("bob", "book");
     put("CREATE TABLE people (name TEXT)").await?;
     for one in [&ada, &ada, &ada, &bob, &bob] {
         node.execute_sql(one, insert("same"), None).await?;

@@ -39,7 +39,8 @@ async fn cirrus(cluster: &TestCluster, arguments: &[&str]) -> Result<String> {
 /// Removes white space outside of strings, since the documentation's answers have line breaks.
 fn packed(json: &str) -> String {
     let mut packed = String::new();
-    let (mut in_string, mut escaped) = (false, false);
+    let mut in_string = false;
+    let mut escaped = false;
     for letter in json.chars() {
         match letter {
             _ if escaped => escaped = false,
@@ -181,13 +182,11 @@ async fn and_get_the_documented_answers() -> TestResult {
     assert!(batch.contains(r#""row":[["1"]]}],"id":3}]"#), "{batch}");
 
     // gRPC clients and the command line use the same database.
-    let (node, same) = (
-        cluster.node(1)?,
-        SqlDatabase {
-            dbfile: 3,
-            ..database("b", "addrbook")
-        },
-    );
+    let node = cluster.node(1)?;
+    let same = SqlDatabase {
+        dbfile: 3,
+        ..database("b", "addrbook")
+    };
     let found = node
         .query_sql(
             &same,

@@ -77,10 +77,8 @@ async fn and_what_differs_is_shown() -> TestResult {
                      CREATE TEMP TABLE c (x)\n\n\
                      statement ok\n\
                      INSERT INTO c SELECT 1\n";
-    let (random, otherwise) = (
-        write("random.test", random)?,
-        write("otherwise.test", otherwise)?,
-    );
+    let random = write("random.test", random)?;
+    let otherwise = write("otherwise.test", otherwise)?;
     let (code, output) = run(&cluster, &[&random, &otherwise]).await?;
     assert_eq!(code, 1, "{output}");
     let totals = "2 files, 10 records: 1 different, 1 alike and not as the file says, 2 not \

@@ -54,10 +54,8 @@ async fn killed_leaders_lose_no_update_count_none_twice_and_leave_no_trace_of_a_
         ..ClusterOptions::default()
     })
     .await?;
-    let (database, aborted) = (
-        cluster.client(true).await?.database("ada", "d"),
-        Arc::new(AtomicU64::new(0)),
-    );
+    let database = cluster.client(true).await?.database("ada", "d");
+    let aborted = Arc::new(AtomicU64::new(0));
     database
         .transaction([COUNTER, "CREATE TABLE done (number)"].map(|sql| Statement::new(sql, ())))
         .await?;
@@ -289,10 +287,8 @@ async fn a_baton_works_on_any_node_cannot_be_forged_and_commits_once() -> TestRe
             "INVALID_FIELD"
         );
     }
-    let (leader, lost) = (
-        cluster.leader_of("ada").await?,
-        hrana(&cluster, 1, "ada/d", &Value::Null, "BEGIN").await?,
-    );
+    let leader = cluster.leader_of("ada").await?;
+    let lost = hrana(&cluster, 1, "ada/d", &Value::Null, "BEGIN").await?;
     let lost = hrana(&cluster, 1, "ada/d", &lost["baton"], ADD).await?;
     cluster.kill9_all().await?;
     cluster.start_all().await?;
@@ -310,10 +306,8 @@ async fn a_baton_works_on_any_node_cannot_be_forged_and_commits_once() -> TestRe
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sqlalchemy_and_alembic_work_unchanged() -> TestResult {
-    let (interpreter, cluster) = (
-        python::with_sqlalchemy().await?,
-        cluster_with_idle_ms(1, 300_000).await?,
-    );
+    let interpreter = python::with_sqlalchemy().await?;
+    let cluster = cluster_with_idle_ms(1, 300_000).await?;
     let mut command = tokio::process::Command::new(interpreter);
     python::run(
         command

@@ -215,12 +215,10 @@ mod tests {
         woken_at_ms: u64,
         stopped_at_ms: u64,
     ) -> Vec<(u128, bool)> {
-        let (tasks, wake, rounds, began) = (
-            Tasks::default(),
-            Arc::new(Notify::new()),
-            Arc::default(),
-            Instant::now(),
-        );
+        let tasks = Tasks::default();
+        let wake = Arc::new(Notify::new());
+        let rounds = Arc::default();
+        let began = Instant::now();
         tasks.start(Scripted {
             outcomes: outcomes.into_iter(),
             wake: wake.clone(),

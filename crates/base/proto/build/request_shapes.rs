@@ -58,7 +58,8 @@ pub(crate) fn generate(pool: &DescriptorPool) -> Result<String, Box<dyn std::err
                 _ => "None".to_owned(),
             };
             let element_bytes = element_bytes(&field)?;
-            let (name, number) = (field.name(), field.number());
+            let name = field.name();
+            let number = field.number();
             let operations = field.is_list() && OF_OPERATIONS.contains(&message.full_name());
             writeln!(
                 code,

@@ -55,10 +55,8 @@ impl Change {
 
 /// Converts a change to the JSON object that docs/history.md describes.
 pub fn change_to_json(change: &Change) -> Value {
-    let (address, is_call) = (
-        change.address.unwrap_or_default(),
-        !change.procedure.is_empty(),
-    );
+    let address = change.address.unwrap_or_default();
+    let is_call = !change.procedure.is_empty();
     json!({
         "at_ms": change.at_ms,
         "shard": address.shard_id,
@@ -93,7 +91,8 @@ fn key_to_json(changed: &ChangedKey) -> Value {
 }
 
 fn database_to_json(changed: &ChangedDatabase) -> Value {
-    let (database, mut object) = (changed.database.clone().unwrap_or_default(), Map::new());
+    let database = changed.database.clone().unwrap_or_default();
+    let mut object = Map::new();
     insert_bytes(&mut object, "user", &database.user);
     object.insert("dbname".to_owned(), database.dbname.into());
     object.insert("dbfile".to_owned(), database.dbfile.into());

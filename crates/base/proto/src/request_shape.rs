@@ -162,7 +162,8 @@ impl Tally {
         let Some(field) = self.crossed_by else {
             return Ok(());
         };
-        let (actual, limit) = (self.element_bytes, ELEMENT_BYTES_MAX);
+        let actual = self.element_bytes;
+        let limit = ELEMENT_BYTES_MAX;
         let problem = format!(
             "the request's elements take {actual} bytes or more in memory, above the limit of \
              {limit}"

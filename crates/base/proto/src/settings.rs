@@ -56,10 +56,8 @@ pub const SHARDS_PER_NODE: usize = 8;
 
 /// Returns a warning for somebody who asks for more shards than [`SHARDS_PER_NODE`].
 pub fn too_many_shards(shards: u32, nodes: usize) -> Option<String> {
-    let (most, nodes) = (
-        nodes.max(1) * SHARDS_PER_NODE,
-        crate::counted(nodes.max(1), "node"),
-    );
+    let most = nodes.max(1) * SHARDS_PER_NODE;
+    let nodes = crate::counted(nodes.max(1), "node");
     (shards as usize > most).then(|| {
         format!("{shards} shards are slower than {most} on {nodes}, and shards cannot be merged")
     })
@@ -193,10 +191,8 @@ impl StoredLayout {
     /// with every [`SHARDS_PER_NODE`] data shards for each node, so that more data makes larger
     /// shards rather than many.
     pub fn split_mib(&self) -> u64 {
-        let (data_shards, nodes) = (
-            self.shards.len().saturating_sub(1),
-            self.staying_nodes().max(1),
-        );
+        let data_shards = self.shards.len().saturating_sub(1);
+        let nodes = self.staying_nodes().max(1);
         self.setting(&SPLIT_MIB)
             * (1 + data_shards.saturating_sub(1) / (nodes * SHARDS_PER_NODE)) as u64
     }

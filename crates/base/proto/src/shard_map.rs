@@ -87,9 +87,8 @@ impl ShardMap {
     /// # Errors
     /// INVALID_FIELD if the shard does not exist or has only one slot, or if the map is full.
     pub fn split(&mut self, shard_id: u32) -> Result<Split, Failure> {
-        let (count, invalid) = (self.shard_count(), |problem| {
-            Failure::invalid_field("shard_id", problem)
-        });
+        let count = self.shard_count();
+        let invalid = |problem| Failure::invalid_field("shard_id", problem);
         let slots = self
             .slots_of(shard_id)
             .ok_or_else(|| invalid(format!("must be 1 to {count}, not {shard_id}")))?;

@@ -11,7 +11,9 @@ use crate::failure::Outcome;
 use crate::output;
 
 pub(super) fn run(format: Format, directory: &Path) -> Outcome {
-    let (mut findings, mut is_sound, mut printed) = (Vec::new(), true, Ok(()));
+    let mut findings = Vec::new();
+    let mut is_sound = true;
+    let mut printed = Ok(());
     let advice = examine(directory, |Finding { part, outcome }| {
         is_sound &= outcome.is_ok();
         let (Ok(text) | Err(text)) = &outcome;

@@ -101,17 +101,16 @@ impl Export {
     }
 
     async fn libraries(&mut self) -> Result<(), CommandError> {
-        let (mut versions, mut states) = (Vec::new(), Vec::new());
+        let mut versions = Vec::new();
+        let mut states = Vec::new();
         for library in self.client.admin().list_libraries().await? {
             let listed = self
                 .client
                 .admin()
                 .list_library_versions(library.name.clone())
                 .await?;
-            let (activation, limits) = (
-                listed.activation.unwrap_or_default(),
-                listed.limits.unwrap_or_default(),
-            );
+            let activation = listed.activation.unwrap_or_default();
+            let limits = listed.limits.unwrap_or_default();
             versions.extend(listed.versions);
             states.push(Line::Library {
                 name: library.name,
@@ -171,7 +170,8 @@ impl Export {
     }
 
     async fn databases(&mut self) -> Result<(), CommandError> {
-        let (client, mut request) = (self.client.clone(), SqlListRequest::default());
+        let client = self.client.clone();
+        let mut request = SqlListRequest::default();
         loop {
             let page = client.admin().list_databases(request.clone()).await?;
             let mut lines = stream::iter(page.databases)

@@ -100,7 +100,8 @@ fn command(answer: &RecoverResponse) -> String {
 }
 
 fn conclusion(answer: &RecoverResponse, is_done: bool) -> String {
-    let (lost, mut lines) = (lost(answer), Vec::new());
+    let lost = lost(answer);
+    let mut lines = Vec::new();
     if !answer.archive_problem.is_empty() {
         lines.push(format!(
             "The archive may have more, but cannot be read: {}",
@@ -202,14 +203,10 @@ fn torn_lines(torn: &TornTransactions) -> Vec<String> {
         } else {
             output::on_one_line(&one.procedure)
         };
-        let (id, time) = (
-            transaction_text(one.transaction_id),
-            time_with_ms(one.committed_at_ms),
-        );
-        let (kept, lost) = (
-            names(&one.kept_users).join(", "),
-            names(&one.lost_users).join(", "),
-        );
+        let id = transaction_text(one.transaction_id);
+        let time = time_with_ms(one.committed_at_ms);
+        let kept = names(&one.kept_users).join(", ");
+        let lost = names(&one.lost_users).join(", ");
         format!("  {id}  {time}  {by}  {request}  kept for: {kept}  lost for: {lost}")
     }));
     if let more @ 1.. = torn.count.saturating_sub(torn.transactions.len() as u64) {

@@ -64,10 +64,8 @@ fn create_certificates(config: &ServerConfig) -> Result<(), CommandError> {
             "--auto-tls is for one node, but `join` is set: use `cirrus cert init`",
         ));
     }
-    let (authority, admin) = (
-        first_certificates::new_authority(None)?,
-        config.data_dir.join(ADMIN_DIRECTORY),
-    );
+    let authority = first_certificates::new_authority(None)?;
+    let admin = config.data_dir.join(ADMIN_DIRECTORY);
     first_certificates::write_administrator(&authority, UNATTENDED_LIFETIME_MS, &Files::at(&admin))
         .map_err(|error| {
             let directory = config.data_dir.display();

@@ -84,7 +84,8 @@ pub(crate) async fn run(global: &Global, command: UpgradeCommand) -> Outcome {
 
 /// Returns why this program cannot run in a cluster with this feature level, if it cannot.
 pub(super) fn unsupported_level(level: u32) -> Option<String> {
-    let (earlier, supported) = (feature_level::MAX - 1, feature_level::MAX);
+    let earlier = feature_level::MAX - 1;
+    let supported = feature_level::MAX;
     (!(earlier..=supported).contains(&level)).then(|| {
         format!(
             "the cluster is at feature level {level}; this version needs {earlier} or {supported}"

@@ -94,7 +94,8 @@ fn add_examples(mut command: Command, examples: &[&str], depth: usize) -> Comman
             .filter(|example| example.split(' ').nth(depth) == Some(name))
             .collect()
     };
-    let (mut shown, mut children) = (Vec::new(), Vec::new());
+    let mut shown = Vec::new();
+    let mut children = Vec::new();
     for example in examples {
         match example
             .split(' ')

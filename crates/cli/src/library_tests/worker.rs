@@ -65,7 +65,8 @@ fn watch() -> anyhow::Result<()> {
 }
 
 fn test() -> anyhow::Result<()> {
-    let (job, mut schemas) = (receive::<TestJob>()?, BTreeMap::new());
+    let job = receive::<TestJob>()?;
+    let mut schemas = BTreeMap::new();
     let request = job.request.context("the job has no request")?;
     for stored in job.schemas {
         let schema = schema_directory::declare(stored.clone())
@@ -78,14 +79,13 @@ fn test() -> anyhow::Result<()> {
         databases: Some(make_databases),
         ..TestSettings::default()
     };
-    let (name, sources) = (format!("{}_test.lua", request.name), NodeSources(&request));
-    let (file, linker) = (
-        TestFile {
-            name: &name,
-            source: &request.tests,
-        },
-        Linker::new(&sources, &settings.limits),
-    );
+    let name = format!("{}_test.lua", request.name);
+    let sources = NodeSources(&request);
+    let file = TestFile {
+        name: &name,
+        source: &request.tests,
+    };
+    let linker = Linker::new(&sources, &settings.limits);
     let ran = run_tests(file, &linker, &settings, &|_| true, &mut |report| {
         let verdict = report.failure.map_or(
             TestResult {
@@ -165,10 +165,8 @@ fn receive<M: Message + Default>() -> anyhow::Result<M> {
 
 /// Ends the process if the node no longer reads, since nobody else could be told.
 fn send(kind: Kind) {
-    let (encoded, mut output) = (
-        TestWorkerMessage { kind: Some(kind) }.encode_to_vec(),
-        io::stdout().lock(),
-    );
+    let encoded = TestWorkerMessage { kind: Some(kind) }.encode_to_vec();
+    let mut output = io::stdout().lock();
     let framed = [&(encoded.len() as u32).to_be_bytes()[..], &encoded].concat();
     if output
         .write_all(&framed)

@@ -391,7 +391,8 @@ fn call_request(
         .iter()
         .zip(0..)
         .map(|(value, at)| to_lua(&value, &format!("argument {at}"), 0));
-    let (more_keys, values) = (keys.collect(), values.collect::<PyResult<_>>()?);
+    let more_keys = keys.collect();
+    let values = values.collect::<PyResult<_>>()?;
     Ok(CallRequest {
         procedure,
         key,

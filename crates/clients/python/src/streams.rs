@@ -68,7 +68,8 @@ impl Results {
 impl Results {
     /// Requests the next result, in the form in which `query` or `call` returns it.
     fn next(&self) -> PyResult<Request> {
-        let (live, as_bytes) = (Arc::clone(self.results.get()?), self.as_bytes);
+        let live = Arc::clone(self.results.get()?);
+        let as_bytes = self.as_bytes;
         Ok(Request::new(
             async move { live.lock().await.next().await },
             move |py, result| match result {

@@ -258,10 +258,8 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn scan<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> Scan {
-        let (start, end) = (
-            range.start_bound().map(K::as_ref),
-            range.end_bound().map(K::as_ref),
-        );
+        let start = range.start_bound().map(K::as_ref);
+        let end = range.end_bound().map(K::as_ref);
         Scan::of_range(self.raw().clone(), start, end, self.consistency())
     }
 

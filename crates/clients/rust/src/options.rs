@@ -101,10 +101,8 @@ impl PutOptions {
     }
 
     pub(crate) fn request(self, key: Bytes, value: Bytes) -> PutRequest {
-        let (ttl_ms, condition) = (
-            self.ttl.map_or(0, ttl_ms),
-            self.condition.map(Condition::to_message),
-        );
+        let ttl_ms = self.ttl.map_or(0, ttl_ms);
+        let condition = self.condition.map(Condition::to_message);
         PutRequest {
             key,
             value,

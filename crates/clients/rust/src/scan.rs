@@ -60,7 +60,8 @@ impl Scan {
         };
         // An empty range is not sent, because the protocol takes an empty end for no end at all.
         let remaining = end.as_ref().is_some_and(|end| *end <= start).then_some(0);
-        let (end, consistency) = (end.unwrap_or_default(), consistency.to_field());
+        let end = end.unwrap_or_default();
+        let consistency = consistency.to_field();
         Scan {
             client,
             request: ScanRequest {

@@ -46,7 +46,8 @@ async fn two_nodes_for(
     leader: usize,
     config: fn(&[&FakeNode]) -> ClientConfig,
 ) -> (FakeNode, FakeNode, Client) {
-    let (first, second) = (FakeNode::start(), FakeNode::start());
+    let first = FakeNode::start();
+    let second = FakeNode::start();
     form_cluster(&[&first, &second], leader);
     let client = Client::connect(config(&[&first, &second])).await.unwrap();
     (first, second, client)
@@ -77,7 +78,8 @@ async fn a_client_learns_of_new_nodes_although_no_leader_moves() {
 
 #[tokio::test]
 async fn the_map_from_one_endpoint_leads_straight_to_the_leader() {
-    let (first, second) = (FakeNode::start(), FakeNode::start());
+    let first = FakeNode::start();
+    let second = FakeNode::start();
     form_cluster(&[&first, &second], 1);
     let client = Client::connect(config(&[&first])).await.unwrap();
     assert_eq!(client.raw().shard_count(), 1);
@@ -134,7 +136,8 @@ async fn a_write_whose_answer_is_lost_is_sent_again_under_the_same_request_id() 
         let (first, second, client) = two_nodes_for(0, impatient).await;
         first.then(step);
         client.put("k", "v").await.unwrap();
-        let (sent, resent) = (first.script().puts.clone(), second.script().puts.clone());
+        let sent = first.script().puts.clone();
+        let resent = second.script().puts.clone();
         assert_eq!((sent.len(), resent.len()), (1, 1));
         assert_eq!(sent, resent, "the same contents under the same id");
         assert_eq!(sent[0].request_id.as_ref().unwrap().sequence, 1);
@@ -204,7 +207,8 @@ async fn a_last_attempt_that_runs_out_of_time_does_not_hide_why_the_others_faile
 
 #[tokio::test]
 async fn without_request_ids_a_write_that_may_have_happened_is_not_sent_again() {
-    let (mut first, second) = (FakeNode::start(), FakeNode::start());
+    let mut first = FakeNode::start();
+    let second = FakeNode::start();
     form_cluster(&[&first, &second], 0);
     let client = Client::connect(ClientConfig {
         request_ids: false,
@@ -411,10 +415,8 @@ async fn connecting_waits_for_a_node_that_is_only_slow() {
     let node = FakeNode::start();
     form_cluster(&[&node], 0);
     let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (endpoints, address) = (
-        vec![relay.local_addr().unwrap().to_string()],
-        node.address.clone(),
-    );
+    let endpoints = vec![relay.local_addr().unwrap().to_string()];
+    let address = node.address.clone();
     tokio::spawn(async move {
         let _unanswered = relay.accept().await.unwrap();
         while let Ok((mut client, _)) = relay.accept().await {
@@ -434,7 +436,8 @@ async fn connecting_waits_for_a_node_that_is_only_slow() {
 
 #[tokio::test]
 async fn a_node_that_freezes_is_noticed_by_its_pings_and_gone_round() {
-    let (first, second) = (FakeNode::start(), FakeNode::start());
+    let first = FakeNode::start();
+    let second = FakeNode::start();
     form_cluster(&[&first, &second], 0);
     let client = Client::connect(ClientConfig {
         // Only pings can detect that the node is frozen, before an attempt times out after ten

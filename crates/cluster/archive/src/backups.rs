@@ -86,7 +86,8 @@ impl Archive {
     /// Returns the intact manifests from the oldest to the newest, and the numbers of the damaged
     /// ones.
     pub async fn manifests(&self) -> Result<(Vec<Manifest>, Vec<u64>), Failure> {
-        let (mut intact, mut damaged) = (Vec::new(), Vec::new());
+        let mut intact = Vec::new();
+        let mut damaged = Vec::new();
         for number in self.backup_numbers().await? {
             match self.read_if_present(&manifest_name(number)).await {
                 Err(failure) if failure.reason == Reason::ArchiveDamaged => damaged.push(number),
@@ -100,7 +101,8 @@ impl Archive {
     /// Returns the newest intact backup up to a time. If all are later, returns the oldest one, and
     /// if there is none, `None`.
     pub async fn nearest_manifest(&self, at_ms: u64) -> Result<Option<Manifest>, Failure> {
-        let (mut oldest, mut damage) = (None, None);
+        let mut oldest = None;
+        let mut damage = None;
         for number in self.backup_numbers().await?.into_iter().rev() {
             match self
                 .read_if_present::<Manifest>(&manifest_name(number))
@@ -122,10 +124,8 @@ impl Archive {
         let text = match self.nearest_manifest(at_ms).await? {
             Some(manifest) if usable_from_ms(&manifest) <= at_ms => return Ok(manifest),
             Some(oldest) => {
-                let (asked, first) = (
-                    cirrus_proto::time_with_ms(at_ms),
-                    cirrus_proto::time_with_ms(usable_from_ms(&oldest)),
-                );
+                let asked = cirrus_proto::time_with_ms(at_ms);
+                let first = cirrus_proto::time_with_ms(usable_from_ms(&oldest));
                 format!(
                     "{asked} is before the oldest backup at {}, which is of {first}",
                     self.url()
@@ -176,7 +176,8 @@ impl Archive {
                 Bytes::copy_from_slice(&pair.key[..pair.key.len().min(KEY_BYTES_KEPT)])
             })
         };
-        let (first_key, last_key) = (beginning(page.pairs.first()), beginning(page.pairs.last()));
+        let first_key = beginning(page.pairs.first());
+        let last_key = beginning(page.pairs.last());
         // A deposed leader may still be writing. With random names, it cannot replace its
         // successor's files.
         let chunk = Chunk {

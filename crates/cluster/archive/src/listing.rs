@@ -45,7 +45,8 @@ impl<'a> Listing<'a> {
     }
 
     async fn check_shard(&mut self, shard: &ShardBackup) -> Result<u64, Failure> {
-        let ((base, start), end) = (base_of(shard), end_of(shard));
+        let (base, start) = base_of(shard);
+        let end = end_of(shard);
         if !self.chunks.contains_key(&end.shard_id) {
             let listed = self
                 .archive

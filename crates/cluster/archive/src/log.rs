@@ -59,8 +59,11 @@ impl SegmentName {
         let (shard_id, name) = path.strip_prefix(LOG)?.strip_prefix('/')?.split_once('/')?;
         let mut parts = name.split('-');
         let mut number = || parts.next()?.parse().ok();
-        let (last_index, after_index, clock_ms) = (number()?, number()?, number()?);
-        let (shard_id, has_split) = (shard_id.parse().ok()?, parts.next().is_some());
+        let last_index = number()?;
+        let after_index = number()?;
+        let clock_ms = number()?;
+        let shard_id = shard_id.parse().ok()?;
+        let has_split = parts.next().is_some();
         Some(SegmentName {
             shard_id,
             last_index,
@@ -176,7 +179,9 @@ impl Archive {
         if small.len() < MERGED_AT_ONCE {
             return Ok(());
         }
-        let (mut merged, mut replaced, mut bytes) = (None::<LogSegment>, Vec::new(), 0);
+        let mut merged = None::<LogSegment>;
+        let mut replaced = Vec::new();
+        let mut bytes = 0;
         let parts = std::mem::take(small);
         for part in &parts {
             // Pruning may have deleted the oldest ones.
@@ -267,11 +272,9 @@ impl ArchivedLog {
                 return Ok(Some(read));
             }
         }
-        let (url, shard_id, time) = (
-            self.archive.url(),
-            cursor.shard_id,
-            cirrus_proto::time_with_ms(cursor.clock_ms),
-        );
+        let url = self.archive.url();
+        let shard_id = cursor.shard_id;
+        let time = cirrus_proto::time_with_ms(cursor.clock_ms);
         let after = if cursor.clock_ms == 0 {
             String::new()
         } else {

@@ -68,7 +68,8 @@ impl Archive {
         }
         // An old backup must not give way to one that cannot be restored.
         Listing::new(self).check_complete(&kept[0]).await?;
-        let (mut chunks, mut needed_after) = (BTreeSet::new(), BTreeMap::new());
+        let mut chunks = BTreeSet::new();
+        let mut needed_after = BTreeMap::new();
         for (manifest, is_oldest) in kept
             .iter()
             .zip(std::iter::once(true).chain(std::iter::repeat(false)))

@@ -162,10 +162,8 @@ impl Walk<'_> {
         let segments = self.listing.segments(cursor.shard_id).await?;
         for name in continuation(&segments, cursor.index).collect::<Vec<_>>() {
             if name.has_split {
-                let (segment, after_index) = (
-                    self.archive.read::<LogSegment>(&name.path()).await?,
-                    cursor.index,
-                );
+                let segment = self.archive.read::<LogSegment>(&name.path()).await?;
+                let after_index = cursor.index;
                 let entries = segment
                     .entries
                     .iter()
@@ -174,7 +172,8 @@ impl Walk<'_> {
                 open.extend(children.map(|child| (child, child.clock_ms.saturating_sub(1))));
             }
             let has_passed = name.clock_ms > next_ms.max(cursor.clock_ms);
-            (cursor.index, cursor.clock_ms) = (name.last_index, name.clock_ms.max(cursor.clock_ms));
+            cursor.index = name.last_index;
+            cursor.clock_ms = name.clock_ms.max(cursor.clock_ms);
             if has_passed {
                 return Ok(true);
             }

@@ -258,7 +258,8 @@ impl Archive {
             self.in_directory(move |path| directory::write(path, &name, &file))
                 .await?;
         } else {
-            let (store, path) = (self.store.clone(), self.path(name));
+            let store = self.store.clone();
+            let path = self.path(name);
             self.bounded(async move { store.put(&path, file.into()).await })
                 .await?;
         }
@@ -368,7 +369,8 @@ impl Archive {
 
     /// Reads a file without decoding it. Returns `None` if it is missing.
     async fn fetch(&self, name: &str) -> Result<Option<Fetched>, Failure> {
-        let (store, path) = (self.store.clone(), self.path(name));
+        let store = self.store.clone();
+        let path = self.path(name);
         let found = self.bounded(async move {
             match store.get(&path).await {
                 Err(object_store::Error::NotFound { .. }) => Ok(None),

@@ -93,7 +93,8 @@ async fn spans(archive: &Archive) -> Vec<(u64, u64)> {
 }
 
 async fn read_all(log: &mut ArchivedLog, after: u64, since_ms: u64) -> Result<Vec<u64>, Reason> {
-    let (mut cursor, mut indexes) = (cursor(after), Vec::new());
+    let mut cursor = cursor(after);
+    let mut indexes = Vec::new();
     while let Some(segment) = log
         .read(&cursor, since_ms)
         .await
@@ -159,7 +160,8 @@ async fn overlapping_segments_give_each_entry_once_and_a_gap_is_an_error() {
 #[tokio::test]
 async fn small_segments_are_merged_while_a_reader_goes_on() {
     let (_directory, archive) = new_archive().await;
-    let (mut log, mut small) = (ArchivedLog::new(archive.clone()), Vec::new());
+    let mut log = ArchivedLog::new(archive.clone());
+    let mut small = Vec::new();
     for index in 0..130 {
         let written = archive
             .write_segment(segment(index, index + 1))
@@ -389,7 +391,8 @@ async fn a_place_with_other_files_is_not_used() {
 #[tokio::test]
 async fn a_write_never_fills_the_place_of_a_missing_mount() {
     let (directory, archive) = new_archive().await;
-    let (place, away) = (directory.path().join("a b"), directory.path().join("away"));
+    let place = directory.path().join("a b");
+    let away = directory.path().join("away");
     std::fs::rename(&place, &away).unwrap();
     assert_eq!(
         archive

@@ -75,7 +75,8 @@ impl Archive {
         }
         let restorable = self.restorable(&manifests).await?;
         verified.damage.extend(restorable.damage);
-        (verified.gaps, verified.interruption) = (restorable.gaps, restorable.interruption);
+        verified.gaps = restorable.gaps;
+        verified.interruption = restorable.interruption;
         let mut files = self.list(BASES).await?;
         files.extend(self.list(LOG).await?);
         let total = files.iter().map(|file| file.bytes).sum();
@@ -84,7 +85,8 @@ impl Archive {
             .buffer_unordered(READ_AT_ONCE);
         while let Some((bytes, outcome)) = checked.next().await {
             verified.note(outcome)?;
-            (verified.files, verified.bytes) = (verified.files + 1, verified.bytes + bytes);
+            verified.files += 1;
+            verified.bytes += bytes;
             progress(verified.bytes, total);
         }
         Ok(verified)

@@ -70,7 +70,8 @@ impl CatalogWatcher {
             return Ok(());
         }
         let (read_at, layout, backups, member_ids, cluster) = loop {
-            let (before, layout) = (applied(), catalog::layout(&catalog.view())?);
+            let before = applied();
+            let layout = catalog::layout(&catalog.view())?;
             let backups = Arc::new(catalog::backups(&catalog.view())?);
             let member_ids = catalog::nodes(&catalog.view())?.into_keys().collect();
             let cluster = catalog::cluster(&catalog.view())?.unwrap_or_default();
@@ -79,7 +80,8 @@ impl CatalogWatcher {
             }
         };
         self.evaluators.rights().refresh(0, Duration::ZERO)?;
-        let (level, history_id) = (cluster.feature_level, cluster.history_id);
+        let level = cluster.feature_level;
+        let history_id = cluster.history_id;
         if level > self.replication.feature_level() {
             // Mark the data directory first, so that no older program opens it after the node has
             // used the new level.

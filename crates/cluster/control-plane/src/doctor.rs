@@ -161,10 +161,8 @@ fn describe_replica(
     resources: &SharedResources,
 ) -> Result<String, String> {
     let index = |log_id: Option<LogId>| log_id.map_or(0, |log_id| log_id.index);
-    let (purged, last) = (
-        index(replica.last_purged),
-        index(replica.last.or(replica.last_purged)),
-    );
+    let purged = index(replica.last_purged);
+    let last = index(replica.last.or(replica.last_purged));
     if !SystemDisk.exists(directory) {
         return match replica.last_purged {
             None => Ok(format!(

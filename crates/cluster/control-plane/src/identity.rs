@@ -75,7 +75,8 @@ impl IdentityFile {
 
     pub(crate) async fn store_feature_level(&self, feature_level: u32) -> Result<(), Failure> {
         let _locked = self.lock().await;
-        let (disk, data_dir) = (self.disk.clone(), self.data_dir.clone());
+        let disk = self.disk.clone();
+        let data_dir = self.data_dir.clone();
         let change = move || {
             let stored = load(&*disk, &data_dir)?
                 .ok_or_else(|| Failure::internal("the file IDENTITY is missing"))?;
@@ -102,7 +103,8 @@ impl LockedIdentity<'_> {
         shard_count: u32,
         founding: Option<Founding>,
     ) -> Result<(), Failure> {
-        let (disk, data_dir) = (&*self.file.disk, &self.file.data_dir);
+        let disk = &*self.file.disk;
+        let data_dir = &self.file.data_dir;
         let stored = load(disk, data_dir)?.unwrap_or_default();
         store(
             disk,
@@ -164,7 +166,8 @@ pub(crate) fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<NodeIdenti
         )));
     }
     if identity.feature_level > feature_level::MAX {
-        let (level, supported) = (identity.feature_level, feature_level::MAX);
+        let level = identity.feature_level;
+        let supported = feature_level::MAX;
         let text = format!(
             "the cluster is at feature level {level}, this program supports {supported}: install \
              a newer version"

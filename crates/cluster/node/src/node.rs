@@ -77,11 +77,9 @@ impl ClusterNode {
             identity,
             wanted,
         } = open(&mut config)?;
-        let (disk, stores, keys) = (
-            &config.machine.disk,
-            &config.stores,
-            evaluators.rights().keys().clone(),
-        );
+        let disk = &config.machine.disk;
+        let stores = &config.stores;
+        let keys = evaluators.rights().keys().clone();
         let tasks = Arc::new(Tasks::default());
 
         // The path of a request.

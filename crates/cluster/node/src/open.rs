@@ -43,7 +43,8 @@ pub(crate) fn open(config: &mut NodeConfig) -> Result<Opened, Failure> {
         // The node's id may be corrected until the node belongs to a cluster. The new id is written
         // to the file IDENTITY below.
         Some(identity) if identity.node_id != config.node_id && !file.is_unused(identity) => {
-            let (directory, owner) = (config.data_dir.display(), identity.node_id);
+            let directory = config.data_dir.display();
+            let owner = identity.node_id;
             let text = format!(
                 "{directory} belongs to node {owner}, not to node {}",
                 config.node_id

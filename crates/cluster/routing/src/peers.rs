@@ -214,10 +214,8 @@ impl PeerClient {
         request: GreetRequest,
         bound: Duration,
     ) -> Result<GreetResponse, Failure> {
-        let (mut request, node) = (
-            tonic::Request::new(request),
-            format!("the node at {address}"),
-        );
+        let mut request = tonic::Request::new(request);
+        let node = format!("the node at {address}");
         request.set_timeout(bound);
         let greeted = tokio::time::timeout(bound, self.client_at(address)?.greet(request)).await;
         let silent = |_| Failure::new(Reason::NoLeader, format!("{node} does not answer"));
@@ -234,7 +232,8 @@ impl PeerClient {
         request: JoinRequest,
         bound: Duration,
     ) -> Result<JoinResponse, Failure> {
-        let (mut client, node) = (self.client_at(address)?, format!("the node at {address}"));
+        let mut client = self.client_at(address)?;
+        let node = format!("the node at {address}");
         by_deadline(
             &node,
             tonic::Request::new(request),
@@ -281,7 +280,8 @@ fn failure_of(node: &impl Display, status: &Status) -> Failure {
         )
         .retry_after(Duration::from_millis(100));
     }
-    let (code, message) = (status.code(), status.message());
+    let code = status.code();
+    let message = status.message();
     Failure::new(
         Reason::OutcomeUnknown,
         format!("{node} broke off: {code:?}: {message}"),

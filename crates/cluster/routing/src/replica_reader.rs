@@ -125,7 +125,8 @@ impl ReplicaReader {
         &self,
         reading: impl Future<Output = Result<T, Failure>> + Send + 'static,
     ) -> Result<T, Failure> {
-        let (permits, mut task) = (self.reads.clone(), JoinSet::new());
+        let permits = self.reads.clone();
+        let mut task = JoinSet::new();
         task.spawn(async move {
             let _permit = permits.acquire().await;
             reading.await
@@ -392,7 +393,8 @@ pub async fn read_page(
 ) -> Result<(StatePage, usize), Failure> {
     let pinned = shard.state().pin();
     let reading = threads::spawn_blocking(move || {
-        let (snapshot, table) = (pinned.snapshot(), request.table());
+        let snapshot = pinned.snapshot();
+        let table = request.table();
         let users: HashSet<&[u8]> = request.users.iter().map(|user| &user[..]).collect();
         let mut page = StatePage {
             index: snapshot.applied()?.log_id.map_or(0, |id| id.index),

@@ -136,7 +136,8 @@ impl ClusterView {
         if own.is_some_and(|own| own.as_bytes() == meant) {
             return Ok(());
         }
-        let (address, meant) = (&self.replication.node().address, meant.escape_ascii());
+        let address = &self.replication.node().address;
+        let meant = meant.escape_ascii();
         let text = format!(
             "the request is for cluster {meant}, but the node at {address} belongs to {}",
             own.map_or("none yet".to_owned(), |own| format!("cluster {own}"))
@@ -303,7 +304,8 @@ impl ClusterView {
     /// Puts a snapshot into force, unless it is older than the present one. A replica that is
     /// filled again passes through earlier layouts.
     pub fn advance(&self, snapshot: CatalogSnapshot) {
-        let (mut known, layout) = (self.snapshot.write(), &snapshot.layout);
+        let mut known = self.snapshot.write();
+        let layout = &snapshot.layout;
         if snapshot.read_at > known.read_at {
             self.restore_token
                 .store(layout.restore_token(), Ordering::Relaxed);

@@ -86,7 +86,8 @@ impl<'a> Attempt<'a> {
         mut locks: BTreeMap<u32, Lock>,
         progress: &mut Progress,
     ) -> Ending {
-        let (mut cpu, mut refused_at) = (Duration::ZERO, None);
+        let mut cpu = Duration::ZERO;
+        let mut refused_at = None;
         for number in 1.. {
             if let Err(ending) = self.check_runs(number, cpu) {
                 return ending;
@@ -164,10 +165,8 @@ impl<'a> Attempt<'a> {
             );
             return self.refuse(text, "limits.transaction_runs", number, limit);
         }
-        let (actual, limit) = (
-            cpu.as_millis() as usize,
-            self.limits.call_cpu_ms.saturating_mul(CPU_LIMITS_MAX) as usize,
-        );
+        let actual = cpu.as_millis() as usize;
+        let limit = self.limits.call_cpu_ms.saturating_mul(CPU_LIMITS_MAX) as usize;
         if actual > limit && describe(self.handover.command()).properties().cost != Cost::Sql {
             let text = format!(
                 "{} runs took {actual} ms and still found new keys in other shards, above the \
@@ -235,7 +234,8 @@ impl<'a> Attempt<'a> {
             return Ok(());
         }
         self.shards.extend(locks.keys());
-        let (actual, limit) = (self.shards.len(), self.limits.transaction_shards);
+        let actual = self.shards.len();
+        let limit = self.limits.transaction_shards;
         if actual > limit && self.remote.refusal.is_none() {
             let text = format!("the request needs {actual} shards, above the limit of {limit}");
             return self.refuse(text, "limits.transaction_shards", actual, limit);
@@ -274,7 +274,8 @@ impl<'a> Attempt<'a> {
         )
         .await;
         progress.step("lock", || describe_round(&locks));
-        let (mut contested, mut failed) = (None, None::<Failure>);
+        let mut contested = None;
+        let mut failed = None::<Failure>;
         for ((shard_id, lock), answer) in locks.into_iter().zip(answers) {
             match answer {
                 Ok(locked) if locked.conflicts => contested = Some(Box::new((shard_id, lock))),
@@ -301,7 +302,8 @@ impl<'a> Attempt<'a> {
                 }
             }
         }
-        let (actual, limit) = (self.remote.bytes(), self.limits.transaction_read_bytes);
+        let actual = self.remote.bytes();
+        let limit = self.limits.transaction_read_bytes;
         match failed {
             Some(failure) if is_temporary(&failure) => Err(Ending::Unavailable(failure)),
             Some(failure) => Err(Ending::Answered(Box::new(Err(failure)))),

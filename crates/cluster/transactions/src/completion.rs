@@ -65,7 +65,8 @@ impl Unfinished {
                 }
             }
             Decision::Aborted | Decision::Unknown => {
-                let (transaction_id, clock_ms) = (self.transaction_id, self.clock_ms);
+                let transaction_id = self.transaction_id;
+                let clock_ms = self.clock_ms;
                 Release {
                     transaction_id,
                     slots: Some(slots),
@@ -93,7 +94,8 @@ impl Completion {
     /// On the home shard's leader: releases all of a transaction's locks, and then deletes its
     /// commit record.
     pub(crate) async fn finish(&self, home: &Shard, unfinished: &Unfinished) {
-        let (mut unfinished, gives_up) = (unfinished.clone(), Instant::now() + FINISH_TIMEOUT);
+        let mut unfinished = unfinished.clone();
+        let gives_up = Instant::now() + FINISH_TIMEOUT;
         while !self
             .try_release(&mut unfinished, Instant::now() + COMMAND_TIMEOUT)
             .await

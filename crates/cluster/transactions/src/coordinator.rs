@@ -74,7 +74,8 @@ impl Coordinator {
             let failure = self.router.elsewhere(handover.shard_id);
             return handover.answer(Err(failure));
         };
-        let (mut progress, mut unfinished) = (Progress::begin(handover.command()), Vec::new());
+        let mut progress = Progress::begin(handover.command());
+        let mut unfinished = Vec::new();
         let mut result = self
             .decide(&home, &handover, &mut progress, &mut unfinished)
             .await;
@@ -96,10 +97,8 @@ impl Coordinator {
         progress: &mut Progress,
         unfinished: &mut Vec<Unfinished>,
     ) -> CommandResult {
-        let (deadline, user) = (
-            handover.deadline(),
-            describe(handover.command()).scope().user(),
-        );
+        let deadline = handover.deadline();
+        let user = describe(handover.command()).scope().user();
         let mut ticket = (!user.is_empty()).then(|| self.queue.join(user));
         if let Some(ticket) = ticket.as_mut().filter(|ticket| !ticket.has_turn()) {
             home.contention_meter().note_wait(user);

@@ -86,8 +86,9 @@ mod tests {
     #[test]
     fn one_users_transactions_take_turns_and_leave_nothing_behind() {
         let queue = HomeQueue::default();
-        let (first, mut second, other) =
-            (queue.join(b"ada"), queue.join(b"ada"), queue.join(b"bob"));
+        let first = queue.join(b"ada");
+        let mut second = queue.join(b"ada");
+        let other = queue.join(b"bob");
         assert!(first.has_turn() && other.has_turn() && second.wait().now_or_never().is_none());
         drop(first);
         assert!(second.wait().now_or_never().is_some());
@@ -98,7 +99,8 @@ mod tests {
     #[tokio::test]
     async fn a_transaction_that_is_stuck_does_not_keep_its_turn() {
         let queue = HomeQueue::default();
-        let (first, mut second) = (queue.join(b"ada"), queue.join(b"ada"));
+        let first = queue.join(b"ada");
+        let mut second = queue.join(b"ada");
         let next_begins = first.hold_during(second.wait());
         assert!(
             tokio::time::timeout(Duration::from_secs(60), next_begins)

@@ -55,10 +55,8 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn begin(command: &Command) -> Progress {
-        let (began, is_traced) = (
-            Instant::now(),
-            call_of(command).is_some_and(|request| request.trace || request.dry_run),
-        );
+        let began = Instant::now();
+        let is_traced = call_of(command).is_some_and(|request| request.trace || request.dry_run);
         Progress {
             began,
             step_began: began,

@@ -107,7 +107,8 @@ impl Resolver {
     }
 
     async fn check_locks(&mut self, shard: &Shard) -> Result<(), Failure> {
-        let (locks, now_ms) = (shard.locks(None).await?, shard.clock().now().now_ms);
+        let locks = shard.locks(None).await?;
+        let now_ms = shard.clock().now().now_ms;
         let mut transactions = BTreeMap::new();
         for lock in &locks {
             let (_, age_ms) = transactions
@@ -133,7 +134,8 @@ impl Resolver {
             .into_iter()
             .filter(|(_, (_, age_ms))| *age_ms >= OVERDUE_MS)
         {
-            let (completion, decision) = (self.completion.clone(), Decision::Unknown);
+            let completion = self.completion.clone();
+            let decision = Decision::Unknown;
             let mut unfinished = Unfinished {
                 transaction_id,
                 home_slot,
@@ -154,7 +156,8 @@ impl Resolver {
     }
 
     async fn check_commits(&mut self, shard: &Arc<Shard>) -> Result<(), Failure> {
-        let (term, now_ms) = (shard.term(), shard.clock().now().now_ms);
+        let term = shard.term();
+        let now_ms = shard.clock().now().now_ms;
         let last = self
             .scanned
             .get(&shard.id())
@@ -175,11 +178,9 @@ impl Resolver {
                 committed_at_ms: clock_ms,
                 ..
             } = commit;
-            let (completion, home, receipts) = (
-                self.completion.clone(),
-                shard.clone(),
-                commit.receipts.clone(),
-            );
+            let completion = self.completion.clone();
+            let home = shard.clone();
+            let receipts = commit.receipts.clone();
             let decision = Decision::Committed(Box::new(commit));
             let unfinished = Unfinished {
                 transaction_id,

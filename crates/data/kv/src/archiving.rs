@@ -59,8 +59,8 @@ fn after_erasure(mut base: Base, erased_at: Option<Bytes>) -> Base {
     base.precedes_erasure = erased_at.is_some_and(|erased_at| began_at[..] <= erased_at[..]);
     if base.precedes_erasure {
         for chunk in &mut base.chunks {
-            (chunk.first_key, chunk.last_key) =
-                (Bytes::new(), vec![u8::MAX; chunk.last_key.len()].into());
+            chunk.first_key = Bytes::new();
+            chunk.last_key = vec![u8::MAX; chunk.last_key.len()].into();
         }
     }
     base

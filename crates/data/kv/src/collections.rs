@@ -101,7 +101,8 @@ pub(crate) fn adopt_staged(
 
 /// Deletes some pages that no key uses.
 pub fn sweep(tx: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
-    let (mut due, mut removed) = (Vec::new(), 0);
+    let mut due = Vec::new();
+    let mut removed = 0;
     tx.scan_table(
         Table::Sql,
         &[RECORDS],

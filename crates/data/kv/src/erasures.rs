@@ -16,10 +16,8 @@ pub const PREFIX: &[u8] = b"erasure/";
 
 /// Raises the number of a leaf's erasures to at least `generation`.
 pub fn note(tx: &mut Transaction<'_>, leaf: u64, generation: u32) -> Result<(), Failure> {
-    let (key, value) = (
-        Bytes::from([PREFIX, &leaf.to_be_bytes()].concat()),
-        generation.to_be_bytes(),
-    );
+    let key = Bytes::from([PREFIX, &leaf.to_be_bytes()].concat());
+    let value = generation.to_be_bytes();
     if tx
         .read(Table::Meta, &key)?
         .is_none_or(|stored| stored[..] < value[..])

@@ -81,7 +81,8 @@ pub fn shard_scan(
         bytes_left: at_most(request.max_bytes, limits.scan_page_bytes),
         skips_left: SKIPPED_KEYS_MAX,
     };
-    let (mut failed, mut visited_bytes) = (None, 0);
+    let mut failed = None;
+    let mut visited_bytes = 0;
     let end = (!request.end.is_empty()).then_some(&request.end[..]);
     view.scan(Table::Data, &request.start, end, &mut |key, stored| {
         if visited_bytes >= VISITED_BYTES_MAX {

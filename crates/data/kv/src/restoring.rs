@@ -26,7 +26,8 @@ pub fn value_of(effect: &Effect) -> Result<Option<Value>, Failure> {
 /// Repeats an effect of another cluster. No limit applies, since that cluster may have had higher
 /// ones.
 pub fn load(effect: &Effect, tx: &mut Transaction<'_>) -> Result<(), Failure> {
-    let (key, stored) = (effect.key.clone(), effect::value_after(effect).cloned());
+    let key = effect.key.clone();
+    let stored = effect::value_after(effect).cloned();
     // The values of erased users arrive as deletions, whose keys must not enter this cluster's
     // history.
     if stored.is_none() && tx.read(effect.table(), &key)?.is_none() {

@@ -130,7 +130,8 @@ pub fn call_at(
     tick: Tick,
     declaration: Option<&ProcedureDeclaration>,
 ) -> CallRequest {
-    let (mut args, mut values) = (schedule.args.clone(), schedule.values.clone());
+    let mut args = schedule.args.clone();
+    let mut values = schedule.values.clone();
     let parameters = declaration.map_or(&[][..], |declaration| &declaration.parameters);
     let own = parameters.iter().skip(args.len().max(values.len()));
     for parameter in own {

@@ -29,7 +29,8 @@ const STEP_BYTES: usize = 1 << 20;
 
 // A `StatePosition` can only name the values, the databases and the expiry index.
 const _: () = {
-    let (mut index, mut with_slots) = (0, 0);
+    let mut index = 0;
+    let mut with_slots = 0;
     while index < tables::ALL.len() {
         let description = tables::describe(tables::ALL[index]);
         with_slots += !matches!(
@@ -120,9 +121,11 @@ pub fn walk(
         in_databases: true,
         ..Default::default()
     });
-    let (mut found, mut total) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut total = 0;
     tx.scan_with_erased(table, &from.next_key, &mut |key, value| {
-        let (key, bytes) = (Bytes::copy_from_slice(key), key.len() + value.len());
+        let bytes = key.len() + value.len();
+        let key = Bytes::copy_from_slice(key);
         if found.len() == STEP_ENTRIES || total >= STEP_BYTES {
             next = Some(StatePosition {
                 next_key: key,

@@ -49,10 +49,8 @@ pub fn set(tx: &mut Transaction<'_>, key: &[u8], value: Option<Bytes>) -> Result
         .read(Table::Sql, &size_key())?
         .and_then(|size| size.first_chunk().copied())
         .map_or(0, u64::from_be_bytes);
-    let (size, limit) = (
-        (before as usize).saturating_sub(removed) + added,
-        tx.limits().write_set_bytes,
-    );
+    let size = (before as usize).saturating_sub(removed) + added;
+    let limit = tx.limits().write_set_bytes;
     match value {
         Some(_) if key.len() > tx.limits().key_bytes => check_key(key, tx.limits())?,
         Some(_) if size > limit => {

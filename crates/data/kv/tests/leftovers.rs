@@ -65,7 +65,8 @@ fn the_sweep_deletes_the_names_of_erased_users_and_their_expiries() {
         .unwrap();
     let mut head = ShardHead::load(&shard.view).unwrap();
     while head.own_slots.unwrap().has_leftovers {
-        let (erased, overlay) = (Erased(&shard.view), Overlay::new());
+        let erased = Erased(&shard.view);
+        let overlay = Overlay::new();
         let view = overlay.over(&erased);
         let mut tx = Transaction::new(&view, head, &shard.limits);
         split::sweep_leftovers(&mut tx).unwrap();

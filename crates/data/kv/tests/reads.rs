@@ -242,13 +242,11 @@ fn a_read_reports_an_expiry_that_the_stored_clock_has_not_reached() {
             ..put("long", "2")
         }))
         .unwrap();
-    let (written_ms, request) = (
-        shard.now_ms,
-        GetRequest {
-            key: "short".into(),
-            ..GetRequest::default()
-        },
-    );
+    let written_ms = shard.now_ms;
+    let request = GetRequest {
+        key: "short".into(),
+        ..GetRequest::default()
+    };
     for (now_ms, found, latest_ms) in [
         (written_ms + 99, true, 0),
         (written_ms + 100, false, written_ms + 100),

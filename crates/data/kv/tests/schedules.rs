@@ -125,7 +125,9 @@ proptest! {
     #[test]
     fn no_tick_runs_twice(steps in proptest::collection::vec(0u64..5000, 1..200), catch_up: bool) {
         let schedule = schedule(if catch_up { MissedTicks::CatchUp } else { MissedTicks::Skip });
-        let (mut now_ms, mut ran, mut skipped) = (CREATED_AT_MS, Vec::new(), 0);
+        let mut now_ms = CREATED_AT_MS;
+        let mut ran = Vec::new();
+        let mut skipped = 0;
         for step in steps {
             now_ms += step;
             let last = ran.last().copied().unwrap_or(0);
@@ -246,7 +248,8 @@ impl Shard {
 
 #[test]
 fn runs_are_counted_and_the_last_one_is_kept() {
-    let (mut shard, schedule) = (Shard::default(), schedule(MissedTicks::Skip));
+    let mut shard = Shard::default();
+    let schedule = schedule(MissedTicks::Skip);
     assert_eq!(schedules::progress(&shard.view, &schedule).unwrap(), None);
     let result = |bytes| Some(LuaValue::from(vec![b'x'; bytes]));
     shard.record(
@@ -314,7 +317,8 @@ fn runs_are_counted_and_the_last_one_is_kept() {
 
 #[test]
 fn a_schedule_of_an_earlier_ones_name_starts_anew() {
-    let (mut shard, old) = (Shard::default(), schedule(MissedTicks::CatchUp));
+    let mut shard = Shard::default();
+    let old = schedule(MissedTicks::CatchUp);
     let new = Schedule {
         id: 4,
         ..old.clone()

@@ -42,7 +42,8 @@ fn incr_sent_at(client: &str, sequence: u64, sent_at_ms: u64) -> Kind {
 /// Returns the number of stored replies, and the sequences whose replies the sessions list as
 /// stored.
 fn kept(shard: &Shard) -> (usize, Vec<u64>) {
-    let (mut replies, mut sequences) = (0, Vec::new());
+    let mut replies = 0;
+    let mut sequences = Vec::new();
     for (key, stored) in pairs(&shard.view, Table::Sessions) {
         match key[0] {
             1 => sequences.extend(StoredSession::decode(stored).unwrap().kept_sequences),
@@ -480,7 +481,9 @@ proptest! {
 
 #[test]
 fn merged_sessions_remember_requests_whose_replies_are_missing_or_differ() {
-    let (mut one, mut other, mut merged) = (Shard::new(), Shard::new(), Shard::new());
+    let mut one = Shard::new();
+    let mut other = Shard::new();
+    let mut merged = Shard::new();
     let first = one.run(incr("c", 1, 0)).unwrap();
     one.run(incr("c", 2, 0)).unwrap();
     other.run(incr("c", 2, 0)).unwrap();

@@ -140,10 +140,8 @@ fn a_users_large_replies_are_bounded_and_no_request_runs_twice() {
     for user in ["ada", "bob"] {
         shard.run(Kind::Put(put(user, &"v".repeat(9000)))).unwrap();
     }
-    let (bobs, adas) = (
-        shard.run(request("bob", "b", 1)),
-        shard.run(request("ada", "first", 1)),
-    );
+    let bobs = shard.run(request("bob", "b", 1));
+    let adas = shard.run(request("ada", "first", 1));
     for sequence in 1..20 {
         shard.run(request("ada", "acknowledges", sequence)).unwrap();
     }

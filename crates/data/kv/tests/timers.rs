@@ -62,7 +62,8 @@ impl Shard {
         self.head.clock_ms = now_ms;
         self.run(|tx| {
             timers::advance(tx).unwrap();
-            let (mut scan, mut due) = (DueScan::begin(tx.head()), Vec::new());
+            let mut scan = DueScan::begin(tx.head());
+            let mut due = Vec::new();
             while let Some(scan) = scan.as_mut().filter(|scan| !scan.has_ended()) {
                 due.extend(
                     scan.next(tx, 1, &Default::default())
@@ -86,13 +87,11 @@ impl Shard {
     }
 
     fn list(&self) -> Vec<v1::Timer> {
-        let (mut request, mut all) = (
-            ListTimersRequest {
-                page_size: 2,
-                ..Default::default()
-            },
-            Vec::new(),
-        );
+        let mut request = ListTimersRequest {
+            page_size: 2,
+            ..Default::default()
+        };
+        let mut all = Vec::new();
         loop {
             let page = timers::list(
                 &self.view,
@@ -228,7 +227,8 @@ fn pauses_double_up_to_an_hour_and_the_twentieth_failure_is_the_last() {
         fail(&mut shard, Reason::CallTimeout),
         (TimerOutcome::SetAside, 0)
     );
-    let (listed, late_ms) = (shard.list(), 1 << 40);
+    let listed = shard.list();
+    let late_ms = 1 << 40;
     assert_eq!(
         (
             listed[0].state(),

@@ -61,14 +61,12 @@ impl Cluster {
 
     fn lock(&mut self, shard_id: u32, lock: Lock) -> Locked {
         self.last_token += 1;
-        let (token, lock) = (
-            self.last_token,
-            Lock {
-                transaction_id: ID,
-                read_bytes_max: self.read_bytes_max,
-                ..lock
-            },
-        );
+        let token = self.last_token;
+        let lock = Lock {
+            transaction_id: ID,
+            read_bytes_max: self.read_bytes_max,
+            ..lock
+        };
         self.change(shard_id, |tx| participant::lock(&lock, token, tx).unwrap())
     }
 
@@ -232,7 +230,8 @@ fn take(steps: &[Step], tx: &mut Transaction<'_>) -> Vec<(Bytes, Bytes)> {
 proptest! {
     #[test]
     fn five_shards_give_what_one_gives(transactions in proptest::collection::vec(steps(), 1..8)) {
-        let (mut one, mut five) = (Cluster::new(1), Cluster::new(5));
+        let mut one = Cluster::new(1);
+        let mut five = Cluster::new(5);
         for steps in transactions.iter().chain([&vec![Step::Scan(String::new(), None, usize::MAX)]]) {
             prop_assert_eq!(five.transact(|tx| take(steps, tx)), one.transact(|tx| take(steps, tx)));
         }
@@ -269,7 +268,8 @@ fn a_late_copy_of_a_lock_does_not_apply_the_writes_again() {
 #[test]
 fn a_keys_versions_rise_whichever_shard_writes_it() {
     let mut cluster = Cluster::new(2);
-    let (ada, bob) = (cluster.user_in(1), cluster.user_in(2));
+    let ada = cluster.user_in(1);
+    let bob = cluster.user_in(2);
     let first = (0..5)
         .map(|_| cluster.change(2, |tx| put(tx, &bob, "1")))
         .max()

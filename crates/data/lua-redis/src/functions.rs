@@ -25,7 +25,8 @@ fn stored(cx: &mut Context<'_, '_>, command: &'static str, arguments: &[Bytes]) 
         arguments,
     ]
     .concat();
-    let (spec, prefix) = (table::find(&words)?, std::mem::take(&mut cx.prefix));
+    let spec = table::find(&words)?;
+    let prefix = std::mem::take(&mut cx.prefix);
     let outcome = cx.call(spec, &words);
     cx.prefix = prefix;
     outcome
@@ -105,10 +106,8 @@ pub(crate) fn load(
     }
     let name = library_name(source)?;
     let library = names::stored(LIBRARY, name.as_bytes());
-    let (exists, mut new) = (
-        field(cx, library.clone())?.is_some(),
-        vec![library.clone(), source.clone()],
-    );
+    let exists = field(cx, library.clone())?.is_some();
+    let mut new = vec![library.clone(), source.clone()];
     // The clients of a Redis Cluster send this to every master, but all masters share the
     // libraries.
     let is_repeated = cx.prefix.is_empty() && field(cx, library.clone())?.as_ref() == Some(source);
@@ -153,8 +152,10 @@ pub(crate) fn list(
     cx: &mut Context<'_, '_>,
     options: &[Bytes],
 ) -> Result<Reply> {
-    let (mut words, mut with_code, mut wanted, mut libraries) =
-        (Words(options), false, &b"*"[..], Vec::new());
+    let mut words = Words(options);
+    let mut with_code = false;
+    let mut wanted = &b"*"[..];
+    let mut libraries = Vec::new();
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "withcode" => with_code = true,

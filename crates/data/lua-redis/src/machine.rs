@@ -109,7 +109,8 @@ fn load(lua: &mlua::Lua, environment: Table, chunk: &str, source: &[u8]) -> mlua
 }
 
 fn install(vm: &VirtualMachine) -> mlua::Result<Table> {
-    let (lua, globals) = (vm.lua(), vm.shared_globals()?);
+    let lua = vm.lua();
+    let globals = vm.shared_globals()?;
     let libraries = lua.create_table()?;
     let sources = [
         ("bit", include_str!("bit.luau")),
@@ -273,7 +274,8 @@ impl Machine {
         cx: &mut Context<'_, '_>,
         invocation: &Invocation<'_>,
     ) -> Result<Reply> {
-        let (lua, mut fault) = (self.vm.lua(), None);
+        let lua = self.vm.lua();
+        let mut fault = None;
         let outcome = lua.scope(|scope| {
             let call =
                 scope.create_function_mut(|lua, (resp3, mut arguments): (bool, MultiValue)| {

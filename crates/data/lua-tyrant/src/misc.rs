@@ -248,7 +248,8 @@ fn push_range(
             .map(|key| expect_text(lua, "key", key))
             .transpose()
     };
-    let (start, end): (Bytes, Option<Bytes>) = (key(0)?.unwrap_or_default(), key(2)?);
+    let start: Bytes = key(0)?.unwrap_or_default();
+    let end: Option<Bytes> = key(2)?;
     if end.as_ref().is_some_and(|end| *end <= start) {
         return Ok(());
     }

@@ -213,7 +213,8 @@ fn size(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answer
 
 /// Returns the number of keys, and the total size of keys and values in bytes.
 fn measure(access: &Access<'_, '_>) -> Result<(usize, usize), Raised> {
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     access.scan(&[], None, |key, value| {
         count += 1;
         bytes += key.len() + value.len();

@@ -256,7 +256,8 @@ fn vanish(access: &mut Access<'_, '_>, _lua: &Lua, _arguments: &[Value]) -> Answ
 /// `stash_page([after, pairs, before])`: like `page`, but for the stash.
 fn page(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let wanted = PageRequest::new(lua, arguments)?;
-    let (mut found, mut bytes) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut bytes = 0;
     stash(access)?.scan(wanted.after.as_deref(), &mut |key, value| {
         found.push([key, value].map(Bytes::copy_from_slice));
         bytes += key.len() + value.len();

@@ -159,7 +159,8 @@ impl BitWriter<'_, '_> {
         if self.used == u8::BITS {
             self.head.get_or_insert(self.last);
             self.out.push(self.last)?;
-            (self.last, self.used) = (0, 0);
+            self.last = 0;
+            self.used = 0;
         }
         Ok(())
     }

@@ -224,7 +224,8 @@ fn mismatch(
         ParameterType::Map => "a map, given as a value with a type",
         ParameterType::Any | ParameterType::Unspecified => "a value",
     };
-    let (function, name) = (&declaration.name, &parameter.name);
+    let function = &declaration.name;
+    let name = &parameter.name;
     let problem = format!("{function}'s argument {name} must be {expected}, got {actual}");
     Failure::invalid_field(&field, problem).with("parameter", name)
 }

@@ -173,7 +173,8 @@ impl Runtime {
             declaration,
             ..
         } = invocation;
-        (self.cpu, self.memory_bytes) = (Duration::ZERO, 0);
+        self.cpu = Duration::ZERO;
+        self.memory_bytes = 0;
         let checked = declaration
             .map(|declaration| {
                 check(
@@ -316,7 +317,8 @@ impl Runtime {
         })();
         let cpu = budget.used();
         let memory_bytes = machine.taken_bytes();
-        (self.cpu, self.memory_bytes) = (cpu, memory_bytes);
+        self.cpu = cpu;
+        self.memory_bytes = memory_bytes;
         let was_killed = self.control.killed().load(Ordering::Relaxed);
         // Asked once. If its patience ended between two readings of the clock, a quick call would
         // time out instead of moving.

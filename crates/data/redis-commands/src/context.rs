@@ -42,7 +42,8 @@ impl<'a, 'v> Context<'a, 'v> {
     /// Creates a context for the whole keyspace. Work is counted in bytes that are read, each of
     /// which takes about a nanosecond.
     pub fn new(tx: &'a mut Transaction<'v>, scope: &'a dyn KeyScope, work_max: usize) -> Self {
-        let (prefix, home) = (Bytes::new(), names::FIRST_DATABASE);
+        let prefix = Bytes::new();
+        let home = names::FIRST_DATABASE;
         Context {
             tx,
             scope,

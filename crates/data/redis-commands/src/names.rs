@@ -39,10 +39,8 @@ pub fn database_of(prefix: &[u8]) -> Option<i64> {
 /// Returns the prefix after a SELECT. One user's Redis, and the whole keyspace, have only
 /// database 0.
 pub fn select(prefix: &Bytes, index: &[u8]) -> Result<Bytes> {
-    let (index, is_numbered) = (
-        arguments::within(index, i32::MIN.into(), i32::MAX.into())?,
-        database_of(prefix).is_some(),
-    );
+    let index = arguments::within(index, i32::MIN.into(), i32::MAX.into())?;
+    let is_numbered = database_of(prefix).is_some();
     ensure(
         index == 0 || !prefix.is_empty(),
         "SELECT is not allowed in cluster mode",

@@ -60,11 +60,9 @@ pub(crate) fn decimal_sum(terms: [(&[u8], f64); 2]) -> crate::Result<String> {
     else {
         return Ok(approximate.to_string());
     };
-    let (sign, size, unit) = (
-        if sum < 0 { "-" } else { "" },
-        sum.unsigned_abs(),
-        10u128.pow(FRACTION_DIGITS as u32),
-    );
+    let sign = if sum < 0 { "-" } else { "" };
+    let size = sum.unsigned_abs();
+    let unit = 10u128.pow(FRACTION_DIGITS as u32);
     Ok(trimmed(&format!(
         "{sign}{}.{:0FRACTION_DIGITS$}",
         size / unit,

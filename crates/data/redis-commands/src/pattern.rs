@@ -43,9 +43,11 @@ pub(crate) fn try_matches<E>(
             if more.is_empty() {
                 return Ok(true);
             }
-            (after_star, pattern) = (Some((more, rest)), more);
+            after_star = Some((more, rest));
+            pattern = more;
         } else if let Some(more) = take(pattern, *byte) {
-            (pattern, text) = (more, rest);
+            pattern = more;
+            text = rest;
         } else {
             let Some(resumed) = after_star else {
                 return Ok(false);

@@ -48,7 +48,8 @@ pub(crate) fn write_header(out: &mut Vec<u8>, kind: u8, number: i64) {
     if number < 0 {
         out.push(b'-');
     }
-    let (start, mut rest) = (out.len(), number.unsigned_abs());
+    let start = out.len();
+    let mut rest = number.unsigned_abs();
     while rest > 0 || out.len() == start {
         out.push(b'0' + (rest % 10) as u8);
         rest /= 10;

@@ -119,7 +119,8 @@ pub fn words(request: &Bytes) -> Result<Vec<Bytes>> {
     if !request.starts_with(b"*") {
         return inline_words(request).map_or_else(|| malformed("unbalanced quotes in request"), Ok);
     }
-    let (mut words, mut at) = (Vec::new(), header(request).map_or(0, |(_, length)| length));
+    let mut words = Vec::new();
+    let mut at = header(request).map_or(0, |(_, length)| length);
     while let Some((Some(bytes), header_bytes)) = header(&request[at..]) {
         at += header_bytes;
         words.push(request.slice(at..at + bytes as usize));
@@ -155,14 +156,16 @@ fn inline_words(mut line: &[u8]) -> Option<Vec<Bytes>> {
     let mut words = Vec::new();
     let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
     while let start @ [_, ..] = line.trim_ascii_start() {
-        let (mut word, mut quote) = (Vec::new(), None);
+        let mut word = Vec::new();
+        let mut quote = None;
         line = start;
         loop {
             let (byte, rest) = match (quote, line) {
                 (None, [] | [b' ' | b'\t' | b'\r' | b'\n', ..]) => break,
                 (Some(_), []) => return None,
                 (None, [opening @ (b'"' | b'\''), rest @ ..]) => {
-                    (quote, line) = (Some(*opening), rest);
+                    quote = Some(*opening);
+                    line = rest;
                     continue;
                 }
                 (Some(opening), [closing, rest @ ..]) if opening == *closing => {
@@ -200,7 +203,8 @@ fn inline_words(mut line: &[u8]) -> Option<Vec<Bytes>> {
 /// that it survives being written again.
 #[doc(hidden)]
 pub fn fuzz(input: &[u8]) {
-    let (mut framer, limit) = (Framer::default(), 1 << 12);
+    let mut framer = Framer::default();
+    let limit = 1 << 12;
     let in_pieces = (0..=input.len())
         .map(|end| framer.frame(&input[..end], limit).ok())
         .find(|found| *found != Some(None));

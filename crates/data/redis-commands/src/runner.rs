@@ -185,22 +185,22 @@ impl<S: Scripts> Runner<S> {
         } else {
             tx.limits().write_set_bytes * WORK_PER_WRITTEN_BYTE
         };
-        let (mut results, mut work, mut reply_bytes, start) = (
-            Vec::with_capacity(request.units.len()),
-            0,
-            0,
-            tx.savepoint(),
-        );
+        let mut results = Vec::with_capacity(request.units.len());
+        let mut work = 0;
+        let mut reply_bytes = 0;
+        let start = tx.savepoint();
         let clock = &RequestClock::default();
         clock.allow(SHARED_THREAD_TIME);
         for unit in &request.units {
             if pace == Pace::Patient {
                 clock.allow(unit_time(tx.limits()));
             }
-            let (before, is_first) = (tx.savepoint(), results.is_empty());
+            let before = tx.savepoint();
+            let is_first = results.is_empty();
             let mut cx = Context::new(tx, scope, work_max).with_time_limit(clock);
-            (cx.prefix, cx.resp3, cx.cursors) =
-                (prefix.clone(), unit.resp3, Some(&mut self.cursors));
+            cx.prefix = prefix.clone();
+            cx.resp3 = unit.resp3;
+            cx.cursors = Some(&mut self.cursors);
             let scripts = (pace == Pace::Patient).then_some(&mut self.scripts as &mut dyn Scripts);
             let outcome = Unit {
                 request,
@@ -295,8 +295,9 @@ impl Unit<'_> {
                 return Ok(aborted(&Reply::NullArray, self.unit));
             }
         }
-        let (mut commands, mut replies, mut bytes) =
-            (self.unit.commands.clone(), Vec::with_capacity(1), 0);
+        let mut commands = self.unit.commands.clone();
+        let mut replies = Vec::with_capacity(1);
+        let mut bytes = 0;
         while !commands.is_empty() {
             // Splitting is work beside the command's own, and cannot be stopped. Counted in
             // advance, it runs on the clock, and a long one never on a shared thread.
@@ -374,7 +375,9 @@ impl Unit<'_> {
                     None => run(),
                 }
                 let outcome = outcome.expect("a supervisor runs the script, or fails");
-                (cx.prefix, cx.resp3, cx.wait) = (prefix, self.unit.resp3, None);
+                cx.prefix = prefix;
+                cx.resp3 = self.unit.resp3;
+                cx.wait = None;
                 outcome
             }
         }

@@ -94,7 +94,8 @@ fn main() {
         let (empty, _) = shard.execute(Statement::script(BOOK));
         let inserted: usize = (0..50).map(|n| shard.insert(n).0).sum();
         let described = shard.databases.describe(&shard.state, &shard.id).unwrap();
-        let (full, keys) = (described.info.stored_bytes, shard.state.count(Table::Sql));
+        let full = described.info.stored_bytes;
+        let keys = shard.state.count(Table::Sql);
 
         // Take the best of several rounds, since other processes can slow down a round.
         let mut number = 1_000_000;

@@ -38,10 +38,8 @@ impl Databases {
                 let [Cell::Text(name)] = &row[..] else {
                     continue;
                 };
-                let (rows, all) = (
-                    tables.entry(name.clone()).or_default(),
-                    [Statement::new(format!("SELECT * FROM {}", quoted(name)))],
-                );
+                let rows = tables.entry(name.clone()).or_default();
+                let all = [Statement::new(format!("SELECT * FROM {}", quoted(name)))];
                 self.stream(view, 0, Request::new(id, &all), &mut |part| {
                     if let Part::Row(cells) = part {
                         *rows

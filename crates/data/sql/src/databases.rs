@@ -106,7 +106,9 @@ impl Databases {
     /// Begins a command. Its requests fail once they have taken `slice` together. They use the
     /// `prepared` outcomes that still hold.
     pub fn begin_command(&mut self, slice: Option<Duration>, prepared: Option<Prepared>) {
-        (self.slice, self.upgrade_slice, self.has_yielded) = (slice, None, false);
+        self.slice = slice;
+        self.upgrade_slice = None;
+        self.has_yielded = false;
         self.preparation = prepared.map_or(Preparation::None, Preparation::Replaying);
     }
 
@@ -454,9 +456,11 @@ impl Databases {
                 .filter(|outcome| outcome.basis == basis()),
             Preparation::None | Preparation::Recording(_) => None,
         };
-        let (mut generation, mut open) = (None, None);
+        let mut generation = None;
+        let mut open = None;
         let result = if let Some(outcome) = prepared {
-            (self.spent, generation) = (outcome.spent, Some(outcome.generation));
+            self.spent = outcome.spent;
+            generation = Some(outcome.generation);
             outcome.result
         } else {
             self.run(reads, &entry, request, access, now_ms)
@@ -500,12 +504,10 @@ impl Databases {
         access: Access<'_, '_>,
         now_ms: u64,
     ) -> Result<(Vec<ResultSet>, Written, Option<Open>), Failure> {
-        let (id, schema) = (
-            request.database,
-            request
-                .schema
-                .filter(|schema| schema.version() > entry.schema_version),
-        );
+        let id = request.database;
+        let schema = request
+            .schema
+            .filter(|schema| schema.version() > entry.schema_version);
         let upgrades_for_query = schema.is_some() && matches!(access, Access::Query { .. });
         let limits = if upgrades_for_query {
             &self.limits.scaled_to(size_bytes(entry))

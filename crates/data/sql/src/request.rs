@@ -80,7 +80,8 @@ impl<'a> Request<'a> {
     /// Checks the request against the limits on its size.
     pub(crate) fn check(&self, limits: &SqlLimits) -> Result<(), Failure> {
         self.database.check(limits)?;
-        let (count, limit) = (self.statements.len(), limits.statements);
+        let count = self.statements.len();
+        let limit = limits.statements;
         if count == 0 {
             return Err(Failure::invalid_field(
                 "statements",
@@ -105,7 +106,8 @@ impl<'a> Request<'a> {
 }
 
 fn check_statement(index: usize, statement: &Statement, limits: &SqlLimits) -> Result<(), Failure> {
-    let (actual, limit) = (statement.sql.len(), limits.sql_bytes);
+    let actual = statement.sql.len();
+    let limit = limits.sql_bytes;
     if actual > limit {
         return Err(Failure::too_large(
             Reason::SqlTooLarge,

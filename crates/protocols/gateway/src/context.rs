@@ -83,13 +83,11 @@ mod tests {
 
     #[test]
     fn a_stated_timeout_is_bounded_and_ends_before_the_client_gives_up() {
-        let (deadlines, now) = (
-            Deadlines {
-                default: Duration::from_secs(5),
-                longest: Duration::from_secs(60),
-            },
-            Instant::now(),
-        );
+        let deadlines = Deadlines {
+            default: Duration::from_secs(5),
+            longest: Duration::from_secs(60),
+        };
+        let now = Instant::now();
         for (stated_ms, expected_ms) in [
             (None, 5000),
             (Some(1000), 995),

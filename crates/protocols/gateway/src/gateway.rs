@@ -75,9 +75,11 @@ impl Gateway {
         for method in operations::methods() {
             method.metrics.seconds();
         }
-        let (cluster, evaluators, deadlines) =
-            (node.cluster(), node.evaluators(), settings.deadlines);
-        let (capacity, stopping) = (Capacity::new(&settings), Stopping::new(stopping));
+        let cluster = node.cluster();
+        let evaluators = node.evaluators();
+        let deadlines = settings.deadlines;
+        let capacity = Capacity::new(&settings);
+        let stopping = Stopping::new(stopping);
         let shards = Arc::new(Shards::new(
             cluster,
             node.router(),
@@ -229,20 +231,16 @@ impl Gateway {
         head: RequestHead,
         operation: O,
     ) -> Result<Routed<O::Response>, Failure> {
-        let (
-            method,
-            RequestHead {
-                client,
-                timeout,
-                is_forwarded,
-                origin,
-                trace,
-            },
-        ) = (O::method(), head);
-        let (observation, span) = (
-            method.metrics.begin(),
-            trace::span(method.metrics.name(), trace),
-        );
+        let method = O::method();
+        let RequestHead {
+            client,
+            timeout,
+            is_forwarded,
+            origin,
+            trace,
+        } = head;
+        let observation = method.metrics.begin();
+        let span = trace::span(method.metrics.name(), trace);
         let context = RequestContext {
             method: method.metrics.name(),
             caller: client.caller,
@@ -332,14 +330,10 @@ impl Gateway {
         client: &Authenticated,
         resource: &[u8],
     ) -> Result<BatonKeys, Failure> {
-        let (security, deadline) = (
-            self.node.security(),
-            Instant::now() + self.deadlines.default,
-        );
-        let (key, previous) = (
-            security.access().signing_key(deadline).await?,
-            security.records().secrets()?.previous_token_key,
-        );
+        let security = self.node.security();
+        let deadline = Instant::now() + self.deadlines.default;
+        let key = security.access().signing_key(deadline).await?;
+        let previous = security.records().secrets()?.previous_token_key;
         let scope = [
             &cirrus_auth::sha256(resource),
             client.caller.label().as_bytes(),

@@ -58,7 +58,8 @@ pub(crate) async fn run(
                 .schema,
         );
     }
-    let (mut worker, mut results) = (Worker::start().map_err(broken)?, Vec::new());
+    let mut worker = Worker::start().map_err(broken)?;
+    let mut results = Vec::new();
     // The results so far should still reach the client.
     let time = TIME_MAX.min(deadline.saturating_duration_since(Instant::now()) * 9 / 10);
     let problem =

@@ -134,8 +134,8 @@ impl RecentMetrics {
         } else {
             self.surveyor.metrics_of_others(&request).await
         };
-        let (mut sums, mut unreachable_node_ids) =
-            (self.series.lock().select(&request), Vec::new());
+        let mut sums = self.series.lock().select(&request);
+        let mut unreachable_node_ids = Vec::new();
         for (node_id, answer) in others {
             match answer {
                 Some(answer) => answer
@@ -167,7 +167,8 @@ mod tests {
             calls,
             failures: calls / 2,
         };
-        let (method, mut series) = (MethodMetrics::new("Test/Sampled"), Series::default());
+        let method = MethodMetrics::new("Test/Sampled");
+        let mut series = Series::default();
         for (code, took_us, calls) in [
             (0, 0, count("shop", 2, 2)),
             (14, 9, count("shop", 1, 2)),

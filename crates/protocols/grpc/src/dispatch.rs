@@ -123,7 +123,8 @@ impl Dispatcher {
     }
 
     fn begin(self: &Arc<Self>, info: RequestInfo, request: Request) -> Result<Pending, Status> {
-        let (shown, path) = (credentials(request.headers(), &info), request.uri().path());
+        let shown = credentials(request.headers(), &info);
+        let path = request.uri().path();
         // With TLS, a browser speaks HTTP/2 and so reaches this port, too.
         if HttpHosts::is_from_browser(request.headers()) {
             self.hosts.admit(
@@ -137,7 +138,8 @@ impl Dispatcher {
         // the wrong one to drop its connection.
         if let Some(to) = self.transit.next_node(request.headers())? {
             self.peer(&shown, Peer::Member, path)?;
-            let (transit, request) = (self.transit.clone(), request.map(Body::new));
+            let transit = self.transit.clone();
+            let request = request.map(Body::new);
             return Ok(Box::pin(async move {
                 Ok(transit.pass_on(&to, request).await?.map(AnswerBody::Stream))
             }));
@@ -146,7 +148,8 @@ impl Dispatcher {
             Sender::Client(client) => self.dispatch(Some(client), info, request),
             Sender::Peer => self.dispatch(None, info, request),
             Sender::Unverified => {
-                let (dispatcher, (head, body)) = (self.clone(), request.into_parts());
+                let dispatcher = self.clone();
+                let (head, body) = request.into_parts();
                 Ok(Box::pin(async move {
                     let shown = credentials(&head.headers, &info);
                     let client = dispatcher
@@ -227,7 +230,8 @@ impl Dispatcher {
                 );
             }
         };
-        let (headers, tenant) = (request.headers(), client.tenant());
+        let headers = request.headers();
+        let tenant = client.tenant();
         check_encoding(headers)?;
         let head = RequestHead {
             client,
@@ -242,7 +246,8 @@ impl Dispatcher {
             tenant,
             method.expected,
         );
-        let (gateway, message_bytes_max) = (self.gateway.clone(), method.message_bytes_max);
+        let gateway = self.gateway.clone();
+        let message_bytes_max = method.message_bytes_max;
         Ok((method.serve)(Call {
             gateway,
             head,
@@ -270,10 +275,8 @@ impl Dispatcher {
             .then(|| self.open_streams.try_acquire(Tenant::NONE))
             .transpose()?;
         request.extensions_mut().insert(info);
-        let (bodies, tenant) = (
-            self.gateway.bodies().clone(),
-            tenant.unwrap_or(Tenant::NONE),
-        );
+        let bodies = self.gateway.bodies().clone();
+        let tenant = tenant.unwrap_or(Tenant::NONE);
         let answer = self
             .others
             .clone()

@@ -54,7 +54,8 @@ pub async fn serve<C>(
         // months.
         .max_local_error_reset_streams(None)
         .auto_date_header(false);
-    let (dispatcher, open) = (Arc::new(dispatcher), GracefulShutdown::new());
+    let dispatcher = Arc::new(dispatcher);
+    let open = GracefulShutdown::new();
     // The listener closes with this block.
     {
         let mut connections = pin!(connections.take_until(closing));
@@ -64,7 +65,8 @@ pub async fn serve<C>(
             else {
                 continue;
             };
-            let (dispatcher, info) = (dispatcher.clone(), connection.connect_info());
+            let dispatcher = dispatcher.clone();
+            let info = connection.connect_info();
             let service = service_fn(move |request| {
                 let info = info.next();
                 let origin = info.origin();

@@ -90,8 +90,8 @@ impl Endpoint {
             )));
         }
         check_encoding(request.headers())?;
-        let (timeout, message_bytes_max) =
-            (timeout::of(request.headers())?, method.message_bytes_max);
+        let timeout = timeout::of(request.headers())?;
+        let message_bytes_max = method.message_bytes_max;
         let Received {
             gateway,
             head,

@@ -90,8 +90,9 @@ impl RequestBody {
     }
 
     fn take(&mut self, part: Bytes) -> Result<(), Failure> {
-        let (was_holding, begun, bytes) =
-            (self.messages.is_holding, self.messages.begun, part.len());
+        let was_holding = self.messages.is_holding;
+        let begun = self.messages.begun;
+        let bytes = part.len();
         self.messages.take(part);
         if self.expected == Expected::One && self.messages.begun > 1 {
             return Err(Failure::invalid_field(
@@ -143,7 +144,8 @@ impl RequestBody {
     }
 
     fn fail(&mut self, failure: Failure) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        (self.arriving, self.messages) = (None, Splitter::default());
+        self.arriving = None;
+        self.messages = Splitter::default();
         Poll::Ready(Some(Err(failure.into())))
     }
 }
@@ -162,10 +164,8 @@ impl Splitter {
                 self.prefix.extend_from_slice(&part[..taken]);
                 part.advance(taken);
                 if let Some(length) = length(&self.prefix) {
-                    (self.missing, self.is_holding) = (
-                        length,
-                        length > SMALL_BODY_BYTES && length <= self.bytes_max,
-                    );
+                    self.missing = length;
+                    self.is_holding = length > SMALL_BODY_BYTES && length <= self.bytes_max;
                     let prefix = std::mem::take(&mut self.prefix);
                     self.pass(prefix.into());
                 }

@@ -197,7 +197,8 @@ fn with_keys(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
 }
 
 fn with_sql(routes: Routes<Arc<Ingress>>) -> Routes<Arc<Ingress>> {
-    let ((problem, failed), statements) = (CONDITION_FAILED, Content::one_or_list::<Statement>());
+    let (problem, failed) = CONDITION_FAILED;
+    let statements = Content::one_or_list::<Statement>();
     routes
         .post("/v1/sql/{user}/{dbname}/execute", sql::execute)
         .is(

@@ -175,11 +175,9 @@ impl Write {
                 flags,
                 if_version,
             } => {
-                let (key, value, condition) = (
-                    key.into_bytes("key")?,
-                    value.into_bytes("value")?,
-                    condition(if_version),
-                );
+                let key = key.into_bytes("key")?;
+                let value = value.into_bytes("value")?;
+                let condition = condition(if_version);
                 write_operation::Operation::Put(v1::PutRequest {
                     key,
                     value,
@@ -190,7 +188,8 @@ impl Write {
                 })
             }
             Write::Delete { key, if_version } => {
-                let (key, condition) = (key.into_bytes("key")?, condition(if_version));
+                let key = key.into_bytes("key")?;
+                let condition = condition(if_version);
                 write_operation::Operation::Delete(v1::DeleteRequest {
                     key,
                     condition,
@@ -198,7 +197,8 @@ impl Write {
                 })
             }
             Write::Increment { key, by, ttl_ms } => {
-                let (key, delta) = (key.into_bytes("key")?, by.unwrap_or(1));
+                let key = key.into_bytes("key")?;
+                let delta = by.unwrap_or(1);
                 write_operation::Operation::Increment(v1::IncrementRequest {
                     key,
                     delta,

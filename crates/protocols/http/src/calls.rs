@@ -62,9 +62,8 @@ pub(super) fn arguments(field: &str, json: &[u8]) -> Result<Vec<LuaValue>, Failu
     if json.is_empty() {
         return Ok(Vec::new());
     }
-    let (body, refused) = (bodies::parse(field, json)?, |problem: String| {
-        Failure::invalid_field(field, problem)
-    });
+    let body = bodies::parse(field, json)?;
+    let refused = |problem: String| Failure::invalid_field(field, problem);
     let Value::Array(arguments) = body else {
         return Err(refused(
             "must be a list of the call's arguments, such as [1, \"two\"]".to_owned(),

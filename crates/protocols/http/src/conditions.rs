@@ -50,7 +50,8 @@ impl Tags {
                 format!("{given:?} is neither * nor a list of versions such as \"7\""),
             )
         };
-        let (mut versions, mut rest) = (Vec::new(), &list[..]);
+        let mut versions = Vec::new();
+        let mut rest = &list[..];
         while let Some(start) = rest.iter().position(|byte| !b", \t".contains(byte)) {
             let (is_weak, tag, behind) = first_tag(&rest[start..]).ok_or_else(malformed)?;
             rest = behind.trim_ascii_start();

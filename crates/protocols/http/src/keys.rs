@@ -77,7 +77,9 @@ pub(super) async fn write(mut request: ApiRequest) -> Result<Response, Problem> 
         .unwrap_or(0);
     request.parameters.end()?;
     ranges::refuse_part(&request.headers)?;
-    let (request, key, id) = (&request, &request.name()?, &request.request_id()?);
+    let request = &request;
+    let key = &request.name()?;
+    let id = &request.request_id()?;
     let put = move |condition, sequence| async move {
         let request_id = id.clone().map(|id| RequestId { sequence, ..id });
         let operation = PutRequest {
@@ -107,7 +109,9 @@ pub(super) async fn write(mut request: ApiRequest) -> Result<Response, Problem> 
 
 pub(super) async fn remove(request: ApiRequest) -> Result<Response, Problem> {
     request.parameters.end()?;
-    let (request, key, id) = (&request, &request.name()?, &request.request_id()?);
+    let request = &request;
+    let key = &request.name()?;
+    let id = &request.request_id()?;
     let delete = move |condition: Option<WriteCondition>, sequence| async move {
         // A delete takes no `if_absent`. Version 0 means the same.
         let condition = condition.map(|condition| match condition.kind {

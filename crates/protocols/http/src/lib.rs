@@ -148,7 +148,8 @@ async fn follow(
         state.begins_body();
     }
     // HTTP/1 answers one request at a time, so all its requests can have the same number.
-    let (origin, busy) = (state.origin(0), Busy(state));
+    let origin = state.origin(0);
+    let busy = Busy(state);
     let response = next.run(request).await;
     let origin = response
         .extensions()

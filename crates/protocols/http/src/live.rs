@@ -58,10 +58,8 @@ async fn subscribe(request: ApiRequest, user: Bytes, query: Query) -> Result<Res
         query: Some(query),
         ..LiveQuery::default()
     }];
-    let (messages, converter) = (
-        request.serve(SubscribeRequest { queries }).await?,
-        request.converter(&user),
-    );
+    let messages = request.serve(SubscribeRequest { queries }).await?;
+    let converter = request.converter(&user);
     Ok(event_stream(messages.then(move |message| {
         let converter = converter.clone();
         async move { converter.text(message?, event).await }

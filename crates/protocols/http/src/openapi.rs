@@ -153,7 +153,8 @@ pub(super) fn describe<'o>(
 ) -> Value {
     let settings = SchemaSettings::draft2020_12()
         .with(|settings| settings.definitions_path = "/components/schemas".into());
-    let (mut generator, mut paths) = (settings.into_generator(), json!({}));
+    let mut generator = settings.into_generator();
+    let mut paths = json!({});
     for (method, path, operation) in operations {
         paths[path][method.to_lowercase()] = operation.describe(path, &mut generator);
     }

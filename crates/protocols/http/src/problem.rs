@@ -38,15 +38,13 @@ pub(super) struct Details<'f> {
 
 /// Returns the failure as a JSON object.
 pub(super) fn object(failure: &Failure) -> serde_json::Value {
-    let (
-        status,
-        Failure {
-            reason,
-            message,
-            metadata,
-            ..
-        },
-    ) = (status_of(failure), failure);
+    let status = status_of(failure);
+    let Failure {
+        reason,
+        message,
+        metadata,
+        ..
+    } = failure;
     let title = status.canonical_reason().unwrap_or_default();
     json!(Details {
         title,

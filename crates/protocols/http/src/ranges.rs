@@ -54,7 +54,8 @@ fn part(header: &str, length: usize) -> Option<Range<usize>> {
         ("", suffix) => Some(length.saturating_sub(number(suffix)?)..length),
         (first, "") => Some(number(first)?..length),
         (first, last) => {
-            let (first, last) = (number(first)?, number(last)?);
+            let first = number(first)?;
+            let last = number(last)?;
             (first <= last).then(|| first..last.min(length - 1) + 1)
         }
     }

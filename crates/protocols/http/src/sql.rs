@@ -52,10 +52,8 @@ pub(super) async fn execute(mut request: ApiRequest) -> Result<Response, Problem
 
 pub(super) async fn query(mut request: ApiRequest) -> Result<Response, Problem> {
     refuse_conditions(&request.headers)?;
-    let (database, consistency) = (
-        database(&mut request)?,
-        consistency(&mut request.parameters)?.into(),
-    );
+    let database = database(&mut request)?;
+    let consistency = consistency(&mut request.parameters)?.into();
     request.parameters.end()?;
     let statements = request
         .parse_body(|body| bodies::statements(bodies::parse_list(body)?))

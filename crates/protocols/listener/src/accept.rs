@@ -133,7 +133,9 @@ impl Connections {
                     (connection, _) = next => connection,
                     Some(_) = open.join_next() => continue,
                 };
-                let (clients, links, tls) = (clients.clone(), links.clone(), tls.clone());
+                let clients = clients.clone();
+                let links = links.clone();
+                let tls = tls.clone();
                 open.spawn(async move {
                     match (Opened::of(connection, tls, listener).await, links) {
                         // Sending fails only if the node has stopped.

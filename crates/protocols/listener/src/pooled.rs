@@ -17,7 +17,8 @@ pub async fn serve_each<F: Future<Output = ()> + Send + 'static>(
     tls: Option<Arc<Tls>>,
     serve: impl Fn(Box<dyn Stream>, Arc<ConnectionState>) -> F,
 ) {
-    let (mut accepted, mut open) = (Box::pin(connections.into_stream(None, tls)), JoinSet::new());
+    let mut accepted = Box::pin(connections.into_stream(None, tls));
+    let mut open = JoinSet::new();
     while let Some(Ok(opened)) = accepted.next().await {
         while open.try_join_next().is_some() {}
         let state = opened.state.clone();

@@ -94,12 +94,11 @@ fn greedy_tenant(
     open: &BTreeMap<u64, Open>,
     amount: impl Fn(&ConnectionState) -> usize,
 ) -> Option<u64> {
-    let (mut tenants, mut accounts) = (
-        BTreeMap::<(u64, u64), usize>::new(),
-        BTreeMap::<u64, usize>::new(),
-    );
+    let mut tenants = BTreeMap::<(u64, u64), usize>::new();
+    let mut accounts = BTreeMap::<u64, usize>::new();
     for entry in open.values() {
-        let (tenant, amount) = (entry.state.tenant(), amount(&entry.state));
+        let tenant = entry.state.tenant();
+        let amount = amount(&entry.state);
         *tenants
             .entry((tenant.account_id(), tenant.id()))
             .or_default() += amount;
@@ -291,10 +290,8 @@ impl ConnectionTable {
     /// `greedy` is the tenant whose unread answers leave no room for those of the others.
     fn given_up(&self, entry: &mut Open, now: Instant, greedy: Option<u64>) -> Option<Why> {
         let state = &entry.state;
-        let (phase, received) = (
-            state.phase.load(Ordering::Relaxed),
-            state.received.load(Ordering::Relaxed),
-        );
+        let phase = state.phase.load(Ordering::Relaxed);
+        let received = state.received.load(Ordering::Relaxed);
         let finished = match phase {
             phase::OPENING => received >= self.opening_bytes,
             phase::BODY => received != entry.received,
@@ -305,7 +302,8 @@ impl ConnectionTable {
         if finished || phase != entry.phase {
             entry.unfinished_since = now;
         }
-        (entry.phase, entry.received) = (phase, received);
+        entry.phase = phase;
+        entry.received = received;
         if now.duration_since(entry.unfinished_since) >= self.timeouts.unfinished {
             return Some(if received == 0 {
                 Why::Silent
@@ -315,7 +313,8 @@ impl ConnectionTable {
         }
         let sent = state.sent.load(Ordering::Relaxed);
         if state.waiting.bytes() == 0 || sent >= entry.sent + TAKEN_BYTES {
-            (entry.sent, entry.taken_at) = (sent, now);
+            entry.sent = sent;
+            entry.taken_at = now;
         }
         let idle = if self.answers.is_full() {
             self.timeouts.idle_when_full

@@ -42,10 +42,8 @@ impl Opened {
         tls: Option<Arc<Tls>>,
         listener: Listener,
     ) -> io::Result<Opened> {
-        let (first_byte, state) = (
-            connection.first_byte().await?,
-            Arc::clone(connection.state()),
-        );
+        let first_byte = connection.first_byte().await?;
+        let state = Arc::clone(connection.state());
         let is_write_vectored = connection.is_write_vectored();
         let Some(tls) = tls.filter(|_| first_byte == HANDSHAKE) else {
             return Ok(Opened {

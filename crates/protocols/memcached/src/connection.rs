@@ -198,10 +198,8 @@ impl<'s> Connection<'s> {
 
     /// Counts a read, and returns whether it has found its item.
     fn count_hit(&self, outcome: &ItemOutcome) -> bool {
-        let (is_hit, statistics) = (
-            outcome.status() == ItemStatus::Done,
-            &self.service.statistics,
-        );
+        let is_hit = outcome.status() == ItemStatus::Done;
+        let statistics = &self.service.statistics;
         if is_hit {
             &statistics.hits
         } else {

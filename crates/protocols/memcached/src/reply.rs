@@ -53,7 +53,8 @@ pub(crate) fn of_item(
 
 fn meta(mode: Mode, key: &[u8], flags: &[&[u8]], item: &ItemOutcome, ttl: i64) -> Option<Vec<u8>> {
     let has = |letter| flags.iter().any(|flag| flag[0] == letter);
-    let (is_done, is_get) = (item.status() == Status::Done, mode == Mode::Touch);
+    let is_done = item.status() == Status::Done;
+    let is_get = mode == Mode::Touch;
     let mut reply: Vec<u8> = match item.status() {
         _ if has(b'q') && is_done != is_get => return None,
         Status::Done if has(b'v') => format!("VA {}", item.value.len()).into(),

@@ -118,10 +118,8 @@ impl<'s> Socket<'s> {
         if self.stream.buffer().len() < bytes + 2 {
             self.flush().await?;
         }
-        let (limit, timeout) = (
-            self.service.gateway.limits().value_bytes,
-            self.service.settings.transfer_timeout,
-        );
+        let limit = self.service.gateway.limits().value_bytes;
+        let timeout = self.service.settings.transfer_timeout;
         let admitted = if bytes > limit {
             Err(Failure::too_large(
                 Reason::ValueTooLarge,

@@ -30,7 +30,8 @@ pub(crate) async fn run(
     is_xread: bool,
     feeds: &mut Vec<Feed>,
 ) -> Result<Bytes, Closed> {
-    let (Session { tenant, client, .. }, began) = (session, Instant::now());
+    let Session { tenant, client, .. } = session;
+    let began = Instant::now();
     let mut result = tenant.lanes.run_one(&unit).await?;
     let Some(mut wait) = result.wait.take() else {
         return Ok(Shape::default().reply(result));
@@ -94,7 +95,8 @@ async fn prepare(
     command_bytes: usize,
     feeds: &mut Vec<Feed>,
 ) -> Result<Reservation, Failure> {
-    let (mut reservation, mut joined) = (Reservation::default(), Vec::new());
+    let mut reservation = Reservation::default();
+    let mut joined = Vec::new();
     tenant.backend.reserve(
         &mut reservation,
         3 * command_bytes + wait.keys.len() * KEY_BYTES,

@@ -113,7 +113,8 @@ impl Channels {
 
     /// Returns the subscriptions that a PUBLISH or an SPUBLISH concerns.
     async fn concerned(&self, backend: &dyn Backend, publish: &Command) -> Vec<(Family, Bytes)> {
-        let (family, channel) = (Family::of(publish.spec.name), &publish.words[1]);
+        let family = Family::of(publish.spec.name);
+        let channel = &publish.words[1];
         let mut found = vec![(family, channel.clone())];
         let globs = if family == Family::Channel {
             self.names(Family::Pattern)
@@ -183,11 +184,9 @@ impl Channels {
         backend: &dyn Backend,
         command: &Command,
     ) -> Result<Reply, Error> {
-        let (name, family, words) = (
-            command.spec.name,
-            Family::of(command.spec.name),
-            &command.words[2..],
-        );
+        let name = command.spec.name;
+        let family = Family::of(command.spec.name);
+        let words = &command.words[2..];
         if family == Family::Pattern {
             return Ok(self.names(family).len().into());
         } else if name.ends_with("numsub") {

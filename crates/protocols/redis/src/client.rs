@@ -66,7 +66,8 @@ impl Client {
 
     /// Never waits for the client.
     pub(crate) fn send(&self, backend: &dyn Backend, message: &Reply) {
-        let (resp3, mut messages) = (self.details.lock().resp3, self.messages.lock());
+        let resp3 = self.details.lock().resp3;
+        let mut messages = self.messages.lock();
         let Some((unsent, reservation)) = &mut *messages else {
             return;
         };
@@ -110,16 +111,12 @@ impl Client {
             subscriptions,
             ..
         } = &*self.details.lock();
-        let ((command, used), [sub, psub, ssub]) = (
-            last_command.unwrap_or(("NULL", self.connected)),
-            subscriptions,
-        );
-        let (Client { id, address, .. }, age, idle, resp) = (
-            self,
-            self.connected.elapsed().as_secs(),
-            used.elapsed().as_secs(),
-            2 + u8::from(*resp3),
-        );
+        let (command, used) = last_command.unwrap_or(("NULL", self.connected));
+        let [sub, psub, ssub] = subscriptions;
+        let Client { id, address, .. } = self;
+        let age = self.connected.elapsed().as_secs();
+        let idle = used.elapsed().as_secs();
+        let resp = 2 + u8::from(*resp3);
         format!(
             "id={id} addr={address} name={name} age={age} idle={idle} flags={flags} db={database} \
              sub={sub} psub={psub} ssub={ssub} multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 obl=0 oll=0 \

@@ -33,7 +33,8 @@ fn select(
 ) -> Result<Vec<Arc<Client>>, Error> {
     let mut clients = session.tenant.clients();
     while let Some(keyword) = words.keyword() {
-        let (rest, value) = (words.0, lower(words.value()?));
+        let rest = words.0;
+        let value = lower(words.value()?);
         match (&*keyword, &*value) {
             ("id", _) => {
                 let ids = Vec::from_iter(rest.iter().map_while(|id| integer(id).ok()));

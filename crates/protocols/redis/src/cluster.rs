@@ -103,7 +103,8 @@ impl Topology {
         let mut error = "CLUSTERDOWN Hash slot not served".to_owned();
         // Two nodes with outdated leaders would send the client back and forth.
         for age_max in [CACHED_FOR, Duration::ZERO] {
-            let (status, wanted) = (self.status(backend, age_max).await?, SlotRange::of_key(key));
+            let status = self.status(backend, age_max).await?;
+            let wanted = SlotRange::of_key(key);
             let Some((_, shard)) = ranges(&status).find(|(slots, _)| slots.covers(wanted)) else {
                 continue;
             };
@@ -179,7 +180,8 @@ impl Topology {
     }
 
     fn line(&self, status: &StatusResponse, node: &NodeStatus) -> String {
-        let ((host, port, bus), id) = (self.address(node), node.node_id);
+        let (host, port, bus) = self.address(node);
+        let id = node.node_id;
         let (flags, link) = match (id == status.answering_node_id, node.reachable) {
             (true, _) => ("myself,master", "connected"),
             (false, true) => ("master", "connected"),
@@ -202,14 +204,10 @@ fn info(status: &StatusResponse, masters: usize) -> String {
         .filter(|(_, shard)| shard.leader_node_id != 0)
         .map(|(slots, _)| slots.last - slots.first + 1)
         .sum();
-    let (all, nodes) = (
-        u32::from(cirrus_proto::routing::SLOT_COUNT),
-        status.nodes.len(),
-    );
-    let (state, failed) = (
-        if served == all { "ok" } else { "fail" },
-        all.saturating_sub(served),
-    );
+    let all = u32::from(cirrus_proto::routing::SLOT_COUNT);
+    let nodes = status.nodes.len();
+    let state = if served == all { "ok" } else { "fail" };
+    let failed = all.saturating_sub(served);
     format!(
         "cluster_state:{state}\r\n\
          cluster_slots_assigned:{all}\r\n\

@@ -71,7 +71,8 @@ impl Config {
     pub(crate) fn set(&mut self, mut words: Words<'_>) -> Result<Reply, Error> {
         let mut changed = BTreeMap::new();
         while let Some(name) = words.keyword() {
-            let (value, current_name) = (words.value()?, name.replace("ziplist", "listpack"));
+            let value = words.value()?;
+            let current_name = name.replace("ziplist", "listpack");
             match (
                 THRESHOLDS.iter().find(|(known, _)| *known == current_name),
                 FIXED.iter().find(|(known, _)| *known == name),

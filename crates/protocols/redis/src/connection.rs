@@ -52,12 +52,11 @@ pub async fn serve(
     address: String,
     login: &dyn Login,
 ) {
-    let (id, mut socket) = (
-        service.connections.fetch_add(1, Relaxed) + 1,
-        Socket::new(stream, service.settings.transfer_timeout),
-    );
+    let id = service.connections.fetch_add(1, Relaxed) + 1;
+    let mut socket = Socket::new(stream, service.settings.transfer_timeout);
     while let Ok((backend, first)) = Box::pin(log_in(&mut socket, login)).await {
-        (socket.payer, socket.muted) = (Some(backend.clone()), 0);
+        socket.payer = Some(backend.clone());
+        socket.muted = 0;
         let session = Session::new(service.clone(), backend, Client::new(id, address.clone()));
         let subscriptions = Subscriptions::new(session.tenant.clone(), session.client.clone());
         let (pipeline, transaction, feeds) = Default::default();
@@ -317,7 +316,8 @@ impl Connection<'_> {
             Ok((unit, shape)) if own.is_empty() => self.pipeline.push(unit, shape),
             Ok((unit, mut shape)) => {
                 self.drain().await?;
-                let (result, mut bytes) = (self.session.tenant.lanes.run_one(&unit).await?, 0);
+                let result = self.session.tenant.lanes.run_one(&unit).await?;
+                let mut bytes = 0;
                 for (index, command) in if result.is_aborted { Vec::new() } else { own } {
                     let backend = self.session.tenant.backend.clone();
                     let limit = backend.limits().call_reply_bytes;
@@ -421,10 +421,8 @@ impl Connection<'_> {
             .name
             .split_once('|')
             .unwrap_or((command.spec.name, ""));
-        let (words, session) = (
-            &command.words[if subcommand.is_empty() { 1 } else { 2 }..],
-            &self.session,
-        );
+        let words = &command.words[if subcommand.is_empty() { 1 } else { 2 }..];
+        let session = &self.session;
         match (name, subcommand) {
             ("ping", _) if words.len() > 1 => Err(Error::arity(name)),
             ("ping", _) if self.only_listens() => Ok(Reply::pair(
@@ -446,7 +444,8 @@ impl Connection<'_> {
                 Ok(Reply::OK)
             }
             ("reset", _) => {
-                (self.is_reset, self.socket.muted) = (true, 0);
+                self.is_reset = true;
+                self.socket.muted = 0;
                 Ok(Reply::status("RESET"))
             }
             ("client", "reply") => {
@@ -519,7 +518,8 @@ impl Connection<'_> {
                 session.prefix = self.session.prefix.clone();
             }
             self.subscriptions = Subscriptions::new(session.tenant.clone(), session.client.clone());
-            (self.session, self.feeds) = (session, Vec::new());
+            self.session = session;
+            self.feeds = Vec::new();
             self.is_verified = false;
         }
         self.session.set_resp3(resp3);

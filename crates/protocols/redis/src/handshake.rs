@@ -20,7 +20,8 @@ pub(crate) struct Handshake {
 impl Handshake {
     /// Verifies the credentials, if the command has any.
     pub(crate) async fn read(command: &Command, login: &dyn Login) -> Result<Handshake, Error> {
-        let (mut handshake, mut secret) = (Handshake::default(), None);
+        let mut handshake = Handshake::default();
+        let mut secret = None;
         match (command.spec.name, &command.words[1..]) {
             ("auth", [token]) => secret = Some([&b"default"[..], token]),
             ("auth", [account, password]) => secret = Some([account, password]),

@@ -30,22 +30,20 @@ pub(crate) fn hello(session: &Session) -> Reply {
 }
 
 pub(crate) async fn info(session: &Session, wanted: &[Bytes]) -> Result<Reply, Error> {
-    let (status, clients, uptime) = (
-        session.backend().status().await?,
-        session.tenant.clients(),
-        session.service.started.elapsed().as_secs(),
-    );
-    let (version, mode, bits, days) =
-        (&status.version, mode(session), usize::BITS, uptime / 86_400);
+    let status = session.backend().status().await?;
+    let clients = session.tenant.clients();
+    let uptime = session.service.started.elapsed().as_secs();
+    let version = &status.version;
+    let mode = mode(session);
+    let bits = usize::BITS;
+    let days = uptime / 86_400;
     let memory: u64 = status
         .shards
         .iter()
         .map(|shard| shard.state_memory_bytes)
         .sum();
-    let (mebibytes, blocked) = (
-        memory as f64 / f64::from(1 << 20),
-        clients.iter().filter(|client| client.is_blocked()).count(),
-    );
+    let mebibytes = memory as f64 / f64::from(1 << 20);
+    let blocked = clients.iter().filter(|client| client.is_blocked()).count();
     let mut sections = vec![
         (
             "Server",

@@ -93,7 +93,8 @@ pub(crate) async fn run(session: &Session, command: &Command) -> Result<Reply, E
             Ok(Reply::OK)
         }
         name => {
-            let (mut walk, mut count) = (Walk::new(session, &session.prefix, b"").await?, 0);
+            let mut walk = Walk::new(session, &session.prefix, b"").await?;
+            let mut count = 0;
             while let Some(pairs) = walk.page(PAGE_KEYS).await? {
                 count += pairs.len();
                 if name == "randomkey" && count > 0 {
@@ -106,12 +107,10 @@ pub(crate) async fn run(session: &Session, command: &Command) -> Result<Reply, E
 }
 
 async fn keys(session: &Session, glob: &[u8]) -> Result<Reply, Error> {
-    let (mut walk, mut found, mut bytes, mut reservation) = (
-        Walk::new(session, &session.prefix, glob).await?,
-        Vec::new(),
-        0,
-        Reservation::default(),
-    );
+    let mut walk = Walk::new(session, &session.prefix, glob).await?;
+    let mut found = Vec::new();
+    let mut bytes = 0;
+    let mut reservation = Reservation::default();
     while let Some(pairs) = walk.page(PAGE_KEYS).await? {
         for key in names_that_match(session, &pairs, glob).await {
             bytes += key.len() + size_of::<Reply>();
@@ -132,25 +131,22 @@ async fn keys(session: &Session, glob: &[u8]) -> Result<Reply, Error> {
 }
 
 async fn names_that_match(session: &Session, pairs: &[KeyValuePair], glob: &[u8]) -> Vec<Bytes> {
-    let (keys, glob) = (
-        pairs
-            .iter()
-            .map(|pair| Bytes::copy_from_slice(&pair.key[session.prefix.len()..]))
-            .collect(),
-        Bytes::copy_from_slice(glob),
-    );
+    let keys = pairs
+        .iter()
+        .map(|pair| Bytes::copy_from_slice(&pair.key[session.prefix.len()..]))
+        .collect();
+    let glob = Bytes::copy_from_slice(glob);
     matching(session.backend(), keys, |key| [glob.clone(), key]).await
 }
 
 /// A scan keeps the slots with which it began, since its client may be done with their new master
 /// already.
 async fn scan(session: &Session, options: ScanOptions<'_>) -> Result<Reply, Error> {
-    let (mut walk, cursors) = (
-        Walk::new(session, b"", options.pattern).await?,
-        &session.service.cursors,
-    );
+    let mut walk = Walk::new(session, b"", options.pattern).await?;
+    let cursors = &session.service.cursors;
     if let Some((next, slots)) = cursors.lock().get(options.cursor, &walk.prefix) {
-        (walk.next, walk.slots) = (Some(next), slots);
+        walk.next = Some(next);
+        walk.slots = slots;
     }
     let mut pairs = walk
         .page(options.count.min(PAGE_KEYS))
@@ -180,7 +176,9 @@ fn all_prefixes(session: &Session) -> Vec<Bytes> {
 pub(crate) async fn describe(session: &Session) -> Result<String, Error> {
     let mut lines = Vec::new();
     for (index, prefix) in all_prefixes(session).iter().enumerate() {
-        let (mut walk, mut keys, mut expires) = (Walk::new(session, prefix, b"").await?, 0, 0);
+        let mut walk = Walk::new(session, prefix, b"").await?;
+        let mut keys = 0;
+        let mut expires = 0;
         while let Some(pairs) = walk.page(PAGE_KEYS).await? {
             keys += pairs.len();
             expires += pairs.iter().filter(|pair| pair.expires_at_ms != 0).count();

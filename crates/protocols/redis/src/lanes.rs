@@ -140,8 +140,8 @@ impl Lanes {
                 .map(|one| one.unit.commands.len().max(BYTES_TARGET / UNITS_TARGET))
                 .sum::<usize>()
         };
-        let (mut waiting, mut total) =
-            (self.waiting.lock(), jobs.iter().map(weight).sum::<usize>());
+        let mut waiting = self.waiting.lock();
+        let mut total = jobs.iter().map(weight).sum::<usize>();
         let queue = waiting.entry(lane.clone()).or_default();
         while total < BYTES_TARGET
             && let Some(job) = queue.pop_front()
@@ -157,14 +157,12 @@ impl Lanes {
 
     async fn execute(&self, mut units: Vec<&Pending>) -> Result<Vec<RedisResult>, Failure> {
         units.truncate(self.backend.limits().operations);
-        let (
-            Pending {
-                target: (prefix, _),
-                key,
-                ..
-            },
-            kind,
-        ) = (units[0], units.iter().map(|one| one.kind).max());
+        let Pending {
+            target: (prefix, _),
+            key,
+            ..
+        } = units[0];
+        let kind = units.iter().map(|one| one.kind).max();
         let scripts = BTreeMap::from_iter(
             units
                 .iter()

@@ -61,7 +61,8 @@ impl Session {
     }
 
     pub(crate) fn set_resp3(&mut self, resp3: bool) {
-        (self.resp3, self.client.details.lock().resp3) = (resp3, resp3);
+        self.resp3 = resp3;
+        self.client.details.lock().resp3 = resp3;
     }
 
     pub(crate) fn encode(&self, outcome: Result<Reply, Error>) -> Bytes {
@@ -75,7 +76,8 @@ impl Session {
         commands: &[Command],
         redirects: bool,
     ) -> Result<(Pending, Shape), Error> {
-        let (mut scripts, mut shape) = (Vec::new(), Shape::default());
+        let mut scripts = Vec::new();
+        let mut shape = Shape::default();
         for (index, command) in commands.iter().enumerate() {
             match command.spec.name {
                 "eval" | "eval_ro" => self.cache_script(command, &command.words[1])?,
@@ -153,10 +155,8 @@ impl Session {
         first: Option<Bytes>,
         redirects: bool,
     ) -> Result<(Bytes, u32), Error> {
-        let (redirects, key) = (
-            redirects && first.is_some(),
-            first.unwrap_or(names::FIRST_DATABASE),
-        );
+        let redirects = redirects && first.is_some();
+        let key = first.unwrap_or(names::FIRST_DATABASE);
         let own_slot = slot(&key);
         if commands
             .iter()

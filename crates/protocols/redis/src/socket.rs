@@ -138,7 +138,8 @@ impl Socket {
             .reserve((2 * self.held_bytes).clamp(READ_BYTES, READ_BYTES_MAX));
         let Poll::Ready(read) = pin!(self.stream.read_buf(&mut self.input)).poll(context) else {
             if self.held_bytes > READ_BYTES && self.input.len() <= READ_BYTES {
-                (self.input, self.held_bytes) = (self.input[..].into(), 0);
+                self.input = self.input[..].into();
+                self.held_bytes = 0;
             }
             return Poll::Pending;
         };
@@ -176,7 +177,8 @@ impl Socket {
     /// Keeps reading meanwhile, since many clients send a whole pipeline before they read any
     /// reply.
     async fn flush_slowly(&mut self, mut sent: usize) -> Result<(), Closed> {
-        let (mut reservation, mut is_reading) = (Reservation::default(), true);
+        let mut reservation = Reservation::default();
+        let mut is_reading = true;
         let is_paid = self
             .payer
             .as_ref()

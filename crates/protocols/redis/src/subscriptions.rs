@@ -51,11 +51,9 @@ impl Subscriptions {
         command: &Command,
         prefix: &[u8],
     ) -> Result<Vec<Reply>, Error> {
-        let (family, adds, mut named) = (
-            Family::of(command.spec.name),
-            !command.spec.name.contains("unsub"),
-            command.words[1..].to_vec(),
-        );
+        let family = Family::of(command.spec.name);
+        let adds = !command.spec.name.contains("unsub");
+        let mut named = command.words[1..].to_vec();
         if adds {
             self.prepare(&named, prefix).await?;
         } else if named.is_empty() {
@@ -127,10 +125,8 @@ impl Subscriptions {
     }
 
     fn set(&mut self, family: Family, name: Bytes, is_subscribed: bool) {
-        let (own, bytes) = (
-            &mut self.by_family[family as usize],
-            name.len() + SUBSCRIPTION_BYTES,
-        );
+        let own = &mut self.by_family[family as usize];
+        let bytes = name.len() + SUBSCRIPTION_BYTES;
         if is_subscribed && own.insert(name.clone()) {
             self.bytes += bytes;
             self.tenant.channels.add(family, name, &self.client);

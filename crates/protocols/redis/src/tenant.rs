@@ -36,8 +36,10 @@ pub(crate) struct Tenant {
 
 impl Tenant {
     pub(crate) fn new(backend: Arc<dyn Backend>) -> Arc<Tenant> {
-        let (waiters, channels) = (Arc::<Waiters>::default(), Arc::<Channels>::default());
-        let (woken, receivers) = (waiters.clone(), (channels.clone(), backend.clone()));
+        let waiters = Arc::<Waiters>::default();
+        let channels = Arc::<Channels>::default();
+        let woken = waiters.clone();
+        let receivers = (channels.clone(), backend.clone());
         let wake: Sink = Arc::new(move |pair| {
             woken.note_change(&pair);
             tokio::task::consume_budget().boxed()
@@ -46,10 +48,8 @@ impl Tenant {
             let (channels, backend) = receivers.clone();
             async move { channels.deliver(&*backend, pair).await }.boxed()
         });
-        let (changes, messages) = (
-            Feeds::new(backend.clone(), wake),
-            Feeds::new(backend.clone(), deliver),
-        );
+        let changes = Feeds::new(backend.clone(), wake);
+        let messages = Feeds::new(backend.clone(), deliver);
         let (clients, scripts, config) = Default::default();
         Arc::new(Tenant {
             lanes: Lanes::new(backend.clone()),

@@ -36,10 +36,8 @@ pub(crate) struct Transaction {
 
 impl Transaction {
     fn grow(&mut self, backend: &dyn Backend, command: &Command) -> Result<(), Failure> {
-        (self.sent_bytes, self.entries) = (
-            self.sent_bytes + command.encoded.len(),
-            self.entries + command.words.len(),
-        );
+        self.sent_bytes += command.encoded.len();
+        self.entries += command.words.len();
         let limit = backend.limits().write_set_bytes;
         if self.sent_bytes > limit {
             return Err(Failure::too_large(
@@ -130,14 +128,12 @@ impl Transaction {
         // The leader that has given out the tokens must run it, even if its commands name no key
         // there.
         if let Some(key) = self.watched.keys().next().filter(|_| session.is_cluster()) {
-            (pending.key, pending.target.1) = (
-                key.clone(),
-                session
-                    .service
-                    .topology
-                    .route(session.backend(), key, false)
-                    .await?,
-            );
+            pending.target.1 = session
+                .service
+                .topology
+                .route(session.backend(), key, false)
+                .await?;
+            pending.key = key.clone();
         }
         Ok((
             pending,

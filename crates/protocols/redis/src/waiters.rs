@@ -43,7 +43,8 @@ impl Queues {
 
 impl Waiters {
     pub(crate) fn add<'w>(&'w self, wait: &'w RedisWait) -> Waiter<'w> {
-        let (Queues { by_key, tickets }, changed) = (&mut *self.0.lock(), Arc::<Notify>::default());
+        let Queues { by_key, tickets } = &mut *self.0.lock();
+        let changed = Arc::<Notify>::default();
         *tickets += 1;
         for key in &wait.keys {
             by_key
@@ -68,7 +69,8 @@ impl Waiters {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        let (mut queues, value_type) = (self.waiters.0.lock(), self.wait.value_type());
+        let mut queues = self.waiters.0.lock();
+        let value_type = self.wait.value_type();
         for key in &self.wait.keys {
             let Some(queue) = queues.by_key.get_mut(key) else {
                 continue;

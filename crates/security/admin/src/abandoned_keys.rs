@@ -79,15 +79,14 @@ impl KeyRegistry {
     /// Its other keys for outdated key rings are abandoned: it has not found them, or has lost the
     /// file that named them. Returns false if the node is still joining.
     pub(crate) async fn register_cluster_key(&self, file: &KeyRingFile) -> Result<bool, Failure> {
-        let (node_id, key_ring_version) = (self.cluster.node_id(), file.key_ring_version());
+        let node_id = self.cluster.node_id();
+        let key_ring_version = file.key_ring_version();
         let register = |record: &mut StoredEncryption| {
-            let (keys, abandoned) = (
-                &mut record.cluster_keys,
-                StoredClusterKey {
-                    node_id,
-                    ..Default::default()
-                },
-            );
+            let keys = &mut record.cluster_keys;
+            let abandoned = StoredClusterKey {
+                node_id,
+                ..Default::default()
+            };
             keys.retain(|id, _| !file.destroyed_key_ids.contains(id));
             keys.extend(
                 file.missing_key_ids
@@ -158,7 +157,8 @@ impl KeyRegistry {
         keys: &ClusterKeys,
         attempts: &mut Attempts,
     ) -> Result<(), Failure> {
-        let (disk, record) = (&self.disk, self.records.record::<StoredEncryption>()?);
+        let disk = &self.disk;
+        let record = self.records.record::<StoredEncryption>()?;
         for AbandonedKey {
             cluster_key_id: id,
             node_id,

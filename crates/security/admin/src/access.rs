@@ -50,7 +50,8 @@ impl AccessControl {
         mut change: Change,
         deadline: Instant,
     ) -> Result<ChangeAccessResponse, Failure> {
-        let (rights, description) = (self.evaluators.rights(), changes::describe(&change));
+        let rights = self.evaluators.rights();
+        let description = changes::describe(&change);
         rights.check(caller, |check| {
             check(Action::Access, Resource::Request(&description))
         })?;

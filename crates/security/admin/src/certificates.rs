@@ -137,11 +137,9 @@ impl Certificates {
         request: InviteNodeRequest,
         deadline: Instant,
     ) -> Result<InviteNodeResponse, Failure> {
-        let (node_id, now_ms, secret) = (
-            request.node_id,
-            self.cluster.now_ms(),
-            rand::random::<[u8; 32]>(),
-        );
+        let node_id = request.node_id;
+        let now_ms = self.cluster.now_ms();
+        let secret = rand::random::<[u8; 32]>();
         if node_id == 0 || self.cluster.was_removed(node_id) {
             return Err(Failure::invalid_field(
                 "node_id",
@@ -191,7 +189,8 @@ impl Certificates {
     ) -> Result<(u64, IssuedCertificate), Failure> {
         let invitation = invitation::decode(&request.invitation)
             .map_err(|error| unauthenticated(error.to_string()))?;
-        let (hash, now_ms) = (sha256(&invitation.secret), self.cluster.now_ms());
+        let hash = sha256(&invitation.secret);
+        let now_ms = self.cluster.now_ms();
         let redeem = |secrets: &mut StoredSecrets| {
             let found = secrets
                 .invitations
@@ -210,10 +209,8 @@ impl Certificates {
                 return Err(unauthenticated("the invitation has been used"));
             }
             open.used_by.clone_from(&request.public_key);
-            let (node_id, lifetime_ms) = (
-                open.node_id,
-                Some(self.config.certificate_lifetime_ms).filter(|ms| *ms > 0),
-            );
+            let node_id = open.node_id;
+            let lifetime_ms = Some(self.config.certificate_lifetime_ms).filter(|ms| *ms > 0);
             let order = Order {
                 holder: Holder::Node(node_id),
                 public_key: &request.public_key,
@@ -236,10 +233,8 @@ impl Certificates {
         &self,
         request: IssueCertificateRequest,
     ) -> Result<IssuedCertificate, Failure> {
-        let (authority, policy) = (
-            authority_in(&self.records.secrets()?)?,
-            self.evaluators.rights().policy(),
-        );
+        let authority = authority_in(&self.records.secrets()?)?;
+        let policy = self.evaluators.rights().policy();
         let epoch = policy
             .account(request.account.as_bytes())
             .ok_or_else(|| no_account(&request.account))?
@@ -268,7 +263,8 @@ impl Certificates {
         deadline: Instant,
     ) -> Result<RotateAuthorityResponse, Failure> {
         let authority = authority_in(&self.records.secrets()?)?;
-        let (present, is_rotating) = (authority.number(), !authority.stored().previous.is_empty());
+        let present = authority.number();
+        let is_rotating = !authority.stored().previous.is_empty();
         // Finishing closes the nodes' old connections. A retry must not take that for a node
         // without a new certificate.
         if request.finish
@@ -345,11 +341,9 @@ impl Certificates {
         };
         metrics::gauge!("cirrus_certificate_expiry_timestamp_seconds")
             .set((own.expires_at_ms / 1000) as f64);
-        let (settings, rights, deadline) = (
-            &self.config,
-            self.evaluators.rights(),
-            Instant::now() + OWN_CHANGE_TIMEOUT,
-        );
+        let settings = &self.config;
+        let rights = self.evaluators.rights();
+        let deadline = Instant::now() + OWN_CHANGE_TIMEOUT;
         if !self.cluster.has_read_catalog()
             || rights.keys().ring().is_err()
             || self.cluster.check_has_history().is_err()
@@ -378,7 +372,8 @@ impl Certificates {
         if settings.needs_tls && !rights.policy().is_enforced() && self.cluster.leads_catalog() {
             self.access.add_first_administrator(deadline).await?;
         }
-        let (now_ms, lifetime_ms) = (self.cluster.now_ms(), settings.certificate_lifetime_ms);
+        let now_ms = self.cluster.now_ms();
+        let lifetime_ms = settings.certificate_lifetime_ms;
         let left_ms = own.expires_at_ms.saturating_sub(now_ms);
         // The catalog may be older than the certificate, for example while it is being filled.
         let Some(authority) =
@@ -397,7 +392,8 @@ impl Certificates {
             || own.authority != authority.number()
             || settings.hosts.iter().any(|host| !own.hosts.contains(host));
         if is_due || reloaded.is_err() || tls.authorities().1 != authority.trusted() {
-            let (holder, hosts) = (Holder::Node(self.cluster.node_id()), settings.hosts.clone());
+            let holder = Holder::Node(self.cluster.node_id());
+            let hosts = settings.hosts.clone();
             let renew = move |tls: &Tls| {
                 let key = NewKey::generate()?;
                 let issued = authority.issue(&Order {

@@ -141,7 +141,8 @@ impl ClusterKeys {
     ) -> Result<(String, SecretKey), Failure> {
         match self {
             ClusterKeys::Directory(directory) => {
-                let (id, key) = (hex(&rand::random::<[u8; 8]>()), rand::random::<SecretKey>());
+                let id = hex(&rand::random::<[u8; 8]>());
+                let key = rand::random::<SecretKey>();
                 store(disk, directory.join(format!("{id}.key")), hex(&key).into()).await?;
                 Ok((id, key))
             }
@@ -151,7 +152,8 @@ impl ClusterKeys {
                     .trim()
                     .split_once(char::is_whitespace)
                     .unwrap_or_default();
-                let (id, key) = (checked_id(id)?, parse_key(key)?);
+                let id = checked_id(id)?;
+                let key = parse_key(key)?;
                 // The earlier key is destroyed next, so a service that cannot give this one back
                 // would cost the key ring.
                 let failure = match self.get(disk, id).await {

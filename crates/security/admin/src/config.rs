@@ -44,15 +44,11 @@ impl SecurityConfig {
         identity: Option<&NodeIdentity>,
     ) -> Result<(), Failure> {
         let conflict = |text: String| Err(Failure::new(Reason::NodeConflict, text));
-        let (identity, directory) = (
-            identity.filter(|identity| !identity.cluster_id.is_empty()),
-            data_dir.display(),
-        );
+        let identity = identity.filter(|identity| !identity.cluster_id.is_empty());
+        let directory = data_dir.display();
         if let Some(tls) = &self.tls {
-            let (names, path) = (
-                tls.certificate().and_then(|own| own.names),
-                tls.files().path().display(),
-            );
+            let names = tls.certificate().and_then(|own| own.names);
+            let path = tls.files().path().display();
             let Some((cluster_id, holder)) = names else {
                 return conflict(format!(
                     "the certificate in {path} lacks the URI cirrus://CLUSTER/node/{node_id}"

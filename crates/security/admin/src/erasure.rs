@@ -72,7 +72,8 @@ impl Erasure {
         &self,
         request: EraseUsersRequest,
     ) -> Result<EraseUsersResponse, Failure> {
-        let (ring, users) = (self.key_rings.key_ring()?, request.users);
+        let ring = self.key_rings.key_ring()?;
+        let users = request.users;
         self.cluster.check_not_restoring(None)?;
         if !(1..=USERS_MAX).contains(&users.len()) {
             return Err(Failure::invalid_field(
@@ -267,10 +268,8 @@ impl Erasure {
                             user: user.clone().into(),
                             deletions: deletions.to_vec(),
                         };
-                        let (command, deadline) = (
-                            Command::own(Kind::RemoveErased(removal)),
-                            Instant::now() + REQUEST_TIMEOUT,
-                        );
+                        let command = Command::own(Kind::RemoveErased(removal));
+                        let deadline = Instant::now() + REQUEST_TIMEOUT;
                         if let Some(reply::Kind::Sweep(swept)) = self
                             .router
                             .command(shard_id, command, deadline, true)

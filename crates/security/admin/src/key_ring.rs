@@ -61,10 +61,8 @@ impl KeyRingKeeper {
     }
 
     async fn refresh(&mut self) -> Result<(), Failure> {
-        let (keys, deadline) = (
-            self.evaluators.rights().keys(),
-            Instant::now() + OWN_CHANGE_TIMEOUT,
-        );
+        let keys = self.evaluators.rights().keys();
+        let deadline = Instant::now() + OWN_CHANGE_TIMEOUT;
         let record: StoredEncryption = self.records.record()?;
         let is_foreign =
             |ring: &KeyRing| !record.key_ring_id.is_empty() && ring.id() != record.key_ring_id;
@@ -88,8 +86,9 @@ impl KeyRingKeeper {
         }
         match keys.held() {
             Some(ring) if is_foreign(&ring) && ring.version() > 0 => {
-                let (path, own, wanted) =
-                    (self.file.path().display(), ring.id(), &record.key_ring_id);
+                let path = self.file.path().display();
+                let own = ring.id();
+                let wanted = &record.key_ring_id;
                 return Err(Failure::internal(format!(
                     "{path} has key ring {own}, but the cluster has {wanted}: move the file \
                      aside. To restore a backup with it, begin a new cluster with only this file \

@@ -139,10 +139,8 @@ impl Records {
                         .map_or(0, |applied| applied.index),
                 ));
             }
-            let (expected_sha256, value) = (
-                sha256(&stored).to_vec().into(),
-                after.encode_to_vec().into(),
-            );
+            let expected_sha256 = sha256(&stored).to_vec().into();
+            let value = after.encode_to_vec().into();
             let command = Kind::ReplaceRecord(ReplaceRecord {
                 record: R::NAME.into(),
                 expected_sha256,

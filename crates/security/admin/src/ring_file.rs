@@ -122,7 +122,8 @@ impl RingFile {
     /// Tries all keys in the file, and makes the first one that works the current one.
     async fn open(&mut self) -> Result<Arc<KeyRing>, Failure> {
         let mut all = self.contents.as_ref().map(wrappings).unwrap_or_default();
-        let (mut first, mut failures) = (None, Vec::new());
+        let mut first = None;
+        let mut failures = Vec::new();
         for (position, wrapping) in all.iter().enumerate() {
             match self.unwrapped(wrapping).await {
                 Ok(opened) => first = first.or(Some((position, opened))),
@@ -141,8 +142,9 @@ impl RingFile {
                 cluster_key_id,
                 wrapped,
             } = all.remove(position);
-            (contents.cluster_key_id, contents.wrapped, contents.spares) =
-                (cluster_key_id, wrapped, all);
+            contents.cluster_key_id = cluster_key_id;
+            contents.wrapped = wrapped;
+            contents.spares = all;
             self.is_stored = false;
         }
         self.unreached = failures.into_iter().map(|(id, _)| id).collect();
@@ -162,7 +164,8 @@ impl RingFile {
     }
 
     fn note_opened(&mut self, ring: Arc<KeyRing>, key: SecretKey) {
-        (self.opened, self.failure) = (Some((ring, key)), None);
+        self.opened = Some((ring, key));
+        self.failure = None;
         self.checks_at = Instant::now() + self.keys.check_interval();
     }
 
@@ -218,7 +221,8 @@ impl RingFile {
             .as_ref()
             .filter(|_| version > 0 && contents.key_ring_version < Some(version))
         {
-            (contents.wrapped, contents.key_ring_version) = (wrapped(ring, key), Some(version));
+            contents.wrapped = wrapped(ring, key);
+            contents.key_ring_version = Some(version);
             self.is_stored = false;
         }
         self.store(&contents).await?;
@@ -243,7 +247,8 @@ impl RingFile {
         };
         self.is_stored &=
             contents.missing_key_ids.is_empty() && contents.destroyed_key_ids.is_empty();
-        (contents.missing_key_ids, contents.destroyed_key_ids) = (Vec::new(), Vec::new());
+        contents.missing_key_ids = Vec::new();
+        contents.destroyed_key_ids = Vec::new();
         self.store(&contents).await
     }
 

@@ -110,12 +110,13 @@ impl KeyRings {
     /// Takes over from a former cluster with the same key ring: repeats its erasures if this
     /// cluster began with an older copy, and lists its cluster keys.
     pub async fn inherit_key_ring(&self, theirs: &StoredEncryption) -> Result<(), Failure> {
-        let (ring, generations) = (self.key_ring()?, || {
+        let ring = self.key_ring()?;
+        let generations = || {
             theirs
                 .generations
                 .iter()
                 .map(|(leaf, generation)| (*leaf, *generation))
-        });
+        };
         if theirs.key_ring_id != ring.id() {
             return Ok(());
         }

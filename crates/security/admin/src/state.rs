@@ -90,10 +90,8 @@ impl SecurityState {
     /// Returns the key ring for another node. As long as this node cannot read its file, it does
     /// not know whether it has one.
     pub(crate) fn share_key_ring(&self) -> Result<Option<StoredKeyRing>, Failure> {
-        let (keys, has_read) = (
-            self.evaluators.rights().keys(),
-            self.has_read_key_ring.load(Ordering::Acquire),
-        );
+        let keys = self.evaluators.rights().keys();
+        let has_read = self.has_read_key_ring.load(Ordering::Acquire);
         match keys.held() {
             None if keys.encrypts() && !has_read => {
                 let text = format!(

@@ -47,7 +47,8 @@ impl UsageReporter {
         deadline: Instant,
     ) -> Result<GetUsageResponse, Failure> {
         self.cluster.check_has_history()?;
-        let (mut sums, mut response) = (BTreeMap::new(), GetUsageResponse::default());
+        let mut sums = BTreeMap::new();
+        let mut response = GetUsageResponse::default();
         for (node_id, answer) in self
             .nodes
             .ask_security(Question::Usage(request.clone()), deadline - ANSWER_MARGIN)

@@ -86,7 +86,8 @@ impl UsageMeter {
     }
 
     async fn measure_shards(&self, is_asked: bool) -> Result<(), Failure> {
-        let (mut measured, mut shards) = (self.measured.lock().await, self.replication.shards());
+        let mut measured = self.measured.lock().await;
+        let mut shards = self.replication.shards();
         shards.retain(|shard_id, shard| *shard_id != CATALOG_SHARD && shard.leads());
         self.evaluators
             .stored()
@@ -103,8 +104,9 @@ impl UsageMeter {
                 last.at.elapsed() < (last.took * PAUSE_FACTORS[soon]).max(PAUSES_MIN[soon])
             };
             if !measured.get(&shard_id).is_some_and(is_recent) {
-                let (evaluators, term, began) =
-                    (self.evaluators.clone(), shard.term(), Instant::now());
+                let evaluators = self.evaluators.clone();
+                let term = shard.term();
+                let began = Instant::now();
                 threads::spawn_blocking(move || evaluators.stored().measure(&shard))
                     .await
                     .map_err(Failure::internal)??;
@@ -124,7 +126,8 @@ impl UsageMeter {
 
     pub(crate) async fn local_usage(&self, only_user: &[u8]) -> Result<Vec<Usage>, Failure> {
         self.measure_shards(true).await?;
-        let (mut sums, map) = (BTreeMap::new(), self.router.shard_map()?);
+        let mut sums = BTreeMap::new();
+        let map = self.router.shard_map()?;
         let is_wanted = |user: &[u8]| only_user.is_empty() || user == only_user;
         self.evaluators
             .shares()

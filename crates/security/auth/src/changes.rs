@@ -274,7 +274,8 @@ fn set_account(access: &mut StoredAccess, wanted: &SetAccount) -> Result<(), Fai
         account.roles.clone_from(&wanted.roles);
     }
     if let Some(hash) = &wanted.password {
-        (account.password_hash, account.password_epoch) = (hash.clone(), epoch);
+        account.password_hash = hash.clone();
+        account.password_epoch = epoch;
     }
     Ok(())
 }

@@ -106,7 +106,8 @@ pub fn database(database: Option<&SqlDatabase>) -> Result<Resource<'_>, Failure>
 /// for no end.
 pub fn common_prefix<'k>(start: &'k [u8], end: &[u8]) -> &'k [u8] {
     let shared = start.iter().zip(end).take_while(|(a, b)| a == b).count();
-    let (rest, end) = (&start[shared..], &end[shared..]);
+    let rest = &start[shared..];
+    let end = &end[shared..];
     let highest = |bytes: &[u8]| bytes.iter().take_while(|byte| **byte == u8::MAX).count();
     match (rest, end) {
         ([last, after @ ..], [next]) if last.checked_add(1) == Some(*next) => {

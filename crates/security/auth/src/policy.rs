@@ -383,17 +383,15 @@ impl Policy {
         procedure: &str,
         key: &[u8],
     ) -> Decision<'_> {
-        let (resource, variables) = (
-            Resource::Call {
-                procedure,
-                key,
-                read_only: false,
-            },
-            Variables {
-                own: None,
-                of_call: users,
-            },
-        );
+        let resource = Resource::Call {
+            procedure,
+            key,
+            read_only: false,
+        };
+        let variables = Variables {
+            own: None,
+            of_call: users,
+        };
         let roles = self
             .stored
             .libraries

@@ -270,7 +270,8 @@ impl Rule {
             actions |= Action::Ddl.bit();
         }
 
-        let (text, denies) = (words.join(" "), *effect == "deny");
+        let text = words.join(" ");
+        let denies = *effect == "deny";
         let mut rule = Rule {
             text,
             denies,

@@ -108,7 +108,8 @@ fn deny_beats_allow_and_no_rule_means_no() {
         (&["allow upload"], Action::Schema, Request(""), false),
     ];
     for (rules, action, resource, allowed) in cases {
-        let (policy, ada) = (with_rules(rules), Caller::account("ada"));
+        let policy = with_rules(rules);
+        let ada = Caller::account("ada");
         assert_eq!(
             policy.decide(&ada, *action, resource).allowed,
             *allowed,
@@ -325,7 +326,8 @@ fn only_the_password_matches_its_hash() {
 
 #[test]
 fn a_flood_of_denials_pushes_out_no_administration() {
-    let (audit, ada) = (Audit::default(), Caller::account("ada"));
+    let audit = Audit::default();
+    let ada = Caller::account("ada");
     (0..1000).for_each(|_| audit.record(AuditLevel::Denials, &ada, AuditEvent::default));
     audit.record(AuditLevel::Administration, &ada, AuditEvent::default);
     audit.record(AuditLevel::Reads, &ada, AuditEvent::default);

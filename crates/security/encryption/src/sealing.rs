@@ -65,7 +65,8 @@ pub fn wrap(key: &SecretKey, header: &[u8], context: &[u8], plain: &[u8]) -> Vec
 /// or anything was changed.
 pub fn unwrap(key: &SecretKey, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
     let (salt, rest) = sealed.split_at_checked(SALT_BYTES)?;
-    let ((cipher, nonce), mut plain) = (cipher(key, salt), rest.to_vec());
+    let (cipher, nonce) = cipher(key, salt);
+    let mut plain = rest.to_vec();
     let bytes = cipher
         .open_in_place(nonce, Aad::from(context), &mut plain)
         .ok()?

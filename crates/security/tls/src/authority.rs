@@ -145,10 +145,8 @@ impl Authority {
     /// # Errors
     /// If this authority's key is unusable.
     pub fn successor(&self, now_ms: u64) -> io::Result<Authority> {
-        let (key, holder) = (
-            KeyPair::generate().map_err(invalid)?,
-            Holder::Authority(self.number + 1),
-        );
+        let key = KeyPair::generate().map_err(invalid)?;
+        let holder = Holder::Authority(self.number + 1);
         let next = parameters(&self.cluster_id, &holder, now_ms, AUTHORITY_LIFETIME_MS)?;
         let mut cross_certificates = vec![
             next.signed_by(&key, &self.issuer()?)

@@ -95,7 +95,8 @@ impl Certificate {
     /// If the bytes are no certificate, or name more than one holder.
     pub fn from_der(der: &[u8]) -> io::Result<Certificate> {
         let (_, parsed) = x509_parser::parse_x509_certificate(der).map_err(invalid)?;
-        let (mut names, mut hosts) = (None, Vec::new());
+        let mut names = None;
+        let mut hosts = Vec::new();
         let alternatives = parsed.subject_alternative_name().map_err(invalid)?;
         for name in alternatives
             .iter()

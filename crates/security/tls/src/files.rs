@@ -154,7 +154,8 @@ impl Files {
     }
 
     fn replace(&self, name: &str, contents: &str) -> io::Result<()> {
-        let (path, temporary) = (self.0.join(name), self.0.join(format!("{name}.tmp")));
+        let path = self.0.join(name);
+        let temporary = self.0.join(format!("{name}.tmp"));
         let write = || {
             DirBuilder::new()
                 .recursive(true)

@@ -13,7 +13,8 @@ fn now_ms() -> u64 {
 }
 
 fn install(directory: &Path, authority: &Authority, holder: Holder, now_ms: u64) -> Files {
-    let (files, key) = (Files::at(directory), NewKey::generate().unwrap());
+    let files = Files::at(directory);
+    let key = NewKey::generate().unwrap();
     let order = Order {
         holder,
         public_key: &key.public,
@@ -58,10 +59,8 @@ async fn meet(client: &Arc<Tls>, server: &Tls, node_id: u64) -> Result<Option<Ce
 
 #[tokio::test]
 async fn only_the_expected_node_of_the_own_cluster_is_accepted_as_a_server() {
-    let (root, authority) = (
-        tempfile::tempdir().unwrap(),
-        Authority::create("c", now_ms()).unwrap(),
-    );
+    let root = tempfile::tempdir().unwrap();
+    let authority = Authority::create("c", now_ms()).unwrap();
     let ada = Holder::Account {
         name: "ada".to_owned(),
         epoch: 7,
@@ -102,15 +101,11 @@ async fn only_the_expected_node_of_the_own_cluster_is_accepted_as_a_server() {
 
 #[tokio::test]
 async fn old_and_new_certificates_meet_until_the_rotation_is_finished() {
-    let (root, first) = (
-        tempfile::tempdir().unwrap(),
-        Authority::create("c", now_ms()).unwrap(),
-    );
+    let root = tempfile::tempdir().unwrap();
+    let first = Authority::create("c", now_ms()).unwrap();
     let second = first.successor(now_ms()).unwrap();
-    let (old, new) = (
-        process(root.path(), "1", &first, Holder::Node(1)),
-        process(root.path(), "2", &second, Holder::Node(2)),
-    );
+    let old = process(root.path(), "1", &first, Holder::Node(1));
+    let new = process(root.path(), "2", &second, Holder::Node(2));
     meet(&new, &old, 1).await.unwrap();
     let open = meet(&old, &new, 2).await.unwrap().unwrap();
     let finished = StoredAuthority {
@@ -126,12 +121,11 @@ async fn old_and_new_certificates_meet_until_the_rotation_is_finished() {
 
 #[test]
 fn files_that_do_not_fit_never_replace_those_in_use() {
-    let (root, authority) = (
-        tempfile::tempdir().unwrap(),
-        Authority::create("c", now_ms()).unwrap(),
-    );
+    let root = tempfile::tempdir().unwrap();
+    let authority = Authority::create("c", now_ms()).unwrap();
     let node = process(root.path(), "1", &authority, Holder::Node(1));
-    let (directory, before) = (root.path().join("1"), node.certificate());
+    let directory = root.path().join("1");
+    let before = node.certificate();
     install(&directory, &authority, Holder::Node(2), now_ms());
     assert!(
         node.reload()

@@ -86,7 +86,8 @@ impl Tls {
     /// Like [`Tls::load`], and if the new certificate names another holder. The earlier files then
     /// stay in use.
     pub fn reload(&self) -> io::Result<bool> {
-        let (contents, before) = (self.files.read()?, self.loaded());
+        let contents = self.files.read()?;
+        let before = self.loaded();
         if contents == before.contents {
             return Ok(false);
         }
@@ -148,10 +149,8 @@ impl Tls {
         listener: Listener,
         stream: S,
     ) -> io::Result<(TlsStream<BufReader<S>>, Option<Certified>)> {
-        let (verified_at, loaded) = (
-            AtomicU64::new(self.loads.load(Ordering::Acquire)),
-            self.loaded(),
-        );
+        let verified_at = AtomicU64::new(self.loads.load(Ordering::Acquire));
+        let loaded = self.loaded();
         let servers = loaded
             .servers
             .as_ref()
@@ -211,7 +210,8 @@ impl Tls {
     pub fn client_connector(self: &Arc<Self>) -> Connector {
         let tls = Arc::clone(self);
         Connector::new(Arc::new(move |address, node_id| {
-            let (reloaded, loaded) = (tls.reload(), tls.loaded());
+            let reloaded = tls.reload();
+            let loaded = tls.loaded();
             async move {
                 loaded
                     .connect(&address, node_id)
@@ -235,8 +235,9 @@ impl Loaded {
     }
 
     fn new(contents: Contents) -> io::Result<Loaded> {
-        let (provider, mut roots, mut authorities) =
-            (Arc::new(provider()), RootCertStore::empty(), Vec::new());
+        let provider = Arc::new(provider());
+        let mut roots = RootCertStore::empty();
+        let mut authorities = Vec::new();
         for authority in certificates(&contents.authorities)? {
             authorities.push(Certificate::from_der(&authority)?);
             roots.add(authority).map_err(invalid)?;
@@ -257,7 +258,8 @@ impl Loaded {
             .chain(&authorities)
             .find_map(Certificate::cluster_id)
             .map(str::to_owned);
-        let (roots, algorithms) = (Arc::new(roots), provider.signature_verification_algorithms);
+        let roots = Arc::new(roots);
+        let algorithms = provider.signature_verification_algorithms;
 
         let client = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions();
@@ -293,8 +295,8 @@ impl Loaded {
                 .with_client_cert_verifier(client_verifier.clone());
             let mut server = server.with_cert_resolver(own.clone());
             server.alpn_protocols = vec![protocol.to_vec()];
-            (server.session_storage, server.send_tls13_tickets) =
-                (Arc::new(NoServerSessionStorage {}), 0);
+            server.session_storage = Arc::new(NoServerSessionStorage {});
+            server.send_tls13_tickets = 0;
             io::Result::Ok(TlsAcceptor::from(Arc::new(server)))
         };
         let servers = own

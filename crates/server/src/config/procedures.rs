@@ -54,7 +54,8 @@ impl ProceduresSection {
 
 impl Default for ProceduresSection {
     fn default() -> Self {
-        let (suspension, logs) = (SuspensionSettings::default(), LogSettings::default());
+        let suspension = SuspensionSettings::default();
+        let logs = LogSettings::default();
         ProceduresSection {
             suspend_after_kills: suspension.kills,
             suspend_window_ms: suspension.window.as_millis() as u64,

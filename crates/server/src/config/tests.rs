@@ -343,10 +343,8 @@ fn the_explained_file_has_every_setting_with_its_default() {
     );
     let explained = explained();
     let compare = |place: &str, explained: &serde_json::Value, defaults: &serde_json::Value| {
-        let (explained, defaults) = (
-            explained.as_object().unwrap(),
-            defaults.as_object().unwrap(),
-        );
+        let explained = explained.as_object().unwrap();
+        let defaults = defaults.as_object().unwrap();
         assert_eq!(explained.len(), defaults.len(), "{place}{explained:?}");
         for (name, default) in defaults {
             let shown = explained

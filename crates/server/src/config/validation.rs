@@ -165,7 +165,8 @@ fn addresses(config: &ServerConfig) -> Result<(), ConfigError> {
 }
 
 fn founding(config: &ServerConfig) -> Result<(), ConfigError> {
-    let (expected, named) = (config.expect, config.join.len());
+    let expected = config.expect;
+    let named = config.join.len();
     require(
         config.node_id.is_some() || (expected == 0 && named == 0),
         "node_id",
@@ -187,7 +188,8 @@ fn founding(config: &ServerConfig) -> Result<(), ConfigError> {
 }
 
 fn security(config: &ServerConfig) -> Result<(), ConfigError> {
-    let (lifetime_ms, most) = (config.tls.certificate_lifetime_ms, 3650 * DAY_MS);
+    let lifetime_ms = config.tls.certificate_lifetime_ms;
+    let most = 3650 * DAY_MS;
     let problem = format!("must be 0, or 3000 to {most}, not {lifetime_ms}");
     require(
         lifetime_ms == 0 || (3000..=most).contains(&lifetime_ms),
@@ -292,10 +294,8 @@ fn replication(config: &ServerConfig) -> Result<(), ConfigError> {
             format!("must be 1 to {MIB_MAX}, not {mib}"),
         )?;
     }
-    let (most, least) = (
-        timing.catch_up_log_mib,
-        timing.snapshot_log_mib.saturating_add(timing.keep_log_mib),
-    );
+    let most = timing.catch_up_log_mib;
+    let least = timing.snapshot_log_mib.saturating_add(timing.keep_log_mib);
     require(
         most >= least,
         "replication.catch_up_log_mib",
@@ -324,10 +324,8 @@ fn limits(config: &ServerConfig) -> Result<(), ConfigError> {
             format!("{value} is above {most}, half the largest message"),
         )?;
     }
-    let (arriving, largest) = (
-        limits.request_bytes,
-        MESSAGE_BYTES_MAX.max(config.sql.http_body_bytes),
-    );
+    let arriving = limits.request_bytes;
+    let largest = MESSAGE_BYTES_MAX.max(config.sql.http_body_bytes);
     let problem = format!("{arriving} is below {largest}, the largest request");
     require(arriving >= largest, "limits.request_bytes", problem)?;
     require(
@@ -342,7 +340,8 @@ fn limits(config: &ServerConfig) -> Result<(), ConfigError> {
 
 fn procedures(config: &ServerConfig) -> Result<(), ConfigError> {
     let procedures = &config.procedures;
-    let (field, most) = ("procedures.suspend_after_kills", SUSPEND_AFTER_KILLS_MAX);
+    let field = "procedures.suspend_after_kills";
+    let most = SUSPEND_AFTER_KILLS_MAX;
     require(
         procedures.suspend_after_kills <= most,
         field,
@@ -358,10 +357,12 @@ fn procedures(config: &ServerConfig) -> Result<(), ConfigError> {
         "procedures.suspend_ms",
         "must be at least 1",
     )?;
-    let (longest, first) = (procedures.suspend_max_ms, procedures.suspend_ms);
+    let longest = procedures.suspend_max_ms;
+    let first = procedures.suspend_ms;
     let problem = format!("{longest} is below suspend_ms ({first})");
     require(longest >= first, "procedures.suspend_max_ms", problem)?;
-    let (kept, most) = (procedures.log_lines_kept, LOG_LINES_KEPT_MAX);
+    let kept = procedures.log_lines_kept;
+    let most = LOG_LINES_KEPT_MAX;
     require(
         kept <= most,
         "procedures.log_lines_kept",
@@ -387,22 +388,22 @@ fn sql(config: &ServerConfig) -> Result<(), ConfigError> {
         "sql.page_bytes",
         format!("{page_bytes} is not a power of two from 512 to 65536"),
     )?;
-    let (database_bytes, most) = (
-        config.sql.database_bytes,
-        cirrus_proto::limits::SqlLimits::DATABASE_BYTES_MAX,
-    );
+    let database_bytes = config.sql.database_bytes;
+    let most = cirrus_proto::limits::SqlLimits::DATABASE_BYTES_MAX;
     require(
         database_bytes <= most,
         "sql.database_bytes",
         format!("{database_bytes} is above {most}"),
     )?;
-    let (streams, most) = (config.sql.query_streams, SQL_QUERY_STREAMS_MAX);
+    let streams = config.sql.query_streams;
+    let most = SQL_QUERY_STREAMS_MAX;
     require(
         streams <= most,
         "sql.query_streams",
         format!("{streams} is above {most}"),
     )?;
-    let (reply_bytes, most) = (config.sql.reply_bytes, MESSAGE_BYTES_MAX / 2);
+    let reply_bytes = config.sql.reply_bytes;
+    let most = MESSAGE_BYTES_MAX / 2;
     let problem = format!("{reply_bytes} is above {most}, half the largest message");
     require(reply_bytes <= most, "sql.reply_bytes", problem)
 }

@@ -129,12 +129,10 @@ async fn enroll(config: &ServerConfig, files: &Files) -> Result<(), ServeError> 
     files
         .trust(&invitation::authorities(&invited))
         .map_err(unusable)?;
-    let (key, connector) = (
-        files.first_key().map_err(unusable)?,
-        Tls::load(files.clone())
-            .map_err(unusable)?
-            .node_connector(false),
-    );
+    let key = files.first_key().map_err(unusable)?;
+    let connector = Tls::load(files.clone())
+        .map_err(unusable)?
+        .node_connector(false);
     let request = EnrollRequest {
         invitation: config.invitation.clone(),
         public_key: key.public.clone(),
@@ -142,7 +140,8 @@ async fn enroll(config: &ServerConfig, files: &Files) -> Result<(), ServeError> 
     };
     let mut logged = String::new();
     loop {
-        let (mut refusal, mut problem) = (None, String::new());
+        let mut refusal = None;
+        let mut problem = String::new();
         for address in &config.join {
             let mut client = SecurityClient::new(
                 cirrus_replication::channel(&connector, address).map_err(unusable)?,

@@ -38,7 +38,8 @@ impl Running {
         stop: Stop,
         health: HealthReporter,
     ) -> Result<Running, ServeError> {
-        let (directory, kept) = (config.data_dir.join("audit"), &config.audit);
+        let directory = config.data_dir.join("audit");
+        let kept = &config.audit;
         let audit = AuditLog::new(
             node.cluster(),
             node.evaluators(),
@@ -115,7 +116,8 @@ impl Running {
 }
 
 fn gateway_settings(config: &ServerConfig) -> Settings {
-    let (limits, sql) = (&config.limits, &config.sql);
+    let limits = &config.limits;
+    let sql = &config.sql;
     let JwtSection {
         issuer,
         audience,

@@ -83,10 +83,8 @@ impl Forwarder for GrpcForwarder {
         request: v1::SqlExportRequest,
         timeout: Duration,
     ) -> Opening<v1::SqlExportResponse> {
-        let (mut leader, mut request) = (
-            SqlClient::new(self.slow_streams.to(to)),
-            self.router.forwarded(caller, request),
-        );
+        let mut leader = SqlClient::new(self.slow_streams.to(to));
+        let mut request = self.router.forwarded(caller, request);
         request.set_timeout(timeout);
         opening(async move { leader.export(request).await })
     }
@@ -98,10 +96,8 @@ impl Forwarder for GrpcForwarder {
         request: v1::SqlQueryStreamRequest,
         timeout: Duration,
     ) -> Opening<v1::SqlQueryStreamResponse> {
-        let (mut leader, mut request) = (
-            SqlClient::new(self.slow_streams.to(to)),
-            self.router.forwarded(caller, request),
-        );
+        let mut leader = SqlClient::new(self.slow_streams.to(to));
+        let mut request = self.router.forwarded(caller, request);
         request.set_timeout(timeout);
         opening(async move { leader.query_stream(request).await })
     }

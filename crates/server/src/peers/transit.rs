@@ -56,10 +56,8 @@ impl PeerTransit {
         let node_id = node_id.ok_or_else(|| {
             Failure::invalid_field(PASS_TO_METADATA, format!("{to:?} is no node id"))
         })?;
-        let (mut channel, permit) = (
-            self.channels.straight_to(node_id)?,
-            self.limiter.try_acquire(Tenant::NONE)?,
-        );
+        let mut channel = self.channels.straight_to(node_id)?;
+        let permit = self.limiter.try_acquire(Tenant::NONE)?;
         let broke_off =
             move |status: Status| format!("node {node_id} broke off: {}", status.message());
         let answer = channel.call(request).await.map_err(|status| {

@@ -26,10 +26,8 @@ type Colours = bool;
 /// Escapes the control characters in one event, so that a caller's text cannot forge a line or
 /// steer a terminal.
 fn on_one_line(event: &[u8], colours: Colours) -> Vec<u8> {
-    let (text, mut line) = (
-        String::from_utf8_lossy(event),
-        String::with_capacity(event.len()),
-    );
+    let text = String::from_utf8_lossy(event);
+    let mut line = String::with_capacity(event.len());
     let body = text.strip_suffix('\n').unwrap_or(&text);
     for (at, letter) in body.char_indices() {
         let sets_colour = || {

@@ -63,10 +63,8 @@ enum Request {
 
 /// Returns a request with which a user may use a method; `None` if the method is not listed.
 fn request(method: &str, user: &str) -> Option<Request> {
-    let (key, prefix) = (
-        Bytes::from(user.to_owned()),
-        Bytes::from(format!("{{{user}}}")),
-    );
+    let key = Bytes::from(user.to_owned());
+    let prefix = Bytes::from(format!("{{{user}}}"));
     let database = Some(v1::SqlDatabase {
         dbfile: 0,
         user: key.clone(),
@@ -76,39 +74,33 @@ fn request(method: &str, user: &str) -> Option<Request> {
         sql: "SELECT 1".into(),
         ..Default::default()
     }];
-    let (get, put) = (
-        v1::GetRequest {
-            key: key.clone(),
-            consistency: 0,
-        },
-        put(key.clone(), "1"),
-    );
-    let (delete, increment) = (
-        v1::DeleteRequest {
-            key: key.clone(),
-            ..Default::default()
-        },
-        v1::IncrementRequest {
-            key: key.clone(),
-            ..Default::default()
-        },
-    );
+    let get = v1::GetRequest {
+        key: key.clone(),
+        consistency: 0,
+    };
+    let put = put(key.clone(), "1");
+    let delete = v1::DeleteRequest {
+        key: key.clone(),
+        ..Default::default()
+    };
+    let increment = v1::IncrementRequest {
+        key: key.clone(),
+        ..Default::default()
+    };
     let operations = vec![v1::WriteOperation {
         operation: Some(v1::write_operation::Operation::Put(put.clone())),
     }];
     let success = vec![v1::TransactOperation {
         operation: Some(v1::transact_operation::Operation::Get(get.clone())),
     }];
-    let (batch, transact) = (
-        v1::BatchRequest {
-            operations,
-            request_id: None,
-        },
-        v1::TransactRequest {
-            success,
-            ..Default::default()
-        },
-    );
+    let batch = v1::BatchRequest {
+        operations,
+        request_id: None,
+    };
+    let transact = v1::TransactRequest {
+        success,
+        ..Default::default()
+    };
     let pipelined = |request| {
         v1::PipelineRequest {
             id: 1,
@@ -405,10 +397,8 @@ impl Node {
                     }
                     _ => (target, token),
                 };
-                let (mut stream, mut answer) = (
-                    self.begin_http(token, &target, body.len(), &body).await,
-                    Vec::new(),
-                );
+                let mut stream = self.begin_http(token, &target, body.len(), &body).await;
+                let mut answer = Vec::new();
                 // A watcher's answer never ends, and the open pages mention all reasons.
                 let is_enough = |answer: &[u8]| {
                     answer.starts_with(b"HTTP/1.0 200")
@@ -484,7 +474,8 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
         assert!(methods.contains(listed), "{listed} no longer exists");
     }
     for (number, method) in methods.iter().enumerate() {
-        let (user, mut expected) = (&format!("user{number}"), Vec::new());
+        let user = &format!("user{number}");
+        let mut expected = Vec::new();
         let anonymous = node.refusal(method, None, user).await;
         if is_in(OPEN, method) {
             // An enrolment is refused for its invitation, and not for its sender.
@@ -522,14 +513,12 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
         expected.push((allowed.id, true));
         // An import counts with its first stored part, and this file is none. So puts use up the
         // quota, which must stop the import.
-        let (charged, deadline) = (
-            if method == "Sql/Import" {
-                "KeyValue/Put"
-            } else {
-                method
-            },
-            Instant::now() + BOUND,
-        );
+        let charged = if method == "Sql/Import" {
+            "KeyValue/Put"
+        } else {
+            method
+        };
+        let deadline = Instant::now() + BOUND;
         while is_users
             && node.refusal(method, Some(&allowed.token), user).await != Some("QUOTA_EXCEEDED")
         {
@@ -552,10 +541,8 @@ async fn every_method_is_authenticated_authorized_charged_and_audited() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_build_without_the_console_tells_anybody_how_to_get_it() {
-    let (node, mut page) = (
-        Node::with_accounts(ServerConfig::default()).await,
-        String::new(),
-    );
+    let node = Node::with_accounts(ServerConfig::default()).await;
+    let mut page = String::new();
     node.begin_http(None, "GET /", 0, "")
         .await
         .read_to_string(&mut page)

@@ -149,10 +149,8 @@ async fn slow_bodies_take_only_their_own_users_permits() {
             "a stranger's body is not awaited: {refused}"
         );
     }
-    let (ada, bob) = (
-        node.token("shop", "ada").await.token,
-        node.token("shop", "bob").await.token,
-    );
+    let ada = node.token("shop", "ada").await.token;
+    let bob = node.token("shop", "bob").await.token;
     let mut held = Vec::new();
     for _ in 0..300 {
         held.push(Box::pin(answer(
@@ -213,9 +211,11 @@ async fn a_grpc_request_or_an_import_that_never_arrives_ends() {
 async fn greedy_tenants_leave_watchers_for_the_accounts_other_tenants() {
     let mut config = ServerConfig::default();
     config.limits.watchers = 32;
-    let (node, mut open) = (Node::with_accounts(config).await, Vec::new());
+    let node = Node::with_accounts(config).await;
+    let mut open = Vec::new();
     for user in ["ada", "eve", "mia", "bob"] {
-        let (token, before) = (node.token("shop", user).await.token, open.len());
+        let token = node.token("shop", user).await.token;
+        let before = open.len();
         let watch = || {
             with_token(
                 &token,
@@ -237,10 +237,8 @@ async fn the_answers_of_sphivedb_are_bounded_for_each_batch_and_each_user() {
     let mut config = ServerConfig::default();
     config.limits.answer_bytes = 64 << 20;
     let node = Node::with_accounts(config).await;
-    let (ada, bob) = (
-        node.token("shop", "ada").await.token,
-        node.token("shop", "bob").await.token,
-    );
+    let ada = node.token("shop", "ada").await.token;
+    let bob = node.token("shop", "bob").await.token;
     let batch = format!(
         "[{}]",
         vec![sphivedb_call("ada", "SELECT zeroblob(400000)"); 10].join(",")

@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn a_change_needs_the_current_version_and_a_recovery_leaps_over_the_lost_ones() {
-        let (view, limits) = (MemoryView::new(), Limits::default());
+        let view = MemoryView::new();
+        let limits = Limits::default();
         let mut transaction = Transaction::new(&view, ShardHead::default(), &limits);
         let cluster = pb::StoredCluster {
             feature_level: feature_level::LAYOUT,

@@ -95,7 +95,8 @@ pub fn change_layout(
 }
 
 fn raised_feature_level(cluster: &pb::StoredCluster, level: u32) -> Result<u32, Failure> {
-    let (first, last) = (feature_level::LAYOUT, feature_level::MAX);
+    let first = feature_level::LAYOUT;
+    let last = feature_level::MAX;
     match level.max(cluster.feature_level) {
         raised if (first..=last).contains(&raised) => Ok(raised),
         _ => Err(Failure::invalid_field(

@@ -138,7 +138,8 @@ pub fn versions(reads: &dyn Reads, name: &str) -> Result<v1::ListLibraryVersions
     }
     let mut previous = active.history.previous;
     previous.reverse();
-    let (activation, limits) = (Some(active.activation), active.history.limits);
+    let activation = Some(active.activation);
+    let limits = active.history.limits;
     Ok(v1::ListLibraryVersionsResponse {
         versions,
         activation,

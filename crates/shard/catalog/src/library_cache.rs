@@ -37,10 +37,8 @@ pub struct Runnable {
 
 impl Runnable {
     fn new(reads: &dyn Reads, versioned: Versioned) -> Result<Arc<Self>, Failure> {
-        let (declarations, functions) = (
-            versioned.header.declarations.clone(),
-            versioned.header.functions.clone(),
-        );
+        let declarations = versioned.header.declarations.clone();
+        let functions = versioned.header.functions.clone();
         let source = versioned.into_source();
         let required = libraries::required(reads, &source)?;
         Ok(Arc::new(Runnable {

@@ -425,7 +425,8 @@ fn write_version(
     source: &Bytes,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
-    let (name, version) = (&header.name, header.version);
+    let name = &header.name;
+    let version = header.version;
     transaction.write(
         Table::Catalog,
         version_key(SOURCE_PREFIX, name, version),

@@ -77,7 +77,8 @@ pub(super) fn begin(
     options: Option<SqlRolloutOptions>,
     transaction: &mut Transaction<'_>,
 ) -> Result<(), Failure> {
-    let (dbname, earlier) = (&next.dbname, stored(transaction, &next.dbname)?);
+    let dbname = &next.dbname;
+    let earlier = stored(transaction, &next.dbname)?;
     let unfinished = earlier
         .rollout
         .as_ref()
@@ -148,7 +149,8 @@ pub fn change(
             revision: rand::random(),
             ..Default::default()
         };
-        (rollout.examined, rollout.failed) = (0, 0);
+        rollout.examined = 0;
+        rollout.failed = 0;
     }
     store(
         &request.dbname,
@@ -176,21 +178,18 @@ pub fn advance(
     else {
         return Ok(reply::Kind::SqlRollout(SqlRollout::default()));
     };
-    let (options, failed) = (
-        rollout.options.unwrap_or(DEFAULTS),
-        rollout.failed.saturating_add(page.failed),
-    );
-    (stored.revision, rollout.upgraded) = (
-        rand::random(),
-        rollout.upgraded.saturating_add(page.upgraded),
-    );
+    let options = rollout.options.unwrap_or(DEFAULTS);
+    let failed = rollout.failed.saturating_add(page.failed);
+    stored.revision = rand::random();
+    rollout.upgraded = rollout.upgraded.saturating_add(page.upgraded);
     // An interrupted page is read again, and its failures must not count twice.
     if page.next_page_token.is_some() || failed > options.failures_max() {
-        (rollout.examined, rollout.failed) =
-            (rollout.examined.saturating_add(page.examined), failed);
+        rollout.examined = rollout.examined.saturating_add(page.examined);
+        rollout.failed = failed;
     }
     if let Some(token) = &page.next_page_token {
-        (stored.page_token, stored.is_at_end) = (token.clone(), token.is_empty());
+        stored.page_token = token.clone();
+        stored.is_at_end = token.is_empty();
     }
     let (state, note) = match rollout.state() {
         State::Running if failed > options.failures_max() => (

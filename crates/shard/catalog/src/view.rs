@@ -132,7 +132,8 @@ impl CatalogHandle {
     /// NOT_READY on a new node, which assumes the first feature level until it has read the
     /// catalog. A scan would see only one shard there.
     pub fn boundary(&self, shard_id: u32, head: &ShardHead) -> Result<Boundary, Failure> {
-        let (slots, level) = (self.slots_of(shard_id, head)?, self.feature_level());
+        let slots = self.slots_of(shard_id, head)?;
+        let level = self.feature_level();
         if level < feature_level::LAYOUT && slots != SlotRange::ALL {
             return Err(Failure::unknown_feature_level());
         }

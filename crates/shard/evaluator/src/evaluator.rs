@@ -200,7 +200,8 @@ impl ShardEvaluator {
             Kind::RunTimer(request) => return timers::run(self, request, transaction, thread),
             Kind::SweepLeftovers(_) => reply::Kind::Sweep(split::sweep_leftovers(transaction)?),
             Kind::SweepPages(_) => {
-                let (before, outcome) = (transaction.savepoint(), crate::sweep_pages(transaction)?);
+                let before = transaction.savepoint();
+                let outcome = crate::sweep_pages(transaction)?;
                 self.stored.count_swept(
                     self.shard_id,
                     &self.rights.policy(),

@@ -97,7 +97,8 @@ impl Evaluators {
             settings.fair_shares,
             settings.limits.mailbox_commands,
         ));
-        let (limits, stored) = (settings.limits, Arc::default());
+        let limits = settings.limits;
+        let stored = Arc::default();
         let context = CallContext {
             limits,
             catalog,
@@ -319,7 +320,8 @@ impl Evaluators {
         call: Option<&CallRequest>,
         databases: &[SqlDatabase],
     ) -> u64 {
-        let (catalog, mut hasher) = (&self.context.catalog, DefaultHasher::new());
+        let catalog = &self.context.catalog;
+        let mut hasher = DefaultHasher::new();
         if let Some((request, Ok(procedure))) =
             call.map(|request| (request, ProcedureName::parse(&request.procedure)))
         {

@@ -187,7 +187,9 @@ mod tests {
 
     #[test]
     fn over_any_time_use_stays_below_the_rate_plus_the_size_plus_the_last_use() {
-        let (rate, use_of_each, start) = (0.1, 0.03, Instant::now());
+        let rate = 0.1;
+        let use_of_each = 0.03;
+        let start = Instant::now();
         let mut bucket = TokenBucket::new(rate, start);
         let mut used = 0.0;
         // Simulate ten seconds in which a caller tries every millisecond.

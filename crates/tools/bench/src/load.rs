@@ -112,13 +112,11 @@ pub(crate) async fn run_on_cirrus(
     if plan.stores_keys {
         store_pipelined(driver, plan).await.context(STORING)?;
     }
-    let (plan, idle) = (
-        &Plan {
-            stores_keys: false,
-            ..plan.clone()
-        },
-        driver.idle_watchers(args.idle_watchers).await?,
-    );
+    let plan = &Plan {
+        stores_keys: false,
+        ..plan.clone()
+    };
+    let idle = driver.idle_watchers(args.idle_watchers).await?;
     let live = driver.idle_live_queries(args.idle_live_queries).await?;
     let mut measurement = match args.mode {
         Mode::Unary if plan.operation == Operation::Watch => {
@@ -182,7 +180,8 @@ async fn store_all<D: Driver>(driver: &D, plan: &Plan) -> anyhow::Result<()> {
         .into_iter()
         .enumerate()
         .map(|(number, mut session)| {
-            let (mut source, key_count) = (plan.source(number), plan.keys.count());
+            let mut source = plan.source(number);
+            let key_count = plan.keys.count();
             async move {
                 for index in (number as u64..key_count).step_by(STORING_SESSIONS) {
                     let (key, value) = source.put_of(index);
@@ -212,8 +211,9 @@ const STORING_WINDOW_MAX: usize = 2048;
 /// Like [`store_all`], but quick enough for millions of keys.
 async fn store_pipelined(driver: &CirrusDriver, plan: &Plan) -> anyhow::Result<()> {
     let window = (STORING_BYTES / (plan.values.value_bytes() + 1)).clamp(1, STORING_WINDOW_MAX);
-    let (progress, mut source, mut pipeline) =
-        (progress_line(), plan.source(0), driver.pipeline(0, window));
+    let progress = progress_line();
+    let mut source = plan.source(0);
+    let mut pipeline = driver.pipeline(0, window);
     let mut puts = (0..plan.keys.count())
         .map(|nth| source.put_of(nth))
         .map(|(key, value)| Request::Put { key, value });
@@ -222,11 +222,13 @@ async fn store_pipelined(driver: &CirrusDriver, plan: &Plan) -> anyhow::Result<(
         .iter()
         .enumerate()
         .for_each(|(id, put)| pipeline.submit(id, put.clone()));
-    let (mut stored, mut stored_at) = (0, Instant::now());
+    let mut stored = 0;
+    let mut stored_at = Instant::now();
     while stored < plan.keys.count() {
         match pipeline.completion().await {
             (id, Ok(_)) => {
-                (stored, stored_at) = (stored + 1, Instant::now());
+                stored += 1;
+                stored_at = Instant::now();
                 if let Some(put) = puts.next() {
                     in_flight[id] = put.clone();
                     pipeline.submit(id, put);
@@ -345,7 +347,8 @@ where
     for (number, session) in sessions.into_iter().enumerate() {
         let own = Arc::new(Mutex::new(Recorder::new()));
         notes.push(Arc::clone(&own));
-        let (source, value_bytes) = (plan.source(number), plan.values.value_bytes());
+        let source = plan.source(number);
+        let value_bytes = plan.values.value_bytes();
         clients.push(tokio::spawn(client(
             session,
             Work {
@@ -369,7 +372,8 @@ where
         window.start,
     )
     .await;
-    let (processor_before, server_before) = (processor::time_used(), driver.processor_time().await);
+    let processor_before = processor::time_used();
+    let server_before = driver.processor_time().await;
     watch(&progress, &title, &notes, window.end).await;
     let processor_time =
         processor_before.and_then(|before| processor::time_used()?.checked_sub(before));

@@ -173,7 +173,8 @@ mod tests {
 
     #[test]
     fn only_what_ends_inside_the_window_counts() {
-        let (window, mut recorder) = (window(), Recorder::new());
+        let window = window();
+        let mut recorder = Recorder::new();
         recorder.note(
             &window,
             window.start - Duration::from_millis(20),
@@ -188,7 +189,8 @@ mod tests {
 
     #[test]
     fn merged_notes_hold_everyones_latencies_within_one_percent() {
-        let (window, mut all) = (window(), Recorder::new());
+        let window = window();
+        let mut all = Recorder::new();
         for client in 0..10 {
             let mut recorder = Recorder::new();
             for step in 1..=100 {
@@ -209,7 +211,9 @@ mod tests {
 
     #[test]
     fn errors_count_by_kind_and_in_the_warm_up_too() {
-        let (window, mut first, mut second) = (window(), Recorder::new(), Recorder::new());
+        let window = window();
+        let mut first = Recorder::new();
+        let mut second = Recorder::new();
         let refused = OperationError::new("MAILBOX_FULL", "full");
         first.note(
             &window,
@@ -247,7 +251,8 @@ mod tests {
 
     #[test]
     fn a_latency_beyond_the_bounds_is_kept_as_the_longest() {
-        let (window, mut recorder) = (window(), Recorder::new());
+        let window = window();
+        let mut recorder = Recorder::new();
         let began = window.start;
         let window = Window {
             start: began,

@@ -101,7 +101,8 @@ async fn measure_all(
     };
     let mut databases = connect(args, &endpoints).await?;
     let status = databases.client().admin().status().await?;
-    let (nodes, shards) = (status.nodes.len(), status.shards.len().saturating_sub(1));
+    let nodes = status.nodes.len();
+    let shards = status.shards.len().saturating_sub(1);
     let mut report = SqlReport {
         nodes,
         shards,
@@ -129,8 +130,8 @@ async fn measure_all(
         idle.uncompressed_bytes = Some(disk::stored_bytes_each(databases.client()).await?);
         if let Some(scratch) = scratch.filter(|_| own.is_some()) {
             let (log, snapshots) = disk::of_nodes(&scratch.join("cluster"))?;
-            (idle.log_bytes, idle.snapshot_bytes) =
-                (Some(log / nodes as u64), Some(snapshots / nodes as u64));
+            idle.log_bytes = Some(log / nodes as u64);
+            idle.snapshot_bytes = Some(snapshots / nodes as u64);
         }
     }
     measure_reads(args, &databases, &mut cirrus).await?;
@@ -357,16 +358,14 @@ mod tests {
     #[test]
     fn a_size_is_told_for_each_replica_and_only_of_databases_that_this_run_made() {
         let args = parse("--databases 1000 --active 1").unwrap();
-        let (before, after) = (
-            ClusterDisk {
-                state_bytes: 5_000,
-                memory_bytes: 0,
-            },
-            ClusterDisk {
-                state_bytes: 6_005_000,
-                memory_bytes: 3_000,
-            },
-        );
+        let before = ClusterDisk {
+            state_bytes: 5_000,
+            memory_bytes: 0,
+        };
+        let after = ClusterDisk {
+            state_bytes: 6_005_000,
+            memory_bytes: 3_000,
+        };
         let took = Duration::from_secs(1);
         let idle = idle_size(
             &args,

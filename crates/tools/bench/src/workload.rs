@@ -222,7 +222,8 @@ impl RequestSource {
         values: ValuePool,
         (client, clients): (usize, usize),
     ) -> Self {
-        let (client, clients) = (client as u64, clients as u64);
+        let client = client as u64;
+        let clients = clients as u64;
         let random = StdRng::seed_from_u64(client + 1);
         let ranks = Zipf::new(keys.count as f64, ZIPF_EXPONENT)
             .expect("a key space has a key, and the exponent is positive");
@@ -242,7 +243,8 @@ impl RequestSource {
     /// Returns the next request. Its key is drawn uniformly from the key space, unless the
     /// operation is one of YCSB's.
     pub(crate) fn next_request(&mut self) -> Request {
-        let (operation, percent) = (self.operation, self.random.random_range(0..100));
+        let operation = self.operation;
+        let percent = self.random.random_range(0..100);
         let (index, reads) = match operation {
             Operation::Put
             | Operation::Call
@@ -258,7 +260,8 @@ impl RequestSource {
             Operation::YcsbD => (self.recent(), true),
             Operation::YcsbE => (self.popular(), true),
         };
-        let (key, value) = (self.keys.key(index), self.values.value(&mut self.random));
+        let key = self.keys.key(index);
+        let value = self.values.value(&mut self.random);
         match operation {
             Operation::Call => Request::Call { key },
             Operation::Transfer => {
@@ -371,12 +374,11 @@ mod tests {
 
     #[test]
     fn a_client_asks_the_same_of_every_target_and_not_what_its_neighbour_asks() {
-        let (mut first, mut again, mut neighbour) = (
-            source(Operation::Mixed, 1000, 7),
-            source(Operation::Mixed, 1000, 7),
-            source(Operation::Mixed, 1000, 8),
-        );
-        let (mut same, mut different) = (0, 0);
+        let mut first = source(Operation::Mixed, 1000, 7);
+        let mut again = source(Operation::Mixed, 1000, 7);
+        let mut neighbour = source(Operation::Mixed, 1000, 8);
+        let mut same = 0;
+        let mut different = 0;
         for _ in 0..100 {
             let request = first.next_request();
             same += usize::from(request == again.next_request());
@@ -416,8 +418,8 @@ mod tests {
             let mut source = source(operation, 1000, 3);
             let mut stored: HashSet<Bytes> = (0..1000).map(|nth| source.put_of(nth).0).collect();
             assert_eq!(stored.len(), 1000);
-            let (mut writes, mut reads) =
-                (0_usize, std::collections::BTreeMap::<Bytes, usize>::new());
+            let mut writes = 0_usize;
+            let mut reads = std::collections::BTreeMap::<Bytes, usize>::new();
             for _ in 0..10_000 {
                 match source.next_request() {
                     Request::Get { key } | Request::Scan { key, .. } => {
@@ -451,10 +453,8 @@ mod tests {
 
     #[test]
     fn transfers_between_two_users_go_both_ways() {
-        let (mut source, keys) = (
-            source(Operation::Transfer, 2, 0),
-            KeySpace::new(Operation::Transfer, 2),
-        );
+        let mut source = source(Operation::Transfer, 2, 0);
+        let keys = KeySpace::new(Operation::Transfer, 2);
         let requests: Vec<Request> = (0..100).map(|_| source.next_request()).collect();
         let count = |from, to| {
             let transfer = Request::Transfer {

@@ -148,10 +148,8 @@ fn state(bytes: &[u8]) {
         return;
     };
     let is_stored = |effect: &Effect| effect.table() != Table::Unspecified;
-    let (mut view, effects) = (
-        MemoryView::new(),
-        Vec::from_iter(proposal.effects.into_iter().filter(is_stored)),
-    );
+    let mut view = MemoryView::new();
+    let effects = Vec::from_iter(proposal.effects.into_iter().filter(is_stored));
     view.apply(&effects);
     for effect in effects {
         ShardHead::stored_by(&effect);

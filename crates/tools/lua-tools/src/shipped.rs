@@ -34,13 +34,11 @@ mod tests {
         let test = b"function test() call('lightcloud.get', 'k') end";
         let mut settings = TestSettings::default();
         settings.limits.call_cpu_ms = 30_000;
-        let (file, linker) = (
-            TestFile {
-                name: "test.lua",
-                source: test,
-            },
-            Linker::new(&sources, &settings.limits),
-        );
+        let file = TestFile {
+            name: "test.lua",
+            source: test,
+        };
+        let linker = Linker::new(&sources, &settings.limits);
         let ran = run_tests(file, &linker, &settings, &|_| true, &mut |report| {
             assert!(report.failure.is_none(), "{report:?}")
         });

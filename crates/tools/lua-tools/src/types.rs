@@ -66,7 +66,8 @@ mod tests {
 
     /// Returns the minimum and maximum number of arguments that these parameters allow.
     fn count(parameters: &str) -> (usize, usize) {
-        let (mut depth, mut list) = (0, vec![String::new()]);
+        let mut depth = 0;
+        let mut list = vec![String::new()];
         for char in parameters.chars() {
             match char {
                 '(' | '{' | '<' => depth += 1,

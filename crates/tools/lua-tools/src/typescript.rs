@@ -25,7 +25,8 @@ pub struct TypedLibrary<'l> {
 /// Returns a module with the interface `Procedures`. It leaves out the handlers of timers and
 /// messages, which no client may call.
 pub fn typescript_types<'l>(libraries: impl IntoIterator<Item = TypedLibrary<'l>>) -> String {
-    let (mut module, undeclared) = (HEAD.to_owned(), ProcedureDeclaration::default());
+    let mut module = HEAD.to_owned();
+    let undeclared = ProcedureDeclaration::default();
     for TypedLibrary {
         name,
         functions,
@@ -63,11 +64,9 @@ fn entry(procedure: &str, declared: &ProcedureDeclaration) -> String {
                 .join(", ")
         ),
     };
-    let (procedure, args, read_only) = (
-        format!("{procedure:?}"),
-        arguments(&declared.parameters),
-        declared.read_only,
-    );
+    let procedure = format!("{procedure:?}");
+    let args = arguments(&declared.parameters);
+    let read_only = declared.read_only;
     text + &format!(
         "  {procedure}: {{ keys: {keys}; args: {args}; result: Value; readOnly: {read_only} }};\n"
     )

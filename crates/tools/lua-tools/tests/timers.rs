@@ -35,14 +35,13 @@ fn run(settings: &TestSettings, body: &str) -> TestReport {
         BTreeMap::from(libraries.map(|(name, source)| (name.to_owned(), Bytes::from(source))));
     let mut settings = settings.clone();
     settings.limits.call_cpu_ms = 30_000;
-    let (source, mut reports) = (format!("function test() {body}\nend"), Vec::new());
-    let (file, linker) = (
-        TestFile {
-            name: "test.lua",
-            source: source.as_bytes(),
-        },
-        Linker::new(&sources, &settings.limits),
-    );
+    let source = format!("function test() {body}\nend");
+    let mut reports = Vec::new();
+    let file = TestFile {
+        name: "test.lua",
+        source: source.as_bytes(),
+    };
+    let linker = Linker::new(&sources, &settings.limits);
     run_tests(file, &linker, &settings, &|_| true, &mut |report| {
         reports.push(report)
     })

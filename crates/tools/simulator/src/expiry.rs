@@ -36,9 +36,12 @@ impl Expiring {
     /// Checks what the reads returned.
     pub(crate) fn check(&self) -> Result<()> {
         let mut gone = None;
-        let (mut answered, mut unavailable) = (self.written.1, Duration::ZERO);
+        let mut answered = self.written.1;
+        let mut unavailable = Duration::ZERO;
         for (began, ended, found) in &self.reads {
-            let (key, lives, (sent, acknowledged)) = (&self.key, self.lives, self.written);
+            let key = &self.key;
+            let lives = self.lives;
+            let (sent, acknowledged) = self.written;
             let gap = ended.saturating_sub(answered);
             answered = *ended;
             if gap > OUTAGE_MIN {

@@ -210,7 +210,9 @@ pub(crate) fn plan_for_bank(
     from: Duration,
     to: Duration,
 ) -> Vec<Fault> {
-    let (mut dice, mut faults, mut at) = (Dice::new(seed, "bank"), Vec::new(), from);
+    let mut dice = Dice::new(seed, "bank");
+    let mut faults = Vec::new();
+    let mut at = from;
     let pause_ms_max = if is_alone {
         dice.one_of(&[1_500, 3_000])
     } else {

@@ -139,7 +139,8 @@ impl Settings {
     /// for each node to lead.
     pub(crate) fn defaults() -> Settings {
         let config = ServerConfig::default();
-        let (timing, storage) = (config.replication.timing(), config.storage.storage());
+        let timing = config.replication.timing();
+        let storage = config.storage.storage();
         Settings {
             nodes: 3,
             resizes: false,
@@ -365,7 +366,8 @@ impl NodeHost {
         self.shutdown = Arc::default();
         let shutdown = self.shutdown.clone();
         let durable_terms = std::mem::take(&mut self.durable_terms);
-        let (Services { bucket, keys }, stall) = (self.services.clone(), self.stall.clone());
+        let Services { bucket, keys } = self.services.clone();
+        let stall = self.stall.clone();
         process.spawn(async move {
             let adjust = |config: &mut NodeConfig| {
                 config.stores = bucket.stores();
@@ -465,7 +467,8 @@ impl NodeHost {
         if self.settings.resizes {
             config.expect = 0;
             if self.id == 1 && !self.was_wiped {
-                (config.expect, config.join) = (1, Vec::new());
+                config.expect = 1;
+                config.join = Vec::new();
             }
         }
         config.limits.session_idle_ms = self.settings.session_idle_ms;

@@ -173,7 +173,8 @@ impl Network {
     pub(crate) fn block(&self, blocked: BTreeSet<(usize, usize)>, rejects: bool) {
         self.break_connections(|pipe| rejects && blocked.contains(&pipe.opened));
         let mut state = self.0.lock();
-        (state.blocked, state.rejects) = (blocked, rejects);
+        state.blocked = blocked;
+        state.rejects = rejects;
         drop(state);
         self.wake_readers();
     }
@@ -291,10 +292,8 @@ impl Network {
         let Some((to, accepted)) = reached else {
             return Err(io::ErrorKind::ConnectionRefused.into());
         };
-        let (there, back) = (
-            self.pipe(from, to, (from, to)),
-            self.pipe(to, from, (from, to)),
-        );
+        let there = self.pipe(from, to, (from, to));
+        let back = self.pipe(to, from, (from, to));
         let end = |incoming: &Arc<Mutex<Pipe>>, outgoing: &Arc<Mutex<Pipe>>| End {
             network: self.clone(),
             incoming: incoming.clone(),
@@ -349,7 +348,8 @@ struct End {
 impl End {
     /// Sends the end of the stream.
     fn close(&self) {
-        let (delay, now) = (self.network.delay(), time::now());
+        let delay = self.network.delay();
+        let now = time::now();
         let mut pipe = self.outgoing.lock();
         if pipe.ends.is_none() {
             pipe.ends = Some(pipe.last.max(now + delay));
@@ -417,7 +417,8 @@ impl AsyncWrite for End {
         _: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let (delay, now) = (self.network.delay(), time::now());
+        let delay = self.network.delay();
+        let now = time::now();
         let mut pipe = self.outgoing.lock();
         if pipe.broken || self.incoming.lock().broken {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));

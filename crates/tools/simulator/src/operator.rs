@@ -69,7 +69,8 @@ pub(crate) async fn resize(client: Client, progress: Arc<Progress>) {
 /// Asks for the splits of a run, and to drain one of four nodes, at random times until the world
 /// has healed. Does not wait for the results.
 pub(crate) async fn rearrange(client: &Client, settings: &Settings, progress: &Progress) {
-    let (mut shard_count, mut drains) = (settings.shards, settings.nodes == 4);
+    let mut shard_count = settings.shards;
+    let mut drains = settings.nodes == 4;
     let request = DrainNodeRequest {
         node_id: rand::random_range(1..=4),
         ..Default::default()

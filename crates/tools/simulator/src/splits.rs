@@ -40,7 +40,8 @@ pub(crate) async fn run(client: Client, settings: Settings, progress: Arc<Progre
             ..Default::default()
         })
     };
-    let (mut asked, goal) = (settings.shards, settings.shards + settings.splits);
+    let mut asked = settings.shards;
+    let goal = settings.shards + settings.splits;
     while !progress.is_healed.load(Ordering::Relaxed) {
         // Any request may fail during a fault.
         if asked < goal && rand::random_ratio(1, 8) && ask(asked + 1).await.is_ok() {

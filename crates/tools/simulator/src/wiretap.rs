@@ -51,7 +51,8 @@ impl Wiretap {
     /// those that take several frames.
     pub(crate) fn hear(&mut self, mut bytes: &[u8]) -> Vec<Overheard> {
         if let Some(rest) = bytes.strip_prefix(PREFACE) {
-            (self.unread, bytes) = (Some(BytesMut::new()), rest);
+            self.unread = Some(BytesMut::new());
+            bytes = rest;
         }
         let Some(unread) = &mut self.unread else {
             return Vec::new();
@@ -59,10 +60,8 @@ impl Wiretap {
         unread.extend_from_slice(bytes);
         let mut payloads = Vec::new();
         while let Some(mut header) = unread.get(..FRAME_HEADER_BYTES) {
-            let (frame_bytes, kind) = (
-                FRAME_HEADER_BYTES + header.get_uint(3) as usize,
-                header.get_u8(),
-            );
+            let frame_bytes = FRAME_HEADER_BYTES + header.get_uint(3) as usize;
+            let kind = header.get_u8();
             if unread.len() < frame_bytes {
                 break;
             }
@@ -81,7 +80,8 @@ impl Wiretap {
     }
 
     fn decode(&self, mut payload: Bytes) -> Option<Overheard> {
-        let (_flag, message_bytes) = (payload.get_u8(), payload.get_u32() as usize);
+        let _flag = payload.get_u8();
+        let message_bytes = payload.get_u32() as usize;
         let request =
             ExecuteRequest::decode(Some(payload).filter(|rest| rest.len() == message_bytes)?)
                 .ok()?;
@@ -93,7 +93,9 @@ impl Wiretap {
             command::Kind::Release(release) => (Message::Release, release.transaction_id),
             _ => return None,
         };
-        let (sender, receiver, shard_id) = (self.sender, self.receiver, request.shard_id);
+        let sender = self.sender;
+        let receiver = self.receiver;
+        let shard_id = request.shard_id;
         Some(Overheard {
             message,
             transaction_id,

@@ -15,10 +15,8 @@ fn holds(scenario: &str) {
             .args(["--timing", scenario, "--seed", &seed.to_string()])
             .output()
             .unwrap();
-        let (trace, errors) = (
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr),
-        );
+        let trace = String::from_utf8_lossy(&output.stdout);
+        let errors = String::from_utf8_lossy(&output.stderr);
         assert!(
             output.status.success(),
             "{trace}{errors}To repeat it: ./scripts/ci/simulate --timing {scenario} --seed {seed}"

@@ -346,11 +346,9 @@ mod tests {
                     .collect(),
             })
         };
-        let (one, turned, mixed) = (
-            rows(&[1, 2, 3, 4]),
-            rows(&[3, 4, 1, 2]),
-            rows(&[1, 3, 2, 4]),
-        );
+        let one = rows(&[1, 2, 3, 4]);
+        let turned = rows(&[3, 4, 1, 2]);
+        let mixed = rows(&[1, 3, 2, 4]);
         assert!(are_equal_sorted(&one, &turned, Some(SortMode::RowSort)));
         assert!(!are_equal_sorted(&one, &mixed, Some(SortMode::RowSort)));
         assert!(are_equal_sorted(&one, &mixed, Some(SortMode::ValueSort)));

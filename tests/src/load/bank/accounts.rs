@@ -180,10 +180,8 @@ impl Accounts {
         } = transfer;
         let result = match method {
             Method::Call => {
-                let (arguments, options) = (
-                    (from as i64, to as i64, amount, id as i64),
-                    CallOptions::new(),
-                );
+                let arguments = (from as i64, to as i64, amount, id as i64);
+                let options = CallOptions::new();
                 self.client
                     .call_with(
                         "bank.transfer",
@@ -257,7 +255,8 @@ impl Accounts {
     }
 
     async fn swap(&self, transfer: Transfer) -> Result<Option<Vec<i64>>> {
-        let (mut transaction, mut states) = (Transaction::new(), Vec::new());
+        let mut transaction = Transaction::new();
+        let mut states = Vec::new();
         for (account, amount) in transfer.sides() {
             let entry = self
                 .client

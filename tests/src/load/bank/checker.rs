@@ -188,8 +188,8 @@ pub fn check_books(
             evidence,
         )?;
         require(booked[0] == booked[1], AnomalyKind::TornTransfer, evidence)?;
-        let (has_happened, is_acknowledged) =
-            (booked[0] == 1, matches!(event.ending, Ending::Answered(_)));
+        let has_happened = booked[0] == 1;
+        let is_acknowledged = matches!(event.ending, Ending::Answered(_));
         let is_possible = (is_acknowledged || matches!(event.ending, Ending::Unknown(_)))
             && event.times.0 <= *moment.end();
         require(

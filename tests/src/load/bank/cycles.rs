@@ -80,14 +80,16 @@ impl Graph {
     /// Returns a node that is part of a cycle, by a depth-first search.
     fn node_in_cycle(&self) -> Option<usize> {
         let count = self.successors.len();
-        let (mut is_seen, mut is_on_path) = (vec![false; count], vec![false; count]);
+        let mut is_seen = vec![false; count];
+        let mut is_on_path = vec![false; count];
         let mut path = Vec::new();
         for root in 0..count {
             if !is_seen[root] {
                 path.push((root, self.successors[root].iter()));
             }
             while let Some((node, successors)) = path.last_mut() {
-                (is_seen[*node], is_on_path[*node]) = (true, true);
+                is_seen[*node] = true;
+                is_on_path[*node] = true;
                 match successors.next().copied() {
                     Some(next) if is_on_path[next] => return Some(next),
                     Some(next) if is_seen[next] => {}
@@ -104,7 +106,8 @@ impl Graph {
 
     /// Returns the shortest cycle through a node, by a breadth-first search.
     fn shortest_cycle(&self, start: usize) -> Option<Vec<usize>> {
-        let (mut reached_from, mut open) = (BTreeMap::new(), VecDeque::from([start]));
+        let mut reached_from = BTreeMap::new();
+        let mut open = VecDeque::from([start]);
         while !reached_from.contains_key(&start) {
             let node = open.pop_front()?;
             for next in &self.successors[node] {

@@ -216,7 +216,8 @@ impl Recorder {
         if has_succeeded {
             counts.answers += 1;
         } else {
-            (counts.failures, counts.last_failure) = (counts.failures + 1, Some(event.to_string()));
+            counts.failures += 1;
+            counts.last_failure = Some(event.to_string());
         }
         events.push(event);
         has_succeeded

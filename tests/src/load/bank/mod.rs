@@ -80,10 +80,8 @@ impl Bank {
             .buffered(AT_ONCE)
             .try_collect::<()>()
             .await?;
-        let (recorder, is_stopped) = (
-            Arc::new(Recorder::default()),
-            Arc::new(AtomicBool::new(false)),
-        );
+        let recorder = Arc::new(Recorder::default());
+        let is_stopped = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
         for _ in 0..self.clients {
             tasks.spawn(self.serve(accounts.clone(), recorder.clone(), is_stopped.clone()));
@@ -113,7 +111,8 @@ impl Bank {
         // A reading of all accounts holds all transfers up, so the larger the bank, the rarer it
         // is.
         if rand::random_range(0..self.accounts.max(10)) == 0 {
-            let (invocation, scans) = (recorder.invoke(Request::ReadAll), rand::random());
+            let invocation = recorder.invoke(Request::ReadAll);
+            let scans = rand::random();
             return recorder.finish(
                 invocation,
                 ending(accounts.read_all(from, scans).await.map(Some)),

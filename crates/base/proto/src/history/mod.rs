@@ -101,7 +101,8 @@ impl LogSegment {
                     .into_iter()
                     .filter(|entry| entry.index > self.last_index),
             );
-            (self.last_index, self.fence) = (next.last_index, next.fence);
+            self.last_index = next.last_index;
+            self.fence = next.fence;
             self.clock_ms = self.clock_ms.max(next.clock_ms);
         }
     }
@@ -140,7 +141,8 @@ impl LogCursor {
             term: proposal.term,
             sequence: proposal.sequence.saturating_sub(1),
         });
-        (self.index, self.commands_read) = (entry.index.saturating_sub(1), commands_read);
+        self.index = entry.index.saturating_sub(1);
+        self.commands_read = commands_read;
         self.clock_ms = self.clock_ms.max(proposal.clock_ms);
     }
 
@@ -152,7 +154,8 @@ impl LogCursor {
             term: proposal.term,
             sequence: proposal.sequence,
         });
-        (self.index, self.commands_read) = (entry.index, 0);
+        self.index = entry.index;
+        self.commands_read = 0;
         self.clock_ms = self.clock_ms.max(proposal.clock_ms);
         let kept = proposal
             .own_slots
@@ -172,7 +175,9 @@ impl LogCursor {
     /// Moves the cursor to the end of a segment whose entries it has passed.
     pub fn finish(&mut self, segment: &LogSegment) {
         if segment.last_index > self.index {
-            (self.index, self.fence, self.commands_read) = (segment.last_index, segment.fence, 0);
+            self.index = segment.last_index;
+            self.fence = segment.fence;
+            self.commands_read = 0;
             self.clock_ms = self.clock_ms.max(segment.clock_ms);
         }
     }

@@ -95,7 +95,9 @@ pub const VALUES_MAX: usize = 250_000;
 
 /// Returns an upper bound on the number of values in a JSON text, without parsing it.
 pub fn count_values(json: &[u8]) -> usize {
-    let (mut values, mut in_text, mut is_escaped) = (1, false, false);
+    let mut values = 1;
+    let mut in_text = false;
+    let mut is_escaped = false;
     for byte in json {
         match byte {
             _ if is_escaped => is_escaped = false,

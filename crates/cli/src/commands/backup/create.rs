@@ -69,8 +69,10 @@ async fn wait(
             begun.url
         )
     };
-    let (show, mut printed) = (progress_bar(), Instant::now());
-    let (mut copied_bytes, mut moved) = (0, Instant::now());
+    let show = progress_bar();
+    let mut printed = Instant::now();
+    let mut copied_bytes = 0;
+    let mut moved = Instant::now();
     loop {
         let status = client
             .admin()
@@ -101,7 +103,8 @@ async fn wait(
         })?;
         show(target.copied_bytes, target.total_bytes);
         if target.problems.is_empty() || target.copied_bytes > copied_bytes {
-            (copied_bytes, moved) = (target.copied_bytes, Instant::now());
+            copied_bytes = target.copied_bytes;
+            moved = Instant::now();
         } else if moved.elapsed() > STUCK_MAX {
             return Err(CommandError::local(unwatched(output::on_one_line(
                 &target.problems.join("; "),

@@ -24,7 +24,8 @@ pub(crate) async fn run(global: &Global, args: RestoreArgs) -> Outcome {
         until,
         pause_timers: args.pause_timers,
     };
-    let (client, show) = (global.client().await?, progress_bar());
+    let client = global.client().await?;
+    let show = progress_bar();
     let restored = client
         .admin()
         .restore(request, move |progress| {

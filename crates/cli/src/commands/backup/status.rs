@@ -60,7 +60,8 @@ fn text(status: &GetBackupStatusResponse) -> String {
             );
         }
         if target.running != 0 {
-            let (copied, total) = (size(target.copied_bytes), size(target.total_bytes));
+            let copied = size(target.copied_bytes);
+            let total = size(target.total_bytes);
             row(
                 "  running",
                 format!(

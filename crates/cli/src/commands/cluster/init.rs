@@ -15,7 +15,8 @@ use crate::output;
 use crate::retry::retry_while;
 
 pub(super) async fn run(global: &Global, founders: &[String], wait_ms: u64) -> Outcome {
-    let (began, created) = (Instant::now(), Cell::new(false));
+    let began = Instant::now();
+    let created = Cell::new(false);
     let may_pass = |error: &ClientError| {
         error.is_unavailable() && began.elapsed() < Duration::from_millis(wait_ms)
     };
@@ -35,7 +36,8 @@ pub(super) async fn run(global: &Global, founders: &[String], wait_ms: u64) -> O
         created.set(created.get() || answer.created);
         check_ready(&client).await.map(|()| answer.cluster_id)
     };
-    let (cluster_id, created) = (retry_while(may_pass, report, attempt).await?, created.get());
+    let cluster_id = retry_while(may_pass, report, attempt).await?;
+    let created = created.get();
     match global.output {
         Format::Json => output::json(&json!({ "cluster_id": cluster_id, "created": created }))?,
         Format::Table if created => output::line(format!("Created cluster {cluster_id}."))?,

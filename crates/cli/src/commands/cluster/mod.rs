@@ -139,10 +139,8 @@ async fn remove(global: &Global, request: RemoveNodeRequest, options: ChangeOpti
 }
 
 async fn locate(global: &Global, key: &[u8]) -> Outcome {
-    let (shards, slot) = (
-        global.client().await?.admin().status().await?.shards,
-        slot(key),
-    );
+    let shards = global.client().await?.admin().status().await?.shards;
+    let slot = slot(key);
     let shard = shards
         .iter()
         .find(|shard| shard.slots.iter().any(|slots| slots.has_key(key)));

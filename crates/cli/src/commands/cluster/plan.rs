@@ -105,7 +105,8 @@ impl Change {
 
     /// Returns what is left to do, or `None` if the change is complete.
     fn pending(&self, plan: &Plan) -> Result<Option<String>, CommandError> {
-        let (node_id, state) = (self.node_id, plan.get_nodes(self.node_id));
+        let node_id = self.node_id;
+        let state = plan.get_nodes(self.node_id);
         let joins = self.goal == Some(NodeState::Active);
         let is_complete = match state {
             None if joins => return Ok(Some(format!("waiting for node {node_id} to start"))),
@@ -149,7 +150,8 @@ pub(in crate::commands) async fn wait(
     pending: impl Fn(&Plan) -> Result<Option<String>, CommandError>,
 ) -> Result<Plan, CommandError> {
     let spinner = ProgressBar::new_spinner();
-    let (mut printed, mut printed_obstacles) = (Instant::now(), Vec::new());
+    let mut printed = Instant::now();
+    let mut printed_obstacles = Vec::new();
     let unwatched = |message| {
         format!("{message}. The cluster goes on by itself: `cirrus cluster plan --wait` follows it")
     };
@@ -166,7 +168,8 @@ pub(in crate::commands) async fn wait(
         let progress = [&[progress][..], &plan.obstacles].concat().join("; ");
         let is_due = printed.elapsed() >= LINE_INTERVAL || plan.obstacles != printed_obstacles;
         if spinner.is_hidden() && global.output == Format::Table && is_due {
-            (printed, printed_obstacles) = (Instant::now(), plan.obstacles);
+            printed = Instant::now();
+            printed_obstacles = plan.obstacles;
             output::explain(&progress);
         }
         spinner.set_message(progress);
@@ -182,14 +185,12 @@ pub(in crate::commands) fn remaining(plan: &Plan) -> String {
         .map(|next| next.bytes)
         .fold(0, u64::saturating_add);
     let time = humantime::format_duration(Duration::from_secs(plan.seconds_left));
-    let (moves, splits) = (
-        format!(
-            "{} with {}",
-            counted(plan.moves.len(), "move"),
-            output::size(bytes)
-        ),
-        counted(plan.splits.len(), "split"),
+    let moves = format!(
+        "{} with {}",
+        counted(plan.moves.len(), "move"),
+        output::size(bytes)
     );
+    let splits = counted(plan.splits.len(), "split");
     match (plan.splits.is_empty(), plan.moves.is_empty()) {
         (true, _) => format!("{moves} to go, about {time}"),
         (false, true) => format!("{splits} to go, about {time}"),
@@ -201,10 +202,8 @@ pub(super) fn print(plan: &Plan) -> io::Result<()> {
     let state = |running| if running { "running" } else { "planned" }.to_owned();
     if !plan.splits.is_empty() {
         let row = |next: &Split| {
-            let (slots, reason) = (
-                next.slots.unwrap_or_default().to_string(),
-                output::on_one_line(&next.reason),
-            );
+            let slots = next.slots.unwrap_or_default().to_string();
+            let reason = output::on_one_line(&next.reason);
             [
                 next.shard_id.to_string(),
                 next.new_shard_id.to_string(),
@@ -278,6 +277,7 @@ pub(super) fn object(plan: &Plan) -> Value {
             "reason": next.reason,
         })
     });
-    let (moves, splits) = (moves.collect::<Value>(), splits.collect::<Value>());
+    let moves = moves.collect::<Value>();
+    let splits = splits.collect::<Value>();
     json!({ "moves": moves, "splits": splits, "seconds_left": plan.seconds_left, "obstacles": plan.obstacles, "expected_nodes": plan.expected_nodes })
 }

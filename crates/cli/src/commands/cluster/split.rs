@@ -13,16 +13,15 @@ use crate::failure::{CommandError, Outcome};
 use crate::output;
 
 pub(super) async fn run(global: &Global, args: SplitArgs) -> Outcome {
-    let (
-        client,
-        SplitArgs {
-            shard,
-            to,
-            cancel,
-            options,
-        },
-    ) = (global.client().await?, args);
-    let (shard_id, shard_count) = (shard.unwrap_or(0), to.unwrap_or(0));
+    let client = global.client().await?;
+    let SplitArgs {
+        shard,
+        to,
+        cancel,
+        options,
+    } = args;
+    let shard_id = shard.unwrap_or(0);
+    let shard_count = to.unwrap_or(0);
     let mut request = SplitShardsRequest {
         shard_id,
         shard_count,

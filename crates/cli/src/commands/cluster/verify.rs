@@ -42,10 +42,8 @@ fn verdict(shards: &[VerifyResponse]) -> Outcome {
             .map(|shard| shard.shard_id.to_string());
         shards.collect::<Vec<_>>().join(", ")
     };
-    let (different, incomplete) = (
-        named(VerifyOutcome::Different),
-        named(VerifyOutcome::Incomplete),
-    );
+    let different = named(VerifyOutcome::Different);
+    let incomplete = named(VerifyOutcome::Incomplete);
     if !different.is_empty() {
         let text = format!("the replicas of these shards differ: {different}");
         return Err(CommandError::local(text)

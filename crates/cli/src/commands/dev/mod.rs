@@ -66,7 +66,8 @@ pub(crate) async fn run(mut args: DevArgs, format: Format) -> Outcome {
         .collect::<Result<Vec<_>, _>>()
         .map_err(CommandError::local)?;
 
-    let ((starts, mut start_requests), mut socket) = (mpsc::channel(1), None);
+    let (starts, mut start_requests) = mpsc::channel(1);
+    let mut socket = None;
     let unready = tokio::select! {
         ready = timeout(limit, readiness::wait(&plans, &credentials)) => match ready {
             Ok((shards, cluster_id)) => {
@@ -167,7 +168,8 @@ async fn start(plans: &[NodePlan], processes: &mut Processes, node_id: u64) -> S
 /// Creates the certificates of a new secure cluster. A cluster that is resumed stays as it was.
 /// Returns the administrator's credentials.
 fn prepare_security(args: &mut DevArgs) -> Result<Credentials, CommandError> {
-    let (certificates, first_node) = (layout::certificates(args), args.data_dir.join("node-1"));
+    let certificates = layout::certificates(args);
+    let first_node = args.data_dir.join("node-1");
     args.encrypt |= first_node.join("keys").exists();
     if args.secure && !certificates.exists() {
         if first_node.join("data").exists() {
@@ -246,7 +248,8 @@ fn announce(
         Format::Table => {
             let mut table = output::table(["NODE", "ADDRESS", "HTTP", "PID", "LOG"]);
             for (plan, pid) in plans.iter().zip(pids) {
-                let (node_id, log) = (plan.node_id.to_string(), plan.log.display().to_string());
+                let node_id = plan.node_id.to_string();
+                let log = plan.log.display().to_string();
                 table.add_row([
                     &node_id,
                     &plan.address,

@@ -88,7 +88,8 @@ async fn check_ready(cluster: &DevCluster, node_id: u64) -> Result<(), String> {
             ..Credentials::from_environment()
         },
     };
-    let (timeout, cluster_id) = (Duration::from_secs(1), Some(cluster.cluster_id.clone()));
+    let timeout = Duration::from_secs(1);
+    let cluster_id = Some(cluster.cluster_id.clone());
     let config = ClientConfig {
         timeout,
         cluster_id,

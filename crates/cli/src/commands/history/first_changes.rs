@@ -61,10 +61,8 @@ pub(super) async fn find_moments(
     named: &BTreeSet<Bytes>,
     args: &RestoreUserArgs,
 ) -> Result<Vec<(Bytes, Moment)>, CommandError> {
-    let (procedure, wanted) = (
-        args.changed_by.clone().unwrap_or_default(),
-        args.before.as_ref().map(RequestId::to_text),
-    );
+    let procedure = args.changed_by.clone().unwrap_or_default();
+    let wanted = args.before.as_ref().map(RequestId::to_text);
     let by = wanted
         .as_ref()
         .map_or_else(|| procedure.clone(), |id| format!("request {id}"));
@@ -116,7 +114,8 @@ pub(super) async fn find_moments(
         .collect();
     match uploaded_ms {
         Some(uploaded_ms) if begins_at_ms > uploaded_ms => {
-            let (uploaded, begins) = (time(uploaded_ms), time(begins_at_ms));
+            let uploaded = time(uploaded_ms);
+            let begins = time(begins_at_ms);
             return Err(CommandError::local(format!(
                 "{by} was uploaded at {uploaded}, but the history begins at {begins}. To undo \
                  only the later changes, use --since"
@@ -135,7 +134,8 @@ pub(super) async fn find_moments(
         return Err(CommandError::local(text).into_answer());
     }
     if !restored.is_empty() {
-        let (count, names) = (counted(restored.len(), "user"), shell_words(&restored));
+        let count = counted(restored.len(), "user");
+        let names = shell_words(&restored);
         output::explain(format!(
             "Left out, since they were restored already: {count}. To restore them again, name \
              them: {names}"

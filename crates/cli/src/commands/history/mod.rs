@@ -35,7 +35,9 @@ pub(super) async fn run(global: &Global, args: HistoryArgs) -> Outcome {
         ..Default::default()
     };
     // Shards are read one after the other, so the latest changes are only known at the end.
-    let (mut latest, mut bytes, mut left_out) = (BTreeMap::new(), 0, 0u64);
+    let mut latest = BTreeMap::new();
+    let mut bytes = 0;
+    let mut left_out = 0u64;
     let size = |cells: &Vec<String>| cells.iter().map(String::len).sum::<usize>();
     let begins_at_ms = read_since(&global.client().await?, request, args.since, |change| {
         let cells = if global.output == Format::Json {

@@ -20,7 +20,8 @@ use crate::moments::now_ms;
 use crate::output::{self, argument_bytes, cell, insert_bytes, shell_cell, time_with_ms};
 
 pub(crate) async fn fork(global: &Global, args: ForkUserArgs) -> Outcome {
-    let (user, as_user) = (argument_bytes(args.user), argument_bytes(args.new_user));
+    let user = argument_bytes(args.user);
+    let as_user = argument_bytes(args.new_user);
     let user = UserToRestore {
         as_user: name_of_copy(&user, as_user)?,
         user,
@@ -37,14 +38,13 @@ pub(crate) async fn fork(global: &Global, args: ForkUserArgs) -> Outcome {
 }
 
 pub(crate) async fn restore(global: &Global, args: RestoreUserArgs) -> Outcome {
-    let (client, named) = (
-        global.client().await?,
-        args.users
-            .iter()
-            .cloned()
-            .map(argument_bytes)
-            .collect::<BTreeSet<_>>(),
-    );
+    let client = global.client().await?;
+    let named = args
+        .users
+        .iter()
+        .cloned()
+        .map(argument_bytes)
+        .collect::<BTreeSet<_>>();
     let moments = match args.at {
         Some(at_ms) => named
             .into_iter()
@@ -95,10 +95,14 @@ async fn run(
     options: CopyOptions,
     with_partners: bool,
 ) -> Outcome {
-    let (CopyOptions { dry_run, replace }, total, began_ms) = (options, users.len(), now_ms());
+    let CopyOptions { dry_run, replace } = options;
+    let total = users.len();
+    let began_ms = now_ms();
     let is_copy = users.iter().any(|user| !user.as_user.is_empty());
-    let (mut finished, mut changed, mut printed, mut has_partners) =
-        (0, BTreeSet::new(), Ok(()), false);
+    let mut finished = 0;
+    let mut changed = BTreeSet::new();
+    let mut printed = Ok(());
+    let mut has_partners = false;
     let report = |message: RestoreUsersResponse| {
         // A closed pipe must not stop the restore halfway.
         if let Some(found) = message.partners {

@@ -25,10 +25,8 @@ pub(crate) async fn run(global: &Global, args: WatchArgs) -> Outcome {
         batch_size: u32::from(global.output == Format::Json),
         ..Default::default()
     };
-    let (mut changes, mut signals) = (
-        global.client().await?.raw().follow(request),
-        StopSignals::listen()?,
-    );
+    let mut changes = global.client().await?.raw().follow(request);
+    let mut signals = StopSignals::listen()?;
     let mut is_first = true;
     loop {
         let next = tokio::select! {
@@ -70,7 +68,8 @@ fn print(format: Format, change: &Change, position: &str) -> io::Result<()> {
         object["position"] = position.into();
         return output::json(&object);
     }
-    let (time, author) = (time_with_ms(change.at_ms), author(change));
+    let time = time_with_ms(change.at_ms);
+    let author = author(change);
     let transaction = change
         .transaction()
         .map(|id| format!(" (transaction {id})"))

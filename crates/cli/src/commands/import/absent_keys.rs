@@ -32,7 +32,8 @@ pub(super) async fn store(client: &Client, pairs: Vec<Numbered>) -> Result<Store
             .iter()
             .filter_map(|(_, pair)| pair.request(None))
             .collect();
-        let (alive, expired) = (requests.len() as u64, (batch.len() - requests.len()) as u64);
+        let alive = requests.len() as u64;
+        let expired = (batch.len() - requests.len()) as u64;
         if put_if_all_are_absent(client, &requests).await? {
             stored.stored += alive;
             stored.expired += expired;

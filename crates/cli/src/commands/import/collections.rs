@@ -64,17 +64,12 @@ impl Collection {
 impl Sink<Collection> for Checks {
     async fn store(&self, entries: Vec<(u64, Collection)>) -> Result<Stored, ClientError> {
         Ok(checked(entries, |collection| {
-            let (
-                longest,
-                Limits {
-                    key_bytes,
-                    value_bytes,
-                    ..
-                },
-            ) = (
-                collection.commands.iter().flatten().map(Bytes::len).max(),
-                Limits::DEFAULT,
-            );
+            let longest = collection.commands.iter().flatten().map(Bytes::len).max();
+            let Limits {
+                key_bytes,
+                value_bytes,
+                ..
+            } = Limits::DEFAULT;
             match (collection.key.len(), longest.unwrap_or(0)) {
                 (actual, _) if actual > key_bytes => Err(Failure::too_large(
                     cirrus_client::Reason::KeyTooLarge,
@@ -127,18 +122,17 @@ impl Collections {
                 ..Stored::default()
             });
         }
-        let (delete, expire) = (
-            vec!["DEL".into()],
-            (*expires_at_ms > 0)
-                .then(|| vec!["PEXPIREAT".into(), expires_at_ms.to_string().into()]),
-        );
+        let delete = vec!["DEL".into()];
+        let expire = (*expires_at_ms > 0)
+            .then(|| vec!["PEXPIREAT".into(), expires_at_ms.to_string().into()]);
         let mut commands = [&delete]
             .into_iter()
             .chain(commands)
             .chain(&expire)
             .peekable();
         while commands.peek().is_some() {
-            let (mut part, mut words) = (Vec::new(), 0);
+            let mut part = Vec::new();
+            let mut words = 0;
             while let Some(command) =
                 commands.next_if(|_| part.len() < BYTES_TARGET && words < WORDS_TARGET)
             {

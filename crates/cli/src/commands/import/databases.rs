@@ -71,7 +71,8 @@ impl DatabaseFiles {
         pattern: PathPattern,
         migration: u64,
     ) -> Result<Self, String> {
-        let (mut paths, mut others) = (Vec::new(), 0);
+        let mut paths = Vec::new();
+        let mut others = 0;
         // Each folder comes with the real paths of those around it, since links may lead back to
         // these.
         let mut folders = vec![(PathBuf::new(), Vec::new())];
@@ -226,7 +227,8 @@ impl Databases {
             Err(error) if may_pass(&error) => false,
             Err(error) => return Err(error),
         };
-        let (mut attempt, mut perhaps_stored) = (1, false);
+        let mut attempt = 1;
+        let mut perhaps_stored = false;
         loop {
             match self
                 .client

@@ -79,7 +79,8 @@ impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>, C: Sink<Collection>> S
     for Everything<K, D, L, C>
 {
     async fn store(&self, entries: Vec<(u64, Item)>) -> Result<Stored, ClientError> {
-        let (mut stored, mut entries) = (Stored::default(), entries.into_iter().peekable());
+        let mut stored = Stored::default();
+        let mut entries = entries.into_iter().peekable();
         // Strings and collections alternate all the time, so they share a run.
         let run_of = |item: &Item| {
             (
@@ -88,8 +89,10 @@ impl<K: Sink<Pair>, D: Sink<DatabaseFile>, L: Sink<Line>, C: Sink<Collection>> S
             )
         };
         while let Some(kind) = entries.peek().map(|(_, item)| run_of(item)) {
-            let (mut keys, mut databases, mut definitions, mut collections) =
-                (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+            let mut keys = Vec::new();
+            let mut databases = Vec::new();
+            let mut definitions = Vec::new();
+            let mut collections = Vec::new();
             while let Some((number, item)) = entries.next_if(|(_, item)| run_of(item) == kind) {
                 match item {
                     Item::Key(pair) => keys.push((number, pair)),
@@ -298,7 +301,8 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
         } => {
             let canary = (canary_version != 0).then_some((canary_version, canary_percent));
             for (version, canary_percent) in [(active_version, 0)].into_iter().chain(canary) {
-                let (name, activated_by) = (name.clone(), AUTHOR.to_owned());
+                let name = name.clone();
+                let activated_by = AUTHOR.to_owned();
                 client
                     .admin()
                     .activate_library(ActivateLibraryRequest {
@@ -311,8 +315,9 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
                     .await?;
             }
             if (concurrency, cpu_percent) != (0, 0) {
-                let (concurrency, cpu_percent, set_by) =
-                    (Some(concurrency), Some(cpu_percent), AUTHOR.to_owned());
+                let concurrency = Some(concurrency);
+                let cpu_percent = Some(cpu_percent);
+                let set_by = AUTHOR.to_owned();
                 client
                     .admin()
                     .set_library_limits(SetLibraryLimitsRequest {
@@ -336,10 +341,8 @@ async fn define(client: &Client, line: Line) -> Result<bool, ClientError> {
             catch_up,
             created_by,
         } => {
-            let (mut keys, values) = (
-                keys.into_iter().map(|key| key.0),
-                values.iter().map(from_json),
-            );
+            let mut keys = keys.into_iter().map(|key| key.0);
+            let values = values.iter().map(from_json);
             let request = ScheduleProcedureRequest {
                 name,
                 procedure,

@@ -85,7 +85,8 @@ impl Keys {
                 .iter()
                 .filter_map(|(_, pair)| pair.request(None))
                 .collect();
-            let (alive, expired) = (requests.len() as u64, (batch.len() - requests.len()) as u64);
+            let alive = requests.len() as u64;
+            let expired = (batch.len() - requests.len()) as u64;
             match self.put(requests).await {
                 Ok(()) => {
                     stored.stored += alive;
@@ -167,7 +168,8 @@ impl Sink<Pair> for Keys {
         }
         // If a key occurs several times, keep its first value that can be stored. Therefore store
         // each repeated key in a later round.
-        let (mut stored, mut left) = (Stored::default(), pairs);
+        let mut stored = Stored::default();
+        let mut left = pairs;
         while !left.is_empty() {
             let mut keys = HashSet::new();
             let (first, again) = left
@@ -193,7 +195,9 @@ pub(super) fn is_refused(error: &ClientError) -> bool {
 
 /// Splits pairs into batches. The last batch comes first, so that `pop` returns them in order.
 pub(super) fn batches(pairs: Vec<Numbered>) -> Vec<Vec<Numbered>> {
-    let (mut batches, mut batch, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut batches = Vec::new();
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     for (number, pair) in pairs {
         if !batch.is_empty()
             && (batch.len() == BATCH_OPERATIONS || bytes + pair.bytes() > BATCH_BYTES)

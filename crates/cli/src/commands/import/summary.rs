@@ -94,7 +94,8 @@ impl Summary {
     /// Ends an import early, and returns its error with a note on how far the import got.
     pub(super) fn stopped(&self, error: CommandError) -> CommandError {
         self.bar.finish_and_clear();
-        let (unit, through) = (self.unit, self.through);
+        let unit = self.unit;
+        let through = self.through;
         if self.options.dry_run || through == 0 {
             return error;
         }

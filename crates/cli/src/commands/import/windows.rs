@@ -49,7 +49,9 @@ pub(super) fn read<S: Source>(
 }
 
 fn window<S: Source>(source: &mut S, through: &mut u64, keep_going: bool) -> Window<S::Content> {
-    let (mut entries, mut refused, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut refused = Vec::new();
+    let mut bytes = 0;
     let end = loop {
         let entry = match source.next() {
             Ok(Some(entry)) => entry,

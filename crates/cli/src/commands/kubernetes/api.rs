@@ -54,10 +54,8 @@ impl Api {
                 ApiError::local(anyhow::anyhow!("{name} is not set: run this in a pod"))
             })
         };
-        let (host, port) = (
-            variable("KUBERNETES_SERVICE_HOST")?,
-            variable("KUBERNETES_SERVICE_PORT")?,
-        );
+        let host = variable("KUBERNETES_SERVICE_HOST")?;
+        let port = variable("KUBERNETES_SERVICE_PORT")?;
         let origin = if host.contains(':') {
             format!("https://[{host}]:{port}")
         } else {
@@ -159,10 +157,8 @@ impl Api {
                 .body(body.to_string());
         }
         let answer = request.send().await.map_err(ApiError::local)?;
-        let (status, body) = (
-            answer.status(),
-            answer.bytes().await.map_err(ApiError::local)?,
-        );
+        let status = answer.status();
+        let body = answer.bytes().await.map_err(ApiError::local)?;
         let object = serde_json::from_slice::<Value>(&body).map_err(ApiError::local);
         if status.is_success() {
             return object;

@@ -101,8 +101,10 @@ pub(super) fn refused(stateful_set: &str, problem: &str) -> CommandError {
 /// Prints both objects with a new certificate, for after a rotation of the authority, or the loss
 /// of the Secret.
 pub(super) async fn print(global: &Global, stateful_set: &str) -> Result<(), CommandError> {
-    let (key, directory) = (NewKey::generate()?, TempDir::new()?);
-    let (account, public_key) = (ADMINISTRATOR.to_owned(), key.public.clone());
+    let key = NewKey::generate()?;
+    let directory = TempDir::new()?;
+    let account = ADMINISTRATOR.to_owned();
+    let public_key = key.public.clone();
     let request = IssueCertificateRequest {
         account,
         public_key,

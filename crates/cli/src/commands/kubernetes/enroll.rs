@@ -119,10 +119,8 @@ fn remove_directory(path: &Path) -> io::Result<()> {
 }
 
 async fn join(client: &Client, pod: &Pod, files: &Files) -> Result<u64, CommandError> {
-    let (node_id, key) = (
-        pod.node_id(&removed_node_ids(client).await?),
-        NewKey::generate()?,
-    );
+    let node_id = pod.node_id(&removed_node_ids(client).await?);
+    let key = NewKey::generate()?;
     let invitation = client
         .admin()
         .invite_node(InviteNodeRequest { node_id, ttl_ms: 0 })

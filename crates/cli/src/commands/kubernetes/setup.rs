@@ -68,7 +68,8 @@ async fn load_or_create_secret(
     if credentials::any_node_runs(global).await? {
         return Err(credentials::refused(name, "it does not exist"));
     }
-    let (authority, directory) = (first_certificates::new_authority(None)?, TempDir::new()?);
+    let authority = first_certificates::new_authority(None)?;
+    let directory = TempDir::new()?;
     let files = Files::at(directory.path());
     first_certificates::write_administrator(&authority, UNATTENDED_LIFETIME_MS, &files)?;
     files.store_authority(&authority)?;

@@ -23,7 +23,8 @@ use crate::output::{self, argument_bytes, cell, insert_bytes};
 /// Calls a procedure. With text output, only the result goes to standard output; the details of a
 /// dry run or trace go to standard error.
 pub(super) async fn run(global: &Global, arguments: CallArguments) -> Outcome {
-    let (dry_run, traced) = (arguments.dry_run, arguments.trace);
+    let dry_run = arguments.dry_run;
+    let traced = arguments.trace;
     let answer = global
         .client()
         .await?
@@ -152,8 +153,9 @@ fn explain(answer: &CallResponse) {
         }
         _ => {}
     }
-    let (version, cpu_us, memory_bytes) =
-        (answer.library_version, answer.cpu_us, answer.memory_bytes);
+    let version = answer.library_version;
+    let cpu_us = answer.cpu_us;
+    let memory_bytes = answer.memory_bytes;
     let memory = counted(memory_bytes, "byte");
     output::explain(format!(
         "version {version}, {cpu_us} us of CPU time, {memory} of memory"
@@ -170,7 +172,8 @@ fn steps(steps: &[CallStep]) -> Table {
         text,
     } in steps
     {
-        let (at, took) = (at_us.to_string(), took_us.to_string());
+        let at = at_us.to_string();
+        let took = took_us.to_string();
         table.add_row([
             at,
             took,

@@ -79,10 +79,8 @@ fn text(line: &LogLine) -> String {
         function,
         ..
     } = line;
-    let (time, level) = (
-        output::time_with_ms(line.time_ms),
-        level_name(line).to_uppercase(),
-    );
+    let time = output::time_with_ms(line.time_ms);
+    let level = level_name(line).to_uppercase();
     let text = output::on_one_line(&line.text);
     format!("{time} {level:5} {node_id}/{shard_id} {library}@{library_version}.{function}: {text}")
 }

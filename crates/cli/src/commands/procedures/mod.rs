@@ -131,7 +131,8 @@ async fn upload(
                 library.name, library.version
             ))?;
             if activation.active_version != library.version {
-                let (name, version) = (&library.name, library.version);
+                let name = &library.name;
+                let version = library.version;
                 output::line(format!(
                     "staged; calls run version {}",
                     activation.active_version
@@ -194,7 +195,8 @@ async fn list(global: &Global) -> Outcome {
                     ..
                 } = library;
                 let limits = limits.get(&name).cloned().unwrap_or_default();
-                let (calls, cpu) = (number(limits.concurrency), number(limits.cpu_percent));
+                let calls = number(limits.concurrency);
+                let cpu = number(limits.cpu_percent);
                 table.add_row([
                     name,
                     version.to_string(),

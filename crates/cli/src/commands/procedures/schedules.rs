@@ -138,7 +138,8 @@ pub(super) async fn delete(global: &Global, name: String) -> Outcome {
                 skipped,
                 ..
             }) => {
-                let (runs, skipped) = (counted(runs, "run"), counted(skipped, "tick"));
+                let runs = counted(runs, "run");
+                let skipped = counted(skipped, "tick");
                 format!("{name} ended after {runs}, {failures} of them failed, {skipped} skipped")
             }
             None => format!("{name} ended"),
@@ -158,7 +159,8 @@ fn row(status: &ScheduleStatus) -> [String; 10] {
     let key = cell(&schedule.key);
     let Some(progress) = &status.progress else {
         let unknown = || "?".to_owned();
-        let (name, procedure) = (schedule.name, schedule.procedure);
+        let name = schedule.name;
+        let procedure = schedule.procedure;
         return [
             name,
             procedure,

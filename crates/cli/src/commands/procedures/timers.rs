@@ -44,7 +44,8 @@ pub(super) async fn run(global: &Global, arguments: TimerArguments) -> Outcome {
 }
 
 async fn list(global: &Global, mut request: ListTimersRequest, limit: usize) -> Outcome {
-    let (client, mut timers) = (global.client().await?, Vec::new());
+    let client = global.client().await?;
+    let mut timers = Vec::new();
     // One more than the limit shows whether there are more.
     loop {
         request.page_size = (limit - timers.len()).saturating_add(1).min(PAGE_SIZE) as u32;
@@ -90,8 +91,9 @@ async fn change(
     limit: Option<usize>,
     (action, done): (TimerAction, &str),
 ) -> Outcome {
-    let (client, mut left, mut changed) =
-        (global.client().await?, limit.unwrap_or(usize::MAX), 0u64);
+    let client = global.client().await?;
+    let mut left = limit.unwrap_or(usize::MAX);
+    let mut changed = 0u64;
     while left > 0 {
         request.page_size = left.min(PAGE_SIZE) as u32;
         let mut page = client.admin().list_timers(request.clone()).await?;
@@ -134,7 +136,8 @@ fn state(timer: &Timer) -> &'static str {
 }
 
 fn row(timer: &Timer) -> [String; 8] {
-    let (id, none) = (timer.id.clone().unwrap_or_default(), || "-".to_owned());
+    let id = timer.id.clone().unwrap_or_default();
+    let none = || "-".to_owned();
     let (name, receiver) = if id.receiver.is_empty() {
         (cell(&id.name), none())
     } else {
@@ -149,11 +152,9 @@ fn row(timer: &Timer) -> [String; 8] {
         .failure
         .as_ref()
         .map(|failure| format!("{}: {}", failure.reason, cell(failure.message.as_bytes())));
-    let (procedure, state, attempts) = (
-        timer.procedure.clone(),
-        state(timer).to_owned(),
-        timer.attempts.to_string(),
-    );
+    let procedure = timer.procedure.clone();
+    let state = state(timer).to_owned();
+    let attempts = timer.attempts.to_string();
     [
         cell(&id.user),
         name,
@@ -167,7 +168,8 @@ fn row(timer: &Timer) -> [String; 8] {
 }
 
 pub(super) fn object(timer: &Timer) -> Value {
-    let (id, mut object) = (timer.id.clone().unwrap_or_default(), Map::new());
+    let id = timer.id.clone().unwrap_or_default();
+    let mut object = Map::new();
     insert_bytes(&mut object, "user", &id.user);
     insert_bytes(&mut object, "key", &timer.key);
     let kind = if id.receiver.is_empty() {

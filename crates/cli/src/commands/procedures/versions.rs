@@ -118,10 +118,8 @@ pub(super) async fn rollback(global: &Global, name: String, author: Author) -> O
         .admin()
         .rollback_library(request)
         .await?;
-    let (activation, undone) = (
-        answer.activation.unwrap_or_default(),
-        answer.undone.unwrap_or_default(),
-    );
+    let activation = answer.activation.unwrap_or_default();
+    let undone = answer.undone.unwrap_or_default();
     match global.output {
         Format::Json => {
             output::json(
@@ -168,7 +166,8 @@ pub(super) async fn diff(
     };
     let old = client.admin().get_library(&name, from).await?.source;
     let new = client.admin().get_library(&name, to).await?.source;
-    let (old, new) = (String::from_utf8_lossy(&old), String::from_utf8_lossy(&new));
+    let old = String::from_utf8_lossy(&old);
+    let new = String::from_utf8_lossy(&new);
     let diff = TextDiff::from_lines(&*old, &*new);
     let text = diff
         .unified_diff()

@@ -30,10 +30,8 @@ pub(super) async fn follow(
     until_now: bool,
 ) -> Outcome {
     let client = global.client().await?;
-    let (nodes, (batches, mut received)) = (
-        client.admin().status().await?.nodes,
-        mpsc::channel::<Batch>(16),
-    );
+    let nodes = client.admin().status().await?.nodes;
+    let (batches, mut received) = mpsc::channel::<Batch>(16);
     let request = FollowAuditRequest {
         since_ms: since.map_or(0, |since| since.max(1)),
         denied_only,
@@ -46,8 +44,8 @@ pub(super) async fn follow(
         .collect();
     drop(batches);
     let printing = async {
-        let (mut behind, mut events): (BTreeSet<u64>, Vec<AuditEvent>) =
-            (nodes.iter().map(|node| node.node_id).collect(), Vec::new());
+        let mut behind: BTreeSet<u64> = nodes.iter().map(|node| node.node_id).collect();
+        let mut events: Vec<AuditEvent> = Vec::new();
         while let Some((node_id, more)) = received.recv().await {
             if more.is_empty() {
                 behind.remove(&node_id);
@@ -78,14 +76,12 @@ async fn follow_node(
     batches: mpsc::Sender<Batch>,
     is_complete: &RefCell<bool>,
 ) -> Result<(), CommandError> {
-    let (mut next_ms, mut is_reported) = (
-        if request.since_ms == 0 {
-            now_ms()
-        } else {
-            request.since_ms
-        },
-        false,
-    );
+    let mut next_ms = if request.since_ms == 0 {
+        now_ms()
+    } else {
+        request.since_ms
+    };
+    let mut is_reported = false;
     loop {
         let pass_on = async |events: Vec<AuditEvent>| {
             next_ms = events

@@ -65,7 +65,8 @@ pub(super) async fn run(global: &Global, command: CertCommand) -> Outcome {
         } => {
             let cluster_id = create(&directory, nodes, global.cluster.clone())?;
             let directory = std::path::absolute(directory)?;
-            let (admin, first) = (directory.join(ADMIN_DIRECTORY), directory.join("node-1"));
+            let admin = directory.join(ADMIN_DIRECTORY);
+            let first = directory.join("node-1");
             let text = format!(
                 "Created the certificates of cluster {cluster_id}. Keep them secret.\n\n\
                  Copy each node's directory to its machine, and start the node with it:\n  cirrus \
@@ -225,10 +226,8 @@ pub(super) async fn invite(global: &Global, node_id: u64, ttl_ms: u64) -> Outcom
         .invite_node(InviteNodeRequest { node_id, ttl_ms })
         .await?;
     if global.output == Format::Table && io::IsTerminal::is_terminal(&io::stdout()) {
-        let (join, until) = (
-            global.target()?.endpoints.join(","),
-            time(invited.expires_at_ms),
-        );
+        let join = global.target()?.endpoints.join(",");
+        let until = time(invited.expires_at_ms);
         output::explain(format!(
             "Until {until}, one node can use this with: cirrus serve --join {join} --invitation \
              …\n"

@@ -147,10 +147,8 @@ pub(super) async fn key(global: &Global, command: KeyCommand) -> Outcome {
 }
 
 pub(super) async fn erase(global: &Global, users: Vec<OsString>, yes: bool) -> Outcome {
-    let (client, users) = (
-        global.patient_client().await?,
-        Vec::from_iter(users.into_iter().map(argument_bytes)),
-    );
+    let client = global.patient_client().await?;
+    let users = Vec::from_iter(users.into_iter().map(argument_bytes));
     let names = users
         .iter()
         .map(|user| cell(user))

@@ -97,7 +97,8 @@ pub(super) async fn account(global: &Global, command: AccountCommand) -> Outcome
             roles,
             password_stdin,
         } => {
-            let (keep_roles, done) = (roles.is_none(), format!("Set the account {name}."));
+            let keep_roles = roles.is_none();
+            let done = format!("Set the account {name}.");
             let roles = roles
                 .into_iter()
                 .flatten()

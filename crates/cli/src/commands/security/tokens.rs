@@ -25,10 +25,8 @@ pub(super) async fn token(global: &Global, command: TokenCommand) -> Outcome {
             read_only,
             only_roles,
         }) => {
-            let (account, only_user) = (
-                account.unwrap_or_default(),
-                only_user.unwrap_or_default().into(),
-            );
+            let account = account.unwrap_or_default();
+            let only_user = only_user.unwrap_or_default().into();
             let request = CreateTokenRequest {
                 account,
                 ttl_ms: ttl,
@@ -75,10 +73,8 @@ pub(super) async fn token(global: &Global, command: TokenCommand) -> Outcome {
 /// Returns the actions that a request needs, and the rest of the question.
 fn question(words: Vec<OsString>) -> Result<(Vec<String>, TestAccessRequest), CommandError> {
     let words: Vec<Bytes> = words.into_iter().map(argument_bytes).collect();
-    let (verb, mut request) = (
-        String::from_utf8_lossy(&words[0]),
-        TestAccessRequest::default(),
-    );
+    let verb = String::from_utf8_lossy(&words[0]);
+    let mut request = TestAccessRequest::default();
     let actions = match &*verb {
         "get" | "scan" | "watch" => vec!["read"],
         "put" | "delete" => vec!["write"],
@@ -106,8 +102,8 @@ fn question(words: Vec<OsString>) -> Result<(Vec<String>, TestAccessRequest), Co
             });
         }
         ("call", [procedure, key]) => {
-            (request.procedure, request.key) =
-                (String::from_utf8_lossy(procedure).into_owned(), key.clone())
+            request.procedure = String::from_utf8_lossy(procedure).into_owned();
+            request.key = key.clone();
         }
         ("upload" | "schema" | "cluster" | "backup" | "access" | "audit", []) => {}
         _ => {
@@ -133,10 +129,8 @@ pub(super) async fn auth(global: &Global, command: AuthCommand) -> Outcome {
         } else {
             time(own.expires_at_ms)
         };
-        let (only_user, token_id) = (
-            output::cell(&own.only_user),
-            (own.token_id != 0).then(|| format!("{:016x}", own.token_id)),
-        );
+        let only_user = output::cell(&own.only_user);
+        let token_id = (own.token_id != 0).then(|| format!("{:016x}", own.token_id));
         let rows = [
             ["caller", &own.caller],
             ["roles", &on_one_line(&own.roles.join(","))],
@@ -175,7 +169,8 @@ pub(super) async fn auth(global: &Global, command: AuthCommand) -> Outcome {
     } else {
         Subject::Account(who)
     });
-    let (client, mut answer) = (global.client().await?, Default::default());
+    let client = global.client().await?;
+    let mut answer = Default::default();
     for action in actions {
         answer = client
             .admin()

@@ -36,7 +36,9 @@ pub(super) async fn run(global: &Global, mut arguments: QueryArguments) -> Outco
         .query_all(request)
         .await?;
     let progress = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
-    let (mut printer, mut has_printed, mut skipped) = (Printer::new(global.output), false, 0);
+    let mut printer = Printer::new(global.output);
+    let mut has_printed = false;
+    let mut skipped = 0;
     while let Some(message) = messages.try_next().await? {
         progress.set_message(format!(
             "{} read, {} % of the shards",

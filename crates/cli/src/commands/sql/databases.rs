@@ -177,7 +177,8 @@ pub(super) async fn export(
     path: &Path,
     consistency: Consistency,
 ) -> Outcome {
-    let (client, consistency) = (global.client().await?, ReadConsistency::from(consistency));
+    let client = global.client().await?;
+    let consistency = ReadConsistency::from(consistency);
     let (file, last_migration) = match consistency {
         ReadConsistency::Linearizable => {
             let (file, migration) = file_and_migration(&client, &database, None).await?;

@@ -112,10 +112,8 @@ impl Dump<'_> {
                 .with_context(|| format!("table {}", table.name))?;
         }
         for table in &virtual_tables {
-            let (name, sql) = (
-                string(&table.name),
-                literals::text(&table.stored_sql, self.encoding),
-            );
+            let name = string(&table.name);
+            let sql = literals::text(&table.stored_sql, self.encoding);
             let columns = "type,name,tbl_name,rootpage,sql";
             self.change_schema(&format!(
                 "INSERT INTO sqlite_master({columns}) VALUES('table',{name},{name},0,{sql})"
@@ -206,10 +204,8 @@ impl Dump<'_> {
         // Its strings may have lost invalid bytes, and SQLite's shell drops carriage returns at the
         // ends of lines.
         if sql.contains('\'') && (sql.contains('\u{fffd}') || sql.contains("\r\n")) {
-            let (exact, name) = (
-                literals::text(&object.stored_sql, self.encoding),
-                string(name),
-            );
+            let exact = literals::text(&object.stored_sql, self.encoding);
+            let name = string(name);
             self.change_schema(&format!(
                 "UPDATE sqlite_master SET sql={exact} WHERE type='{kind}' AND name={name}"
             ))?;
@@ -246,7 +242,8 @@ impl Dump<'_> {
             )
         };
         let values = names.iter().map(value).collect::<Vec<_>>().join(",");
-        let (table, columns) = (quoted(table), names.join(","));
+        let table = quoted(table);
+        let columns = names.join(",");
         let mut found = self
             .connection
             .prepare(&format!("SELECT {values} FROM {table} NOT INDEXED"))?;

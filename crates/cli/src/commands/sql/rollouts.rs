@@ -32,7 +32,8 @@ pub(super) async fn run(
     dbname: String,
     arguments: RolloutArguments,
 ) -> Outcome {
-    let (client, mut options) = (global.client().await?, options(arguments));
+    let client = global.client().await?;
+    let mut options = options(arguments);
     let state = match action {
         RolloutAction::Watch if options != SqlRolloutOptions::default() => {
             return Err(CommandError::local("watch changes nothing: use resume"));
@@ -201,10 +202,8 @@ pub(super) async fn dry_run(global: &Global, request: SqlTrySchemaRequest) -> Ou
             .max_by_key(|trial| trial.took_ms)
             .filter(|trial| trial.took_ms >= 100)
         {
-            let (before, after) = (
-                output::size(slowest.size_before_bytes),
-                output::size(slowest.size_after_bytes),
-            );
+            let before = output::size(slowest.size_before_bytes);
+            let after = output::size(slowest.size_after_bytes);
             output::explain(format!(
                 "the slowest is {}: {} ms, from {before} to {after}",
                 name(slowest),

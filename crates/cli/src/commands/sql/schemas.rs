@@ -91,11 +91,9 @@ async fn set(global: &Global, arguments: SetSchemaArguments) -> Outcome {
     if global.output == Format::Table {
         output::line(set_line(dbname, answer.version, answer.changed))?;
     }
-    let (rollout, version, changed) = (
-        rollouts::watch(&client, dbname, options.no_wait).await?,
-        answer.version,
-        answer.changed,
-    );
+    let rollout = rollouts::watch(&client, dbname, options.no_wait).await?;
+    let version = answer.version;
+    let changed = answer.changed;
     match (global.output, &rollout) {
         (Format::Json, None) => output::json(&json!({ "version": version, "changed": changed }))?,
         (Format::Json, Some(one)) => output::json(
@@ -288,10 +286,8 @@ async fn status(global: &Global, dbname: String) -> Outcome {
             if status.failed > 0 {
                 let mut table = output::table(["FAILED", "DBFILE", "STEP", "MESSAGE"]);
                 for info in status.failures {
-                    let (database, failure) = (
-                        info.database.unwrap_or_default(),
-                        info.upgrade_failure.unwrap_or_default(),
-                    );
+                    let database = info.database.unwrap_or_default();
+                    let failure = info.upgrade_failure.unwrap_or_default();
                     table.add_row([
                         cell(&database.user),
                         database.dbfile.to_string(),
@@ -329,7 +325,9 @@ async fn migrate(global: &Global, dbname: String, rate: u32) -> Outcome {
             }
         })
         .await?;
-    let (examined, upgraded, failed) = (made.examined, made.upgraded, made.failed);
+    let examined = made.examined;
+    let upgraded = made.upgraded;
+    let failed = made.failed;
     match global.output {
         Format::Json => {
             output::json(&json!({ "examined": examined, "upgraded": upgraded, "failed": failed }))?

@@ -219,10 +219,9 @@ impl Shell {
     }
 
     async fn execute(&mut self, sql: &str) -> Result<(), CommandError> {
-        let (kind, follows_pragma) = (
-            StatementKind::of(sql),
-            std::mem::replace(&mut self.may_precede_dump, load::precedes_dump(sql)),
-        );
+        let kind = StatementKind::of(sql);
+        let follows_pragma =
+            std::mem::replace(&mut self.may_precede_dump, load::precedes_dump(sql));
         let begins = kind == StatementKind::Begin
             && tokens(sql).all(|word| word.is_any(&["begin", "transaction"]));
         if follows_pragma
@@ -262,7 +261,8 @@ impl Shell {
     /// Stores a dump as a new database.
     async fn load(&mut self, statements: &[String], commit: &str) -> Result<(), CommandError> {
         let stored = async {
-            let (migration, loaded) = (load::migration(commit)?, load::load(statements)?);
+            let migration = load::migration(commit)?;
+            let loaded = load::load(statements)?;
             let answer = self
                 .client
                 .admin()
@@ -341,20 +341,16 @@ impl Shell {
             "attach",
         ];
         let was_open = self.connection.in_transaction();
-        let (sets, had_handle) = (
-            tokens(sql)
-                .next()
-                .is_some_and(|first| first.is_any(&controls)),
-            !self.connection.state().handle.is_empty(),
-        );
+        let sets = tokens(sql)
+            .next()
+            .is_some_and(|first| first.is_any(&controls));
+        let had_handle = !self.connection.state().handle.is_empty();
         match self.connection.send(statement(sql.to_owned())).await {
             Ok(result) if sets && result.columns.is_empty() => {}
             Ok(result) => results::print(self.format, &[result])?,
             Err(error) => {
-                let (is_open, has_lost) = (
-                    self.connection.in_transaction(),
-                    had_handle && self.connection.state().handle.is_empty(),
-                );
+                let is_open = self.connection.in_transaction();
+                let has_lost = had_handle && self.connection.state().handle.is_empty();
                 let is_undone = self.is_script && is_open && !error.outcome_unknown;
                 let error = CommandError::from(error).map_message(|text| {
                     text + if is_undone {

@@ -141,12 +141,11 @@ impl Admin<'_> {
         self,
         request: SqlQueryAllRequest,
     ) -> Result<BoxStream<'static, Result<SqlQueryAllResponse, ClientError>>, ClientError> {
-        let (opened, limit) = (
-            self.raw
-                .open_anywhere(&mut self.raw.retry(false, true), QUERY_ALL, &request)
-                .await?,
-            self.raw.timeout(),
-        );
+        let opened = self
+            .raw
+            .open_anywhere(&mut self.raw.retry(false, true), QUERY_ALL, &request)
+            .await?;
+        let limit = self.raw.timeout();
         let messages =
             futures::stream::try_unfold(opened, move |(node, mut messages)| async move {
                 let next = crate::raw::streams::next_in_time(&mut messages, limit)

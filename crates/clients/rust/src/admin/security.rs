@@ -126,9 +126,8 @@ impl Admin<'_> {
         request: v1::FollowAuditRequest,
         mut received: impl AsyncFnMut(Vec<v1::AuditEvent>),
     ) -> Result<(), ClientError> {
-        let (node, broken) = (self.raw.router().node(address), |cause: AttemptError| {
-            cause.into_error(address, false)
-        });
+        let node = self.raw.router().node(address);
+        let broken = |cause: AttemptError| cause.into_error(address, false);
         let opening = tokio::time::timeout(
             self.raw.timeout(),
             open_stream(

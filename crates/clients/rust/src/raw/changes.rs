@@ -105,10 +105,8 @@ impl Changes {
                 Ok(None) => AttemptError::Lost("the node ended the stream".to_owned()),
                 Err(cause) => cause,
             };
-            let (node, retry) = (
-                Arc::clone(node),
-                retry.get_or_insert_with(|| self.client.retry(false, true)),
-            );
+            let node = Arc::clone(node);
+            let retry = retry.get_or_insert_with(|| self.client.retry(false, true));
             self.open = None;
             self.client.recover(retry, Route::Any, &node, cause).await?;
         }

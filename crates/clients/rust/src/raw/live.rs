@@ -82,10 +82,8 @@ impl LiveResults {
                         })?)
                     }
                 };
-            let (node, message) = (
-                Arc::clone(node),
-                next_in_time(messages, self.due_after + LATE_MAX).await,
-            );
+            let node = Arc::clone(node);
+            let message = next_in_time(messages, self.due_after + LATE_MAX).await;
             let cause = match message {
                 Ok(Some(SubscribeResponse {
                     outcome,

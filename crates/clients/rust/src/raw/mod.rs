@@ -192,10 +192,8 @@ impl RawClient {
     /// If a shard refused the time in a request id, corrects the time for all later ids. Returns
     /// the shard's time.
     fn correct_clock(&self, cause: &AttemptError) -> Option<u64> {
-        let (ids, clock_ms) = (
-            self.shared.request_ids.as_ref()?,
-            cause.refused_by_clock_ms()?,
-        );
+        let ids = self.shared.request_ids.as_ref()?;
+        let clock_ms = cause.refused_by_clock_ms()?;
         tracing::debug!(
             clock_ms,
             "a shard refused the time in a request id; correcting the time"
@@ -225,7 +223,8 @@ impl RawClient {
         // Use the shard's own time. The clocks of two shards may differ, and another request may
         // just have set the time to the other clock.
         let (request_id, next_ticket) = ids.begin_at(clock_ms);
-        (*field, *ticket) = (Some(request_id), next_ticket);
+        *field = Some(request_id);
+        *ticket = next_ticket;
         retry.id_renewed = true;
         true
     }

@@ -26,7 +26,8 @@ impl RawClient {
         R: prost::Message + Clone + 'static,
         M: prost::Message + Default + 'static,
     {
-        let (limit, mut node) = (self.timeout(), self.router().choose(Route::Any, None));
+        let limit = self.timeout();
+        let mut node = self.router().choose(Route::Any, None);
         loop {
             let opening = open_stream(&node, limit, path, Request::new(request.clone()));
             match timeout_at(retry.deadline, opening)
@@ -54,9 +55,8 @@ impl RawClient {
         let (node, mut messages) = self
             .open_anywhere(&mut self.retry(false, true), path, request)
             .await?;
-        let (limit, broken) = (self.timeout(), |cause: AttemptError| {
-            cause.into_error(node.address(), false)
-        });
+        let limit = self.timeout();
+        let broken = |cause: AttemptError| cause.into_error(node.address(), false);
         let silent = |_| broken(AttemptError::TimedOut(limit));
         while let Some(message) = timeout(limit, next_message(&mut messages))
             .await

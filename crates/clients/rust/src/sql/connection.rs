@@ -103,7 +103,8 @@ impl Connection {
     }
 
     fn request(&self, action: Option<Action>) -> SqlRunRequest {
-        let (database, connection) = (Some(self.database.clone()), Some(self.state.clone()));
+        let database = Some(self.database.clone());
+        let connection = Some(self.state.clone());
         SqlRunRequest {
             database,
             connection,
@@ -134,7 +135,8 @@ impl Drop for Connection {
             self.state.handle.is_empty(),
             tokio::runtime::Handle::try_current(),
         ) {
-            let (client, request) = (self.client.clone(), self.request(Some(Action::Close(true))));
+            let client = self.client.clone();
+            let request = self.request(Some(Action::Close(true)));
             runtime.spawn(async move { client.raw().send(request).await });
         }
     }

@@ -187,10 +187,8 @@ impl Database {
     /// # Ok(()) }
     /// ```
     pub fn live(&self, sql: &str, params: impl Params<Value>) -> Live<Vec<Row>> {
-        let (database, statements) = (
-            Some(self.name.clone()),
-            vec![Statement::new(sql, params).into_message()],
-        );
+        let database = Some(self.name.clone());
+        let statements = vec![Statement::new(sql, params).into_message()];
         Live::of_sql(self.client.raw().live(Query::Sql(SqlQueryRequest {
             database,
             statements,

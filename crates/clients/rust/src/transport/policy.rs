@@ -351,7 +351,8 @@ mod tests {
 
     #[test]
     fn pauses_grow_to_their_bound_and_honour_the_server() {
-        let (min, max) = (Duration::from_millis(4), Duration::from_millis(20));
+        let min = Duration::from_millis(4);
+        let max = Duration::from_millis(20);
         let mut backoff = Backoff::new(min, max);
         let no_leader = failed(Reason::NoLeader);
         for expected_ms in [4u64, 8, 16, 20, 20, 20] {

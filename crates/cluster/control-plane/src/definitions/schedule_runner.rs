@@ -167,7 +167,8 @@ impl ScheduleRunner {
         };
         // Read the index first, so that the next refresh notices entries that are applied in the
         // meantime.
-        let (applied_next, shard_count) = (replica.applied_next(), self.router.shard_count());
+        let applied_next = replica.applied_next();
+        let shard_count = self.router.shard_count();
         if (applied_next, shard_count) == (self.known.applied_next, self.known.shard_count)
             || shard_count == 0
         {
@@ -180,7 +181,8 @@ impl ScheduleRunner {
                 .or_default()
                 .push(Arc::new(schedule));
         }
-        (self.known.applied_next, self.known.shard_count) = (applied_next, shard_count);
+        self.known.applied_next = applied_next;
+        self.known.shard_count = shard_count;
         if schedules != self.known.schedules {
             self.known.schedules = schedules;
             self.known.edition += 1;
@@ -317,7 +319,8 @@ impl ScheduleRunner {
     /// Whether it is time to search the shard for deleted schedules. This happens once, some time
     /// after the schedules or the leader have changed.
     fn is_sweep_due(&mut self, shard: &Shard, now: Instant) -> bool {
-        let (term, edition) = (shard.leader().borrow().term, self.known.edition);
+        let term = shard.leader().borrow().term;
+        let edition = self.known.edition;
         let anew = || Swept {
             term,
             edition,

@@ -108,7 +108,8 @@ impl Membership {
     }
 
     async fn attempt(self: &Arc<Self>) -> Result<(), Failure> {
-        let (config, own) = (&self.config, self.replication.node());
+        let config = &self.config;
+        let own = self.replication.node();
         if config.join.is_empty() {
             return self
                 .adopt(self.founding(vec![own.clone()], config.closed, self.founding_level())?)
@@ -137,8 +138,10 @@ impl Membership {
     /// Creates a cluster with the nodes that answered, if all expected ones did and this node has
     /// the lowest id.
     async fn found_with(self: &Arc<Self>, found: &Discovery) -> Result<(), Failure> {
-        let (own, expected) = (self.replication.node(), self.config.expected_nodes);
-        let (silent, hint) = (found.silent(), found.tls_hint());
+        let own = self.replication.node();
+        let expected = self.config.expected_nodes;
+        let silent = found.silent();
+        let hint = found.tls_hint();
         let waits = |why: String| Err(Failure::new(Reason::NotReady, why));
         if expected == 0 {
             return waits(format!(

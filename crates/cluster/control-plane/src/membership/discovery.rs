@@ -118,7 +118,8 @@ impl Discovery {
                 .values()
                 .find(|known| known.address == other.address && known.node_id != other.node_id)
             {
-                let (a, b) = (known.node_id, other.node_id);
+                let a = known.node_id;
+                let b = other.node_id;
                 return conflict(format!(
                     "nodes {a} and {b} both have --advertise {}",
                     other.address

@@ -38,7 +38,8 @@ impl Membership {
         }
         check_founders(&request.founders)
             .map_err(|problem| Failure::invalid_field("founders", problem))?;
-        let (config, own) = (&self.config, self.replication.node());
+        let config = &self.config;
+        let own = self.replication.node();
         let founders = if request.founders.is_empty() {
             &config.join
         } else {

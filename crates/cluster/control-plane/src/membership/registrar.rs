@@ -130,7 +130,8 @@ impl Registrar {
                 });
             }
         }
-        let (id, address) = (joining.node_id, &joining.address);
+        let id = joining.node_id;
+        let address = &joining.address;
         let has_other_data = |holder: &Node| holder.node_id == id && !is(holder, joining);
         match self.greet_at(address).await {
             Ok(reached) if reached == *joining && holders.iter().any(has_other_data) => {

@@ -76,7 +76,8 @@ mod tests {
 
     #[test]
     fn a_node_that_fails_to_take_over_gets_one_shard_after_ever_longer_pauses() {
-        let (mut failed, mut now) = (FailedHandOvers::default(), Instant::now());
+        let mut failed = FailedHandOvers::default();
+        let mut now = Instant::now();
         for seconds in [8, 16, 32, 64, 64] {
             // Several shards that fail together count once.
             (0..3).for_each(|_| failed.note(Step::HandOver(2), false, now));

@@ -157,10 +157,8 @@ impl LayoutEditor {
             let survey = self.surveyor.catch_up(deadline).await?;
             self.cluster.check_feature_level(feature_level::LAYOUT)?;
             let before = self.cluster.layout();
-            let (mut draft, change) = (
-                Draft::new((*before).clone(), self.surveyor.observe(&survey)),
-                change.clone(),
-            );
+            let mut draft = Draft::new((*before).clone(), self.surveyor.observe(&survey));
+            let change = change.clone();
             // A forecast for many shards takes too long for the runtime's thread, so it gets
             // another one.
             let permit = self.forecasting.clone().lock_owned().await;

@@ -135,10 +135,9 @@ impl Task for Planner {
             return Ok(Next::Period);
         };
         if applied != self.seen || Instant::now() >= self.due {
-            (self.due, self.seen) = (
-                Instant::now() + QUIET_INTERVAL + QUIET_PER_SHARD * self.router.shard_count(),
-                applied,
-            );
+            self.due =
+                Instant::now() + QUIET_INTERVAL + QUIET_PER_SHARD * self.router.shard_count();
+            self.seen = applied;
             if self.plan().await? {
                 self.due = Instant::now();
             }

@@ -60,7 +60,8 @@ impl Reconciler {
     }
 
     fn observe_nodes(&mut self, known: &CatalogSnapshot) -> Surroundings {
-        let (own_id, members) = (self.cluster.node_id(), self.cluster.learn_members());
+        let own_id = self.cluster.node_id();
+        let members = self.cluster.learn_members();
         // Connect even if no shard needs the link. Nodes report their last log records over links,
         // which reveals a node that runs on an older copy of its data.
         let reached = members
@@ -201,7 +202,8 @@ impl Task for Reconciler {
             .as_ref()
             .is_some_and(|(read_at, before)| *read_at == known.read_at && around == *before);
         shards.retain(|_, shard| !is_unchanged || checks_all || !shard.is_asleep());
-        let (mut steps, mut has_work) = (Vec::new(), false);
+        let mut steps = Vec::new();
+        let mut has_work = false;
         for (shard_id, shard) in &shards {
             let is_settled = *self
                 .hand_over_from

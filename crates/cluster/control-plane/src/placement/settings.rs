@@ -82,7 +82,8 @@ fn apply(draft: &mut Draft, change: &Change, now_ms: u64) -> Result<ClusterSetti
                 .iter()
                 .find(|kept| kept.version == *version)
                 .ok_or_else(|| {
-                    let (first, last) = (versions[0].version, current.version);
+                    let first = versions[0].version;
+                    let last = current.version;
                     Failure::invalid_field(
                         "rollback_to",
                         format!("must be a kept version, {first} to {last}, not {version}"),

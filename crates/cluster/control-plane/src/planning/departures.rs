@@ -60,10 +60,8 @@ impl Draft {
                 .entry(node_id)
                 .and_modify(|node| node.replacement_node_id = replacement_node_id);
         }
-        let (was_leaving, replicas_before) = (
-            self.state(node_id).is_leaving(),
-            self.layout.replicas_wanted(),
-        );
+        let was_leaving = self.state(node_id).is_leaving();
+        let replicas_before = self.layout.replicas_wanted();
         if is_final {
             self.set_state(node_id, NodeState::Removing, "is being removed");
         } else if !was_leaving {
@@ -169,7 +167,8 @@ impl Draft {
     }
 
     fn check_departure(&self, departure: Departure, replicas_before: usize) -> Result<(), Failure> {
-        let (node_id, replicas) = (departure.node_id, self.layout.replicas_wanted());
+        let node_id = departure.node_id;
+        let replicas = self.layout.replicas_wanted();
         if replicas == 0 {
             return refused(format!(
                 "node {node_id} is the last active node: all data would be lost"

@@ -311,7 +311,8 @@ impl Draft {
             else {
                 continue;
             };
-            let (from, to) = (moving.from_node_id, moving.to_node_id);
+            let from = moving.from_node_id;
+            let to = moving.to_node_id;
             let is_done = if to == 0 {
                 !facts.counts(from)
             } else {

@@ -183,7 +183,8 @@ impl Draft {
 
     /// Brings a shard to the right number of voters, all on active nodes.
     fn repair(&self, shard: Candidate<'_>, weights: &Weights) -> Option<Move> {
-        let (count, wanted) = (shard.voters.len(), self.voters_wanted(shard.shard_id));
+        let count = shard.voters.len();
+        let wanted = self.voters_wanted(shard.shard_id);
         let miscount = || format!("the shard has {count} of {wanted} replicas");
         if count < wanted
             && let Some(to) = self.destination(shard, 0, weights)

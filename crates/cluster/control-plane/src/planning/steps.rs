@@ -271,7 +271,8 @@ fn better_leader(
     goal: &Goal,
     around: &Surroundings,
 ) -> Option<u64> {
-    let (own_id, links) = (around.own_id, &around.links);
+    let own_id = around.own_id;
+    let links = &around.links;
     let ready = &possible_leaders(report, goal, around) & &around.settled;
     let fit = &ready - &around.unfit;
     let now = |id| handicap(report, &links.cut_off_from(id));
@@ -414,10 +415,8 @@ mod tests {
     #[test]
     fn leadership_goes_to_the_voter_with_the_fewest_broken_links_and_stays_there() {
         let step = |voters: &[u64], broken: &[(u64, u64)], repaired: &[(u64, u64)]| {
-            let (broken, repaired) = (
-                broken.iter().copied().collect(),
-                repaired.iter().copied().collect(),
-            );
+            let broken = broken.iter().copied().collect();
+            let repaired = repaired.iter().copied().collect();
             let around = Surroundings {
                 links: Connectivity {
                     broken,

@@ -83,15 +83,13 @@ fn removal(node_id: u64) -> Departure {
 #[test]
 fn replicas_and_leaders_stay_even_while_a_cluster_grows_and_shrinks() {
     let check = |draft: Draft| {
-        let (draft, nodes) = (
-            settled(draft.clone()),
-            draft
-                .layout
-                .nodes
-                .values()
-                .filter(|node| !node.state().is_leaving())
-                .count(),
-        );
+        let nodes = draft
+            .layout
+            .nodes
+            .values()
+            .filter(|node| !node.state().is_leaving())
+            .count();
+        let draft = settled(draft.clone());
         assert_eq!(draft.layout.nodes.len(), nodes);
         assert!(
             draft
@@ -142,7 +140,8 @@ fn nodes_with_a_large_or_busy_shard_get_fewer_others() {
     for (bytes, entries_per_second) in [(50 << 30, 0.0), (0, 20_000.0)] {
         let mut draft = settled(cluster(&[""; 6], 12));
         let heavy = draft.observed.shards.get_mut(&1).unwrap().as_mut().unwrap();
-        (heavy.bytes, heavy.entries_per_second) = (bytes, entries_per_second);
+        heavy.bytes = bytes;
+        heavy.entries_per_second = entries_per_second;
         let draft = settled(draft);
         assert!(
             draft.layout.shards[&1]
@@ -305,7 +304,8 @@ fn before_the_upgrade_a_shard_does_not_split_by_itself_if_that_would_break_a_sch
     let mut draft = settled(cluster(&[""], 1));
     draft.observed.has_transactions = false;
     let facts = draft.observed.shards.get_mut(&1).unwrap().as_mut().unwrap();
-    (facts.slots, facts.split_reason) = (Some(SlotRange::ALL), "it is large".to_owned());
+    facts.slots = Some(SlotRange::ALL);
+    facts.split_reason = "it is large".to_owned();
     for (other_key, is_broken) in [("bar", true), ("{foo}bar", false)] {
         let schedule = Schedule {
             name: "nightly".into(),

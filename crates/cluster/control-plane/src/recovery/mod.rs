@@ -189,8 +189,8 @@ impl Recovery {
     ) -> Result<RecoverResponse, Failure> {
         self.cluster.check_has_history()?;
         let found = self.find_broken().await;
-        let (response, lost_node_ids) =
-            (self.describe_recovery(&found).await, found.silent.clone());
+        let response = self.describe_recovery(&found).await;
+        let lost_node_ids = found.silent.clone();
         if !request.accept_data_loss || (found.broken.is_empty() && !response.was_interrupted) {
             return Ok(response);
         }
@@ -263,7 +263,8 @@ impl Recovery {
 
     /// Makes the data shards go on, and agree with the catalog. Each step may be repeated.
     async fn finish_recovery(&self, deadline: Instant) -> Result<(), Failure> {
-        let (found, steps) = (self.find_broken().await, &self.steps);
+        let found = self.find_broken().await;
+        let steps = &self.steps;
         if let Some(node_id) = found.silent.first() {
             return Err(refused(format!("node {node_id} does not answer")));
         }
@@ -286,10 +287,8 @@ impl Recovery {
 
     /// Asks the catalog's nodes, and then those that only the shards' memberships know.
     async fn find_broken(&self) -> Findings {
-        let (mut found, mut shards) = (
-            Findings::default(),
-            BTreeMap::<u32, Vec<(u64, Survivor)>>::new(),
-        );
+        let mut found = Findings::default();
+        let mut shards = BTreeMap::<u32, Vec<(u64, Survivor)>>::new();
         let mut asked: BTreeSet<u64> = self
             .cluster
             .layout()
@@ -300,10 +299,8 @@ impl Recovery {
         let mut next = self.survivors.recipients();
         while !next.is_empty() {
             asked.extend(next.keys());
-            let (question, deadline) = (
-                Kind::DescribeNode(Blank {}),
-                Instant::now() + ANSWER_TIMEOUT,
-            );
+            let question = Kind::DescribeNode(Blank {});
+            let deadline = Instant::now() + ANSWER_TIMEOUT;
             for (node_id, answer) in self
                 .survivors
                 .ask_each(next.clone(), question, deadline)
@@ -492,13 +489,11 @@ mod tests {
                 replica_ids: ids.to_vec(),
             })
             .collect();
-        let (last_log_id, membership) = (
-            Some(LogId { term, index }),
-            Some(Membership {
-                configurations,
-                nodes,
-            }),
-        );
+        let last_log_id = Some(LogId { term, index });
+        let membership = Some(Membership {
+            configurations,
+            nodes,
+        });
         (
             id,
             Survivor {
@@ -518,9 +513,10 @@ mod tests {
 
     #[test]
     fn the_most_complete_survivor_goes_on_unless_a_majority_is_left() {
-        let (five, joint): (&[&[u64]], &[&[u64]]) =
-            (&[&[1, 2, 3, 4, 5]], &[&[1, 2, 3], &[2, 3, 4]]);
-        let (one, two) = (survivor(1, (2, 90), five), survivor(2, (3, 80), five));
+        let five: &[&[u64]] = &[&[1, 2, 3, 4, 5]];
+        let joint: &[&[u64]] = &[&[1, 2, 3], &[2, 3, 4]];
+        let one = survivor(1, (2, 90), five);
+        let two = survivor(2, (3, 80), five);
         assert_eq!(
             new_voters(&[one.clone(), two.clone(), survivor(3, (1, 1), five)]),
             None

@@ -62,8 +62,8 @@ impl RecoveryPeers {
         {
             Kind::DescribeNode(_) => {
                 let layout = self.cluster.layout();
-                (answer.recoveries, answer.restore_token) =
-                    (layout.recoveries(), layout.restore_token());
+                answer.recoveries = layout.recoveries();
+                answer.restore_token = layout.restore_token();
                 answer.survivors = self
                     .replication
                     .shards()

@@ -173,7 +173,8 @@ mod tests {
     fn heads(map: &ShardMap, shard_ids: impl IntoIterator<Item = u32>) -> Heads {
         let mut heads = Heads::default();
         for shard_id in shard_ids {
-            let (slots, shard_count) = (map.slots_of(shard_id).unwrap(), map.shard_count());
+            let slots = map.slots_of(shard_id).unwrap();
+            let shard_count = map.shard_count();
             let own = OwnSlots {
                 first: slots.first,
                 last: slots.last,

@@ -83,8 +83,8 @@ impl RestoreLock {
                     None => (to == 0).then(|| "the restore was undone".to_owned()),
                 });
                 let branch = draft.layout.branch_mut();
-                (branch.restore_token, branch.origin) =
-                    (to, origin.clone().or(branch.origin.take()));
+                branch.restore_token = to;
+                branch.origin = origin.clone().or(branch.origin.take());
                 Ok(())
             })
             .await?;

@@ -46,7 +46,8 @@ impl Task for ExpirySweep {
     async fn run(&mut self) -> Result<Next, Failure> {
         let checks_all = self.round.is_multiple_of(SLEEPING_ROUNDS);
         self.round += 1;
-        let (mut shards, limits) = (self.replication.shards(), self.cluster.limits());
+        let mut shards = self.replication.shards();
+        let limits = self.cluster.limits();
         shards.retain(|_, shard| checks_all || !shard.is_asleep());
         // Check all shards on one thread, since changing threads costs more than checking an idle
         // shard. `sweep` reports any failure.

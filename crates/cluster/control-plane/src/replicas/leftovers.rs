@@ -48,7 +48,9 @@ impl LeftoverSweep {
         // them.
         while self.cluster.check_not_restoring(None).is_ok() {
             // Trying the sweep on the applied state first keeps it out of an idle shard's log.
-            let (began, tried, limits) = (Instant::now(), shard.clone(), self.cluster.limits());
+            let began = Instant::now();
+            let tried = shard.clone();
+            let limits = self.cluster.limits();
             let trying = threads::spawn_blocking(move || {
                 let view = tried.view();
                 cirrus_evaluator::sweep_pages(&mut Transaction::new(

@@ -88,11 +88,9 @@ impl SplitReasons {
     /// Returns why the shard with these slots should be split, if it should.
     pub(crate) fn of(&self, slots: SlotRange, layout: &StoredLayout) -> Option<String> {
         let measured = self.measured.lock();
-        let (key, mib, percent) = (
-            (slots.first, slots.last),
-            layout.split_mib(),
-            layout.setting(&SPLIT_BUSY_PERCENT),
-        );
+        let key = (slots.first, slots.last);
+        let mib = layout.split_mib();
+        let percent = layout.setting(&SPLIT_BUSY_PERCENT);
         if measured.sizes.get(&key).is_some_and(|size| {
             size.stored_bytes > mib << 20 && exceeds(size.live_bytes, mib << 20)
         }) {
@@ -139,10 +137,8 @@ impl SplitReasons {
             else {
                 continue;
             };
-            let (stored_bytes, limit) = (
-                sizes.disk_bytes + sizes.memory_bytes,
-                self.cluster.layout().split_mib() << 20,
-            );
+            let stored_bytes = sizes.disk_bytes + sizes.memory_bytes;
+            let limit = self.cluster.layout().split_mib() << 20;
             if limit == 0 || stored_bytes <= limit {
                 continue;
             }
@@ -202,13 +198,15 @@ impl SplitReasons {
     /// Reads the whole shard, with pauses. Returns `None` if it is split or gets another leader in
     /// the meantime.
     async fn measure(&self, shard_id: u32, halves: Halves) -> Result<Option<[u64; 2]>, Failure> {
-        let (mut bytes, mut position) = ([0; 2], Some(StatePosition::default()));
+        let mut bytes = [0; 2];
+        let mut position = Some(StatePosition::default());
         while let Some(from) = position {
             let Some((shard, _)) = self.candidate(shard_id).filter(|(_, now)| *now == halves)
             else {
                 return Ok(None);
             };
-            let (began, limits) = (Instant::now(), self.cluster.limits());
+            let began = Instant::now();
+            let limits = self.cluster.limits();
             let step = move || {
                 split::walk(
                     &Transaction::new(&shard.view(), ShardHead::default(), &limits),

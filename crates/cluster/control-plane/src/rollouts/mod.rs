@@ -105,7 +105,8 @@ impl Rollouts {
             )
             .await?;
         let (databases, sample) = self.sample(&schema, size as usize, deadline).await?;
-        let (schema, mut trials) = (Bytes::from(schema.encode_to_vec()), Vec::new());
+        let schema = Bytes::from(schema.encode_to_vec());
+        let mut trials = Vec::new();
         for database in sample.into_iter().filter_map(|info| info.database) {
             let shard_id = self.router.shard_of_user(&database.user)?;
             let trial = query::Kind::SqlTryUpgrade(SqlTryUpgrade {
@@ -153,10 +154,8 @@ impl Rollouts {
             Err(failure) if failure.reason == Reason::SchemaNotFound => None,
             found => found?.schema,
         };
-        let (limits, floor) = (
-            *self.cluster.sql_limits(),
-            self.cluster.layout().number_floor(),
-        );
+        let limits = *self.cluster.sql_limits();
+        let floor = self.cluster.layout().number_floor();
         let version = current
             .as_ref()
             .map_or(0, |current| current.version)
@@ -181,7 +180,9 @@ impl Rollouts {
         size: usize,
         deadline: Instant,
     ) -> Result<(u64, Vec<SqlDatabaseInfo>), Failure> {
-        let (mut count, mut sample, mut token) = (0, Vec::<SqlDatabaseInfo>::new(), Bytes::new());
+        let mut count = 0;
+        let mut sample = Vec::<SqlDatabaseInfo>::new();
+        let mut token = Bytes::new();
         loop {
             let page = self
                 .databases

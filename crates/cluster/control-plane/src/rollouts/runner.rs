@@ -84,10 +84,8 @@ impl RolloutRunner {
             .next_page_token
             .as_ref()
             .is_some_and(|token| token.is_empty());
-        let (advance, deadline) = (
-            Kind::SqlAdvanceRollout(page),
-            Instant::now() + REQUEST_TIMEOUT,
-        );
+        let advance = Kind::SqlAdvanceRollout(page);
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         match is_last {
             true => self
                 .router
@@ -107,12 +105,11 @@ impl RolloutRunner {
         running: &(String, StoredRollout),
         page: &mut SqlAdvanceRollout,
     ) -> Result<(), Failure> {
-        let (rollout, mut checked_at) = (running.1.rollout.clone().unwrap_or_default(), None);
+        let rollout = running.1.rollout.clone().unwrap_or_default();
+        let mut checked_at = None;
         let options = rollout.options.unwrap_or_default();
-        let (rate, percent) = (
-            options.databases_per_second().max(1),
-            options.percent().max(1),
-        );
+        let rate = options.databases_per_second().max(1);
+        let percent = options.percent().max(1);
         let request = SqlListRequest {
             page_size: rate * 100 / percent,
             ..of_dbname(&running.0, running.1.page_token.clone())
@@ -138,7 +135,8 @@ impl RolloutRunner {
             .filter(is_chosen)
             .collect();
         for some in due.chunks((rate / RATE_OF_ONE).clamp(1, AT_ONCE_MAX) as usize) {
-            let (began, position) = (Instant::now(), Some(self.position()));
+            let began = Instant::now();
+            let position = Some(self.position());
             if std::mem::replace(&mut checked_at, position) != position
                 && !self.running().await?.contains(running)
             {

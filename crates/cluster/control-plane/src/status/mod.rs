@@ -75,14 +75,13 @@ impl LocalStatus {
     pub fn status(&self) -> StatusResponse {
         let own_id = self.cluster.node_id();
         let membership = self.cluster.info();
-        let (refusals, lost) = (
-            self.replication.refusals(),
-            self.replication.lost_replicas(),
-        );
+        let refusals = self.replication.refusals();
+        let lost = self.replication.lost_replicas();
         let low_on_space = self.replication.low_on_space();
         let disks = self.replication.disks();
         let clocks = self.replication.clock().peers_ahead_ms();
-        let (layout, links) = (self.cluster.layout(), self.replication.connectivity());
+        let layout = self.cluster.layout();
+        let links = self.replication.connectivity();
         let nodes = self
             .cluster
             .members()
@@ -130,8 +129,8 @@ impl LocalStatus {
                     let role = if problem.is_empty() { "none" } else { "lost" }.to_owned();
                     let slots = Vec::from_iter(slots);
                     let view = self.router.leader_of(shard_id);
-                    let (term, leader_node_id) =
-                        (view.term, view.leader.map_or(0, |node| node.node_id));
+                    let term = view.term;
+                    let leader_node_id = view.leader.map_or(0, |node| node.node_id);
                     let voters = layout
                         .shards
                         .get(&shard_id)
@@ -167,7 +166,8 @@ impl LocalStatus {
 
     /// Returns the status with this node's details, and the locks in the shards that it leads.
     pub(crate) fn detailed_status(&self) -> StatusResponse {
-        let (mut status, layout) = (self.status(), self.cluster.layout());
+        let mut status = self.status();
+        let layout = self.cluster.layout();
         let in_force =
             |(name, own): (&String, &u64)| (name.clone(), layout.set_value(name).unwrap_or(*own));
         if let Some(own) = status
@@ -203,7 +203,8 @@ impl LocalStatus {
             else {
                 continue;
             };
-            (led.locks, led.oldest_lock_ms) = (contention.locks, contention.oldest_lock_ms);
+            led.locks = contention.locks;
+            led.oldest_lock_ms = contention.oldest_lock_ms;
             led.hot_users = contention
                 .hot_users
                 .into_iter()
@@ -216,7 +217,8 @@ impl LocalStatus {
 
     pub(crate) fn replica_status(&self, shard: &Shard, slots: Option<SlotRange>) -> ShardStatus {
         let layout = self.cluster.layout();
-        let (report, sizes) = (shard.report(), shard.state().statistics());
+        let report = shard.report();
+        let sizes = shard.state().statistics();
         let view = shard.leader().borrow().clone();
         // A leader that has lost its quorum still considers itself the leader. Report it as a
         // candidate, since it does not work.

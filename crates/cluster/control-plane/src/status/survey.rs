@@ -71,7 +71,8 @@ impl Surveyor {
             StatusScope::Unspecified => self.status.status(),
             StatusScope::Node => self.status.detailed_status(),
             StatusScope::Cluster => {
-                let (survey, layout) = (self.shared_survey().await, self.cluster.layout());
+                let survey = self.shared_survey().await;
+                let layout = self.cluster.layout();
                 let status = survey.merged();
                 let of_splits =
                     Draft::new((*layout).clone(), self.observe(&survey)).split_warnings();
@@ -315,7 +316,8 @@ impl Survey {
         };
         let shards: Vec<ShardStatus> = self.own.shards.iter().map(shard).collect();
         let node = |node: &NodeStatus| {
-            let (id, answer) = (node.node_id, self.answer_of(node.node_id));
+            let id = node.node_id;
+            let answer = self.answer_of(node.node_id);
             let data = || {
                 shards
                     .iter()

@@ -216,7 +216,8 @@ fn of_shards(status: &StatusResponse, layout: &StoredLayout) -> Vec<String> {
         .iter()
         .filter(|shard| !shard.problem.is_empty())
     {
-        let (shard_id, node_id) = (shard.shard_id, status.answering_node_id);
+        let shard_id = shard.shard_id;
+        let node_id = status.answering_node_id;
         if layout
             .shards
             .get(&shard_id)
@@ -320,7 +321,8 @@ fn of_presence(
 }
 
 fn of_flags(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
-    let (id, details) = (node.node_id, node.details.as_ref()?);
+    let id = node.node_id;
+    let details = node.details.as_ref()?;
     if !details.foreign_node.is_empty() {
         return Some(format!(
             "{} belongs to another cluster, and expects one of its nodes at the address of node \
@@ -389,7 +391,8 @@ fn of_clock(node: &NodeStatus, status: &StatusResponse) -> Option<String> {
         .clock_ahead_ms
         .saturating_sub(*clocks.get(clocks.len() / 2)?);
     (node.reachable && ahead_ms.unsigned_abs() > CLOCK_SKEW_MAX_MS).then(|| {
-        let (id, seconds) = (node.node_id, ahead_ms.unsigned_abs() as f64 / 1000.0);
+        let id = node.node_id;
+        let seconds = ahead_ms.unsigned_abs() as f64 / 1000.0;
         let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
         format!(
             "the clock of node {id} is {seconds:.1} s {direction} the others: synchronise the \

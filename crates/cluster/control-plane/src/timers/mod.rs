@@ -183,7 +183,8 @@ fn merge(one: ListTimersResponse, other: ListTimersResponse, size: usize) -> Lis
         .chain(other.timers)
         .map(with_key)
         .collect();
-    let (mut timers, mut bytes) = (Vec::new(), 0);
+    let mut timers = Vec::new();
+    let mut bytes = 0;
     for (key, timer) in sorted
         .into_iter()
         .take_while(|(key, _)| end.as_ref().is_none_or(|end| key < end))

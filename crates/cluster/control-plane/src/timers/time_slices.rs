@@ -100,11 +100,9 @@ mod tests {
 
     #[test]
     fn a_user_gets_one_slice_in_each_pass_and_none_during_a_pause() {
-        let (mut slices, now, [ada, eve]) = (
-            TimeSlices::default(),
-            Instant::now(),
-            ["ada", "eve"].map(Bytes::from),
-        );
+        let mut slices = TimeSlices::default();
+        let now = Instant::now();
+        let [ada, eve] = ["ada", "eve"].map(Bytes::from);
         slices.begin_pass(Duration::ZERO, now);
         assert_eq!(
             [

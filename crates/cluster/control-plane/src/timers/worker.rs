@@ -140,7 +140,8 @@ impl Worker {
                 continue;
             };
             has_worked = true;
-            let (began, mut has_started) = (Instant::now(), false);
+            let began = Instant::now();
+            let mut has_started = false;
             self.slices
                 .begin_pass(std::mem::take(&mut self.reading), began);
             while !scan.has_ended() {
@@ -178,16 +179,16 @@ impl Worker {
         let estimate = self.estimate.unwrap_or(FIRST_ESTIMATE);
         let size = (ROUND_TIME.as_micros() / estimate.as_micros().max(1))
             .clamp(1, ROUND_COMMANDS_MAX) as usize;
-        let (mut moved, skipped, began) = (scan.clone(), self.slices.skipped(), Instant::now());
+        let mut moved = scan.clone();
+        let skipped = self.slices.skipped();
+        let began = Instant::now();
         let due;
         (due, *scan) = self
             .read(move |transaction| Ok((moved.next(transaction, size, &skipped)?, moved)))
             .await?;
         self.reading += began.elapsed();
-        let (mut count, share) = (
-            0,
-            ((size / due.len().max(1)) as u64).clamp(1, QUEUE_COMMANDS_MAX),
-        );
+        let mut count = 0;
+        let share = ((size / due.len().max(1)) as u64).clamp(1, QUEUE_COMMANDS_MAX);
         for (id, calls) in due {
             count += self.start(id, calls.clamp(1, share) as usize)?;
         }
@@ -206,7 +207,8 @@ impl Worker {
     fn start(&mut self, id: TimerId, mut count: usize) -> Result<usize, Failure> {
         let crosses =
             !id.receiver.is_empty() && self.router.shard_of(&id.receiver)? != self.shard.id();
-        let (key, user) = (record_key(&id), id.user.clone());
+        let key = record_key(&id);
+        let user = id.user.clone();
         if crosses {
             count = count.min(CROSSING_MAX - self.crossing.get(&id.user).unwrap_or(&0));
         }
@@ -297,7 +299,8 @@ impl Worker {
         &self,
         read: F,
     ) -> impl Future<Output = Result<T, Failure>> + use<T, F> {
-        let (shard, limits) = (self.shard.clone(), self.cluster.limits());
+        let shard = self.shard.clone();
+        let limits = self.cluster.limits();
         let reading = threads::spawn_blocking(move || {
             let view = shard.view();
             read(&Transaction::new(

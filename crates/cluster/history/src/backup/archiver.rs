@@ -112,7 +112,8 @@ impl Archiver {
         &self,
         shard: &Shard,
     ) -> Result<(Option<ArchivedLogProgress>, Option<Base>), Failure> {
-        let (state, archive_id) = (shard.state().clone(), self.archive_id);
+        let state = shard.state().clone();
+        let archive_id = self.archive_id;
         let reading = threads::spawn_blocking(move || {
             let log = archiving::logs(&StateView(&state))?
                 .into_iter()
@@ -183,7 +184,8 @@ impl Archivers {
 
     /// Asks all nodes. Leaves out those that do not answer.
     pub(crate) async fn archiving_reports(&self, archive_id: u64, is_completing: bool) -> Reports {
-        let (mut all, deadline) = (Reports::default(), Instant::now() + REPORT_TIMEOUT);
+        let mut all = Reports::default();
+        let deadline = Instant::now() + REPORT_TIMEOUT;
         let request = ArchivingRequest { is_completing };
         let ask = |node: Node| async move {
             if node.node_id == self.cluster.node_id() {
@@ -284,7 +286,8 @@ impl Archivers {
         &self,
         ArchivingRequest { is_completing }: ArchivingRequest,
     ) -> ArchivingAnswer {
-        let (archivers, led) = (self.archivers.lock().clone(), self.led_shards());
+        let archivers = self.archivers.lock().clone();
+        let led = self.led_shards();
         let report = |archiver: Arc<Archiver>| {
             let mut shards = archiver.shards.lock().clone();
             shards.retain(|shard_id, _| led.contains_key(shard_id));

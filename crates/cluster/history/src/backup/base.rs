@@ -90,7 +90,8 @@ impl BaseCopy {
             },
         };
         while !is_complete(&base) {
-            let (began, table) = (Instant::now(), base.next_table());
+            let began = Instant::now();
+            let table = base.next_table();
             let request = ReadState {
                 table: table.into(),
                 start: base.next_key.clone(),

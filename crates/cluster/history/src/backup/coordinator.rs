@@ -139,7 +139,8 @@ impl Coordinator {
 
     /// Begins the backup after the target's last one, unless somebody else has.
     async fn begin_next(&self, seen: &BackupTarget, running: RunningBackup) -> Result<(), Failure> {
-        let (seen, now_ms) = (seen.clone(), self.cluster.now_ms());
+        let seen = seen.clone();
+        let now_ms = self.cluster.now_ms();
         self.backups
             .change_backups(Instant::now() + REQUEST_TIMEOUT, move |backups, events| {
                 let target = backups.targets.iter_mut().find(|target| **target == seen);
@@ -156,11 +157,9 @@ impl Coordinator {
         mut manifest: Manifest,
     ) -> Result<(), Failure> {
         let archive = self.archiver.checked().await?;
-        let (archive_id, number, running) = (
-            target.archive_id,
-            target.last_number,
-            target.running.unwrap_or_default(),
-        );
+        let archive_id = target.archive_id;
+        let number = target.last_number;
+        let running = target.running.unwrap_or_default();
         let numbers = archive.backup_numbers().await?;
         let earlier = match numbers.into_iter().rfind(|earlier| *earlier < number) {
             // The earlier manifest only serves a figure for people, so damage to it must not stop
@@ -190,7 +189,8 @@ impl Coordinator {
             other => other?,
         }
         self.coverage.audit(&self.archiver).await?;
-        let (summary, at_ms) = (archive.summary(&manifest), manifest.at_ms);
+        let summary = archive.summary(&manifest);
+        let at_ms = manifest.at_ms;
         self.backups
             .change_backups(Instant::now() + REQUEST_TIMEOUT, move |backups, events| {
                 let is_it = |target: &&mut BackupTarget| {
@@ -200,7 +200,8 @@ impl Coordinator {
                 let Some(target) = backups.targets.iter_mut().find(is_it) else {
                     return Ok(());
                 };
-                (target.running, target.last_completed_at_ms) = (None, at_ms);
+                target.running = None;
+                target.last_completed_at_ms = at_ms;
                 backups
                     .targets
                     .retain(|target| target.is_archive || target.running.is_some());
@@ -232,7 +233,8 @@ impl Task for Coordinator {
     async fn run(&mut self) -> Result<Next, Failure> {
         let target = self.archivers.target_of(&self.archiver);
         let Some(target) = target.filter(|_| self.cluster.leads_catalog()) else {
-            (self.coverage, self.cut) = (Coverage::default(), None);
+            self.coverage = Coverage::default();
+            self.cut = None;
             *self.archiver.restorable.lock() = Default::default();
             self.archiver.note_outcome(Self::NAME, Ok(()));
             self.archiver.note_outcome("pruning", Ok(()));

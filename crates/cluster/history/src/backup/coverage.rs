@@ -234,10 +234,8 @@ fn advanced(mut end: ArchiveEnd, reports: &BTreeMap<u32, ShardArchiving>) -> Arc
             before,
             last_index: log.unbroken_after,
         }));
-        let (shard, last) = (
-            end.shards.entry(*shard_id).or_default(),
-            log.end.unwrap_or_default(),
-        );
+        let shard = end.shards.entry(*shard_id).or_default();
+        let last = log.end.unwrap_or_default();
         *shard = later(
             *shard,
             ShardEnd {

@@ -88,12 +88,11 @@ impl Task for LogArchiving {
     const CADENCE: Cadence = Cadence::every_ms(100);
 
     async fn run(&mut self) -> Result<Next, Failure> {
-        let (archiver, states) = (&self.archiver, &mut self.states);
-        let (layout, backups, shards) = (
-            self.cluster.layout(),
-            self.cluster.backups(),
-            self.archivers.led_shards(),
-        );
+        let archiver = &self.archiver;
+        let states = &mut self.states;
+        let layout = self.cluster.layout();
+        let backups = self.cluster.backups();
+        let shards = self.archivers.led_shards();
         let Some(target) = backups
             .targets
             .iter()
@@ -125,20 +124,17 @@ impl Task for LogArchiving {
             backups_version: backups.version,
             archive: OnceCell::new(),
         };
-        let (awaited, now) = (
-            std::mem::take(&mut *archiver.awaited.lock()),
-            Instant::now(),
-        );
+        let awaited = std::mem::take(&mut *archiver.awaited.lock());
+        let now = Instant::now();
         let mut due = Vec::new();
         for (shard, progress) in shards.values().zip(states.values_mut()) {
             if progress.due_at.is_none_or(|at| at <= now)
                 || progress.backup_number != target.last_number
                 || awaited.contains(&shard.id())
             {
-                (progress.due_at, progress.backup_number) = (
-                    Some(now + Duration::from_millis(layout.setting(&ARCHIVE_INTERVAL_MS))),
-                    target.last_number,
-                );
+                progress.due_at =
+                    Some(now + Duration::from_millis(layout.setting(&ARCHIVE_INTERVAL_MS)));
+                progress.backup_number = target.last_number;
                 due.push(round.serve(shard, progress));
             }
         }
@@ -170,7 +166,8 @@ impl Round<'_> {
         progress.has_failed = outcome.is_err();
         if progress.has_failed {
             // A write that seemed to fail may have arrived.
-            (progress.due_at, progress.has_listed) = (Some(Instant::now() + RETRY_PAUSE), false);
+            progress.due_at = Some(Instant::now() + RETRY_PAUSE);
+            progress.has_listed = false;
         }
         outcome
     }
@@ -235,7 +232,8 @@ impl Round<'_> {
                 break;
             }
             let archive = self.archive().await?;
-            let (is_written, segment) = (found.is_some(), found.unwrap_or(segment));
+            let is_written = found.is_some();
+            let segment = found.unwrap_or(segment);
             segment
                 .entries
                 .iter()
@@ -297,11 +295,9 @@ impl Round<'_> {
         bytes: u64,
         until_ms: u64,
     ) -> Result<ArchivedLogProgress, Failure> {
-        let (archive_id, start, backups_version) = (
-            self.target.archive_id,
-            self.cluster.with_slots(start),
-            self.backups_version,
-        );
+        let archive_id = self.target.archive_id;
+        let start = self.cluster.with_slots(start);
+        let backups_version = self.backups_version;
         let log = ArchivedLogProgress {
             archive_id,
             end: Some(start),
@@ -317,7 +313,9 @@ impl Round<'_> {
 
     /// Returns the entries after a cursor, up to `last_index` or the size of a segment.
     async fn gather(&self, cursor: &LogCursor, last_index: u64) -> Result<LogSegment, Failure> {
-        let (mut segment, mut next, mut bytes) = (LogSegment::empty_at(cursor), *cursor, 0);
+        let mut segment = LogSegment::empty_at(cursor);
+        let mut next = *cursor;
+        let mut bytes = 0;
         while next.index < last_index && bytes < SEGMENT_BYTES {
             let part = self.reader.read_replicas(&next).await?;
             if part.last_index == next.index {
@@ -344,8 +342,8 @@ impl Round<'_> {
             .last()
             .filter(|last| last.last_index > cursor.index)
         else {
-            (progress.has_listed, progress.small_segments) =
-                (true, cirrus_archive::small_end(&segments));
+            progress.has_listed = true;
+            progress.small_segments = cirrus_archive::small_end(&segments);
             return Ok(None);
         };
         // If the nodes were started from old copies of their directories, the archive has other
@@ -374,7 +372,8 @@ impl Round<'_> {
 
     /// Whether the shard's log has the same entries after a cursor as a segment.
     async fn is_in_log(&self, cursor: &LogCursor, segment: &LogSegment) -> Result<bool, Failure> {
-        let (mut own, mut next) = (LogSegment::empty_at(cursor), *cursor);
+        let mut own = LogSegment::empty_at(cursor);
+        let mut next = *cursor;
         while next.index < segment.last_index {
             let part = self.gather(&next, segment.last_index).await?;
             next.finish(&part);
@@ -388,7 +387,8 @@ impl Round<'_> {
     }
 
     fn report(&self, shard: &Shard, log: ArchivedLogProgress, base: Option<Base>) {
-        let (target, base) = (self.target, base::continued_by(base, &log));
+        let target = self.target;
+        let base = base::continued_by(base, &log);
         let is_archived = |base: &&Base| log.end.is_some_and(|end| base.last_index <= end.index);
         let serves = base
             .as_ref()

@@ -86,7 +86,8 @@ impl BackupSupervisor {
             backups,
             ..
         } = self;
-        let (tasks, archiver) = (Tasks::default(), archivers.archiver(target));
+        let tasks = Tasks::default();
+        let archiver = archivers.archiver(target);
         tasks.start(LogArchiving::new(
             cluster, router, reader, archivers, &archiver,
         ));
@@ -97,7 +98,8 @@ impl BackupSupervisor {
 
     /// Lets a shard purge its log again after the cluster has stopped writing to a URL.
     async fn forget_unused(&self, shard: &Shard) -> Result<(), Failure> {
-        let (state, backups) = (shard.state().clone(), self.cluster.backups());
+        let state = shard.state().clone();
+        let backups = self.cluster.backups();
         for log in threads::spawn_blocking(move || archiving::logs(&StateView(&state)))
             .await
             .map_err(Failure::internal)??

@@ -38,8 +38,9 @@ pub(super) fn begin_backup(
     running: RunningBackup,
     now_ms: u64,
 ) -> String {
-    (target.last_number, target.last_begun_at_ms, target.running) =
-        (target.last_number.saturating_add(1), now_ms, Some(running));
+    target.last_number = target.last_number.saturating_add(1);
+    target.last_begun_at_ms = now_ms;
+    target.running = Some(running);
     let why = if running.automatic {
         ", after a split, a gap or lost files"
     } else {
@@ -199,8 +200,8 @@ impl Backups {
         loop {
             let survey = self.surveyor.catch_up(deadline).await?;
             self.cluster.check_feature_level(feature_level::LAYOUT)?;
-            let (mut backups, mut events) =
-                (StoredBackups::clone(&self.cluster.backups()), Vec::new());
+            let mut backups = StoredBackups::clone(&self.cluster.backups());
+            let mut events = Vec::new();
             // Store even a record that has not changed. Only the catalog's leader can confirm that
             // it is the current one.
             let failure = match change(&mut backups, &mut events) {
@@ -232,13 +233,12 @@ impl Backups {
     /// of its last backup.
     async fn claim(&self, url: &str, may_be_emptied: bool) -> Result<(u64, u64), Failure> {
         let archive = self.stores.open(url).await?;
-        let (cluster_id, (history_id, recoveries)) = (
-            self.cluster.require_info()?.cluster_id.clone(),
-            self.cluster.history_id_and_recoveries()?,
-        );
+        let cluster_id = self.cluster.require_info()?.cluster_id.clone();
+        let (history_id, recoveries) = self.cluster.history_id_and_recoveries()?;
         // Reading a place that hangs blocks a thread, even after the request has ended. So the task
         // keeps its permit until then.
-        let (permit, read) = (self.claims.clone().acquire_owned().await, archive.clone());
+        let permit = self.claims.clone().acquire_owned().await;
+        let read = archive.clone();
         let marker = tokio::spawn(async move { (read.marker().await, permit).0 });
         match marker.await.map_err(Failure::internal)?? {
             Some(found) if found.cluster_id != cluster_id => Err(refused(format!(
@@ -303,10 +303,8 @@ impl Backups {
                 .archivers
                 .archiving_reports(target.archive_id, false)
                 .await;
-            let (shards, running) = (
-                reports.shards.values(),
-                target.running.map_or(0, |_| target.last_number),
-            );
+            let shards = reports.shards.values();
+            let running = target.running.map_or(0, |_| target.last_number);
             targets.push(BackupTargetStatus {
                 running,
                 copied_bytes: shards

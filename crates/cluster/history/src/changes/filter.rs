@@ -139,7 +139,9 @@ impl Filter {
         cursor: &LogCursor,
         ring: &Keys,
     ) -> Result<Option<Change>, Failure> {
-        let (record, mut keys, mut databases) = (command.record, Vec::new(), Vec::new());
+        let record = command.record;
+        let mut keys = Vec::new();
+        let mut databases = Vec::new();
         let passes_as_restore = self.with_restores && record.cause() == Cause::Restore;
         if !(passes_as_restore || self.passes_procedure(record)) || !self.passes_holder(record) {
             return Ok(None);

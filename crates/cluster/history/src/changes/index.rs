@@ -152,7 +152,8 @@ mod tests {
     #[test]
     fn a_key_concerns_exactly_the_subscribers_of_its_prefixes_once() {
         for step in 1..8 {
-            let (mut index, prefixes) = (SubscriberIndex::default(), words());
+            let mut index = SubscriberIndex::default();
+            let prefixes = words();
             (0..)
                 .zip(&prefixes)
                 .for_each(|(id, prefix)| index.insert(&Interest::Prefix(prefix.clone()), id));
@@ -174,7 +175,8 @@ mod tests {
 
     #[test]
     fn prefixes_that_nearly_match_a_key_cause_a_bounded_number_of_lookups() {
-        let (mut index, key) = (SubscriberIndex::default(), Bytes::from("a".repeat(3000)));
+        let mut index = SubscriberIndex::default();
+        let key = Bytes::from("a".repeat(3000));
         (0..3000).for_each(|id| {
             index.insert(
                 &Interest::Prefix(format!("{}0", "a".repeat(id)).into()),
@@ -191,9 +193,8 @@ mod tests {
 
     #[test]
     fn a_user_is_concerned_by_keys_and_databases() {
-        let (mut index, database) = (SubscriberIndex::default(), |user, name| {
-            DatabaseId::new(0, user, name)
-        });
+        let mut index = SubscriberIndex::default();
+        let database = |user, name| DatabaseId::new(0, user, name);
         index.insert(&Interest::User("ada".into()), 1);
         index.insert(&Interest::Database(database("ada", "notes")), 2);
         index.insert(&Interest::Everything, 3);

@@ -77,10 +77,8 @@ impl ChangeFeed {
             Some(user) => keys.ring()?.and_then(|ring| ring.generation_of(user)),
             None => None,
         };
-        let (filter, branch) = (
-            Filter::new(&request, has_databases, holder, cluster.sql_limits())?,
-            self.sources.branch()?,
-        );
+        let filter = Filter::new(&request, has_databases, holder, cluster.sql_limits())?;
+        let branch = self.sources.branch()?;
         let slot = filter.slot();
         let is_wanted = move |slots: SlotRange| slot.is_none_or(|slot| slots.covers(slot));
         if request.until_now {

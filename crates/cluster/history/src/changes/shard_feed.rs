@@ -158,10 +158,8 @@ impl State {
     /// Returns a subscriber's inbox without the entries up to `index`. Returns `None` if it lacks
     /// some of the later ones.
     fn inbox_after(&mut self, id: u64, index: u64) -> Option<&mut Inbox> {
-        let (inbox, oldest) = (
-            self.inboxes.get_mut(&id)?,
-            self.kept.front().map_or(0, |oldest| oldest.index),
-        );
+        let inbox = self.inboxes.get_mut(&id)?;
+        let oldest = self.kept.front().map_or(0, |oldest| oldest.index);
         while let Some(gone) = inbox
             .pending
             .pop_front_if(|pending| *pending <= index || *pending < oldest)
@@ -184,7 +182,9 @@ impl Subscriber {
 
     /// Waits until there is more to do than to move a cursor.
     pub(super) fn wait(&self, cursor: &LogCursor) -> impl Future<Output = ()> + use<> {
-        let (feed, id, index) = (self.feed.clone(), self.id, cursor.index);
+        let feed = self.feed.clone();
+        let id = self.id;
+        let index = cursor.index;
         poll_fn(move |context| {
             let mut state = feed.0.lock();
             let runs = state.failure.is_none();

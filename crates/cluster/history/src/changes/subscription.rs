@@ -73,7 +73,9 @@ impl Sources {
             "cirrus_watcher_log_reads_total",
             "Reads of the log or the archive for streams of changes that are behind"
         );
-        let (cluster, reader, archivers) = (cluster.clone(), reader.clone(), archivers.clone());
+        let cluster = cluster.clone();
+        let reader = reader.clone();
+        let archivers = archivers.clone();
         let (unsent, subscriptions) = Default::default();
         Arc::new(Sources {
             keys,
@@ -321,11 +323,9 @@ impl Subscription {
                 // The first read needs no new entry. It checks that the cursor fits the log, which
                 // a feed cannot.
                 let index = cursor.index + u64::from(subscriber.is_some() || last_index.is_some());
-                let (reader, cursor, needs_end) = (
-                    self.sources.reader.clone(),
-                    *cursor,
-                    self.until_now && last_index.is_none(),
-                );
+                let reader = self.sources.reader.clone();
+                let cursor = *cursor;
+                let needs_end = self.until_now && last_index.is_none();
                 Box::pin(async move {
                     // A stream that ends by itself needs no feed, and so no position to begin one.
                     let own = LogCursor {
@@ -428,7 +428,9 @@ impl Subscription {
         mut unsent: Entries,
         size: Option<usize>,
     ) -> Result<Vec<Change>, Failure> {
-        let (mut changes, mut bytes, has_room) = (Vec::new(), 0, (self.has_room)());
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        let has_room = (self.has_room)();
         let shard_id = unsent.end.shard_id;
         let Some(mut cursor) = self.shards.get(&shard_id).map(|followed| followed.cursor) else {
             return Ok(changes);

@@ -54,11 +54,9 @@ pub(crate) fn keep(
     bytes: &mut usize,
     limit: usize,
 ) -> Result<(), Failure> {
-    let (table, key, value) = (
-        effect.table(),
-        Bytes::copy_from_slice(&effect.key),
-        effect::value_after(effect),
-    );
+    let table = effect.table();
+    let key = Bytes::copy_from_slice(&effect.key);
+    let value = effect::value_after(effect);
     let size =
         |value: Option<&Bytes>| value.map_or(0, |value| key.len() + value.len() + PAIR_BYTES);
     *bytes = bytes.saturating_sub(size(view.table(table).get(&key))) + size(value);

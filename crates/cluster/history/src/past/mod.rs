@@ -65,7 +65,8 @@ impl Past {
         &self,
         request: HistoryGetRequest,
     ) -> Result<HistoryGetResponse, Failure> {
-        let (key, moment) = (request.key, self.checked_moment(request.moment)?);
+        let key = request.key;
+        let moment = self.checked_moment(request.moment)?;
         check_key(&key, &self.cluster.limits())?;
         let mut excerpt = Excerpt::of_one(
             routing_key(&key),
@@ -96,16 +97,12 @@ impl Past {
         request: HistoryQueryRequest,
     ) -> Result<impl FnOnce() -> Result<HistoryQueryResponse, Failure> + Send + use<>, Failure>
     {
-        let (id, moment) = (
-            database_id(named_database(request.database.as_ref())?),
-            self.checked_moment(request.moment)?,
-        );
+        let id = database_id(named_database(request.database.as_ref())?);
+        let moment = self.checked_moment(request.moment)?;
         id.check(self.cluster.sql_limits())?;
         cirrus_kv::statements(&request.statements, &self.cluster.limits())?;
-        let (statements, limits) = (
-            statements(&request.statements, false)?,
-            *self.cluster.sql_limits(),
-        );
+        let statements = statements(&request.statements, false)?;
+        let limits = *self.cluster.sql_limits();
         let only = (Table::Sql, cirrus_sql::prefixes_of(&id).into());
         let mut excerpt = Excerpt::of_one(&id.user, SlotRange::of_user(&id.user), moment, only);
         self.read_past(&mut excerpt).await?;
@@ -123,10 +120,8 @@ impl Past {
 
     /// Refuses a moment in the future, which is most likely a time in the wrong zone.
     pub(crate) fn checked_moment(&self, moment: Option<Moment>) -> Result<Moment, Failure> {
-        let (moment, now_ms) = (
-            moment.ok_or_else(|| Failure::invalid_field("moment", "must be set"))?,
-            self.cluster.now_ms(),
-        );
+        let moment = moment.ok_or_else(|| Failure::invalid_field("moment", "must be set"))?;
+        let now_ms = self.cluster.now_ms();
         if moment.at_ms > now_ms + FUTURE_MS_MAX {
             let problem = format!(
                 "{} is in the future: it is {}",
@@ -214,7 +209,8 @@ impl Past {
             .flat_map(|start| cirrus_kv::tables::with_user_data().map(move |table| (*start, table)))
             .collect::<Vec<_>>()
         {
-            let (users, with_pages) = (excerpt.owners_in(start.slots), excerpt.with_pages);
+            let users = excerpt.owners_in(start.slots);
+            let with_pages = excerpt.with_pages;
             let mut next_key = Some(bytes::Bytes::new());
             while let Some(key) = next_key {
                 let request = ReadState {
@@ -286,7 +282,8 @@ impl Past {
         excerpt: &mut Excerpt,
         mut cursors: Vec<(LogCursor, Ledger)>,
     ) -> Result<Vec<LogCursor>, Failure> {
-        let (mut reader, mut reached) = (self.log_reader(), Vec::new());
+        let mut reader = self.log_reader();
+        let mut reached = Vec::new();
         while let Some((mut cursor, mut ledger)) = cursors.pop() {
             if excerpt.owners_in(cursor.slots).is_empty() {
                 continue;

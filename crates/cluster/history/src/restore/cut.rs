@@ -239,7 +239,8 @@ mod tests {
 
     #[test]
     fn a_commit_is_finished_only_under_a_lock_with_its_token() {
-        let (home, none) = (ledger(&[commit(7, 70, 1, 2)]), Ledger::default());
+        let home = ledger(&[commit(7, 70, 1, 2)]);
+        let none = Ledger::default();
         let with = |home, other: &Ledger| unreleased(&[(0, 8191, home), (8192, 16383, other)]);
         assert_eq!(with(&home, &ledger(&[lock(7, 70, 1)])), [write(BOB, 7)]);
         assert_eq!(
@@ -253,11 +254,9 @@ mod tests {
 
     #[test]
     fn after_splits_only_the_halves_with_the_slots_count() {
-        let (home, locked, none) = (
-            ledger(&[commit(7, 70, 1, 2)]),
-            ledger(&[lock(7, 70, 1)]),
-            Ledger::default(),
-        );
+        let home = ledger(&[commit(7, 70, 1, 2)]);
+        let locked = ledger(&[lock(7, 70, 1)]);
+        let none = Ledger::default();
         let with = |[a, b, c, d]: [&Ledger; 4]| {
             unreleased(&[
                 (0, 4095, a),

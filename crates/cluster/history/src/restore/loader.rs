@@ -70,7 +70,8 @@ impl<'n> Loader<'n> {
     pub(super) async fn send(&mut self, shard_id: u32, revision: u64) -> Result<u64, Failure> {
         let (effects, _) = self.waiting.remove(&shard_id).unwrap_or_default();
         self.sequence += 1;
-        let (client_id, sequence) = (self.client_id.clone(), self.sequence);
+        let client_id = self.client_id.clone();
+        let sequence = self.sequence;
         let request_id = Some(RequestId {
             client_id,
             sequence,
@@ -119,10 +120,8 @@ impl<'n> Loader<'n> {
             slots: self.map.slots_of(shard_id),
             ..load
         };
-        let (command, gives_up) = (
-            Command::own(Kind::Load(load)),
-            Instant::now() + RETRIES_TIMEOUT,
-        );
+        let command = Command::own(Kind::Load(load));
+        let gives_up = Instant::now() + RETRIES_TIMEOUT;
         loop {
             match self
                 .router

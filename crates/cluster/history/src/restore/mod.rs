@@ -194,7 +194,8 @@ impl ClusterRestore {
     /// Makes the cluster refuse other requests, and returns the restore's token. Removes what an
     /// interrupted restore has left.
     async fn close_for_restore(&self) -> Result<u64, Failure> {
-        let (earlier, token) = (self.lock.token().await?, new_token());
+        let earlier = self.lock.token().await?;
+        let token = new_token();
         if earlier == 0 {
             // A cluster with data must not be closed even for a moment. But a client may write just
             // before it closes.
@@ -289,10 +290,8 @@ impl ClusterRestore {
 
         let mut loader = Loader::new(&self.router, token)?;
         for schedule in catalog::schedules(catalog)? {
-            let (slot, name) = (
-                SlotRange::of_key(&schedule.key),
-                Some(schedule.name.as_bytes()),
-            );
+            let slot = SlotRange::of_key(&schedule.key);
+            let name = Some(schedule.name.as_bytes());
             // Both halves of a split keep a schedule's progress, but only the half with its key
             // updates it.
             let meta = collected
@@ -416,7 +415,8 @@ impl ClusterRestore {
         token: u64,
         progress: &RestoreProgress,
     ) -> Result<Vec<Collected>, Failure> {
-        let ((base, cursor), mut loader) = (base_of(shard), Loader::new(&self.router, token)?);
+        let (base, cursor) = base_of(shard);
+        let mut loader = Loader::new(&self.router, token)?;
         let mut first = Collected {
             cursor,
             needs: Some(Needs::after(plan.settled_ms())),
@@ -451,13 +451,12 @@ impl ClusterRestore {
         test_for: impl Fn(u32) -> Includes,
     ) -> Result<Vec<Collected>, Failure> {
         let mut loader = Loader::new(&self.router, token)?;
-        let (mut open, mut done, mut log) = (
-            vec![first],
-            Vec::new(),
-            ArchivedLog::new(plan.archive.clone()),
-        );
+        let mut open = vec![first];
+        let mut done = Vec::new();
+        let mut log = ArchivedLog::new(plan.archive.clone());
         while let Some(mut shard) = open.pop() {
-            let (shard_id, includes) = (shard.cursor.shard_id, test_for(shard.cursor.shard_id));
+            let shard_id = shard.cursor.shard_id;
+            let includes = test_for(shard.cursor.shard_id);
             'log: while includes(next_address(&shard.cursor), shard.cursor.clock_ms) {
                 let Some(segment) = plan.read(&mut log, &shard.cursor).await? else {
                     break;
@@ -507,7 +506,8 @@ impl ClusterRestore {
         collected: &[Collected],
         token: u64,
     ) -> Result<u64, Failure> {
-        let (mut loader, mut revision) = (Loader::new(&self.router, token)?, 0);
+        let mut loader = Loader::new(&self.router, token)?;
+        let mut revision = 0;
         let shards: Vec<_> = collected
             .iter()
             .filter_map(|shard| Some((shard.cursor.slots?, &shard.ledger)))

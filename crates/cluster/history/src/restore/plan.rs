@@ -34,7 +34,8 @@ impl RestorePlan {
     ) -> Result<RestorePlan, Failure> {
         let archive = stores.open(&request.url).await?;
         let cluster_id = archive.required_marker().await?.cluster_id;
-        let (number, numbers) = (request.backup_number, archive.backup_numbers().await?);
+        let number = request.backup_number;
+        let numbers = archive.backup_numbers().await?;
         if number != 0 && !numbers.contains(&number) {
             return Err(Failure::invalid_field(
                 "backup_number",
@@ -131,8 +132,9 @@ impl RestorePlan {
         shard_id: u32,
         latest_ms: u64,
     ) -> impl Fn(ChangeAddress, u64) -> bool + use<> {
-        let (stop, backup_ms, backup_end) =
-            (self.stop, self.manifest.at_ms, self.backup_end(shard_id));
+        let stop = self.stop;
+        let backup_ms = self.manifest.at_ms;
+        let backup_end = self.backup_end(shard_id);
         let backed_up = self.backed_up(shard_id);
         move |address, at_ms| match stop {
             _ if backed_up.is_some_and(|included| address.index <= included.index) => true,
@@ -192,16 +194,16 @@ impl RestorePlan {
 
     /// Checks that nothing is missing if a shard's segments end at this cursor.
     fn check_last(&self, cursor: &LogCursor) -> Result<(), Failure> {
-        let (shard_id, end) = (
-            cursor.shard_id,
-            self.end
-                .shards
-                .get(&cursor.shard_id)
-                .copied()
-                .unwrap_or_default(),
-        );
+        let shard_id = cursor.shard_id;
+        let end = self
+            .end
+            .shards
+            .get(&cursor.shard_id)
+            .copied()
+            .unwrap_or_default();
         if let Some(before) = self.end.before_gap(shard_id, cursor.index) {
-            let (url, time) = (self.archive.url(), time_with_ms(before.until_ms));
+            let url = self.archive.url();
+            let time = time_with_ms(before.until_ms);
             return Err(Failure::new(
                 Reason::HistoryPurged,
                 format!(
@@ -265,7 +267,8 @@ async fn moment_before(archive: &Archive, id: &RequestId) -> Result<Moment, Fail
         .collect::<Vec<_>>()
     {
         let starts: Vec<LogCursor> = manifest.shards.iter().map(included_by).collect();
-        let (mut cursors, mut log) = (starts.clone(), ArchivedLog::new(archive.clone()));
+        let mut cursors = starts.clone();
+        let mut log = ArchivedLog::new(archive.clone());
         while let Some(mut cursor) = cursors.pop() {
             let last_index = searched
                 .iter()

@@ -90,7 +90,8 @@ impl Logs {
         record: CommandRecord,
         effects: Vec<Effect>,
     ) {
-        let (log, effect_count) = (self.0.entry(shard_id).or_default(), effects.len() as u32);
+        let log = self.0.entry(shard_id).or_default();
+        let effect_count = effects.len() as u32;
         let commands = vec![CommandRecord {
             effect_count,
             cause: Cause::Transact.into(),
@@ -120,13 +121,11 @@ impl Logs {
             routing_key: ADA.into(),
             ..CommandRecord::default()
         };
-        let (token, released) = (
-            id + 1000,
-            CommandRecord {
-                committed_at_ms: commit_ms,
-                ..origin.clone()
-            },
-        );
+        let token = id + 1000;
+        let released = CommandRecord {
+            committed_at_ms: commit_ms,
+            ..origin.clone()
+        };
         let commit = commit(id, token, lock_ms, commit_ms);
         let forget = effect::delete(Table::Meta, commit.key.clone());
         self.push(

@@ -32,7 +32,8 @@ pub(crate) async fn await_releases(
     {
         return Ok(());
     }
-    let (deadline, mut pause) = (Instant::now() + REQUEST_TIMEOUT, FIRST_PAUSE);
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let mut pause = FIRST_PAUSE;
     let mut awaited: Option<BTreeSet<_>> = None;
     loop {
         // The shards are looked up each time, since a split takes locks along.
@@ -67,7 +68,8 @@ pub(crate) async fn await_releases(
 }
 
 async fn read_locks(reader: &ReplicaReader, shard_id: u32) -> Result<Ledger, Failure> {
-    let (mut ledger, mut next_key) = (Ledger::default(), Some(Bytes::from_static(locks::PREFIX)));
+    let mut ledger = Ledger::default();
+    let mut next_key = Some(Bytes::from_static(locks::PREFIX));
     while let Some(start) = next_key.filter(|key| key.starts_with(locks::PREFIX)) {
         let request = ReadState {
             table: Table::Meta.into(),

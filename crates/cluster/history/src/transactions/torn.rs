@@ -142,11 +142,10 @@ impl Comparison {
         if record.transaction_id == 0 {
             return Ok(());
         }
-        let (parts, mut written) = (
-            self.transactions.entry(record.transaction_id).or_default(),
-            users_with_timers_of(command.effects),
-        );
-        let (client_id, sequence) = (Bytes::copy_from_slice(&record.client_id), record.sequence);
+        let parts = self.transactions.entry(record.transaction_id).or_default();
+        let mut written = users_with_timers_of(command.effects);
+        let client_id = Bytes::copy_from_slice(&record.client_id);
+        let sequence = record.sequence;
         parts.described = TornTransaction {
             transaction_id: record.transaction_id,
             committed_at_ms: command.committed_at_ms(),
@@ -160,10 +159,8 @@ impl Comparison {
         };
         parts.is_judged |= is_judged;
         if command.is_release() {
-            (parts.home_slot, parts.first_user) = (
-                record.home_slot,
-                Bytes::copy_from_slice(&record.routing_key),
-            );
+            parts.home_slot = record.home_slot;
+            parts.first_user = Bytes::copy_from_slice(&record.routing_key);
         }
         for effect in command.effects {
             if let Some(commit) = commit_stored_by(effect)? {
@@ -260,7 +257,8 @@ mod tests {
     /// Transaction 7 moves something from ada in shard 1 to bob in shard 2. Each shard keeps this
     /// many of its commands.
     fn torn_after(kept: [usize; 2], starts_ms: [u64; 2]) -> TornTransactions {
-        let (mut logs, mut comparison) = (Logs::default(), Comparison::default());
+        let mut logs = Logs::default();
+        let mut comparison = Comparison::default();
         logs.transfer(7, [100, 101, 102, 103]);
         for (shard_id, kept) in (1..).zip(kept) {
             logs.commands(shard_id)
@@ -290,7 +288,8 @@ mod tests {
 
     #[test]
     fn a_message_is_named_if_its_sender_has_lost_nothing_and_its_receiver_the_delivery() {
-        let (mut logs, mut comparison) = (Logs::default(), Comparison::default());
+        let mut logs = Logs::default();
+        let mut comparison = Comparison::default();
         let id = TimerId {
             user: ADA.into(),
             receiver: BOB.into(),

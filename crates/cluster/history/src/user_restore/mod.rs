@@ -111,7 +111,8 @@ impl UserRestore {
         finished: mpsc::Sender<RestoreUsersResponse>,
     ) -> Result<(), Failure> {
         self.cluster.check_has_history()?;
-        let (mut groups, key_ring) = (self.checked_groups(&request.users)?, self.keys.ring()?);
+        let mut groups = self.checked_groups(&request.users)?;
+        let key_ring = self.keys.ring()?;
         let send = async |response| {
             let unread = |_| {
                 Failure::new(
@@ -141,7 +142,8 @@ impl UserRestore {
                 other => other?,
             };
             for user in &users {
-                let (name, data) = (target(user), sources.data(&user.user)?);
+                let name = target(user);
+                let data = sources.data(&user.user)?;
                 if *name != user.user && !has_data(data, self.cluster.now_ms()) {
                     let text = format!(
                         "user {} has no keys and no databases at that moment",
@@ -287,7 +289,8 @@ impl UserRestore {
                 format!("must be 1 to {USERS_MAX}, not {}", users.len()),
             ));
         }
-        let (mut groups, mut named) = (BTreeMap::<_, Vec<_>>::new(), HashSet::new());
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        let mut named = HashSet::new();
         for user in users {
             for name in BTreeSet::from([&user.user, target(user)]) {
                 DatabaseId::new(0, name.clone(), "any").check(self.cluster.sql_limits())?;
@@ -325,11 +328,9 @@ impl UserRestore {
         wanted: Wanted,
         present: &Present,
     ) -> Result<UserDifference, Failure> {
-        let (present, now_ms, limits) = (
-            present.excerpt.data(&wanted.user)?.clone(),
-            self.cluster.now_ms(),
-            *self.cluster.sql_limits(),
-        );
+        let present = present.excerpt.data(&wanted.user)?.clone();
+        let now_ms = self.cluster.now_ms();
+        let limits = *self.cluster.sql_limits();
         let quarantine = self.quarantine.clone();
         let comparing = threads::spawn_blocking(move || {
             let (mut difference, _) = wanted.compare(&present, now_ms)?;
@@ -347,7 +348,9 @@ impl UserRestore {
     ) -> Result<UserDifference, Failure> {
         let (difference, _) =
             wanted.compare(present.excerpt.data(&wanted.user)?, self.cluster.now_ms())?;
-        let (mut tokens, mut staged, mut gives_up) = (vec![new_token()], Staged::default(), None);
+        let mut tokens = vec![new_token()];
+        let mut staged = Staged::default();
+        let mut gives_up = None;
         let mut may_have_happened = false;
         loop {
             let Err(failure) = self
@@ -404,7 +407,9 @@ impl UserRestore {
         tokens: &[u64],
         staged: &mut Staged,
     ) -> Result<(), Failure> {
-        let (user, token, moment) = (&wanted.user, tokens[0], wanted.own_moment);
+        let user = &wanted.user;
+        let token = tokens[0];
+        let moment = wanted.own_moment;
         let take = |step| async move {
             let command = Command::own(Kind::RestoreUser(RestoreUser {
                 user: user.clone(),

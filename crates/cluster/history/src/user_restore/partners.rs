@@ -59,24 +59,20 @@ pub(super) fn find_partners(
     }
     kept.values_mut()
         .for_each(|parts| parts.sort_by_key(|(part, _)| part.place()));
-    let (mut undone, mut found) = (
-        BTreeSet::from_iter(open.clone()),
-        BTreeMap::<&Bytes, (&Part, u64)>::new(),
-    );
+    let mut undone = BTreeSet::from_iter(open.clone());
+    let mut found = BTreeMap::<&Bytes, (&Part, u64)>::new();
     while let Some(number) = open.pop() {
         for part in transactions[number]
             .iter()
             .filter(|part| !part.is_undone(moments))
         {
             let (first, count) = found.entry(&part.user).or_insert((part, 0));
-            (*first, *count) = (
-                if part.place() < first.place() {
-                    part
-                } else {
-                    *first
-                },
-                *count + 1,
-            );
+            *first = if part.place() < first.place() {
+                part
+            } else {
+                *first
+            };
+            *count += 1;
             let Some(parts) = kept.get_mut(&part.user).filter(|_| is_transitive) else {
                 continue;
             };

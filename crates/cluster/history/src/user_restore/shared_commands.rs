@@ -159,10 +159,8 @@ async fn read(
     is_wanted: impl Fn(SlotRange) -> bool,
     is_needed: impl Fn(u64, &[Part]) -> bool,
 ) -> Result<Transactions, Failure> {
-    let (since_ms, mut found) = (
-        after_ms.saturating_sub(CLOCKS_APART_MS),
-        Transactions::default(),
-    );
+    let since_ms = after_ms.saturating_sub(CLOCKS_APART_MS);
+    let mut found = Transactions::default();
     let starts = past
         .archive()
         .await?
@@ -175,7 +173,8 @@ async fn read(
     past.await_releases(&is_wanted, u64::MAX).await?;
     let ring = keys.ring()?;
     let add = |command: &LoggedCommand<'_>, _: &LogCursor| {
-        let (record, mut users) = (command.record, users_of(command.effects));
+        let record = command.record;
+        let mut users = users_of(command.effects);
         if command.at_ms < since_ms {
             return Ok(());
         }

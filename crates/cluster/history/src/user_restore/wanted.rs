@@ -174,7 +174,9 @@ impl Wanted {
             first_page,
             pages: Vec::new(),
         };
-        let (mut parts, mut last, mut bytes) = (Vec::new(), part(1), 0);
+        let mut parts = Vec::new();
+        let mut last = part(1);
+        let mut bytes = 0;
         for number in 1..=entry.page_count {
             let lost = || {
                 Failure::new(
@@ -205,7 +207,9 @@ impl Wanted {
         token: u64,
         staged: &mut BTreeSet<u64>,
     ) -> Result<Vec<StagedCollections>, Failure> {
-        let (mut parts, mut last, mut bytes) = (Vec::new(), StagedCollections::default(), 0);
+        let mut parts = Vec::new();
+        let mut last = StagedCollections::default();
+        let mut bytes = 0;
         for (old_key, stored) in self.source.table(Table::Data) {
             let Some(value) = live_value(Some(stored), 0)?.filter(|value| value.page_set() != 0)
             else {
@@ -247,23 +251,20 @@ impl Wanted {
         present: &MemoryView,
         now_ms: u64,
     ) -> Result<(UserDifference, RestoredUser), Failure> {
-        let (mut difference, mut restored) = (
-            UserDifference {
-                user: self.user.clone(),
-                ..Default::default()
-            },
-            RestoredUser::default(),
-        );
-        let (present_keys, sends_all) = (present.table(Table::Data), self.sends_all_keys());
+        let mut difference = UserDifference {
+            user: self.user.clone(),
+            ..Default::default()
+        };
+        let mut restored = RestoredUser::default();
+        let present_keys = present.table(Table::Data);
+        let sends_all = self.sends_all_keys();
         for key in self.keys.keys().chain(
             present_keys
                 .keys()
                 .filter(|key| !self.keys.contains_key(*key)),
         ) {
-            let (now, then) = (
-                live_value(present_keys.get(key), now_ms)?,
-                live_value(self.keys.get(key), now_ms)?,
-            );
+            let now = live_value(present_keys.get(key), now_ms)?;
+            let then = live_value(self.keys.get(key), now_ms)?;
             let differs = now
                 .as_ref()
                 .zip(then.as_ref())
@@ -294,10 +295,8 @@ impl Wanted {
         let size = |key: &Effect| {
             key.key.len() + effect::value_after(key).map_or(0, Bytes::len) + KEY_BYTES
         };
-        let (bytes, limit) = (
-            restored.keys.iter().map(size).sum(),
-            restoring::USER_KEY_BYTES_MAX,
-        );
+        let bytes = restored.keys.iter().map(size).sum();
+        let limit = restoring::USER_KEY_BYTES_MAX;
         if bytes > limit {
             let field = format!("the difference in the keys of {}", self.user.escape_ascii());
             return Err(Failure::too_large(
@@ -307,18 +306,18 @@ impl Wanted {
                 limit,
             ));
         }
-        let (present, missing) = (entries(present)?, self.missing_databases(present)?);
+        let missing = self.missing_databases(present)?;
+        let present = entries(present)?;
         for id in self.databases.keys().chain(
             present
                 .keys()
                 .filter(|id| !self.databases.contains_key(*id)),
         ) {
-            let (database, entry) = (
-                Some(database_message(id)),
-                self.databases.get(id).map(|(_, entry)| entry.clone()),
-            );
+            let database = Some(database_message(id));
+            let entry = self.databases.get(id).map(|(_, entry)| entry.clone());
             if entry.is_none() || missing.contains(id) {
-                let (is_present, is_restored) = (present.contains_key(id), entry.is_some());
+                let is_present = present.contains_key(id);
+                let is_restored = entry.is_some();
                 difference.databases.push(DatabaseDifference {
                     database: database.clone(),
                     is_present,

@@ -30,10 +30,8 @@ impl Databases {
         mut request: SqlListRequest,
         deadline: Instant,
     ) -> Result<SqlListResponse, Failure> {
-        let (user, is_first_page) = (
-            std::mem::take(&mut request.user),
-            request.page_token.is_empty(),
-        );
+        let user = std::mem::take(&mut request.user);
+        let is_first_page = request.page_token.is_empty();
         let mut left = ranges_of(
             std::mem::take(&mut request.page_token),
             self.cluster.require_info()?.first_shard_count,
@@ -80,13 +78,11 @@ impl Databases {
                     after: after.clone(),
                 });
             }
-            let (slots, count_max) = (
-                Some(SlotRange {
-                    last: last.min(range.last),
-                    ..range
-                }),
-                (wanted - databases.len()) as u32,
-            );
+            let slots = Some(SlotRange {
+                last: last.min(range.last),
+                ..range
+            });
+            let count_max = (wanted - databases.len()) as u32;
             let list = SqlShardList {
                 request: Some(request.clone()),
                 after: after.clone(),

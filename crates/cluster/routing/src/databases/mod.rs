@@ -166,7 +166,8 @@ impl Databases {
             .parts(part_bytes)
             .map(|part| ImportPart { migration, ..part })
         {
-            let (generation, is_first) = (part.token, part.first_page == 1);
+            let generation = part.token;
+            let is_first = part.first_page == 1;
             let mut request_id = next_id(self.cluster.now_ms());
             let mut stored = self
                 .import_part(

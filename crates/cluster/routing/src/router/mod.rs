@@ -238,7 +238,8 @@ impl Router {
         self.cluster.check_not_restoring(Some(&command))?;
         self.evaluators.admit(shard, &command)?;
         self.evaluators.entry_applied(&command, deadline).await?;
-        let (shares, policy) = (self.evaluators.shares(), self.evaluators.rights().policy());
+        let shares = self.evaluators.shares();
+        let policy = self.evaluators.rights().policy();
         let running = match &command.kind {
             Some(command::Kind::SqlRun(request)) => {
                 return self

@@ -72,7 +72,8 @@ impl Router {
     /// it names several shards, since a leader of version 0.2 would take all keys for its own.
     pub fn shard_of_command(&self, command: &Command) -> Result<u32, Failure> {
         let map = self.map()?;
-        let (scope, level) = (describe(command).scope(), self.replication.feature_level());
+        let scope = describe(command).scope();
+        let level = self.replication.feature_level();
         if scope.may_have_several()
             && level >= feature_level::TRANSACTIONS
             && let Some(first) = scope.slots().next()

@@ -118,7 +118,8 @@ fn schema(request: &SqlPutSchemaRequest, limits: &Limits) -> Result<(), Failure>
         return Err(Failure::invalid_field("dbname", "must not be empty"));
     }
     // The schema is stored as one value, so it must fit into a write set with room to spare.
-    let (bytes, limit) = (request.encoded_len(), limits.write_set_bytes / 2);
+    let bytes = request.encoded_len();
+    let limit = limits.write_set_bytes / 2;
     if bytes > limit {
         let problem = format!("the schema is {bytes} bytes in all, above the limit of {limit}");
         return Err(Failure::invalid_field("ddl", problem)
@@ -163,7 +164,8 @@ fn schedule(request: &ScheduleProcedureRequest, limits: &Limits) -> Result<(), F
         .sum();
     within("args", bytes, "bytes in all", SCHEDULE_ARGUMENT_BYTES_MAX)?;
     if !EVERY_MS.contains(every_ms) {
-        let (least, most) = (EVERY_MS.start(), EVERY_MS.end());
+        let least = EVERY_MS.start();
+        let most = EVERY_MS.end();
         let problem = format!("must be {least} to {most} milliseconds, not {every_ms}");
         return Err(Failure::invalid_field("every_ms", problem).with("actual", every_ms));
     }

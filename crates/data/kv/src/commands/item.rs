@@ -66,7 +66,8 @@ pub(crate) fn change(
     command: &ChangeItem,
     tx: &mut Transaction<'_>,
 ) -> Result<ItemOutcome, Failure> {
-    let (mode, now_ms) = (command.mode(), tx.now_ms());
+    let mode = command.mode();
+    let now_ms = tx.now_ms();
     let only = |status: Status| {
         Ok(ItemOutcome {
             status: status.into(),

@@ -30,17 +30,20 @@ pub fn record_of(command: &Command) -> CommandRecord {
         record.caller = caller.label();
     }
     if let Some(id) = description.request_id() {
-        (record.client_id, record.sequence) = (id.client_id.clone(), id.sequence);
+        record.client_id = id.client_id.clone();
+        record.sequence = id.sequence;
     }
     if let Some(key) = keys(command).next() {
         record.routing_key = key.slice_ref(routing_key(key));
     } else if let Some(database) = databases(command).next() {
-        (record.routing_key, record.dbfile) = (database.user.clone(), database.dbfile);
+        record.routing_key = database.user.clone();
+        record.dbfile = database.dbfile;
         record.dbname.clone_from(&database.dbname);
     } else if let Some(Kind::RestoreUser(step)) = &command.kind {
         record.routing_key = step.user.clone();
         if matches!(step.step, Some(Step::Publish(_))) {
-            (record.sequence, record.restored_to) = (step.token, step.moment);
+            record.sequence = step.token;
+            record.restored_to = step.moment;
         }
     }
     record

@@ -52,7 +52,8 @@ impl Description for RedisExecuteRequest {
             return Err(Failure::invalid_field("units", "must not be empty"));
         }
         check_count(self.units.len().max(self.scripts.len()), limits)?;
-        let (actual, limit) = (self.encoded_len(), 2 * limits.write_set_bytes);
+        let actual = self.encoded_len();
+        let limit = 2 * limits.write_set_bytes;
         if actual > limit {
             return Err(Failure::too_large(
                 cirrus_proto::Reason::WriteSetTooLarge,

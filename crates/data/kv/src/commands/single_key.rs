@@ -146,7 +146,8 @@ fn holds(condition: Option<&WriteCondition>, version: u64) -> bool {
 
 pub(crate) fn put(request: &PutRequest, tx: &mut Transaction<'_>) -> Result<PutResponse, Failure> {
     let expires_at_ms = tx.expiry_after(request.ttl_ms);
-    let (key, value) = (request.key.clone(), request.value.clone());
+    let key = request.key.clone();
+    let value = request.value.clone();
     if request.condition.is_none() {
         let version = tx.put(key, value, expires_at_ms, request.flags)?;
         return Ok(PutResponse {

@@ -286,10 +286,8 @@ pub fn statements(statements: &[SqlStatement], limits: &Limits) -> Result<(), Fa
             return Err(refused("named_parameters", "has a cell without a kind"));
         }
     }
-    let (bytes, limit) = (
-        statements.iter().map(Message::encoded_len).sum::<usize>(),
-        limits.write_set_bytes,
-    );
+    let bytes = statements.iter().map(Message::encoded_len).sum::<usize>();
+    let limit = limits.write_set_bytes;
     if bytes > limit {
         let problem = format!("{bytes} bytes in all, above the limit of {limit}");
         return Err(Failure::invalid_field("statements", problem)

@@ -64,18 +64,17 @@ fn decode(stored: Bytes) -> Result<List, Failure> {
 
 /// Returns the effects that give an empty shard the lists in these `TABLE_SESSIONS`.
 pub(super) fn merge(tables: &[&BTreeMap<Bytes, Bytes>]) -> Result<Vec<Effect>, Failure> {
-    let (mut lists, prefix) = (BTreeMap::<&[u8], List>::new(), layout::list_key(&[]));
+    let mut lists = BTreeMap::<&[u8], List>::new();
+    let prefix = layout::list_key(&[]);
     for (key, stored) in tables.iter().copied().flatten() {
         let Some(user_hash) = key.strip_prefix(&prefix[..]) else {
             continue;
         };
-        let (
-            List {
-                minute,
-                mut replies,
-            },
-            merged,
-        ) = (decode(stored.clone())?, lists.entry(user_hash).or_default());
+        let List {
+            minute,
+            mut replies,
+        } = decode(stored.clone())?;
+        let merged = lists.entry(user_hash).or_default();
         // Both halves of a split have the lists from before it.
         replies.retain(|listed| !merged.replies.contains(listed));
         merged.replies.append(&mut replies);
@@ -108,7 +107,8 @@ pub(super) fn add(
     (key, bytes): (Bytes, usize),
     acknowledged: (Bytes, Bytes),
 ) -> Result<(), Failure> {
-    let (hash, minute) = (Sha256::digest(user), layout::minute(tx.now_ms()));
+    let hash = Sha256::digest(user);
+    let minute = layout::minute(tx.now_ms());
     let user_hash = &hash[..USER_HASH_BYTES];
     let earlier = load(tx, user_hash)?;
     if earlier.as_ref().is_none_or(|list| list.minute != minute) {
@@ -161,10 +161,8 @@ pub(super) fn sweep(
     budget: &mut Budget,
     first_busy_minute: u64,
 ) -> Result<bool, Failure> {
-    let (start, end) = (
-        layout::idle_list_key(0, &[]),
-        layout::idle_list_key(first_busy_minute, &[]),
-    );
+    let start = layout::idle_list_key(0, &[]);
+    let end = layout::idle_list_key(first_busy_minute, &[]);
     for index_key in first_keys(tx, Table::Sessions, &start, Some(&end), budget.candidates())? {
         if !budget.allows(tx) {
             return Ok(true);

@@ -173,10 +173,8 @@ pub fn remember(tx: &mut Transaction<'_>, command: &Command, reply: &Reply) -> R
     put(tx, layout::reply_key(client_id, id.sequence), &kept);
     if kept.reply.len() >= large_replies::LARGE_FROM_BYTES {
         let key = |sequence| layout::reply_key(client_id, sequence);
-        let (user, acknowledged) = (
-            describe(command).scope().user(),
-            (key(0), key(session.acknowledged_below)),
-        );
+        let user = describe(command).scope().user();
+        let acknowledged = (key(0), key(session.acknowledged_below));
         large_replies::add(tx, user, (key(id.sequence), kept.reply.len()), acknowledged)?;
     }
     put(tx, layout::session_key(client_id), &session);
@@ -200,10 +198,8 @@ pub(crate) fn sweep(tx: &mut Transaction<'_>, budget: &mut Budget) -> Result<boo
     let idle_ms = tx.limits().session_idle_ms;
     // Sessions that were last used before this minute are idle.
     let first_busy_minute = layout::minute(tx.now_ms().saturating_sub(idle_ms));
-    let (start, end) = (
-        layout::idle_key(0, &[]),
-        layout::idle_key(first_busy_minute, &[]),
-    );
+    let start = layout::idle_key(0, &[]);
+    let end = layout::idle_key(first_busy_minute, &[]);
     for index_key in first_keys(tx, Table::Sessions, &start, Some(&end), budget.candidates())? {
         if !budget.allows(tx) {
             return Ok(true);
@@ -254,7 +250,9 @@ pub fn check_request_id(id: &RequestId) -> Result<(), Failure> {
 /// Checks that the session of a new request cannot have been removed since the request was first
 /// sent (see the module's invariants).
 fn check_sent_at(tx: &Transaction<'_>, id: &RequestId) -> Result<(), Failure> {
-    let (sent_at_ms, clock_ms, idle_ms) = (id.sent_at_ms, tx.now_ms(), tx.limits().session_idle_ms);
+    let sent_at_ms = id.sent_at_ms;
+    let clock_ms = tx.now_ms();
+    let idle_ms = tx.limits().session_idle_ms;
     let ahead_max_ms = idle_ms / 10;
     let behind_max_ms = idle_ms - ahead_max_ms;
     let accepted = clock_ms.saturating_sub(behind_max_ms)..=clock_ms.saturating_add(ahead_max_ms);

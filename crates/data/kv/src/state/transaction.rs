@@ -228,7 +228,8 @@ impl<'v> Transaction<'v> {
 
     /// Forgets what the shard has required, since the catalog has lost these entries.
     pub fn require_nothing(&mut self) {
-        (self.head.catalog_index, self.head.security_index) = (0, 0);
+        self.head.catalog_index = 0;
+        self.head.security_index = 0;
     }
 
     /// Like [`Self::read`], but ignores the transaction's own writes. Another shard's entry that
@@ -463,11 +464,9 @@ impl<'v> Transaction<'v> {
         check_key(&key, &self.limits)?;
         check_value(&value.value, &self.limits)?;
         self.note_change(&key)?;
-        let (version, expires_at_ms, page_set) = (
-            self.head.revision + 1,
-            value.expires_at_ms,
-            value.page_set(),
-        );
+        let version = self.head.revision + 1;
+        let expires_at_ms = value.expires_at_ms;
+        let page_set = value.page_set();
         self.write(
             Table::Data,
             key.clone(),

@@ -94,7 +94,8 @@ pub fn database_of_entry(key: &[u8]) -> Option<DatabaseId> {
 
 /// Returns the database whose page has this key; `None` if this is not the key of a page.
 pub fn database_of_page(key: &[u8]) -> Option<DatabaseId> {
-    let (kind, (id, rest)) = (*key.first()?, parse(&key[1..])?);
+    let kind = *key.first()?;
+    let (id, rest) = parse(&key[1..])?;
     matches!((kind, rest.len()), (PAGES, 4) | (PAGES_OF_SETS, 12)).then_some(id)
 }
 

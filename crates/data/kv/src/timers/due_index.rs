@@ -57,7 +57,8 @@ impl DueScan {
         let Some(start) = self.next_key.take() else {
             return Ok(Vec::new());
         };
-        let (mut ids, mut visited) = (Vec::new(), 0);
+        let mut ids = Vec::new();
+        let mut visited = 0;
         tx.scan_table(Table::Sql, &start, Some(&self.end), &mut |key, _| {
             if ids.len() == count || visited - ids.len() == SKIPPED_MAX {
                 self.next_key = Some(key.to_vec());
@@ -94,7 +95,8 @@ fn own_id(tx: &Transaction<'_>, key: &[u8]) -> Option<TimerId> {
 /// INTERNAL if the state is unreadable.
 pub fn advance(tx: &mut Transaction<'_>) -> Result<Done, Failure> {
     let before_ms = tx.head().next_timer_ms;
-    let (mut next_ms, mut skipped) = (0, 0);
+    let mut next_ms = 0;
+    let mut skipped = 0;
     tx.scan_table(
         Table::Sql,
         &due_from(before_ms),

@@ -39,18 +39,18 @@ pub fn page_size(request: &ListTimersRequest) -> Result<usize, Failure> {
 /// # Errors
 /// INVALID_FIELD; INTERNAL if the state is unreadable.
 pub fn list(view: &dyn View, query: &ShardTimers) -> Result<ListTimersResponse, Failure> {
-    let (request, slots) = (
-        query.request.clone().unwrap_or_default(),
-        query.slots.unwrap_or(SlotRange::ALL),
-    );
+    let request = query.request.clone().unwrap_or_default();
+    let slots = query.slots.unwrap_or(SlotRange::ALL);
     let size = page_size(&request)?;
     let prefix = if request.user.is_empty() {
         vec![RECORDS]
     } else {
         user_prefix(&request.user)
     };
-    let (mut page, mut failed) = (ListTimersResponse::default(), None);
-    let (mut read_bytes, mut page_bytes) = (0, 0);
+    let mut page = ListTimersResponse::default();
+    let mut failed = None;
+    let mut read_bytes = 0;
+    let mut page_bytes = 0;
     view.scan(
         Table::Sql,
         prefix.as_slice().max(&request.page_token[..]),

@@ -122,7 +122,8 @@ pub fn send(
         receiver: user_of(&call.key),
         ..TimerId::default()
     };
-    let (queue_key, now_ms) = (source_key(&id), tx.now_ms());
+    let queue_key = source_key(&id);
+    let now_ms = tx.now_ms();
     let queue = read::<StoredMessageQueue>(tx, &queue_key)?;
     let (first_sequence, sequence) =
         queue.map_or((1, 1), |queue| (queue.first_sequence, queue.next_sequence));
@@ -134,10 +135,8 @@ pub fn send(
         id: TimerId { sequence, ..id },
         stored,
     };
-    let (count, bytes) = (
-        sequence + 1 - first_sequence,
-        queue.map_or(0, |queue| queue.bytes) + message.bytes(),
-    );
+    let count = sequence + 1 - first_sequence;
+    let bytes = queue.map_or(0, |queue| queue.bytes) + message.bytes();
     let what = || {
         format!(
             "undelivered messages to {}",
@@ -167,7 +166,8 @@ pub fn written_after(
     tx: &Transaction<'_>,
     savepoint: Savepoint,
 ) -> Result<(Vec<v1::Timer>, Vec<TimerId>), Failure> {
-    let (mut stored, mut deleted) = (Vec::new(), Vec::new());
+    let mut stored = Vec::new();
+    let mut deleted = Vec::new();
     for (key, record) in tx.written_after(savepoint, Table::Sql) {
         match (id_of_record(key), record) {
             (Some(id), Some(record)) => stored.push(

@@ -236,7 +236,8 @@ impl Timer {
         failure
             .metadata
             .retain(|name, _| name == "procedure_reason");
-        (self.stored.state, self.stored.failure) = (state.into(), Some(failure.into()));
+        self.stored.state = state.into();
+        self.stored.failure = Some(failure.into());
         self.reschedule(tx, due_at_ms);
         outcome
     }
@@ -249,8 +250,9 @@ impl Timer {
         } else {
             0
         };
-        (self.stored.state, self.stored.attempts, self.stored.failure) =
-            (TimerState::Waiting.into(), 0, None);
+        self.stored.state = TimerState::Waiting.into();
+        self.stored.attempts = 0;
+        self.stored.failure = None;
         self.reschedule(tx, due_at_ms);
         Ok(())
     }

@@ -127,10 +127,8 @@ fn change(
 /// Stores a lock, and returns the buckets that have a part of it.
 pub(super) fn add(tx: &mut Transaction<'_>, mut lock: StoredLock) -> Result<u64, Failure> {
     let mut parts = std::collections::BTreeMap::<u8, StoredLock>::new();
-    let (users, ranges) = (
-        std::mem::take(&mut lock.users),
-        std::mem::take(&mut lock.ranges),
-    );
+    let users = std::mem::take(&mut lock.users);
+    let ranges = std::mem::take(&mut lock.ranges);
     for user in users {
         parts
             .entry(bucket_of(&user))

@@ -111,7 +111,8 @@ impl Reader<'_, '_> {
     }
 
     fn key(&mut self, read: &RemoteRead) -> Result<(), Failure> {
-        let (table, key) = (read.table(), &read.key);
+        let table = read.table();
+        let key = &read.key;
         let Some(value) = self.tx.read(table, key)? else {
             self.answer.reads.push(read.clone());
             return Ok(());
@@ -123,10 +124,8 @@ impl Reader<'_, '_> {
         if let Some((set, Some(number))) = PageSet::parse(key) {
             let first = number - number % COLLECTION_PAGES;
             let end = Some(set.page_key(first.saturating_add(COLLECTION_PAGES)));
-            let (slots, user) = (
-                Some(SlotRange::of_key(&set.user)),
-                Bytes::copy_from_slice(&set.user),
-            );
+            let slots = Some(SlotRange::of_key(&set.user));
+            let user = Bytes::copy_from_slice(&set.user);
             return self.range(&RemoteRead {
                 key: set.page_key(first),
                 end,
@@ -176,11 +175,9 @@ impl Reader<'_, '_> {
     }
 
     fn range(&mut self, read: &RemoteRead) -> Result<(), Failure> {
-        let (tx, until, mut reached) = (
-            self.tx,
-            self.bytes_left.saturating_sub(RANGE_BYTES),
-            read.clone(),
-        );
+        let tx = self.tx;
+        let until = self.bytes_left.saturating_sub(RANGE_BYTES);
+        let mut reached = read.clone();
         let table = read.table();
         tx.scan_table(
             table,

@@ -123,9 +123,11 @@ impl RemoteData {
         slots: SlotRange,
         user: &[u8],
     ) -> Option<Bytes> {
-        let (mut first, mut slot) = (None::<&[u8]>, slots.first);
+        let mut first = None::<&[u8]>;
+        let mut slot = slots.first;
         while slot <= slots.last {
-            let (mut until, mut last_slot) = (Some(start), slots.last);
+            let mut until = Some(start);
+            let mut last_slot = slots.last;
             while let Some(read) = until.and_then(|key| self.range_at(table, key, slot, user)) {
                 until = read.end.as_deref().filter(|end| !end.is_empty());
                 last_slot = last_slot.min(read.slots.map_or(slot, |slots| slots.last));

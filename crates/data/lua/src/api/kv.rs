@@ -123,7 +123,9 @@ pub fn get(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answe
 fn put(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let key = access.key(lua, &arguments[0])?;
     let value = expect_text(lua, "value", &arguments[1])?;
-    let (mut stored_as, mut if_version, mut if_absent) = (StoredAs::default(), None, false);
+    let mut stored_as = StoredAs::default();
+    let mut if_version = None;
+    let mut if_absent = false;
     for (name, option) in options(arguments.get(2))? {
         match (&*name, &option) {
             ("if_version", _) => if_version = Some(whole(&name, &option, 0..=i64::MAX)? as u64),
@@ -241,9 +243,11 @@ fn increment(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Ans
 fn scan(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     let mut start = expect_text(lua, "start", &arguments[0])?;
     let limits = access.transaction.limits();
-    let (pairs_max, bytes_max) = (limits.scan_page_pairs, limits.scan_page_bytes);
+    let pairs_max = limits.scan_page_pairs;
+    let bytes_max = limits.scan_page_bytes;
     let mut limit = pairs_max;
-    let (mut stop, mut from) = (None, None);
+    let mut stop = None;
+    let mut from = None;
     for (name, option) in options(arguments.get(1))? {
         match &*name {
             "stop" => stop = Some(expect_text(lua, &name, &option)?),
@@ -258,7 +262,8 @@ fn scan(access: &mut Access<'_, '_>, lua: &Lua, arguments: &[Value]) -> Answer {
     }
 
     let pairs = pure::list(lua)?;
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     let mut next: Option<Bytes> = None;
     if end.as_ref().is_none_or(|end| start < *end) {
         access.scan(&start, end.as_deref(), |key, value| {

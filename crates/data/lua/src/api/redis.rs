@@ -106,14 +106,12 @@ pub fn redis_reply(lua: &Lua, reply: Reply, resp3: bool) -> mlua::Result<Value> 
         | Reply::BigNumber(bytes)
         | Reply::Verbatim(bytes) => string(&bytes),
         Reply::Set(ref elements) | Reply::Map(ref elements) if resp3 => {
-            let (table, (tag, width)) = (
-                lua.create_table()?,
-                if matches!(reply, Reply::Set(_)) {
-                    ("set", 1)
-                } else {
-                    ("map", 2)
-                },
-            );
+            let table = lua.create_table()?;
+            let (tag, width) = if matches!(reply, Reply::Set(_)) {
+                ("set", 1)
+            } else {
+                ("map", 2)
+            };
             for entry in elements.chunks(width) {
                 let value = entry.get(1).cloned().unwrap_or(Reply::Boolean(true));
                 table.raw_set(

@@ -172,7 +172,9 @@ fn read_function<'a>(
     if reader.byte()? != 0 {
         for _ in 0..reader.count()? {
             let name = name(reader.number()?).ok_or(Unreadable)?;
-            let (start, end, register) = (reader.number()?, reader.number()?, reader.byte()?);
+            let start = reader.number()?;
+            let end = reader.number()?;
+            let register = reader.byte()?;
             locals.push(Local {
                 name,
                 register,

@@ -148,7 +148,8 @@ impl VirtualMachine {
         let given = (&gate, &globals, lua.create_function(search)?, mark_seeded);
         let prelude: Table = run_prelude(&lua, include_str!("prelude.luau"), given)?;
         let function = |name: &str| prelude.raw_get::<Function>(name);
-        let (bind, require_from) = (function("bind")?, function("require_from")?);
+        let bind = function("bind")?;
+        let require_from = function("require_from")?;
         let internal = lua.create_table()?;
         for (index, operation) in operations(extension).enumerate() {
             let function: Function = bind.call((index, operation.returns))?;
@@ -192,7 +193,8 @@ impl VirtualMachine {
         environment_metatable.set_readonly(true);
         let heap = Arc::new(Heap::new());
         lua.set_interrupt({
-            let (budget, heap) = (Arc::clone(&budget), Arc::clone(&heap));
+            let budget = Arc::clone(&budget);
+            let heap = Arc::clone(&heap);
             move |lua| match budget.is_exhausted() {
                 false => {
                     heap.watch(lua);
@@ -569,7 +571,8 @@ fn search(
     _: &Lua,
     (subject, needle, init): (LuaString, LuaString, Option<f64>),
 ) -> mlua::Result<(Option<usize>, Option<usize>)> {
-    let (subject, needle): (BorrowedBytes, BorrowedBytes) = (subject.as_bytes(), needle.as_bytes());
+    let subject: BorrowedBytes = subject.as_bytes();
+    let needle: BorrowedBytes = needle.as_bytes();
     let length = subject.len();
     // `init` counts from 1, or from the end if it is negative. The cast drops any fraction, and
     // turns a number that is too large into the largest integer.

@@ -97,10 +97,8 @@ fn limit(mut words: Words<'_>) -> Result<usize> {
 }
 
 pub(crate) fn sintercard(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (count, mut words) = (
-        at_least(&args[1], 1, "numkeys should be greater than 0")?,
-        Words(&args[2..]),
-    );
+    let count = at_least(&args[1], 1, "numkeys should be greater than 0")?;
+    let mut words = Words(&args[2..]);
     let keys = words
         .values(count as usize)
         .or_else(|_| fail("Number of keys can't be greater than number of args"))?;
@@ -116,7 +114,8 @@ fn open_sorted<'a>(
     args: &'a [Bytes],
     at: usize,
 ) -> Result<(Sources, Words<'a>)> {
-    let (count, mut words) = (integer(&args[at])?, Words(&args[at + 1..]));
+    let count = integer(&args[at])?;
+    let mut words = Words(&args[at + 1..]);
     ensure(
         count > 0,
         &format!(
@@ -151,11 +150,9 @@ fn query(
     operator: Operator,
     is_stored: bool,
 ) -> Result<(Vec<(Bytes, f64)>, bool)> {
-    let ((mut sources, mut words), mut aggregate, mut with_scores) = (
-        open_sorted(cx, args, 1 + usize::from(is_stored))?,
-        sum as Aggregate,
-        false,
-    );
+    let (mut sources, mut words) = open_sorted(cx, args, 1 + usize::from(is_stored))?;
+    let mut aggregate = sum as Aggregate;
+    let mut with_scores = false;
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "withscores" if !is_stored => with_scores = true,

@@ -110,7 +110,9 @@ pub(crate) fn bitpos(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
     };
     ensure(args.len() <= 6, "syntax error")?;
     let index = |at: usize, default| args.get(at).map_or(Ok(default), |text| integer(text));
-    let (first, unit, last) = (index(3, 0)?, unit_bits(args.get(5))?, index(4, -1)?);
+    let first = index(3, 0)?;
+    let unit = unit_bits(args.get(5))?;
+    let last = index(4, -1)?;
     let bits = bit_range(&bytes, first, last, unit);
     cx.spend(bits.len())?;
     let mut hits = masks(bits.clone())
@@ -228,7 +230,9 @@ impl Field {
 }
 
 pub(crate) fn bitfield(cx: &mut Context<'_, '_>, args: &[Bytes], may_write: bool) -> Result<Reply> {
-    let (mut words, mut fields, mut overflow) = (Words(&args[2..]), Vec::new(), "wrap".to_owned());
+    let mut words = Words(&args[2..]);
+    let mut fields = Vec::new();
+    let mut overflow = "wrap".to_owned();
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "get" => fields.push(Field::parse(&keyword, words.values(2)?, &overflow)?),

@@ -52,7 +52,8 @@ pub(crate) fn hvals(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 pub(crate) fn hset(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (pairs, mut hash) = (pairs(args, 2)?, open(cx, args)?);
+    let pairs = pairs(args, 2)?;
+    let mut hash = open(cx, args)?;
     let added = pairs
         .iter()
         .map(|[field, value]| Ok(u64::from(hash.set(cx, field, value)?.is_none())))
@@ -73,7 +74,8 @@ pub(crate) fn hsetnx(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
 }
 
 pub(crate) fn hincrby(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (delta, mut hash) = (integer(&args[3])?, open(cx, args)?);
+    let delta = integer(&args[3])?;
+    let mut hash = open(cx, args)?;
     let old = hash.get(cx, &args[2])?.map_or(Ok(0), |old| {
         at_least(&old, i64::MIN, "hash value is not an integer")
     })?;

@@ -90,7 +90,9 @@ pub(crate) fn move_to_database(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Resu
 }
 
 pub(crate) fn copy(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (mut words, mut prefix, mut replaces) = (Words(&args[3..]), cx.prefix.clone(), false);
+    let mut words = Words(&args[3..]);
+    let mut prefix = cx.prefix.clone();
+    let mut replaces = false;
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "replace" => replaces = true,

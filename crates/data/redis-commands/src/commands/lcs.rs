@@ -7,16 +7,17 @@ use crate::error::ensure;
 use crate::{Context, Error, Reply, Result};
 
 pub(crate) fn lcs(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (one, other) = (
-        cx.get(&args[1])?.unwrap_or_default(),
-        cx.get(&args[2])?.unwrap_or_default(),
-    );
+    let one = cx.get(&args[1])?.unwrap_or_default();
+    let other = cx.get(&args[2])?.unwrap_or_default();
     ensure(
         one.collection.is_none() && other.collection.is_none(),
         "The specified keys must contain string values",
     )?;
-    let (mut words, mut only_length, mut with_indexes, mut with_lengths, mut shortest) =
-        (Words(&args[3..]), false, false, false, 0);
+    let mut words = Words(&args[3..]);
+    let mut only_length = false;
+    let mut with_indexes = false;
+    let mut with_lengths = false;
+    let mut shortest = 0;
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "len" => only_length = true,
@@ -70,10 +71,13 @@ fn common_positions(cx: &Context<'_, '_>, one: &[u8], other: &[u8]) -> Result<Ve
             };
         }
     }
-    let (mut row, mut column, mut common) = (one.len(), other.len(), Vec::new());
+    let mut row = one.len();
+    let mut column = other.len();
+    let mut common = Vec::new();
     while row > 0 && column > 0 {
         if one[row - 1] == other[column - 1] {
-            (row, column) = (row - 1, column - 1);
+            row -= 1;
+            column -= 1;
             common.push((row, column));
         } else if lengths[(row - 1) * width + column] > lengths[row * width + column - 1] {
             row -= 1;

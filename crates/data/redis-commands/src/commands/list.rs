@@ -57,7 +57,8 @@ fn find(
     (count, looked_at): (u64, u64),
     from_back: bool,
 ) -> Result<Vec<u64>> {
-    let (mut found, mut seen) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut seen = 0;
     list.visit(
         cx,
         take(0..list.len(), looked_at, from_back),
@@ -125,7 +126,9 @@ pub(crate) fn lindex(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
 }
 
 pub(crate) fn lrange(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (first, last, list) = (integer(&args[2])?, integer(&args[3])?, open(cx, &args[1])?);
+    let first = integer(&args[2])?;
+    let last = integer(&args[3])?;
+    let list = open(cx, &args[1])?;
     values(cx, &list, ranks(first, last, list.len()), FRONT).map(Reply::array)
 }
 
@@ -141,7 +144,9 @@ pub(crate) fn lset(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 pub(crate) fn ltrim(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (first, last, mut list) = (integer(&args[2])?, integer(&args[3])?, open(cx, &args[1])?);
+    let first = integer(&args[2])?;
+    let last = integer(&args[3])?;
+    let mut list = open(cx, &args[1])?;
     let kept = Some(ranks(first, last, list.len()))
         .filter(|kept| !kept.is_empty())
         .unwrap_or(0..0);
@@ -151,7 +156,8 @@ pub(crate) fn ltrim(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 pub(crate) fn linsert(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (is_after, mut list) = (either(&args[2], ["before", "after"])?, open(cx, &args[1])?);
+    let is_after = either(&args[2], ["before", "after"])?;
+    let mut list = open(cx, &args[1])?;
     let Some(pivot) = find(cx, &list, &args[3], (1, u64::MAX), FRONT)?.pop() else {
         return Ok(Reply::Integer(if list.is_empty() { 0 } else { -1 }));
     };
@@ -161,7 +167,8 @@ pub(crate) fn linsert(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply>
 }
 
 pub(crate) fn lrem(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (count, mut list) = (integer(&args[2])?, open(cx, &args[1])?);
+    let count = integer(&args[2])?;
+    let mut list = open(cx, &args[1])?;
     let mut found = find(
         cx,
         &list,
@@ -177,7 +184,10 @@ pub(crate) fn lrem(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 pub(crate) fn lpos(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (mut words, mut rank, mut count, mut looked_at) = (Words(&args[3..]), 1, None, u64::MAX);
+    let mut words = Words(&args[3..]);
+    let mut rank = 1;
+    let mut count = None;
+    let mut looked_at = u64::MAX;
     while let Some(keyword) = words.keyword() {
         match (&*keyword, words.value()?) {
             ("rank", number) => rank = within(number, -i64::MAX, i64::MAX)?,
@@ -234,10 +244,8 @@ fn move_element(
     (from_back, to_back): (bool, bool),
     timeout: Option<&Bytes>,
 ) -> Result<Reply> {
-    let (timeout, source) = (
-        timeout.map(|text| timeout_ms(text)).transpose()?,
-        open(cx, &args[1])?,
-    );
+    let timeout = timeout.map(|text| timeout_ms(text)).transpose()?;
+    let source = open(cx, &args[1])?;
     let mut element = values(cx, &source, take(0..source.len(), 1, from_back), FRONT)?;
     if !element.is_empty() {
         // The push comes first, so that a list which is rotated never vanishes, and keeps its

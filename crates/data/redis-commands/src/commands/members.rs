@@ -199,7 +199,9 @@ impl Members {
             .0
             .seek(cx, &[&[BY_NAME][..], &from.to_be_bytes()].concat())?
             .0;
-        let (mut found, mut bytes, mut next) = (Vec::<(Bytes, Bytes)>::new(), 0, 0);
+        let mut found = Vec::<(Bytes, Bytes)>::new();
+        let mut bytes = 0;
+        let mut next = 0;
         self.0
             .visit(cx, first..self.len(), false, &mut |key, stored| {
                 if (found.len() >= count || bytes >= bytes_max)
@@ -234,7 +236,8 @@ impl Members {
 
     /// Returns random members. If the count is negative, they may repeat.
     pub(super) fn sample(&self, cx: &Context<'_, '_>, count: i64) -> Result<Vec<(Bytes, Bytes)>> {
-        let (length, wanted) = (self.len() as usize, count.unsigned_abs() as usize);
+        let length = self.len() as usize;
+        let wanted = count.unsigned_abs() as usize;
         if length == 0 || count >= length as i64 {
             return self.all(cx);
         }
@@ -285,7 +288,8 @@ impl Members {
         if ranks == (0..self.len()) {
             return self.0.remove_ranks(cx, 0..self.0.len());
         }
-        let (removed, length) = (self.ranked(cx, ranks.clone(), false)?, self.len());
+        let removed = self.ranked(cx, ranks.clone(), false)?;
+        let length = self.len();
         self.0
             .remove_ranks(cx, length + ranks.start..length + ranks.end)?;
         removed
@@ -342,7 +346,8 @@ pub(crate) fn random(
         value_type != ValueType::Set || args.len() == 3,
         "syntax error",
     )?;
-    let (count, mut words) = (within(count, -i64::MAX, i64::MAX)?, Words(&args[3..]));
+    let count = within(count, -i64::MAX, i64::MAX)?;
+    let mut words = Words(&args[3..]);
     let with_values = words.skip(if value_type == ValueType::Hash {
         "withvalues"
     } else {

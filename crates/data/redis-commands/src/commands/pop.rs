@@ -89,7 +89,8 @@ pub(crate) fn blocking(
     value_type: ValueType,
     at_back: bool,
 ) -> Result<Reply> {
-    let (keys, timeout) = (&args[1..args.len() - 1], timeout_ms(&args[args.len() - 1])?);
+    let keys = &args[1..args.len() - 1];
+    let timeout = timeout_ms(&args[args.len() - 1])?;
     for key in keys {
         if let Some(popped) = pop(cx, key, value_type, 1, at_back)? {
             return Ok(Reply::array(
@@ -107,10 +108,8 @@ pub(crate) fn many(
     timeout: Option<&Bytes>,
     value_type: ValueType,
 ) -> Result<Reply> {
-    let (key_count, mut words) = (
-        at_least(&words[0], 1, "numkeys should be greater than 0")?,
-        Words(&words[1..]),
-    );
+    let key_count = at_least(&words[0], 1, "numkeys should be greater than 0")?;
+    let mut words = Words(&words[1..]);
     let keys = words.values(key_count as usize)?;
     let at_back = either(
         words.value()?,

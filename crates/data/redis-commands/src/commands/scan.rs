@@ -49,15 +49,13 @@ impl<'a> ScanOptions<'a> {
             .ok()
             .or(text.is_empty().then_some(0));
         let cursor = cursor.ok_or_else(|| Error::new("invalid cursor"))?;
-        let (mut options, mut words) = (
-            ScanOptions {
-                cursor,
-                pattern: b"*",
-                count: 10,
-                value_type: None,
-            },
-            Words(&words[1..]),
-        );
+        let mut options = ScanOptions {
+            cursor,
+            pattern: b"*",
+            count: 10,
+            value_type: None,
+        };
+        let mut words = Words(&words[1..]);
         while let Some(keyword) = words.keyword() {
             match (&*keyword, words.value()?) {
                 ("match", pattern) => options.pattern = pattern,
@@ -96,22 +94,22 @@ fn walk(
         cirrus_proto::routing::routing_key(prefix) != prefix,
         "here, only keys that begin with one hash tag can be listed",
     )?;
-    let (end, mut found, mut next, mut seen, mut bytes, mut outcome) =
-        (past(prefix), Vec::new(), None, 0, 0, Ok(false));
+    let end = past(prefix);
+    let mut found = Vec::new();
+    let mut next = None;
+    let mut seen = 0;
+    let mut bytes = 0;
+    let mut outcome = Ok(false);
     cx.scope.check_scan(prefix, Some(&end))?;
     cx.tx.scan(start, Some(&end), &mut |stored_key, value| {
         if is_enough(seen, bytes) {
             next = Some(Bytes::copy_from_slice(stored_key));
             return ControlFlow::Break(());
         }
-        let (key, size) = (
-            &stored_key[cx.prefix.len()..],
-            value.as_ref().map_or(0, |value| reading_work(value) / 16),
-        );
-        (seen, bytes) = (
-            seen + usize::from(value.is_some()),
-            bytes + stored_key.len() + size,
-        );
+        let key = &stored_key[cx.prefix.len()..];
+        let size = value.as_ref().map_or(0, |value| reading_work(value) / 16);
+        seen += usize::from(value.is_some());
+        bytes += stored_key.len() + size;
         outcome = cx
             .spend(2 * KEY_WORK + key.len() + 4 * size)
             .and_then(|()| matches(cx, options.pattern, key));
@@ -131,15 +129,13 @@ fn walk(
 }
 
 fn matching(cx: &Context<'_, '_>, pattern: &[u8], from: &[u8], count: usize) -> Result<Vec<Bytes>> {
-    let (prefix, options) = (
-        cx.stored_key(pattern::literal_prefix(pattern)),
-        ScanOptions {
-            cursor: 0,
-            pattern,
-            count,
-            value_type: None,
-        },
-    );
+    let prefix = cx.stored_key(pattern::literal_prefix(pattern));
+    let options = ScanOptions {
+        cursor: 0,
+        pattern,
+        count,
+        value_type: None,
+    };
     Ok(walk(
         cx,
         (&prefix, &names::stored(&prefix, from)),
@@ -197,7 +193,8 @@ pub(crate) fn flushdb(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply>
 }
 
 pub(crate) fn flushall(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (own, reply) = (cx.prefix.clone(), flushdb(cx, args)?);
+    let own = cx.prefix.clone();
+    let reply = flushdb(cx, args)?;
     for index in (0..names::DATABASES).filter(|_| names::database_of(&own).is_some()) {
         cx.prefix = names::database_prefix(index);
         flushdb(cx, args)?;

@@ -53,10 +53,8 @@ pub(crate) fn smove(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 
 pub(crate) fn spop(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     ensure(args.len() <= 3, "syntax error")?;
-    let (count, mut set) = (
-        args.get(2).map(pop_count).transpose()?,
-        Members::open(cx, &args[1], ValueType::Set)?,
-    );
+    let count = args.get(2).map(pop_count).transpose()?;
+    let mut set = Members::open(cx, &args[1], ValueType::Set)?;
     let mut chosen = set.sample(cx, count.unwrap_or(1) as i64)?;
     chosen
         .iter()

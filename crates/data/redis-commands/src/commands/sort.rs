@@ -63,9 +63,14 @@ fn sorted(
 }
 
 pub(crate) fn sort(cx: &mut Context<'_, '_>, args: &[Bytes], may_store: bool) -> Result<Reply> {
-    let (mut words, mut by, mut gets, mut destination) =
-        (Words(&args[2..]), Some(&b"#"[..]), Vec::new(), None);
-    let (mut is_descending, mut is_text, (mut offset, mut count)) = (false, false, (0, -1));
+    let mut words = Words(&args[2..]);
+    let mut by = Some(&b"#"[..]);
+    let mut gets = Vec::new();
+    let mut destination = None;
+    let mut is_descending = false;
+    let mut is_text = false;
+    let mut offset = 0;
+    let mut count = -1;
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "asc" | "desc" => is_descending = keyword == "desc",
@@ -86,7 +91,8 @@ pub(crate) fn sort(cx: &mut Context<'_, '_>, args: &[Bytes], may_store: bool) ->
         value_type @ (ValueType::Set | ValueType::Zset) => {
             // A set has no order of its own to keep.
             if value_type == ValueType::Set && by.is_none() {
-                (by, is_text) = (Some(&b"#"[..]), true);
+                by = Some(&b"#"[..]);
+                is_text = true;
             }
             Members::open(cx, &args[1], value_type)?
                 .all(cx)?

@@ -213,7 +213,9 @@ pub(super) fn clamped(first: i64, last: i64, length: usize) -> Range<usize> {
 }
 
 pub(crate) fn getrange(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (first, last, bytes) = (integer(&args[2])?, integer(&args[3])?, cx.bytes(&args[1])?);
+    let first = integer(&args[2])?;
+    let last = integer(&args[3])?;
+    let bytes = cx.bytes(&args[1])?;
     Ok(bytes
         .slice(if last < first && first < 0 {
             0..0
@@ -228,7 +230,8 @@ pub(crate) fn setrange(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply
     if args[3].is_empty() {
         return strlen(cx, args);
     }
-    let (old, end) = (cx.string(&args[1])?, start + args[3].len());
+    let old = cx.string(&args[1])?;
+    let end = start + args[3].len();
     let mut bytes = padded(cx, old.as_ref(), end)?;
     bytes[start..end].copy_from_slice(&args[3]);
     let length = bytes.len();

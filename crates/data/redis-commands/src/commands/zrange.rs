@@ -53,15 +53,21 @@ fn open(
     let open = || Members::open(cx, key, ValueType::Zset);
     let (found, zset) = match by {
         By::Rank => {
-            let (first, last, zset) = (integer(min)?, integer(max)?, open()?);
+            let first = integer(min)?;
+            let last = integer(max)?;
+            let zset = open()?;
             (ranks(first, last, zset.len()), zset)
         }
         By::Score => {
-            let (start, end, zset) = (score_bound(min, false)?, score_bound(max, true)?, open()?);
+            let start = score_bound(min, false)?;
+            let end = score_bound(max, true)?;
+            let zset = open()?;
             (zset.rank(cx, &start, b"")?..zset.rank(cx, &end, b"")?, zset)
         }
         By::Member => {
-            let (start, end, zset) = (member_bound(min, false)?, member_bound(max, true)?, open()?);
+            let start = member_bound(min, false)?;
+            let end = member_bound(max, true)?;
+            let zset = open()?;
             (
                 rank_of_name(cx, &zset, start)?..rank_of_name(cx, &zset, end)?,
                 zset,
@@ -96,8 +102,11 @@ fn query(
     form: Option<(By, bool)>,
     is_stored: bool,
 ) -> Result<(Vec<(Bytes, f64)>, bool)> {
-    let ((mut by, mut backwards), mut words, mut with_scores, (mut offset, mut count)) =
-        (form.unzip(), Words(&args[4..]), false, (0, -1));
+    let (mut by, mut backwards) = form.unzip();
+    let mut words = Words(&args[4..]);
+    let mut with_scores = false;
+    let mut offset = 0;
+    let mut count = -1;
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "withscores" if !is_stored => with_scores = true,
@@ -108,7 +117,8 @@ fn query(
             _ => return Err(Error::SYNTAX),
         }
     }
-    let (by, backwards) = (by.unwrap_or(By::Rank), backwards == Some(true));
+    let by = by.unwrap_or(By::Rank);
+    let backwards = backwards == Some(true);
     ensure(
         count == -1 || by != By::Rank,
         "syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",

@@ -21,10 +21,8 @@ pub(super) fn reply(cx: &Context<'_, '_>, scored: Vec<(Bytes, f64)>, with_scores
 }
 
 pub(crate) fn zadd(cx: &mut Context<'_, '_>, args: &[Bytes], increments: bool) -> Result<Reply> {
-    let (mut words, mut flags) = (
-        Words(&args[2..]),
-        [false, false, false, false, false, increments],
-    );
+    let mut words = Words(&args[2..]);
+    let mut flags = [false, false, false, false, false, increments];
     while let Some(index) = ["nx", "xx", "gt", "lt", "ch", "incr"]
         .iter()
         .position(|flag| words.skip(flag))
@@ -51,8 +49,9 @@ pub(crate) fn zadd(cx: &mut Context<'_, '_>, args: &[Bytes], increments: bool) -
         .iter()
         .map(|[score, _]| double(score))
         .collect::<Result<Vec<_>>>()?;
-    let (mut zset, mut count, mut last) =
-        (Members::open(cx, &args[1], ValueType::Zset)?, 0u64, None);
+    let mut zset = Members::open(cx, &args[1], ValueType::Zset)?;
+    let mut count = 0u64;
+    let mut last = None;
     for ([_, member], mut score) in pairs.iter().zip(scores) {
         match if flags.contains(&true) {
             zset.score(cx, member)?

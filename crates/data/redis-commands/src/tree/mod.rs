@@ -167,7 +167,8 @@ impl Tree {
     /// Returns the number of elements with lower keys, and the key's own value.
     pub(crate) fn seek(&self, cx: &Context<'_, '_>, key: &[u8]) -> Result<(u64, Option<Bytes>)> {
         cx.spend(KEY_WORK + key.len() + self.stored.root.len() / 2)?;
-        let (mut page, mut rank) = (self.stored.root.clone(), 0);
+        let mut page = self.stored.root.clone();
+        let mut rank = 0;
         while let Some(child) = child_for(&page, Position::Key(key)) {
             rank += child.ranks.start;
             page = self.read(cx, child.child)?;
@@ -347,7 +348,8 @@ impl Tree {
 
     /// Returns the page without these elements.
     fn cut(&mut self, cx: &mut Context<'_, '_>, page: &[u8], ranks: Range<u64>) -> Result<Vec<u8>> {
-        let (affected, mut entries) = (overlapping(page, &ranks), Vec::new());
+        let affected = overlapping(page, &ranks);
+        let mut entries = Vec::new();
         let mut replaced = affected[0].bytes.start..affected[affected.len() - 1].bytes.end;
         for entry in affected.iter().take_while(|_| !is_leaf(page)) {
             let is_whole_leaf =
@@ -399,16 +401,15 @@ impl Tree {
         } else {
             root.len() > PAGE_BYTES && page::split(&root).is_some()
         } {
-            let (level, count, mut entries, number) = (
-                root[0] + 1,
-                page::count(&root),
-                Vec::new(),
-                self.new_page(cx)?,
-            );
+            let level = root[0] + 1;
+            let count = page::count(&root);
+            let mut entries = Vec::new();
+            let number = self.new_page(cx)?;
             self.store(cx, (b"", number), root, &mut entries)?;
             root = page::new(level, count, &entries);
         }
-        (self.stored.root, self.is_changed) = (root.into(), true);
+        self.stored.root = root.into();
+        self.is_changed = true;
         Ok(())
     }
 

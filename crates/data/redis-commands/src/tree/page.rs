@@ -30,7 +30,8 @@ pub(super) struct Entry<'p> {
 
 #[inline]
 pub(crate) fn varint(bytes: &[u8], at: &mut usize) -> u64 {
-    let (mut number, mut shift) = (0, 0);
+    let mut number = 0;
+    let mut shift = 0;
     loop {
         let byte = bytes[*at];
         *at += 1;
@@ -53,13 +54,12 @@ pub(super) fn count(page: &[u8]) -> u64 {
 }
 
 pub(super) fn entries(page: &[u8]) -> impl Iterator<Item = Entry<'_>> {
-    let (mut at, mut rank) = (HEADER_BYTES, 0);
+    let mut at = HEADER_BYTES;
+    let mut rank = 0;
     std::iter::from_fn(move || {
         let start = (at < page.len()).then_some(at)?;
-        let (key_bytes, value_bytes) = (
-            varint(page, &mut at) as usize,
-            varint(page, &mut at) as usize,
-        );
+        let key_bytes = varint(page, &mut at) as usize;
+        let value_bytes = varint(page, &mut at) as usize;
         let (key, value) = page[at..at + key_bytes + value_bytes].split_at(key_bytes);
         let mut inner = 0;
         let (child, count) = if is_leaf(page) {
@@ -114,10 +114,8 @@ pub(super) fn splice(page: &[u8], bytes: Range<usize>, entries: &[u8], count: u6
 /// entries.
 pub(super) fn split(page: &[u8]) -> Option<(Vec<u8>, &[u8], Vec<u8>)> {
     // With two children on each side, even huge keys cannot make the tree deep.
-    let (all, least) = (
-        Vec::from_iter(entries(page)),
-        if is_leaf(page) { 1 } else { 2 },
-    );
+    let all = Vec::from_iter(entries(page));
+    let least = if is_leaf(page) { 1 } else { 2 };
     let middle = (least..=all.len().checked_sub(least)?)
         .min_by_key(|at| all[*at].bytes.start.abs_diff(page.len() / 2))?;
     let Entry {

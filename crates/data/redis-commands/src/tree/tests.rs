@@ -21,10 +21,8 @@ impl Shard {
         let outcome = work(&mut Context::new(&mut tx, &AnyKey, usize::MAX)).unwrap();
         let (effects, head) = tx.finish();
         self.state.apply(&effects);
-        (self.head, self.written_bytes) = (
-            head,
-            effects.iter().map(|effect| effect.encoded_len()).sum(),
-        );
+        self.head = head;
+        self.written_bytes = effects.iter().map(|effect| effect.encoded_len()).sum();
         outcome
     }
 
@@ -57,8 +55,9 @@ fn pages_below(tree: &Tree, cx: &Context<'_, '_>, page: &[u8]) -> usize {
 
 #[test]
 fn a_tree_equals_a_sorted_map_and_leaks_no_page() {
-    let (mut shard, mut model, mut random) =
-        (Shard::default(), BTreeMap::new(), StdRng::seed_from_u64(1));
+    let mut shard = Shard::default();
+    let mut model = BTreeMap::new();
+    let mut random = StdRng::seed_from_u64(1);
     for step in 0..30_000 {
         let number = random.random_range(0..4000);
         let key = Bytes::from(format!(

@@ -86,10 +86,8 @@ impl PendingChange {
 
     /// Returns the database's next pages; `None` after the last one. Blocks.
     pub fn next_part(&mut self, write_set_bytes: usize) -> Result<Option<StagedPages>, Failure> {
-        let (prefix, first_page) = (
-            page_prefix(&self.id, self.entry.page_set),
-            self.staged_pages + 1,
-        );
+        let prefix = page_prefix(&self.id, self.entry.page_set);
+        let first_page = self.staged_pages + 1;
         let count = (PART_BYTES.min(write_set_bytes / 2)
             / (self.entry.page_bytes as usize + prefix.len()))
         .max(1) as u32;
@@ -116,8 +114,9 @@ impl PendingChange {
             ..self.entry
         };
         if self.staged_pages > 0 {
-            (after.page_set, after.stored_bytes, after.generation) =
-                (page_set, self.staged_bytes, new_generation());
+            after.page_set = page_set;
+            after.stored_bytes = self.staged_bytes;
+            after.generation = new_generation();
         }
         let pages = self
             .written

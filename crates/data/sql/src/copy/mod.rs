@@ -134,7 +134,8 @@ impl PrivateCopy {
     /// Upgrades the copy, before any statement. Returns whether it was outdated. After
     /// `SCHEMA_UPGRADE_FAILED`, it is as it was.
     pub fn upgrade(&mut self, schema: &Schema) -> Result<bool, Failure> {
-        let (entry, version) = (self.entry.clone(), schema.version());
+        let entry = self.entry.clone();
+        let version = schema.version();
         if entry.schema_version >= version {
             return Ok(false);
         }
@@ -160,7 +161,8 @@ impl PrivateCopy {
                 failure::of_step(version, "the upgrade", cause)
             });
         }
-        (self.connection, self.held_bytes) = (None, 0);
+        self.connection = None;
+        self.held_bytes = 0;
         schema.stamp(&mut self.entry);
         Ok(true)
     }
@@ -206,7 +208,8 @@ impl PrivateCopy {
         killed: &AtomicBool,
     ) -> Result<ResultSet, Failure> {
         Request::new(&self.id, std::slice::from_ref(statement)).check(&self.limits)?;
-        let (kind, was_open) = (StatementKind::of(&statement.sql), self.in_transaction());
+        let kind = StatementKind::of(&statement.sql);
+        let was_open = self.in_transaction();
         let scaled = self.limits.scaled_to(self.size_bytes());
         let limits = if read_only {
             SqlLimits {

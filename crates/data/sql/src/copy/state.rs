@@ -58,8 +58,8 @@ impl ConnectionState {
             session.internal(&format!("PRAGMA {name} = {value}"))?;
         }
         set_last_insert_rowid(session.connection(), state.last_insert_rowid);
-        let (earlier_changes, earlier_total) =
-            (Arc::new(AtomicI64::new(state.changes)), state.total_changes);
+        let earlier_changes = Arc::new(AtomicI64::new(state.changes));
+        let earlier_total = state.total_changes;
         let earlier = earlier_changes.clone();
         redefine(session, "changes", move |connection| {
             changes(connection, &earlier)
@@ -84,7 +84,8 @@ impl ConnectionState {
         noticed: Noticed,
         counts_changes: bool,
     ) -> Result<(), Failure> {
-        let (connection, remembered) = (session.connection(), &mut self.remembered);
+        let connection = session.connection();
+        let remembered = &mut self.remembered;
         if counts_changes {
             self.earlier_changes.store(0, Relaxed);
         }

@@ -139,7 +139,8 @@ fn decide(name: &str, arguments: &Arguments<'_>) -> c_int {
 /// Returns `None` if SQLite's own function is quick: for a short text, and for arguments that it
 /// refuses.
 fn match_long_text(name: &str, arguments: &Arguments<'_>) -> Option<c_int> {
-    let (text, pattern) = (arguments.bytes(1)?, arguments.text(0)?);
+    let text = arguments.bytes(1)?;
+    let pattern = arguments.text(0)?;
     // Without a `%` or a `*`, the text is compared only once.
     let searches = pattern.iter().any(|byte| matches!(byte, b'%' | b'*'));
     if !searches

@@ -83,7 +83,8 @@ impl ToSql for Text {
 /// Returns the position of `needle` in `haystack`, counted from 1: in bytes for blobs, and in
 /// characters for text.
 fn instr(context: &mut Context<'_>) -> Result<Option<i64>> {
-    let (haystack, needle) = (context.get_raw(0), context.get_raw(1));
+    let haystack = context.get_raw(0);
+    let needle = context.get_raw(1);
     if let (ValueRef::Blob(haystack), ValueRef::Blob(needle)) = (haystack, needle) {
         return Ok(Some(
             memmem::find(haystack, needle).map_or(0, |offset| offset as i64 + 1),
@@ -203,10 +204,8 @@ fn unhex(context: &mut Context<'_>) -> Result<Option<Vec<u8>>> {
         set.insert(character);
     }
     let digit = |character: u32| char::from_u32(character)?.to_digit(16);
-    let (mut characters, mut bytes) = (
-        pattern::code_points(pattern::until_nul(&hex)).enumerate(),
-        Vec::new(),
-    );
+    let mut characters = pattern::code_points(pattern::until_nul(&hex)).enumerate();
+    let mut bytes = Vec::new();
     while let Some((place, character)) = characters.next() {
         poll(place)?;
         match digit(character) {
@@ -343,7 +342,8 @@ mod tests {
         #[test]
         fn they_answer_as_sqlites_own(arguments in proptest::array::uniform3(any_argument())) {
             crate::initialize().unwrap();
-            let (bounded, plain) = (Connection::open_in_memory().unwrap(), Connection::open_in_memory().unwrap());
+            let bounded = Connection::open_in_memory().unwrap();
+            let plain = Connection::open_in_memory().unwrap();
             define(&bounded, 1_000_000).unwrap();
             for call in ["instr(?1, ?2)", "replace(?1, ?2, ?3)", "trim(?1)", "trim(?1, ?2)", "ltrim(?1, ?2)", "rtrim(?1, ?2)", "unhex(?1, ?2)"] {
                 let count = call.matches('?').count();

@@ -106,7 +106,10 @@ impl Pattern {
         let text: Vec<u32> = code_points(until_nul(text)).map(fold).collect();
         // After a mismatch, the last `Anything` takes one more character. Earlier ones never need
         // to.
-        let (mut part, mut at, mut retry, mut steps) = (0, 0, None, 0u32);
+        let mut part = 0;
+        let mut at = 0;
+        let mut retry = None;
+        let mut steps = 0u32;
         while let Some(character) = text.get(at) {
             steps = steps.wrapping_add(1);
             if steps.is_multiple_of(STEPS_BETWEEN_CHECKS) && must_stop() {

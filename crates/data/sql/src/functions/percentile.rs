@@ -153,10 +153,8 @@ impl WindowAggregate<Inputs, Option<f64>> for Percentile {
         };
         inputs.sort();
         let place = inputs.fraction * (inputs.values.len() - 1) as f64;
-        let (below, above) = (
-            inputs.values[place.floor() as usize],
-            inputs.values[place.ceil() as usize],
-        );
+        let below = inputs.values[place.floor() as usize];
+        let above = inputs.values[place.ceil() as usize];
         Ok(Some(if self.discrete {
             below
         } else {

@@ -159,7 +159,8 @@ fn call(request: &Value) -> Result<Call, RpcError> {
         .get("dbfile")
         .and_then(Value::as_u64)
         .ok_or_else(|| invalid_params("dbfile"))?;
-    let (user, dbname) = (text("user")?, text("dbname")?);
+    let user = text("user")?;
+    let dbname = text("dbname")?;
     let dbfile = u32::try_from(dbfile).map_err(|_| RpcError::from(invalid("dbfile")))?;
     let database = DatabaseId::new(dbfile, user.to_owned(), dbname);
     if !executes {

@@ -136,7 +136,9 @@ impl<'a> Budget<'a> {
 
     #[cold]
     fn check(&self) -> bool {
-        let (now, cpu, limit) = (Instant::now(), thread_cpu(), self.limit.get());
+        let now = Instant::now();
+        let cpu = thread_cpu();
+        let limit = self.limit.get();
         let elapsed = now - self.began.get();
         let cpu_began = self
             .cpu_began

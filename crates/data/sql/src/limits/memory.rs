@@ -174,7 +174,8 @@ fn inner() -> &'static Inner {
 /// Whether SQLite may allocate this many more bytes.
 fn allows(bytes: c_int) -> bool {
     cirrus_guarded_stack::safepoint();
-    let (limit, count) = (LIMIT.get(), ALLOCATIONS.get().wrapping_add(1));
+    let limit = LIMIT.get();
+    let count = ALLOCATIONS.get().wrapping_add(1);
     ALLOCATIONS.set(count);
     let is_due = bytes >= CHECKED_BYTES
         || count.is_multiple_of(ALLOCATIONS_BETWEEN_CHECKS)

@@ -63,9 +63,11 @@ impl<'s> AlterColumn<'s> {
         let mut name_after = |what: &str| {
             (words.next()?.is("alter") && words.next()?.is(what)).then(|| words.next()?.name())?
         };
-        let (table, column) = (name_after("table")?, name_after("column")?);
+        let table = name_after("table")?;
+        let column = name_after("column")?;
         words.next().filter(|word| word.is("to"))?;
-        let (rest, mut length) = (words.rest, 0);
+        let rest = words.rest;
+        let mut length = 0;
         while words.next().is_some_and(|word| word != Token::Symbol(b';')) {
             length = rest.len() - words.rest.len();
         }
@@ -133,11 +135,9 @@ impl<'s> AlterColumn<'s> {
             .filter(|(_, is_hidden)| !is_hidden)
             .map(|(name, _)| quoted(name))
             .chain(rowid);
-        let (table, parts, copied) = (
-            quoted(name),
-            parts.join(","),
-            copied.collect::<Vec<_>>().join(", "),
-        );
+        let table = quoted(name);
+        let parts = parts.join(",");
+        let copied = copied.collect::<Vec<_>>().join(", ");
         let mut script = format!(
             "ALTER TABLE main.{table} RENAME TO {OLD}; CREATE TABLE {table} ({parts}){options};
              INSERT OR ABORT INTO main.{table} ({copied}) SELECT {copied} FROM main.{OLD};"

@@ -14,13 +14,11 @@ pub(crate) fn of_step(version: u64, step: &str, cause: Failure) -> Failure {
     if cause.reason == Reason::Internal {
         return cause;
     }
-    let (message, reason) = (
-        format!(
-            "{step} of schema version {version} failed: {}",
-            cause.message
-        ),
-        cause.reason,
+    let message = format!(
+        "{step} of schema version {version} failed: {}",
+        cause.message
     );
+    let reason = cause.reason;
     let failure = Failure {
         reason: Reason::SchemaUpgradeFailed,
         message,

@@ -38,7 +38,8 @@ pub(super) fn run_by_orm(
             rows.extend(session.rows(&sql, [], |row| Ok((row.get(0)?, row.get(1)?)))?);
         }
     }
-    let (mut numbers, mut others) = (Vec::new(), Vec::new());
+    let mut numbers = Vec::new();
+    let mut others = Vec::new();
     for one in migrations {
         let id = if one.generated_at_ms > 0 {
             one.generated_at_ms.to_string()

@@ -150,7 +150,8 @@ pub(super) fn with_plan(mut schema: SqlSchema, limits: &SqlLimits) -> Result<Sql
                 .transaction(|| session.batch(&schema.ddl, Mode::Ddl))
                 .and_then(|()| objects(session))
         })?;
-        let (version, last_migration) = (schema.version, last_migration(&schema));
+        let version = schema.version;
+        let last_migration = last_migration(&schema);
         let steps = vec![SqlUpgradeStep {
             version,
             last_migration,
@@ -195,7 +196,8 @@ impl Planner<'_> {
             })
             .chain(declared(self.next))
             .collect();
-        let (version, last) = (self.next.version, last_migration(self.next));
+        let version = self.next.version;
+        let last = last_migration(self.next);
         let mut step = SqlUpgradeStep {
             version,
             last_migration: last,
@@ -277,7 +279,8 @@ fn check_fields(
         )),
         _ => Ok(()),
     };
-    let (mut last, mut names) = (0, BTreeSet::new());
+    let mut last = 0;
+    let mut names = BTreeSet::new();
     for SqlMigration {
         number, sql, name, ..
     } in &request.migrations

@@ -74,7 +74,9 @@ pub(crate) struct Unreadable;
 
 impl File {
     pub(crate) fn pages(prefix: Vec<u8>, page_bytes: usize, page_count: u32) -> File {
-        let (stored_count, written, stored) = (page_count, BTreeMap::new(), BTreeMap::new());
+        let stored_count = page_count;
+        let written = BTreeMap::new();
+        let stored = BTreeMap::new();
         File::Pages(Pages {
             prefix,
             page_bytes,

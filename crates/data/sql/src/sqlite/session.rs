@@ -403,10 +403,8 @@ impl<'s> Session<'s> {
             ));
         }
         if self.running.authorizer.noticed().virtual_table {
-            let (actual, limit) = (
-                statement.expanded_sql().map_or(usize::MAX, |sql| sql.len()),
-                VIRTUAL_TABLE_BYTES_MAX,
-            );
+            let actual = statement.expanded_sql().map_or(usize::MAX, |sql| sql.len());
+            let limit = VIRTUAL_TABLE_BYTES_MAX;
             if actual > limit {
                 return Err(Failure::too_large(
                     Reason::SqlTooLarge,
@@ -521,10 +519,8 @@ impl<'s> Session<'s> {
         let of_column = |column: rusqlite::Column<'_>| {
             column.name().len() + column.decl_type().map_or(0, str::len)
         };
-        let (more, (rows, bytes)) = (
-            statement.columns().map(of_column).sum::<usize>(),
-            self.reply.get(),
-        );
+        let more = statement.columns().map(of_column).sum::<usize>();
+        let (rows, bytes) = self.reply.get();
         self.reply.set((rows, bytes + more));
         self.column_bytes.set(self.column_bytes.get() + more);
         self.check_reply_bytes(if self.parts.is_some() {

@@ -105,10 +105,8 @@ impl Databases {
         id: &DatabaseId,
         change: &SqlChange,
     ) -> Result<(), Failure> {
-        let (present, mut after) = (
-            entry(transaction, id)?,
-            change.after.clone().unwrap_or_default(),
-        );
+        let present = entry(transaction, id)?;
+        let mut after = change.after.clone().unwrap_or_default();
         let is_unchanged = match (&present, &change.before) {
             (Some(present), Some(before)) => {
                 has_contents_of(present, before) && present.page_set == before.page_set
@@ -162,7 +160,8 @@ impl Databases {
         restored: Option<&StoredDatabase>,
     ) -> Result<(), Failure> {
         id.check(self.limits())?;
-        let (present, staged) = (entry(transaction, id)?, staged_pages(transaction, id, set)?);
+        let present = entry(transaction, id)?;
+        let staged = staged_pages(transaction, id, set)?;
         let key = Bytes::from(entry_key(id));
         match restored {
             Some(restored)
@@ -225,7 +224,8 @@ pub fn is_live(entry: &StoredDatabase) -> bool {
 
 /// Deletes some pages of sets that were replaced or abandoned.
 pub fn sweep_page_sets(transaction: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
-    let (now_ms, mut due) = (transaction.now_ms(), Vec::new());
+    let now_ms = transaction.now_ms();
+    let mut due = Vec::new();
     transaction.scan_table(
         Table::Sql,
         &[UNUSED_SETS],
@@ -249,7 +249,8 @@ pub fn sweep_page_sets(transaction: &mut Transaction<'_>) -> Result<SweepOutcome
         let used = entry(transaction, &id)?
             .filter(|entry| entry.page_set == set)
             .map_or(0, |entry| entry.page_count);
-        let (prefix, mut keys) = (page_prefix(&id, set), Vec::new());
+        let prefix = page_prefix(&id, set);
+        let mut keys = Vec::new();
         let start = page_key(&prefix, used.saturating_add(1));
         transaction.scan_table(Table::Sql, &start, Some(&past(&prefix)), &mut |key, _| {
             keys.push(Bytes::copy_from_slice(key));

@@ -179,10 +179,8 @@ pub(crate) struct Changes {
 
 impl Changes {
     pub(crate) fn add(&mut self, key: Bytes, old: Option<&Bytes>, new: Option<Bytes>) {
-        let (old_bytes, new_bytes) = (
-            old.map_or(0, Bytes::len),
-            new.as_ref().map_or(0, Bytes::len),
-        );
+        let old_bytes = old.map_or(0, Bytes::len);
+        let new_bytes = new.as_ref().map_or(0, Bytes::len);
         self.bytes += key.len() + new_bytes;
         self.stored_bytes += new_bytes as i64 - old_bytes as i64;
         self.writes.push((key, new));

@@ -83,7 +83,8 @@ fn is_space(token: &str) -> bool {
 /// Returns the texts of a table's columns and constraints, and the text after them.
 pub(crate) fn definitions(sql: &str) -> Option<(Vec<String>, &str)> {
     let mut definitions = vec![String::new()];
-    let (mut depth, mut tokens) = (0, Tokens(sql));
+    let mut depth = 0;
+    let mut tokens = Tokens(sql);
     while let Some(token) = tokens.next() {
         match token {
             "(" => {

@@ -134,7 +134,8 @@ impl Import {
     /// limit is exceeded.
     pub fn prepare(file: &[u8], limits: &SqlLimits) -> Result<Import, Failure> {
         crate::initialize()?;
-        let (actual, limit) = (file.len(), limits.database_bytes);
+        let actual = file.len();
+        let limit = limits.database_bytes;
         if actual > limit {
             return Err(Failure::too_large(
                 Reason::DatabaseTooLarge,
@@ -254,7 +255,8 @@ impl Databases {
         if entry.page_count == part.page_count {
             entry.set_stage(DatabaseStage::Live);
             entry.generation = new_generation();
-            (entry.schema_version, entry.migration) = (part.schema_version, part.migration);
+            entry.schema_version = part.schema_version;
+            entry.migration = part.migration;
         } else {
             entry.set_stage(DatabaseStage::Importing);
         }

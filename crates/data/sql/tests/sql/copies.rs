@@ -17,7 +17,8 @@ fn prepare(shard: &mut Shard, sql: &str, write_set_bytes: usize) -> SqlChange {
     let mut copy = PrivateCopy::open(Arc::new(shard.state.clone()), book(), AMPLE, 0).unwrap();
     copy.run(&Statement::new(sql), false, &AtomicBool::new(false))
         .unwrap();
-    let (mut change, set) = (copy.finish().0.unwrap(), rand::random());
+    let mut change = copy.finish().0.unwrap();
+    let set = rand::random();
     let is_staged = !change.fits(write_set_bytes);
     while is_staged && let Some(part) = change.next_part(write_set_bytes).unwrap() {
         shard

@@ -55,11 +55,9 @@ impl Chain {
     }
 
     fn run(&mut self, user: &str, sql: &str) -> Result<Vec<Vec<Cell>>, Failure> {
-        let (id, statements, schema) = (
-            id(user),
-            [Statement::script(sql)],
-            Schema::load(self.current.clone().unwrap(), &AMPLE)?,
-        );
+        let id = id(user);
+        let statements = [Statement::script(sql)];
+        let schema = Schema::load(self.current.clone().unwrap(), &AMPLE)?;
         let request = Request {
             schema: Some(&schema),
             ..Request::new(&id, &statements)
@@ -117,7 +115,8 @@ impl Model {
     /// Makes a change. Returns the statements that DDL makes needless, and those that always need a
     /// migration.
     fn change(&mut self, kind: u8, n: usize) -> (String, String) {
-        let (new, old) = (format!("c{n}"), self.columns.first().cloned());
+        let new = format!("c{n}");
+        let old = self.columns.first().cloned();
         let replace_others =
             |model: &Model| format!("DROP VIEW v; DROP INDEX IF EXISTS i; {}", model.others());
         match (kind, old) {
@@ -140,7 +139,8 @@ impl Model {
                 ),
             ),
             (3, Some(_)) => {
-                let (table, names) = (self.table("new_t"), self.columns.join(", "));
+                let table = self.table("new_t");
+                let names = self.columns.join(", ");
                 let copy = format!(
                     "INSERT INTO new_t SELECT id, {names} FROM t; DROP TABLE t; ALTER TABLE new_t \
                      RENAME TO t"
@@ -154,17 +154,16 @@ impl Model {
                 )
             }
             (4, _) => {
-                (self.view, self.index) = (n, (!n.is_multiple_of(3)).then_some(n));
+                self.view = n;
+                self.index = (!n.is_multiple_of(3)).then_some(n);
                 (replace_others(self), String::new())
             }
             (kind, old) => {
                 self.columns.insert(0, new.clone());
-                let (add, fill) = (
-                    format!("ALTER TABLE t ADD COLUMN {new} INT;"),
-                    format!(
-                        "UPDATE t SET {new} = {} + {n}",
-                        old.as_deref().unwrap_or("id")
-                    ),
+                let add = format!("ALTER TABLE t ADD COLUMN {new} INT;");
+                let fill = format!(
+                    "UPDATE t SET {new} = {} + {n}",
+                    old.as_deref().unwrap_or("id")
                 );
                 if kind == 5 {
                     (String::new(), add + &fill)
@@ -196,7 +195,8 @@ proptest! {
             chain.run("always", "SELECT 1").unwrap();
             chain.run(if is_used { "sometimes" } else { "late" }, "SELECT 1").unwrap();
         }
-        let (objects, rows) = (chain.run("new", OBJECTS).unwrap(), chain.run("always", "SELECT * FROM t, v").unwrap());
+        let objects = chain.run("new", OBJECTS).unwrap();
+        let rows = chain.run("always", "SELECT * FROM t, v").unwrap();
         for user in ["always", "sometimes", "never", "late"] {
             prop_assert_eq!(&chain.run(user, OBJECTS).unwrap(), &objects, "{}", user);
             prop_assert!(user == "late" || chain.run(user, "SELECT * FROM t, v").unwrap() == rows, "{}", user);

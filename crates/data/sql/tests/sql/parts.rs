@@ -32,7 +32,8 @@ fn row(databases: &mut Databases, transaction: &Transaction<'_>) -> (Cell, Cell)
     let mut results = databases
         .query_within(transaction, Request::new(&book(), &statements))
         .unwrap();
-    let (check, found) = (results.remove(1), results.remove(0));
+    let check = results.remove(1);
+    let found = results.remove(0);
     (found.rows[0][0].clone(), check.rows[0][0].clone())
 }
 
@@ -252,7 +253,8 @@ fn an_upgrades_time_is_its_own() {
 
 #[test]
 fn two_columns_of_one_name_are_refused_where_names_must_differ() {
-    let (mut shard, id) = (shard(AMPLE), book());
+    let mut shard = shard(AMPLE);
+    let id = book();
     for (sql, refused) in [
         ("SELECT x, x FROM t", true),
         ("SELECT x, x AS y FROM t", false),

@@ -44,7 +44,8 @@ fn a_prepared_outcome_is_used_only_if_the_database_is_unchanged() {
         outcome
     };
     assert_eq!(attempt(&mut shard, None), (false, true));
-    let (first, outdated) = (prepare(&shard), prepare(&shard));
+    let first = prepare(&shard);
+    let outdated = prepare(&shard);
     assert_eq!(attempt(&mut shard, Some(first)), (true, false));
     assert_eq!(attempt(&mut shard, Some(outdated)), (false, true));
     assert_eq!(

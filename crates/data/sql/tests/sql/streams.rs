@@ -93,7 +93,8 @@ fn it_ends_where_nobody_takes_the_rows_and_at_an_error_midway() {
         (Reason::DeadlineExceeded, 3)
     );
 
-    let (mut rows, mut ended) = (0, false);
+    let mut rows = 0;
+    let mut ended = false;
     let sql = "WITH c(n) AS (VALUES (1), (2), (3)) SELECT CASE n WHEN 3 THEN \
                abs(-9223372036854775808) ELSE n END FROM c";
     let failure = streamed(&mut shard, &[Statement::new(sql)], &mut |part| {

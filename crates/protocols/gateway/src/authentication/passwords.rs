@@ -48,11 +48,10 @@ impl Passwords {
             password_epoch: account.password_epoch,
             ..Caller::account(name)
         };
-        let (_waiting, right) = (
-            self.waiting.try_acquire(Tenant::NONE)?,
-            Some((cirrus_auth::sha256(header), caller.clone())),
-        );
-        let (mut turn, given) = (self.turn.clone().lock_owned().await, given.to_owned());
+        let _waiting = self.waiting.try_acquire(Tenant::NONE)?;
+        let right = Some((cirrus_auth::sha256(header), caller.clone()));
+        let mut turn = self.turn.clone().lock_owned().await;
+        let given = given.to_owned();
         if *turn == right {
             return Ok(caller);
         }

@@ -111,7 +111,9 @@ impl LiveQueries {
             "cirrus_live_query_runs_total",
             "Runs of live queries. Equal ones share a run"
         );
-        let (cluster, shards, feed) = (cluster.clone(), shards.clone(), feed.clone());
+        let cluster = cluster.clone();
+        let shards = shards.clone();
+        let feed = feed.clone();
         let services = Arc::new(Services {
             cluster,
             shards,
@@ -196,11 +198,9 @@ impl LiveQueries {
                 .boxed(),
             });
         }
-        let (services, stopping, origin) = (
-            self.services.clone(),
-            self.stopping.clone(),
-            context.origin.clone(),
-        );
+        let services = self.services.clone();
+        let stopping = self.stopping.clone();
+        let origin = context.origin.clone();
         let due_after = services.idle_interval();
         let established = SubscribeResponse {
             next_within_ms: due_after.as_millis() as u32,

@@ -169,7 +169,8 @@ impl Runners {
         });
         // The runner is created in its task, since that reads the catalog, and other subscribers
         // wait for the lock.
-        let (services, of_runner) = (services.clone(), shared.clone());
+        let services = services.clone();
+        let of_runner = shared.clone();
         let task = tokio::spawn(async move { Runner::new(services, of_runner).serve().await })
             .abort_handle();
         let handle = Arc::new(Handle {
@@ -235,7 +236,8 @@ impl Runner {
 
     async fn serve(&mut self) {
         // The runs in a row that did not end with `Next::AfterChange`.
-        let (mut failing_since, mut attempts) = (None, 0);
+        let mut failing_since = None;
+        let mut attempts = 0;
         loop {
             let began = Instant::now();
             self.dependencies.skip_arrived();

@@ -117,9 +117,11 @@ impl Subscriber {
         if *run <= self.membership.runs_before || is_known && self.has_answered {
             return None;
         }
-        (self.digest, self.has_answered) = (digest.clone(), true);
+        self.digest = digest.clone();
+        self.has_answered = true;
         if is_known {
-            let (outcome, digest) = (Some(Outcome::Unchanged(true)), self.digest.clone());
+            let outcome = Some(Outcome::Unchanged(true));
+            let digest = self.digest.clone();
             return Some(SubscribeResponse {
                 outcome,
                 digest,

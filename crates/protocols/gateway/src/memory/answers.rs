@@ -135,7 +135,8 @@ impl ConnectionAnswers {
         } else {
             2 * most
         };
-        let (bytes, answer_bytes) = (self.bytes(), answer_bytes());
+        let bytes = self.bytes();
+        let answer_bytes = answer_bytes();
         if bytes <= limit || answer_bytes < COUNTED_FROM_BYTES {
             return None;
         }
@@ -263,7 +264,8 @@ mod tests {
     #[test]
     fn what_is_sent_or_given_up_makes_room() {
         let answers = Answers::new(10_000, 15_000);
-        let (one, other) = (connection(&answers), connection(&answers));
+        let one = connection(&answers);
+        let other = connection(&answers);
         let small = answer(&one, COUNTED_FROM_BYTES - 1);
         assert_eq!(answers.bytes(), 0, "small answers are not counted");
         let mut sent = answer(&one, 10_001);

@@ -113,7 +113,8 @@ impl Bodies {
                 reader: None,
             },
         );
-        let (bodies, waited) = (Arc::clone(self), Duration::ZERO);
+        let bodies = Arc::clone(self);
+        let waited = Duration::ZERO;
         Ok(ArrivingBody {
             bodies,
             number,
@@ -241,7 +242,8 @@ impl ArrivingBody {
                     .as_mut()
                     .poll(context)
             );
-            (self.next_check, self.waited) = (None, self.waited + CHECK_INTERVAL);
+            self.next_check = None;
+            self.waited += CHECK_INTERVAL;
         }
     }
 
@@ -257,7 +259,8 @@ impl ArrivingBody {
             timer.as_mut().reset(deadline);
         }
         ready!(timer.as_mut().poll(context));
-        let (bytes, limit_ms) = (self.bytes, allowed.as_millis());
+        let bytes = self.bytes;
+        let limit_ms = allowed.as_millis();
         let message =
             format!("only {bytes} bytes of the request arrived within {limit_ms} ms, the limit");
         Poll::Ready(Failure::new(Reason::DeadlineExceeded, message).with("limit", limit_ms))
@@ -311,7 +314,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_body_that_trickles_ends_at_its_deadline() {
-        let (mut body, began) = (begin(&bodies(), 1), Instant::now());
+        let mut body = begin(&bodies(), 1);
+        let began = Instant::now();
         while timeout(
             Duration::from_millis(500),
             poll_fn(|context| body.poll_deadline(context)),
@@ -366,7 +370,8 @@ mod tests {
         );
         drop((silent, slow));
 
-        let (mut slow, mut last) = (begin(&bodies, 0), begin(&bodies, 0));
+        let mut slow = begin(&bodies, 0);
+        let mut last = begin(&bodies, 0);
         for _ in 0..10 {
             slow.add(10 * UNIT);
             room(&mut slow).await.unwrap();

@@ -178,7 +178,8 @@ mod tests {
         let (served, mut order) = tokio::sync::mpsc::unbounded_channel();
         let mut reads = Vec::new();
         for request in [3, 1, 2] {
-            let (queue, served) = (Arc::clone(&queue), served.clone());
+            let queue = Arc::clone(&queue);
+            let served = served.clone();
             reads.push(tokio::spawn(async move {
                 let _turn = queue.wait(request, || false).await;
                 queue.answer_waits(request);

@@ -34,8 +34,11 @@ operations! {
         };
     "Access/FollowAudit": v1::FollowAuditRequest => stream v1::FollowAuditResponse, Need::LocalRight(Action::Audit),
         |gateway, context, request| {
-            let (permit, (messages, stream)) = (gateway.capacity.audit_subscribers.try_acquire(context.tenant)?, mpsc::channel(1));
-            let (audit, stopping, caller) = (gateway.audit.clone(), gateway.stopping.clone(), context.caller.clone());
+            let permit = gateway.capacity.audit_subscribers.try_acquire(context.tenant)?;
+            let (messages, stream) = mpsc::channel(1);
+            let audit = gateway.audit.clone();
+            let stopping = gateway.stopping.clone();
+            let caller = context.caller.clone();
             tokio::spawn(async move {
                 let outcome = stopping.or(audit.follow(&caller, request, &messages)).await;
                 drop(permit);
@@ -111,7 +114,8 @@ async fn sign(
     context: &RequestContext,
     request: v1::CreateTokenRequest,
 ) -> Result<v1::CreateTokenResponse, Failure> {
-    let (node, policy) = (&gateway.node, gateway.authorizer.rights().policy());
+    let node = &gateway.node;
+    let policy = gateway.authorizer.rights().policy();
     let mut parent = match request.account.as_str() {
         "" => context.caller.clone(),
         name => impersonate(gateway, context, name, "a token").await?,

@@ -14,7 +14,8 @@ pub struct Pipeline(pub Messages<v1::PipelineRequest>);
 operations! {
     "KeyValue/Get": v1::GetRequest => routed v1::GetResponse, Need::Data,
         |gateway, context, request| {
-            let (shard_id, consistency) = (gateway.shards.validate_get(&request)?, request.consistency);
+            let shard_id = gateway.shards.validate_get(&request)?;
+            let consistency = request.consistency;
             answer_of!(query_result::Kind::Get, gateway.shards.query(context, shard_id, query::Kind::Get(request), consistency).await?)
         };
     "KeyValue/Put": v1::PutRequest => routed v1::PutResponse, Need::Data,

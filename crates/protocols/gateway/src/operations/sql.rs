@@ -31,7 +31,8 @@ operations! {
     "Sql/Query": v1::SqlQueryRequest => routed v1::SqlQueryResponse, Need::Data,
         |gateway, context, request| {
             cirrus_kv::statements(&request.statements, &gateway.shards.limits())?;
-            let (shard_id, consistency) = (shard_of(&gateway.shards, request.database.as_ref(), request.consistency)?, request.consistency);
+            let shard_id = shard_of(&gateway.shards, request.database.as_ref(), request.consistency)?;
+            let consistency = request.consistency;
             let routed = gateway.shards.query(context, shard_id, query::Kind::SqlQuery(request), consistency).await?;
             answer_of!(query_result::Kind::SqlQuery, routed)
         };
@@ -51,7 +52,8 @@ operations! {
         |gateway, context, request| remove(gateway, context, request).await;
     "Sql/Describe": v1::SqlDescribeRequest => routed v1::SqlDescribeResponse, Need::Data,
         |gateway, context, request| {
-            let (shard_id, consistency) = (shard_of(&gateway.shards, request.database.as_ref(), request.consistency)?, request.consistency);
+            let shard_id = shard_of(&gateway.shards, request.database.as_ref(), request.consistency)?;
+            let consistency = request.consistency;
             let routed = gateway.shards.query(context, shard_id, query::Kind::SqlDescribe(request), consistency).await?;
             answer_of!(query_result::Kind::SqlDescribe, routed)
         };
@@ -141,13 +143,11 @@ async fn run_on_connection(
             sent_at_ms: cluster.now_ms(),
         }
     });
-    let (context, mut unknown) = (
-        RequestContext {
-            deadline: context.long_deadline(&gateway.shards.deadlines()),
-            ..context.clone()
-        },
-        None,
-    );
+    let context = RequestContext {
+        deadline: context.long_deadline(&gateway.shards.deadlines()),
+        ..context.clone()
+    };
+    let mut unknown = None;
     loop {
         match gateway
             .shards
@@ -217,7 +217,9 @@ impl Operation for SphivedbCall {
         gateway: &Gateway,
         context: &RequestContext,
     ) -> Result<Routed<Answer>, Failure> {
-        let (call, id, rights) = (&self.0, self.0.database(), gateway.shards.rights());
+        let call = &self.0;
+        let id = self.0.database();
+        let rights = gateway.shards.rights();
         let database = v1::SqlDatabase {
             dbfile: id.dbfile,
             user: id.user.clone(),

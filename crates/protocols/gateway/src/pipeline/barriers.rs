@@ -87,7 +87,9 @@ impl<T> Barriers<T> {
             .flat_map(|barrier| barrier.shard_ids(map))
             .copied()
             .collect();
-        let (mut ready, mut entered, mut place) = (Vec::new(), BTreeSet::new(), 0);
+        let mut ready = Vec::new();
+        let mut entered = BTreeSet::new();
+        let mut place = 0;
         while closed.len() < map.shard_count() as usize
             && let Some((footprint, _)) = self.waiting.get_mut(place)
         {
@@ -138,10 +140,8 @@ mod tests {
 
     #[test]
     fn a_barrier_waits_for_earlier_requests_and_holds_later_ones_only_in_its_shards() {
-        let (map, mut barriers) = (
-            ShardMap::even(4),
-            barriers(&[&[B], &[A, B], &[B], &[A], &[C]]),
-        );
+        let map = ShardMap::even(4);
+        let mut barriers = barriers(&[&[B], &[A, B], &[B], &[A], &[C]]);
         assert_eq!(barriers.take_ready(&map, |_| true), [0, 4]);
         assert_eq!(barriers.take_ready(&map, |shard_id| shard_id != 2), [0; 0]);
         assert_eq!(barriers.take_ready(&map, |shard_id| shard_id != 3), [1]);
@@ -154,10 +154,8 @@ mod tests {
 
     #[test]
     fn barriers_run_together_unless_they_share_a_shard() {
-        let (map, mut barriers) = (
-            ShardMap::even(4),
-            barriers(&[&[A, B], &[C, D], &[B, C], &[A]]),
-        );
+        let map = ShardMap::even(4);
+        let mut barriers = barriers(&[&[A, B], &[C, D], &[B, C], &[A]]);
         assert_eq!(barriers.take_ready(&map, |_| true), [0, 1]);
         barriers.lift(0);
         assert_eq!(barriers.take_ready(&map, |_| true), [3]);
@@ -167,10 +165,8 @@ mod tests {
 
     #[test]
     fn a_barrier_follows_its_keys_into_a_new_shard() {
-        let (mut map, mut barriers) = (
-            ShardMap::even(4),
-            barriers(&[&[B, UPPER_A], &[UPPER_A], &[A]]),
-        );
+        let mut map = ShardMap::even(4);
+        let mut barriers = barriers(&[&[B, UPPER_A], &[UPPER_A], &[A]]);
         assert_eq!(barriers.take_ready(&map, |_| true), [0]);
         map.split(1).unwrap();
         assert_eq!(barriers.take_ready(&map, |_| true), [2]);

@@ -189,7 +189,9 @@ impl<T> Lane<T> {
     /// Handles a relayed request that the other node refused without effect. The lane pauses.
     pub(super) fn relay_refused(&mut self, number: u64, access: Access, request: T) {
         self.relayed -= 1;
-        (self.leader, self.accepting, self.paused) = (None, None, true);
+        self.leader = None;
+        self.accepting = None;
+        self.paused = true;
         self.refused.push((number, access, request));
     }
 

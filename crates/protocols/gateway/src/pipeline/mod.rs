@@ -56,7 +56,8 @@ impl Pipelines {
         settings: &Settings,
         stopping: Stopping,
     ) -> Pipelines {
-        let (requests, bytes) = (settings.pipeline_requests, settings.pipeline_bytes);
+        let requests = settings.pipeline_requests;
+        let bytes = settings.pipeline_bytes;
         let bounds = Bounds {
             requests,
             bytes,
@@ -80,7 +81,8 @@ impl Pipelines {
     ) -> Result<Messages<PipelineResponse>, Failure> {
         let rights = self.shards.rights();
         rights.check_caller(&rights.policy(), &context.caller, context.method)?;
-        let (shards, caller) = (self.shards.clone(), context.caller.clone());
+        let shards = self.shards.clone();
+        let caller = context.caller.clone();
         let pipeline = PipelineId::unique();
         let run = move |job| run(&shards, &caller, pipeline, job);
         let bounds = Bounds {
@@ -225,7 +227,8 @@ fn run(
         (Operation::Get(get), _) => {
             // Requests that must stay in order are not forwarded here, since they could overtake
             // each other. The pipeline itself sends them to the leader.
-            let (consistency, may_forward) = (get.consistency, runner.is_none());
+            let consistency = get.consistency;
+            let may_forward = runner.is_none();
             let query = Query::of(caller, query::Kind::Get(get), consistency);
             // Boxed, since the futures of all requests would otherwise be as large as that of a
             // read.

@@ -240,7 +240,9 @@ where
             }
         };
         let access = operation.access();
-        let (span, kind, size) = (operation.slot_span(), operation.kind(), operation.size());
+        let span = operation.slot_span();
+        let kind = operation.kind();
+        let size = operation.size();
         let pending = Pending {
             number,
             id: request.id,

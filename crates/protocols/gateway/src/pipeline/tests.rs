@@ -336,7 +336,8 @@ async fn every_request_is_answered_and_one_shards_writes_run_in_the_order_sent()
 async fn a_request_that_cannot_be_routed_fails_alone() {
     let world = Arc::new(World::default());
     let mut client = open(&world, BOUNDS, std::future::pending());
-    let (bad, good) = (client.put(""), client.put("k"));
+    let bad = client.put("");
+    let good = client.put("k");
     let answers = client.finish().await;
     assert_eq!(reason(&answers[&bad]), "KEY_EMPTY");
     assert!(matches!(answers[&good], Response::Put(_)));

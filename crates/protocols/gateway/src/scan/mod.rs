@@ -106,7 +106,8 @@ impl Scans {
         metrics: &'static MethodMetrics,
         request: ScanRequest,
     ) -> Result<Messages<ScanResponse>, Failure> {
-        let (merge, (pages, stream)) = (self.prepare(context, request)?, mpsc::channel(1));
+        let merge = self.prepare(context, request)?;
+        let (pages, stream) = mpsc::channel(1);
         let span = tracing::debug_span!("request", rpc = context.method);
         tokio::spawn(
             send_pages(
@@ -129,10 +130,8 @@ impl Scans {
         check_consistency(request.consistency)?;
         let limits = &self.shards.limits();
         let range = KeyRange::of(&request, limits)?;
-        let (rights, prefix) = (
-            self.shards.rights(),
-            needs::common_prefix(&range.start, &range.end),
-        );
+        let rights = self.shards.rights();
+        let prefix = needs::common_prefix(&range.start, &range.end);
         rights.check(&context.caller, |check| {
             check(Action::Read, Resource::Prefix(prefix))
         })?;
@@ -240,12 +239,11 @@ impl PageSource for ShardPages {
         pairs_max: usize,
         bytes_max: usize,
     ) -> Result<ShardScanResult, Failure> {
-        let (now, stated) = (
-            Instant::now(),
-            self.context
-                .has_stated_deadline
-                .then_some(self.context.deadline),
-        );
+        let now = Instant::now();
+        let stated = self
+            .context
+            .has_stated_deadline
+            .then_some(self.context.deadline);
         if stated.is_some_and(|deadline| deadline <= now) {
             return Err(Failure::new(
                 Reason::DeadlineExceeded,

@@ -222,7 +222,9 @@ impl Session {
 async fn retrying<T, F: Future<Output = Result<T, Failure>>>(
     attempt: impl Fn(bool) -> F,
 ) -> Result<T, Failure> {
-    let (gives_up, mut unknown, mut is_first) = (Instant::now() + RETRIES_TIMEOUT, None, true);
+    let gives_up = Instant::now() + RETRIES_TIMEOUT;
+    let mut unknown = None;
+    let mut is_first = true;
     loop {
         let failure = match attempt(std::mem::take(&mut is_first)).await {
             Ok(answer) => return Ok(answer),

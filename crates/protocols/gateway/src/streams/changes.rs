@@ -143,7 +143,8 @@ impl Watched {
 
     /// Leaves out what the caller may not read. Fails if it has lost its right to the whole stream.
     fn allowed_part(&self, mut message: FollowResponse) -> Result<FollowResponse, Failure> {
-        let (rights, policy) = (self.authorizer.rights(), self.authorizer.rights().policy());
+        let rights = self.authorizer.rights();
+        let policy = self.authorizer.rights().policy();
         rights.check_quietly(&policy, &self.caller, |check| {
             check(Action::Read, self.resource())
         })?;
@@ -234,7 +235,8 @@ impl Watchers {
         for name in names.chain(request.database.as_mut().map(|database| &mut database.user)) {
             *name = Bytes::copy_from_slice(name);
         }
-        let (authorizer, caller) = (self.authorizer.clone(), context.caller.clone());
+        let authorizer = self.authorizer.clone();
+        let caller = context.caller.clone();
         let FollowRequest {
             prefix,
             user,

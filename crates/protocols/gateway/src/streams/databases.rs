@@ -244,13 +244,12 @@ impl DatabaseStreams {
     ) -> Result<Messages<R::Message>, Failure> {
         // As long as the stream is open, it keeps a snapshot of the shard's state. So it ends at
         // the maximum deadline at the latest.
-        let (caller, deadline) = (
-            &context.caller,
-            context.long_deadline(&self.shards.deadlines()),
-        );
+        let caller = &context.caller;
+        let deadline = context.long_deadline(&self.shards.deadlines());
         let consistency = check_consistency(request.consistency())?;
         request.check(&self.shards.limits())?;
-        let (rights, resource) = (self.shards.rights(), needs::database(request.database())?);
+        let rights = self.shards.rights();
+        let resource = needs::database(request.database())?;
         rights.check(caller, |check| R::needs(resource, check))?;
         let user = resource.user().unwrap_or_default();
         let readable = self
@@ -262,7 +261,8 @@ impl DatabaseStreams {
             Route::Here(shard) => {
                 let policy = rights.for_read(&shard, consistency, deadline).await?;
                 rights.check_quietly(&policy, caller, |check| R::needs(resource, check))?;
-                let (evaluators, limits) = (self.shards.evaluators().clone(), self.limits);
+                let evaluators = self.shards.evaluators().clone();
+                let limits = self.limits;
                 let meter = Meter::new(&evaluators, caller, user);
                 let running = meter.enter(deadline).await?;
                 threads::spawn_blocking(move || {

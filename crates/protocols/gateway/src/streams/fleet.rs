@@ -58,10 +58,8 @@ pub(crate) fn start(
     check_consistency(request.consistency)?;
     DatabaseId::new(request.dbfile, "user", request.dbname.clone()).check(cluster.sql_limits())?;
     cirrus_kv::statements(request.statement.as_slice(), &shards.limits())?;
-    let (summary, (messages, stream)) = (
-        statements(request.summary.take().as_slice(), false)?.pop(),
-        mpsc::channel(1),
-    );
+    let summary = statements(request.summary.take().as_slice(), false)?.pop();
+    let (messages, stream) = mpsc::channel(1);
     let query = FleetQuery {
         cluster: cluster.clone(),
         shards: shards.clone(),
@@ -84,8 +82,12 @@ pub(crate) fn start(
 
 impl FleetQuery {
     async fn run(&self) -> Result<(), Failure> {
-        let (mut left, mut pages) = (vec![(SlotRange::ALL, None)], FuturesUnordered::new());
-        let (mut columns, mut table, mut databases, mut done_slots) = (Vec::new(), None, 0, 0);
+        let mut left = vec![(SlotRange::ALL, None)];
+        let mut pages = FuturesUnordered::new();
+        let mut columns = Vec::new();
+        let mut table = None;
+        let mut databases = 0;
+        let mut done_slots = 0;
         let mut sample = ColumnSample::default();
         let at_once = PAGES_PER_NODE * self.cluster.members().len().max(1);
         loop {
@@ -202,7 +204,8 @@ impl FleetQuery {
     /// Returns `None` if the range's shard has been split. Waits out elections and the caller's
     /// debts.
     async fn page(&self, range: SqlListRange) -> Result<Option<SqlShardQueryResult>, Failure> {
-        let (router, slots) = (self.shards.router(), range.slots.unwrap_or_default());
+        let router = self.shards.router();
+        let slots = range.slots.unwrap_or_default();
         let page = Box::new(SqlShardQuery {
             request: Some(self.request.clone()),
             range: Some(range),
@@ -243,7 +246,8 @@ impl FleetQuery {
         columns: &[SqlColumn],
         message: &mut SqlQueryAllResponse,
     ) -> Result<(), Failure> {
-        let (user, result) = (of_user.user, of_user.result.unwrap_or_default());
+        let user = of_user.user;
+        let result = of_user.result.unwrap_or_default();
         let differs = !are_alike(columns.get(1..).unwrap_or_default(), &result.columns);
         let other_columns = || {
             differs.then(|| {
@@ -285,11 +289,10 @@ impl FleetQuery {
         summary: Statement,
         message: &mut SqlQueryAllResponse,
     ) -> Result<Summary, Failure> {
-        let (columns, rows) = (
-            std::mem::take(&mut message.columns),
-            std::mem::take(&mut message.rows),
-        );
-        let (limits, now_ms) = (*self.cluster.sql_limits(), self.cluster.now_ms());
+        let columns = std::mem::take(&mut message.columns);
+        let rows = std::mem::take(&mut message.rows);
+        let limits = *self.cluster.sql_limits();
+        let now_ms = self.cluster.now_ms();
         self.sum(move || {
             let new = || {
                 Summary::new(

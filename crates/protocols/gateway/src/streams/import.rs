@@ -52,8 +52,10 @@ pub(crate) async fn run(
     // The first stored part will count.
     let meter = Meter::new(shards.evaluators(), &context.caller, &database.user);
     meter.enter(deadline).await?.refund();
-    let (permit, began) = (imports.try_acquire(context.tenant)?, Instant::now());
-    let (mut file, mut chunk) = (Vec::new(), chunk);
+    let permit = imports.try_acquire(context.tenant)?;
+    let began = Instant::now();
+    let mut file = Vec::new();
+    let mut chunk = chunk;
     loop {
         let bytes = file.len() + chunk.len();
         if bytes > limits.database_bytes {
@@ -88,7 +90,8 @@ pub(crate) async fn run(
     }
     // If the client disconnects, this future is dropped. A separate task therefore stores the
     // database, so that it is stored completely or not at all.
-    let (databases, caller) = (Arc::clone(databases), context.caller.clone());
+    let databases = Arc::clone(databases);
+    let caller = context.caller.clone();
     let failed = |error| Failure::internal(format!("an import: {error}"));
     let storing = tokio::spawn(async move {
         let _permit = permit;

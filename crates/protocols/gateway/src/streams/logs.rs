@@ -36,7 +36,9 @@ pub(crate) fn follow(
     request: FollowLogsRequest,
 ) -> Result<Messages<FollowLogsResponse>, Failure> {
     check(&request)?;
-    let (authorizer, context, stopping) = (authorizer.clone(), context.clone(), stopping.clone());
+    let authorizer = authorizer.clone();
+    let context = context.clone();
+    let stopping = stopping.clone();
     Ok(Box::pin(stream::try_unfold(
         Open {
             events: calls.follow_logs(request),
@@ -54,10 +56,8 @@ async fn next(mut open: Open) -> Result<Option<(FollowLogsResponse, Open)>, Fail
         event = open.events.recv() => event,
         failure = open.stopping.wait() => return Err(failure),
     };
-    let (rights, resource) = (
-        open.authorizer.rights(),
-        Resource::Request(open.context.method),
-    );
+    let rights = open.authorizer.rights();
+    let resource = Resource::Request(open.context.method);
     rights.check_quietly(&rights.policy(), &open.context.caller, |check| {
         check(Action::Upload, resource)
     })?;

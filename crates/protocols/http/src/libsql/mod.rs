@@ -84,10 +84,8 @@ async fn dispatch(method: Method, mut request: ApiRequest) -> Result<Response, F
 
 async fn pipeline(request: &ApiRequest, database: SqlDatabase) -> Result<Response, Failure> {
     let PipelineRequest { baton, requests } = request.parse_body(parse).await?;
-    let (mut stream, mut results) = (
-        Stream::open(request, database.clone(), baton).await?,
-        Vec::new(),
-    );
+    let mut stream = Stream::open(request, database.clone(), baton).await?;
+    let mut results = Vec::new();
     stream.is_version_2 = request.uri.path().ends_with("v2/pipeline");
     for one in requests {
         results.push(match stream.answer(one).await {

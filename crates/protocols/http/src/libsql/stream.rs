@@ -220,8 +220,8 @@ impl<'r> Stream<'r> {
     /// statement. It gets the error that it would raise itself in version 3. The driver wants rows
     /// from the application's statements, and none from its own.
     async fn step(&mut self, statement: Statement) -> Result<StatementResult, Error> {
-        let (is_drivers, was_autocommit) =
-            (statement.want_rows == Some(false), self.is_autocommit());
+        let is_drivers = statement.want_rows == Some(false);
+        let was_autocommit = self.is_autocommit();
         if self.state.is_guarded && was_autocommit && !is_drivers {
             return Err(Error::transaction_closed());
         }
@@ -298,10 +298,8 @@ impl<'r> Stream<'r> {
                 limit,
             ));
         }
-        let (database, connection) = (
-            Some(self.database.clone()),
-            Some(self.state.connection.clone()),
-        );
+        let database = Some(self.database.clone());
+        let connection = Some(self.state.connection.clone());
         let served = self
             .http
             .serve(SqlRunRequest {

@@ -39,8 +39,10 @@ pub(super) async fn run(
     }: Batch,
 ) -> Result<Bytes, Failure> {
     let limit = gateway.sql_limits().reply_bytes;
-    let (mut answers, mut permits, mut total_bytes, mut uncounted_bytes) =
-        (Vec::new(), Vec::new(), 0, 0);
+    let mut answers = Vec::new();
+    let mut permits = Vec::new();
+    let mut total_bytes = 0;
+    let mut uncounted_bytes = 0;
     for (nth, call) in incoming.calls().enumerate() {
         // A call that is refused at once never waits, and there may be thousands of them.
         tokio::task::consume_budget().await;
@@ -65,7 +67,8 @@ pub(super) async fn run(
         let bytes = outcome
             .as_ref()
             .map_or_else(|failure| failure.message.len(), Answer::json_bytes);
-        (total_bytes, uncounted_bytes) = (total_bytes + bytes, uncounted_bytes + bytes);
+        total_bytes += bytes;
+        uncounted_bytes += bytes;
         let calls = incoming.clone();
         let convert = move || calls.answer_call(nth, outcome);
         match gateway

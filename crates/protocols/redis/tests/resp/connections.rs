@@ -94,7 +94,8 @@ async fn a_scan_returns_everything_although_what_it_has_returned_is_deleted() ->
                 (0..1000).map(|number| format!("{add} e{number}\n")),
             ))
             .await?;
-        let (mut cursor, mut seen) = ("0".to_owned(), BTreeSet::new());
+        let mut cursor = "0".to_owned();
+        let mut seen = BTreeSet::new();
         while cursor != "0" || seen.is_empty() {
             let step = client.call(&format!("{scan} {cursor}")).await?;
             cursor = show(&step.elements()[0]);

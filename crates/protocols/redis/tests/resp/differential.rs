@@ -30,10 +30,8 @@ impl Generator {
     }
 
     fn word(&mut self, word: &str) -> String {
-        let (kind, is_odd) = (
-            word.strip_prefix('$').unwrap_or_default(),
-            self.random.random_bool(0.1),
-        );
+        let kind = word.strip_prefix('$').unwrap_or_default();
+        let is_odd = self.random.random_bool(0.1);
         match kind {
             "" => word.to_owned(),
             _ if TYPES.contains(&kind) && !self.random.random_bool(0.03) => {
@@ -83,10 +81,8 @@ impl Generator {
     }
 
     fn command(&mut self) -> Vec<Bytes> {
-        let (template, mut words) = (
-            *self.templates.choose(&mut self.random).unwrap(),
-            Vec::new(),
-        );
+        let template = *self.templates.choose(&mut self.random).unwrap();
+        let mut words = Vec::new();
         for part in template.trim_start_matches('!').split(' ') {
             if !part.starts_with('?') || self.random.random_bool(0.35) {
                 words.extend(
@@ -151,7 +147,8 @@ async fn replies(client: &mut RedisClient, commands: &[Vec<Bytes>]) -> Result<Ve
             commands.iter().flat_map(|words| request::to_bytes(words)),
         ))
         .await?;
-    let (mut replies, mut queued) = (Vec::new(), Vec::new());
+    let mut replies = Vec::new();
+    let mut queued = Vec::new();
     for words in commands {
         let mut reply = client.read().await?;
         queued.extend((reply == Reply::status("QUEUED")).then_some(&words[0]));
@@ -168,7 +165,8 @@ async fn replies(client: &mut RedisClient, commands: &[Vec<Bytes>]) -> Result<Ve
 }
 
 async fn compare(protocol: u64) -> Result<()> {
-    let ((_server, mut real), mut own) = (RealRedis::start().await?, connect(&Node::new()));
+    let (_server, mut real) = RealRedis::start().await?;
+    let mut own = connect(&Node::new());
     // Redis keeps the order of insertion only in its compact layouts.
     real.expect(
         "CONFIG SET hash-max-listpack-value 9999 zset-max-listpack-value 9999",
@@ -187,7 +185,9 @@ async fn compare(protocol: u64) -> Result<()> {
         last_id: 0,
         ttl: 0,
     };
-    let (mut differences, mut errors, mut starts_anew) = (BTreeMap::new(), 0, true);
+    let mut differences = BTreeMap::new();
+    let mut errors = 0;
+    let mut starts_anew = true;
     let steps: usize = cirrus_tests::tier::size(25_000, 100_000);
     for step in 0..steps {
         for client in [&mut real, &mut own].into_iter().filter(|_| starts_anew) {
@@ -205,10 +205,8 @@ async fn compare(protocol: u64) -> Result<()> {
             ]
             .concat();
         }
-        let (expected, found) = (
-            replies(&mut real, &commands).await?,
-            replies(&mut own, &commands).await?,
-        );
+        let expected = replies(&mut real, &commands).await?;
+        let found = replies(&mut own, &commands).await?;
         errors += usize::from(matches!(expected.last(), Some(Reply::Error(_))));
         starts_anew = expected != found || step % 5000 == 0;
         if expected != found {
@@ -241,7 +239,8 @@ async fn random_commands_get_the_replies_of_a_real_redis_in_resp3() -> Result<()
 
 #[tokio::test]
 async fn each_row_of_the_table_has_the_arity_and_the_keys_that_redis_reports() -> Result<()> {
-    let ((_server, mut real), mut own) = (RealRedis::start().await?, connect(&Node::new()));
+    let (_server, mut real) = RealRedis::start().await?;
+    let mut own = connect(&Node::new());
     // CLIENT SETINFO and WITHSCORE came with 7.2. Shard channels work on any node, so they are no
     // keys here.
     let differs = [
@@ -258,9 +257,9 @@ async fn each_row_of_the_table_has_the_arity_and_the_keys_that_redis_reports() -
         .iter()
         .filter(|spec| !differs.contains(&spec.name))
     {
-        let (command, shape) = (format!("COMMAND INFO {}", spec.name), |reply: Reply| {
-            [0, 1, 3, 4, 5].map(|at| show(&reply.elements()[0].elements()[at]))
-        });
+        let command = format!("COMMAND INFO {}", spec.name);
+        let shape =
+            |reply: Reply| [0, 1, 3, 4, 5].map(|at| show(&reply.elements()[0].elements()[at]));
         assert_eq!(
             shape(own.call(&command).await?),
             shape(real.call(&command).await?)
@@ -271,11 +270,10 @@ async fn each_row_of_the_table_has_the_arity_and_the_keys_that_redis_reports() -
 
 #[tokio::test]
 async fn each_restores_what_the_other_has_dumped() -> Result<()> {
-    let ((_server, real), own) = (RealRedis::start().await?, connect(&Node::new()));
-    let (mut both, numbers) = (
-        [real, own],
-        "0 127 -1 4095 -4096 30000 -8000000 2000000000 -9000000000 1",
-    );
+    let (_server, real) = RealRedis::start().await?;
+    let own = connect(&Node::new());
+    let mut both = [real, own];
+    let numbers = "0 127 -1 4095 -4096 30000 -8000000 2000000000 -9000000000 1";
     for more in [
         String::new(),
         " 5 text".to_owned(),
@@ -321,10 +319,8 @@ fn the_documentation_lists_the_commands_of_the_table() {
             );
             format!("| {} | {} |\n", group[0].group, names.join(", "))
         });
-    let (rows, page) = (
-        String::from_iter(rows),
-        concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/from-redis.md"),
-    );
+    let rows = String::from_iter(rows);
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/from-redis.md");
     assert!(
         std::fs::read_to_string(page).unwrap().contains(&rows),
         "docs/from-redis.md needs these rows:\n{rows}"

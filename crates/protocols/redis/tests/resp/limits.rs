@@ -83,7 +83,8 @@ async fn a_pipeline_may_be_sent_whole_before_any_reply_is_read() -> Result<()> {
 
 #[tokio::test]
 async fn a_subscriber_that_never_reads_is_disconnected() -> Result<()> {
-    let (node, message) = (Node::new(), "x".repeat(100_000));
+    let node = Node::new();
+    let message = "x".repeat(100_000);
     let [mut deaf, mut reader, mut publisher] = [&node; 3].map(connect);
     for client in [&mut deaf, &mut reader] {
         client.expect("SUBSCRIBE c", "[subscribe c 1]").await?;
@@ -99,10 +100,8 @@ async fn a_subscriber_that_never_reads_is_disconnected() -> Result<()> {
 #[tokio::test]
 async fn one_element_wakes_few_of_10_000_blocked_clients() -> Result<()> {
     let node = Node::new();
-    let (mut blocked, mut pusher) = (
-        Vec::from_iter((0..10_000).map(|_| connect(&node))),
-        connect(&node),
-    );
+    let mut blocked = Vec::from_iter((0..10_000).map(|_| connect(&node)));
+    let mut pusher = connect(&node);
     for client in &mut blocked {
         client.send("BRPOP jobs 0").await?;
     }

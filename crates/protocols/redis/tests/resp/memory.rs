@@ -194,11 +194,9 @@ impl Backend for Node {
     }
 
     async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {
-        let (shard, end, mut pairs) = (
-            self.shard.lock(),
-            cirrus_kv::tables::database_keys::past(&request.prefix),
-            Vec::new(),
-        );
+        let shard = self.shard.lock();
+        let end = cirrus_kv::tables::database_keys::past(&request.prefix);
+        let mut pairs = Vec::new();
         let head = ShardHead {
             clock_ms: self.now_ms(),
             ..shard.head

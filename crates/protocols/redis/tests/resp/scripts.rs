@@ -9,7 +9,8 @@ use crate::memory::Node;
 
 #[tokio::test]
 async fn scripts_return_what_they_return_in_a_real_redis() -> Result<()> {
-    let ((_server, mut real), mut own) = (RealRedis::start().await?, connect(&Node::new()));
+    let (_server, mut real) = RealRedis::start().await?;
+    let mut own = connect(&Node::new());
     for (protocol, script) in [2, 3].into_iter().flat_map(|protocol| {
         include_str!("scripts.txt")
             .lines()

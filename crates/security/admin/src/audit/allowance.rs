@@ -40,7 +40,9 @@ impl Allowances {
     /// Counts an event, if it is within its user's allowance. Returns whether it is.
     pub(super) fn take(&mut self, event: &AuditEvent, now_ms: u64) -> bool {
         if self.bytes >= self.period_bytes || now_ms >= self.began_ms + self.period_ms {
-            (self.began_ms, self.bytes, self.by_owner) = (now_ms, 0, BTreeMap::new());
+            self.began_ms = now_ms;
+            self.bytes = 0;
+            self.by_owner = BTreeMap::new();
         }
         if self.by_owner.len() >= COUNTERS_MAX {
             // An event counts at most twice, so at most half of the counters are above this.

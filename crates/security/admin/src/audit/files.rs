@@ -187,10 +187,8 @@ mod tests {
     #[test]
     fn events_are_kept_as_long_as_configured_and_within_their_bytes() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut by_age, mut by_size) = (
-            Series::new(directory.path(), "a", 1600, 1 << 20),
-            Series::new(directory.path(), "b", 1 << 40, 160),
-        );
+        let mut by_age = Series::new(directory.path(), "a", 1600, 1 << 20);
+        let mut by_size = Series::new(directory.path(), "b", 1 << 40, 160);
         for at_ms in (1000..5000).step_by(50) {
             for series in [&mut by_age, &mut by_size] {
                 series

@@ -101,11 +101,9 @@ impl AuditLog {
     /// # Errors
     /// INTERNAL if a file cannot be written.
     pub async fn flush(&self, prunes: bool) -> Result<bool, Failure> {
-        let (mut files, audit, now_ms) = (
-            self.files.clone().lock_owned().await,
-            self.evaluators.rights().audit(),
-            self.cluster.now_ms(),
-        );
+        let mut files = self.files.clone().lock_owned().await;
+        let audit = self.evaluators.rights().audit();
+        let now_ms = self.cluster.now_ms();
         let mut queued = audit.take(now_ms);
         if queued.is_empty() && !prunes {
             return Ok(false);
@@ -188,10 +186,8 @@ impl AuditLog {
         // The caller may be looking for what has just happened. A failure to write is logged by
         // `run`.
         drop(self.flush(false).await);
-        let (files, mut batches) = (
-            self.files.clone().lock_owned().await,
-            self.batches.subscribe(),
-        );
+        let files = self.files.clone().lock_owned().await;
+        let mut batches = self.batches.subscribe();
         let _listening =
             (!request.denied_only && !request.until_now).then(|| rights.audit().listen());
         let list = move || {

@@ -76,7 +76,8 @@ async fn one_failed_check_changes_nothing() {
 #[tokio::test]
 async fn a_key_that_was_not_reached_stays_until_the_next_rotation() {
     let (mut node, id) = Node::new().await;
-    let (key, away) = (format!("keys/{id}.key"), "away");
+    let key = format!("keys/{id}.key");
+    let away = "away";
     node.rename(&key, away);
     node.keep(1).await.unwrap_err();
     let added = node.keep(1).await.unwrap().cluster_key_id;

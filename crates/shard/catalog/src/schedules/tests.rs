@@ -40,7 +40,8 @@ impl Catalog {
     }
 
     fn upload(&mut self, name: &str, source: &str) -> Result<(), Failure> {
-        let (name, source) = (name.to_owned(), source.to_owned().into());
+        let name = name.to_owned();
+        let source = source.to_owned().into();
         let request = UploadLibraryRequest {
             name,
             source,

@@ -417,7 +417,8 @@ mod tests {
         let (kept, _) = book
             .read(&request("b", LogLevel::Error, false, None))
             .unwrap();
-        let (line, now_ms) = (&kept[0], wall_clock().now_ms);
+        let line = &kept[0];
+        let now_ms = wall_clock().now_ms;
         assert_eq!(
             (
                 line.node_id,
@@ -473,7 +474,8 @@ mod tests {
             for number in 0..5000 {
                 write(&book, "a", Info, &number.to_string());
             }
-            let (mut lines, mut dropped) = (0, 0);
+            let mut lines = 0;
+            let mut dropped = 0;
             while lines + dropped < 5000 {
                 let got = subscription.next().await;
                 assert!(got.lines.len() <= BATCH_LINES);

@@ -62,7 +62,7 @@ impl Reads {
         match self.keys.contains(key) {
             true => {}
             false if self.has_room(key.len()) => {
-                drop(self.keys.insert(Bytes::copy_from_slice(key)))
+                self.keys.insert(Bytes::copy_from_slice(key));
             }
             false => self.add_user(routing_key(key)),
         }

@@ -438,7 +438,8 @@ impl CallRunner {
         let outcome = self
             .runtime
             .call(invocation, transaction, scope, Some(&mut databases));
-        let (took, cpu) = (began.elapsed(), self.runtime.cpu_of_last_call());
+        let took = began.elapsed();
+        let cpu = self.runtime.cpu_of_last_call();
         if transaction.scheduling().needs_own_thread() {
             permit.give_up(cpu, began + took);
             self.quick.record(&request.procedure, None);

@@ -13,7 +13,8 @@ pub(crate) struct VersionCounts(Mutex<Vec<CallCount>>);
 
 impl VersionCounts {
     pub(crate) fn record(&self, library: &str, version: u64, has_failed: bool) {
-        let (mut counts, failures) = (self.0.lock(), u64::from(has_failed));
+        let mut counts = self.0.lock();
+        let failures = u64::from(has_failed);
         match counts.binary_search_by(|count| {
             (count.library.as_str(), count.version).cmp(&(library, version))
         }) {

@@ -198,7 +198,8 @@ impl SqlCommands {
         transaction: &mut Transaction<'_>,
         evaluate: impl FnOnce(&mut Self, &mut Transaction<'_>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (began, written_before) = (Instant::now(), transaction.write_set_bytes());
+        let began = Instant::now();
+        let written_before = transaction.write_set_bytes();
         let outcome = evaluate(self, transaction);
         let write_bytes = transaction.write_set_bytes().saturating_sub(written_before);
         let Some(meters) = &mut self.meters else {
@@ -452,14 +453,12 @@ impl SqlCommands {
                 let Some(schema) = this.schema(&id.dbname, transaction)? else {
                     return Ok(false);
                 };
-                let (schema, staging) = (
-                    if command.is_rollout {
-                        schema.newest()
-                    } else {
-                        schema
-                    },
-                    this.staging(RequestKind::Upgrade),
-                );
+                let schema = if command.is_rollout {
+                    schema.newest()
+                } else {
+                    schema
+                };
+                let staging = this.staging(RequestKind::Upgrade);
                 let limit = if command.is_rollout {
                     Gate::rollout_limit()
                 } else {

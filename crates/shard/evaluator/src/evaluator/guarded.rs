@@ -38,7 +38,8 @@ impl ShardEvaluator {
         };
         self.rights
             .check_quietly(&policy, caller, |check| needs::of_command(command, check))?;
-        let (claim, before) = (Claim::of_command(command), transaction.savepoint());
+        let claim = Claim::of_command(command);
+        let before = transaction.savepoint();
         let mut evaluated = if is_measured(command, thread) {
             let shares = self.shares.clone();
             // A call that is refused for the debt of its own earlier runs would begin anew, and

@@ -41,7 +41,8 @@ impl Participant<'_> {
         command: &Release,
         transaction: &mut Transaction<'_>,
     ) -> Result<Released, Failure> {
-        let (ring, before) = (self.rights.keys().ring()?, transaction.savepoint());
+        let ring = self.rights.keys().ring()?;
+        let before = transaction.savepoint();
         let open = |write: &Effect| match effect::value_after(write)
             .filter(|value| is_sealed(value))
         {

@@ -50,13 +50,11 @@ pub(super) fn remove_erased(
     command: &RemoveErased,
     transaction: &mut Transaction<'_>,
 ) -> Result<reply::Kind, Failure> {
-    let (own, mut removed) = (
-        transaction
-            .head()
-            .own_slots
-            .map_or(SlotRange::ALL, |own| own.range()),
-        0,
-    );
+    let own = transaction
+        .head()
+        .own_slots
+        .map_or(SlotRange::ALL, |own| own.range());
+    let mut removed = 0;
     for deletion in &command.deletions {
         let counts = match tables::user_data(deletion.table()) {
             None => false,

@@ -31,15 +31,14 @@ pub(super) fn run(
     else {
         return Ok(evaluated(reply::Kind::TimerTurn(TimerTurn::default())));
     };
-    let (began, before) = (Instant::now(), transaction.savepoint());
+    let began = Instant::now();
+    let before = transaction.savepoint();
     let late_ms = transaction.now_ms() - timer.stored.due_at_ms;
     // The user who has set the timer or sent the message pays for it, so that nobody can use up
     // another's share.
-    let (anonymous, user, shares) = (
-        Caller::default(),
-        timer.id.user.clone(),
-        evaluator.shares.clone(),
-    );
+    let anonymous = Caller::default();
+    let user = timer.id.user.clone();
+    let shares = evaluator.shares.clone();
     let claim = Claim::of_caller(Some(&anonymous), &user);
     // Only the first run of a transaction waits for its turn, since the later ones would wait for
     // the debt of the earlier ones.

@@ -377,7 +377,8 @@ mod tests {
         for _ in 0..3 {
             let _ = run.call(0.0, Ended::Killed);
         }
-        let (first, second) = (run.at(10.0), run.at(10.5));
+        let first = run.at(10.0);
+        let second = run.at(10.5);
         assert_eq!(run.breaker.admit(first), Ok(()));
         assert_eq!(
             run.breaker

@@ -50,7 +50,8 @@ impl Library {
     /// already known. A new activation resets the procedures' history, since either their code
     /// changed or somebody wants to try them again.
     pub(super) fn learn(&mut self, called: &Called<'_>, now: Instant) {
-        let (terms, known) = (called.terms, self.terms);
+        let terms = called.terms;
+        let known = self.terms;
         let activated = terms.activated_at_ms > known.activated_at_ms;
         let limited = terms.activated_at_ms == known.activated_at_ms
             && terms.limited_at_ms > known.limited_at_ms;
@@ -131,7 +132,8 @@ impl Library {
         let place = match self.place(called) {
             Some(place) => place,
             None if ended == Ended::Killed && self.procedures.len() < PROCEDURES_MAX => {
-                let (function, breaker) = (called.function.to_owned(), Breakers::new(settings));
+                let function = called.function.to_owned();
+                let breaker = Breakers::new(settings);
                 self.procedures.push(Procedure {
                     version: called.version,
                     function,

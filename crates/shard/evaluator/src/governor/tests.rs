@@ -110,7 +110,8 @@ fn only_what_was_killed_for_its_limits_is_suspended_and_only_itself() {
 
 #[test]
 fn one_user_suspends_a_procedure_for_itself_and_many_for_everybody() {
-    let (governor, now) = (governor(), Instant::now());
+    let governor = governor();
+    let now = Instant::now();
     let call = |user: &str, reason, now| {
         run(
             &governor,
@@ -203,7 +204,8 @@ fn killed_timers_suspend_a_procedure_only_for_their_own_user() {
 
 #[test]
 fn a_refusal_says_what_when_and_why() {
-    let (governor, now) = (governor(), Instant::now());
+    let governor = governor();
+    let now = Instant::now();
     for _ in 0..2 {
         run(
             &governor,
@@ -245,7 +247,8 @@ fn a_refusal_says_what_when_and_why() {
 
 #[test]
 fn an_activation_begins_anew_and_a_call_that_read_the_catalog_before_does_not_undo_that() {
-    let (governor, now) = (governor(), Instant::now());
+    let governor = governor();
+    let now = Instant::now();
     let kill = |activated_at_ms| {
         let called = Called {
             terms: Terms {
@@ -269,7 +272,8 @@ fn an_activation_begins_anew_and_a_call_that_read_the_catalog_before_does_not_un
 
 #[test]
 fn a_probe_that_never_ended_makes_way_for_the_next() {
-    let (governor, now) = (governor(), Instant::now());
+    let governor = governor();
+    let now = Instant::now();
     for _ in 0..2 {
         run(
             &governor,
@@ -291,7 +295,9 @@ fn a_probe_that_never_ended_makes_way_for_the_next() {
 
 #[test]
 fn as_many_calls_of_a_library_run_at_once_as_its_limit_says() {
-    let (governor, now, two) = (governor(), Instant::now(), limits(2, 0, 1));
+    let governor = governor();
+    let now = Instant::now();
+    let two = limits(2, 0, 1);
     let limited = |function| Called {
         terms: two,
         ..called("lib", 1, function)
@@ -320,7 +326,8 @@ fn as_many_calls_of_a_library_run_at_once_as_its_limit_says() {
     let fourth = governor.begin(limited("f"), now).unwrap();
     assert!(governor.begin(limited("f"), now).is_err());
     // The limit is removed while calls run, and then set again.
-    let (none, one) = (limits(0, 0, 2), limits(1, 0, 3));
+    let none = limits(0, 0, 2);
+    let one = limits(1, 0, 3);
     let free = Called {
         terms: none,
         ..called("lib", 1, "f")
@@ -336,7 +343,9 @@ fn as_many_calls_of_a_library_run_at_once_as_its_limit_says() {
 
 #[test]
 fn a_library_gets_its_share_of_cpu_time_whatever_its_calls_end_with() {
-    let (governor, start, half) = (governor(), Instant::now(), limits(0, 50, 1));
+    let governor = governor();
+    let start = Instant::now();
+    let half = limits(0, 50, 1);
     let limited = |function| Called {
         terms: half,
         ..called("lib", 1, function)
@@ -372,8 +381,10 @@ fn a_library_gets_its_share_of_cpu_time_whatever_its_calls_end_with() {
 
 #[test]
 fn the_newest_limits_hold_and_end_with_the_library() {
-    let (governor, now) = (governor(), Instant::now());
-    let (old, new) = (limits(1, 0, 1), limits(2, 0, 2));
+    let governor = governor();
+    let now = Instant::now();
+    let old = limits(1, 0, 1);
+    let new = limits(2, 0, 2);
     let called = |terms: Terms, activated_at_ms| {
         let terms = Terms {
             activated_at_ms,
@@ -405,7 +416,9 @@ fn the_newest_limits_hold_and_end_with_the_library() {
 
 #[test]
 fn what_is_kept_in_mind_is_bounded() {
-    let (governor, now, some) = (governor(), Instant::now(), limits(5, 0, 1));
+    let governor = governor();
+    let now = Instant::now();
+    let some = limits(5, 0, 1);
     for number in 0..LIBRARIES_MAX + 10 {
         run(
             &governor,

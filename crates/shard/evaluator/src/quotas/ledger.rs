@@ -168,7 +168,8 @@ impl Ledger {
             is_heavy: false,
         });
         if now > tenant.seen + DECAY_STEP {
-            (tenant.sums, tenant.seen) = (tenant.scaled(tenant.decay(now)), now);
+            tenant.sums = tenant.scaled(tenant.decay(now));
+            tenant.seen = now;
         }
         tenant
     }
@@ -268,7 +269,8 @@ impl Ledger {
         let is_full = self.tenants.len() > KEPT_MAX;
         let tenant = self.tenant(id, b"", now);
         tenant.running -= 1;
-        let (is_idle, goes) = (tenant.running == 0, is_full && !tenant.matters(now));
+        let is_idle = tenant.running == 0;
+        let goes = is_full && !tenant.matters(now);
         self.busy -= usize::from(is_idle);
         self.running -= 1;
         if goes {
@@ -291,10 +293,8 @@ impl Ledger {
         if tenant.unsettled < SETTLED_FROM {
             return Duration::ZERO;
         }
-        let (unsettled, light_s) = (
-            std::mem::take(&mut tenant.unsettled),
-            tenant.sums.load_s * LIGHTER,
-        );
+        let unsettled = std::mem::take(&mut tenant.unsettled);
+        let light_s = tenant.sums.load_s * LIGHTER;
         let is_owed = |other: &&Tenant| {
             (other.running > 0 || other.seen + ACTIVE >= began) && other.sums.load_s < light_s
         };

@@ -211,7 +211,8 @@ impl Shares {
         policy: &Policy,
         deadline: Instant,
     ) -> Result<Running, Failure> {
-        let (ids, now) = (self.ids(claim), Instant::now());
+        let ids = self.ids(claim);
+        let now = Instant::now();
         let (kind, id) = {
             let mut ledgers = self.ledgers.lock();
             let has_queue = |tenant: &(usize, u64)| waiting_before(&ledgers, claim, *tenant) > 0;
@@ -250,7 +251,8 @@ impl Shares {
                 let _first = queue.lock().await;
                 loop {
                     let pause = {
-                        let (mut ledgers, now) = (self.ledgers.lock(), Instant::now());
+                        let mut ledgers = self.ledgers.lock();
+                        let now = Instant::now();
                         match self.obstacle(&ledgers, claim, ids, now) {
                             Some((of, _, pause)) if of == kind => pause,
                             // A user's debt must not hold up the caller's other users, nor a
@@ -366,7 +368,8 @@ impl Shares {
     }
 
     fn refuse(&self, claim: Claim<'_>, kind: usize, id: u64) -> Failure {
-        let (mut ledgers, now) = (self.ledgers.lock(), Instant::now());
+        let mut ledgers = self.ledgers.lock();
+        let now = Instant::now();
         ledgers[kind].tenant(id, claim.user, now).sums.refused += 1.0;
         metrics::counter!("cirrus_share_refusals_total").increment(1);
         let who = match claim.caller.filter(|_| kind == CALLERS) {
@@ -387,7 +390,8 @@ impl Shares {
 
     /// Refuses a request whose tenant has run into debt while the request waited for its shard.
     pub(crate) fn check_debt(&self, claim: Claim<'_>) -> Result<(), Failure> {
-        let (ids, now) = (self.ids(claim), Instant::now());
+        let ids = self.ids(claim);
+        let now = Instant::now();
         let debtor = debt(&self.ledgers.lock(), ids, now).filter(|_| self.is_fair);
         debtor.map_or(Ok(()), |(kind, id, _)| Err(self.refuse(claim, kind, id)))
     }
@@ -427,7 +431,8 @@ impl Shares {
 
     /// Runs users' code on this thread, and charges its processor time.
     pub fn measure<T>(&self, claim: Claim<'_>, work: impl FnOnce() -> T) -> T {
-        let (began, cpu_before) = (Instant::now(), cirrus_platform::threads::cpu_time());
+        let began = Instant::now();
+        let cpu_before = cirrus_platform::threads::cpu_time();
         let outcome = work();
         self.charge(
             claim,
@@ -459,7 +464,8 @@ impl Shares {
     }
 
     fn charge(&self, claim: Claim<'_>, cost: Duration, is_cpu: bool, began: Instant) {
-        let (ids, now) = (self.ids(claim), Instant::now());
+        let ids = self.ids(claim);
+        let now = Instant::now();
         let mut ledgers = self.ledgers.lock();
         // The user comes first, since the account needs to know its load.
         for (kind, id) in tenants(ids).rev() {
@@ -480,7 +486,8 @@ impl Shares {
 
     /// Returns the rates of the users who were active lately.
     pub fn usage(&self) -> Vec<Usage> {
-        let (ledgers, now) = (self.ledgers.lock(), Instant::now());
+        let ledgers = self.ledgers.lock();
+        let now = Instant::now();
         let usage = ledgers[USERS].tenants.values().map(|tenant| {
             let rates = tenant.rates(now);
             Usage {
@@ -511,7 +518,8 @@ impl Running {
     /// will count.
     pub fn refund(self) {
         if let Some(id) = self.ids[USERS] {
-            let (mut ledgers, now) = (self.shares.ledgers.lock(), Instant::now());
+            let mut ledgers = self.shares.ledgers.lock();
+            let now = Instant::now();
             let tenant = ledgers[USERS].tenant(id, b"", now);
             tenant.allowances[REQUESTS]
                 .iter_mut()
@@ -522,7 +530,8 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let (mut ledgers, now) = (self.shares.ledgers.lock(), Instant::now());
+        let mut ledgers = self.shares.ledgers.lock();
+        let now = Instant::now();
         if let (true, Some(account)) = (self.is_spare, self.ids[CALLERS]) {
             ledgers[CALLERS].tenant(account, b"", now).spare_taken -= 1;
         }

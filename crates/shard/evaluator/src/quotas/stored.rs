@@ -55,7 +55,8 @@ impl StoredBytes {
     /// # Errors
     /// INTERNAL if the state is unreadable.
     pub fn measure(&self, shard: &Shard) -> Result<(), Failure> {
-        let (pinned, mut sums) = (shard.state().pin(), Sums::new());
+        let pinned = shard.state().pin();
+        let mut sums = Sums::new();
         let snapshot = pinned.snapshot();
         let cipher = shard.state().cipher();
         let sealer = cipher.and_then(|cipher| cipher.sealer());

@@ -7,12 +7,11 @@ use super::*;
 
 #[tokio::test]
 async fn a_user_in_debt_does_not_hold_up_the_callers_other_users() {
-    let (shares, policy, shop) = (
-        Arc::new(Shares::new(true, 100)),
-        Policy::default(),
-        Caller::account("shop"),
-    );
-    let (now, of) = (Instant::now(), |user| Claim::of_caller(Some(&shop), user));
+    let shares = Arc::new(Shares::new(true, 100));
+    let policy = Policy::default();
+    let shop = Caller::account("shop");
+    let now = Instant::now();
+    let of = |user| Claim::of_caller(Some(&shop), user);
     let [Some(caller), Some(ada)] = shares.ids(of(b"ada")) else {
         unreachable!()
     };
@@ -42,7 +41,8 @@ fn token(user: &str) -> Caller {
 
 /// Returns shares in which ten other accounts have a request running.
 fn crowded() -> Arc<Shares> {
-    let (shares, now) = (Arc::new(Shares::new(true, 100)), Instant::now());
+    let shares = Arc::new(Shares::new(true, 100));
+    let now = Instant::now();
     let mut ledgers = shares.ledgers.lock();
     (1..=10).for_each(|id| ledgers[CALLERS].begin(id, b"", now));
     for _ in 0..1000 {
@@ -64,7 +64,10 @@ fn runs_slowly(shares: &Shares, user: &str) {
 
 #[tokio::test]
 async fn an_accounts_debt_is_paid_by_the_user_who_caused_it() {
-    let (shares, policy, ada, bob) = (crowded(), Policy::default(), token("ada"), token("bob"));
+    let shares = crowded();
+    let policy = Policy::default();
+    let ada = token("ada");
+    let bob = token("bob");
     runs_slowly(&shares, "ada");
     let enter = |caller| {
         shares.enter(
@@ -92,7 +95,8 @@ async fn many_users_give_an_account_no_larger_share() {
 
 #[tokio::test]
 async fn one_user_does_not_take_the_last_places_of_its_account() {
-    let (shares, policy) = (crowded(), Policy::default());
+    let shares = crowded();
+    let policy = Policy::default();
     let enter = |user: &str| {
         shares
             .enter_now(Claim::of_caller(Some(&token(user)), b""), &policy)

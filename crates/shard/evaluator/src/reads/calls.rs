@@ -83,10 +83,14 @@ impl ReadCalls {
             query.principal(),
             &request,
         )?;
-        let (shard_id, limits) = (shard.id(), self.context.limits);
-        let (clock, shares) = (shard.clock().clone(), self.context.shares.clone());
-        let (key, catalog) = (request.key.clone(), self.context.catalog.clone());
-        let (caller, reports_reads) = (query.caller.clone(), query.reports_reads);
+        let shard_id = shard.id();
+        let limits = self.context.limits;
+        let clock = shard.clock().clone();
+        let shares = self.context.shares.clone();
+        let key = request.key.clone();
+        let catalog = self.context.catalog.clone();
+        let caller = query.caller.clone();
+        let reports_reads = query.reports_reads;
         let is_stale = request.consistency() == ReadConsistency::Stale;
         let quarantine = self.context.quarantine.clone();
         let read = move |reader: &mut Reader, view: &SnapshotView<'_>| {

@@ -92,12 +92,10 @@ impl SqlReads {
         deadline: Instant,
     ) -> Result<query_result::Kind, Failure> {
         if let Some(query::Kind::SqlTryUpgrade(trial)) = &query.kind {
-            let (trial, limits, state, now_ms) = (
-                trial.clone(),
-                self.limits,
-                shard.state().clone(),
-                shard.clock().now().now_ms,
-            );
+            let trial = trial.clone();
+            let limits = self.limits;
+            let state = shard.state().clone();
+            let now_ms = shard.clock().now().now_ms;
             let quarantine = self.quarantine.clone();
             let tried = cirrus_platform::threads::spawn_blocking(move || {
                 quarantine.run(&Suspect::definition(&trial.schema), || {
@@ -141,8 +139,10 @@ impl SqlReads {
         staging: Staging,
         deadline: Instant,
     ) -> Result<SqlAttempt<query_result::Kind>, Failure> {
-        let (catalog, clock) = (self.catalog.clone(), shard.clock().clone());
-        let (limits, shares) = (self.limits, self.shares.clone());
+        let catalog = self.catalog.clone();
+        let clock = shard.clock().clone();
+        let limits = self.limits;
+        let shares = self.shares.clone();
         let quarantine = self.quarantine.clone();
         // If this future is dropped, the query stops.
         let guard = KillOnDrop::default();
@@ -153,7 +153,8 @@ impl SqlReads {
                 meters: SqlMeters::new(Owner::Queries),
             })
         };
-        let (user, query) = (Claim::of_query(query).user(), query.clone());
+        let user = Claim::of_query(query).user();
+        let query = query.clone();
         let read = move |reader: &mut Reader, view: &SnapshotView<'_>| {
             let claim = Claim::of_query(&query);
             shares.check_debt(claim)?;

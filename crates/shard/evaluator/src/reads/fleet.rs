@@ -58,14 +58,12 @@ pub(super) fn query_page(
         next_after: listed.next.as_ref().map(database_message),
     };
     // Each database is read once, and must not push those that are in use out of the cache.
-    let (mut databases, began, mut bytes) = (
-        Databases::new(SqlLimits {
-            open_databases: 0,
-            ..limits
-        })?,
-        Instant::now(),
-        0,
-    );
+    let mut databases = Databases::new(SqlLimits {
+        open_databases: 0,
+        ..limits
+    })?;
+    let began = Instant::now();
+    let mut bytes = 0;
     for id in listed
         .databases
         .iter()
@@ -110,13 +108,14 @@ pub(super) fn try_upgrade(
         .map_err(|error| Failure::invalid_field("schema", error))?;
     let id = database_id(named_database(trial.database.as_ref())?);
     let mut copy = PrivateCopy::open(Arc::new(OwnedSnapshot::of(state)), id, limits, now_ms)?;
-    let (size_before_bytes, began) = (copy.size_bytes() as u64, Instant::now());
+    let size_before_bytes = copy.size_bytes() as u64;
+    let began = Instant::now();
     let failure = copy
         .upgrade(&Schema::load(schema, &limits)?)
         .err()
         .map(Into::into);
-    let (size_after_bytes, took_ms) =
-        (copy.size_bytes() as u64, began.elapsed().as_millis() as u64);
+    let size_after_bytes = copy.size_bytes() as u64;
+    let took_ms = began.elapsed().as_millis() as u64;
     Ok(SqlUpgradeTrial {
         database: trial.database.clone(),
         size_before_bytes,

@@ -173,7 +173,9 @@ impl Reader {
             }
         }
         let user = Claim::of_query(query).user();
-        let (shard_id, query, limits) = (shard.id(), query.clone(), self.limits);
+        let shard_id = shard.id();
+        let query = query.clone();
+        let limits = self.limits;
         if matches!(query.kind, Some(Kind::Get(_))) {
             let get = move |(): &mut (), state: &ShardState| {
                 Ok(read(shard_id, &StateView(state), &query, &limits))
@@ -232,7 +234,8 @@ fn read(
             query_result::Kind::ListLibraries(libraries::libraries(&Committed(view))?)
         }
         Some(Kind::GetLibrary(request)) if shard_id == CATALOG_SHARD => {
-            let (reads, name) = (Committed(view), &request.name);
+            let reads = Committed(view);
+            let name = &request.name;
             let found = match request.version {
                 0 => libraries::active(&reads, name)?.versioned,
                 version => libraries::version(&reads, name, version)?,
@@ -254,7 +257,8 @@ fn read(
             })
         }
         Some(Kind::ScheduleProgress(request)) if request.names.len() > schedules::SCHEDULES_MAX => {
-            let (actual, limit) = (request.names.len(), schedules::SCHEDULES_MAX);
+            let actual = request.names.len();
+            let limit = schedules::SCHEDULES_MAX;
             return Err(Failure::invalid_field(
                 "names",
                 format!("{actual} schedules, above the limit of {limit}"),
@@ -279,10 +283,8 @@ fn read(
             }))
         }
         Some(Kind::SqlListSchemas(_)) if shard_id == CATALOG_SHARD => {
-            let (schemas, range) = (
-                schemas::all(&Committed(view))?,
-                schemas::sphivedb_settings(&Committed(view))?,
-            );
+            let schemas = schemas::all(&Committed(view))?;
+            let range = schemas::sphivedb_settings(&Committed(view))?;
             let sphivedb_dbfiles = range.is_set.then_some(SqlDbfileRange {
                 first: range.first_dbfile,
                 last: range.last_dbfile,

@@ -96,10 +96,8 @@ impl SqlConnections {
         request: &SqlRunRequest,
         deadline: Instant,
     ) -> Result<SqlRunResponse, Failure> {
-        let (id, caller) = (
-            database_id(named_database(request.database.as_ref())?),
-            command.caller.clone().unwrap_or_default(),
-        );
+        let id = database_id(named_database(request.database.as_ref())?);
+        let caller = command.caller.clone().unwrap_or_default();
         let kind = match &request.action {
             Some(Action::Statement(statement)) => StatementKind::of(&statement.sql),
             Some(Action::Close(_)) => StatementKind::Rollback,
@@ -158,12 +156,10 @@ impl SqlConnections {
     }
 
     fn insert(self: &Arc<Self>, key: Key, slot: Slot, shard: &Shard) {
-        let (this, watched, mut leader, mut all) = (
-            self.clone(),
-            (key.clone(), slot.clone()),
-            shard.leader(),
-            self.kept.lock(),
-        );
+        let this = self.clone();
+        let watched = (key.clone(), slot.clone());
+        let mut leader = shard.leader();
+        let mut all = self.kept.lock();
         let limits = self.large.context.limits;
         let longest = Duration::from_millis(limits.transaction_ms);
         let expiry = tokio::spawn(async move {
@@ -233,7 +229,8 @@ impl Kept {
     }
 
     fn clear(&mut self) {
-        (self.transaction, self.temporary) = (None, None);
+        self.transaction = None;
+        self.temporary = None;
     }
 }
 
@@ -255,7 +252,8 @@ impl Run<'_> {
     }
 
     fn new_kept(&self) -> Result<Kept, Failure> {
-        let (epoch, permit) = (self.epoch(), self.target.permit()?);
+        let epoch = self.epoch();
+        let permit = self.target.permit()?;
         Ok(Kept {
             transaction: None,
             temporary: None,
@@ -269,12 +267,10 @@ impl Run<'_> {
     /// Counts the request. One that ends a transaction always runs, and the others of a transaction
     /// do not queue behind those who wait for its lock.
     async fn admit(&self, is_open: bool) -> Result<(), Failure> {
-        let (
-            Target {
-                context, deadline, ..
-            },
-            claim,
-        ) = (&self.target, self.target.claim());
+        let Target {
+            context, deadline, ..
+        } = &self.target;
+        let claim = self.target.claim();
         if !is_open {
             return context
                 .shares
@@ -445,7 +441,8 @@ impl Run<'_> {
             };
             return Ok(respond(self.state.clone(), Some(failure.into())));
         }
-        let (sequence, used_at_ms) = (self.state.sequence.wrapping_add(1), open.copy.now_ms);
+        let sequence = self.state.sequence.wrapping_add(1);
+        let used_at_ms = open.copy.now_ms;
         let mut state = SqlConnection {
             sequence,
             used_at_ms,
@@ -546,10 +543,8 @@ impl Run<'_> {
 
     /// Answers a request whose handle names nothing any more.
     async fn answer_lost(&self) -> Result<SqlRunResponse, Failure> {
-        let (is_closing, ended) = (
-            matches!(self.request.action, Some(Action::Close(_))),
-            detached(&self.state),
-        );
+        let is_closing = matches!(self.request.action, Some(Action::Close(_)));
+        let ended = detached(&self.state);
         let only_asks = matches!(self.kind, StatementKind::Commit | StatementKind::Release)
             || !self.in_transaction();
         if self.state.transaction() != Mode::Read && !is_closing {
@@ -590,10 +585,8 @@ impl Run<'_> {
     }
 
     fn aborted(&self) -> Failure {
-        let (idle_ms, longest_ms) = (
-            self.target.context.limits.transaction_idle_ms,
-            self.target.context.limits.transaction_ms,
-        );
+        let idle_ms = self.target.context.limits.transaction_idle_ms;
+        let longest_ms = self.target.context.limits.transaction_ms;
         let text = match self.in_transaction() {
             true => format!(
                 "the transaction is rolled back, and nothing of it is written: the shard's leader \

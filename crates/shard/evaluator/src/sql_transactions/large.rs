@@ -57,7 +57,8 @@ impl LargeChanges {
         id: &DatabaseId,
         is_rollout: bool,
     ) -> Upgrading {
-        let (this, key) = (self.clone(), (id.clone(), is_rollout));
+        let this = self.clone();
+        let key = (id.clone(), is_rollout);
         let start = || {
             let running = tokio::spawn(async move {
                 let outcome = this.run_upgrade(shard_id, key.0.clone(), is_rollout).await;
@@ -120,7 +121,8 @@ impl LargeChanges {
             .map_err(Failure::internal)?;
         let upgrade = move |target: &Target| {
             let (mut copy, schema) = target.copy()?;
-            let (schema, exists) = (schema.unwrap_or_default(), copy.stored().is_some());
+            let schema = schema.unwrap_or_default();
+            let exists = copy.stored().is_some();
             let upgraded = copy.upgrade(&*if is_rollout { schema.newest() } else { schema });
             Ok((upgraded.map(|_| copy.finish().0), exists))
         };

@@ -57,7 +57,9 @@ impl CopyContext {
         stored: &Arc<StoredBytes>,
         quarantine: &Arc<Quarantine>,
     ) -> Arc<Self> {
-        let (catalog, rights, shares) = (catalog.clone(), rights.clone(), shares.clone());
+        let catalog = catalog.clone();
+        let rights = rights.clone();
+        let shares = shares.clone();
         let pool = ReadPool::with_size("statement", THREADS_PER_CORE);
         Arc::new(CopyContext {
             limits,
@@ -238,12 +240,10 @@ impl Target {
 
     /// Makes a copy, and returns the dbname's schema with it. Blocks.
     pub(super) fn copy(&self) -> Result<(PrivateCopy, Option<Arc<Schema>>), Failure> {
-        let (
-            CopyContext {
-                catalog, limits, ..
-            },
-            snapshot,
-        ) = (&*self.context, OwnedSnapshot::of(self.shard.state()));
+        let CopyContext {
+            catalog, limits, ..
+        } = &*self.context;
+        let snapshot = OwnedSnapshot::of(self.shard.state());
         let head = self.shard.clock().head_now(&snapshot)?;
         head.own_slots.map_or(Ok(()), |own| {
             own.check([cirrus_proto::v1::SlotRange::of_user(&self.id.user)])
@@ -262,10 +262,8 @@ impl Target {
         id: &CommitId,
         reply: Option<reply::Kind>,
     ) -> Result<Option<reply::Kind>, Failure> {
-        let (page_set, bytes_max) = (
-            rand::random::<u64>().max(1),
-            self.shard.limits().write_set_bytes,
-        );
+        let page_set = rand::random::<u64>().max(1);
+        let bytes_max = self.shard.limits().write_set_bytes;
         let is_staged = !change.fits(bytes_max)
             || threads::are_simulated() && page_set.is_multiple_of(SIMULATED_STAGING_INTERVAL);
         if is_staged {
@@ -360,7 +358,8 @@ impl Target {
     }
 
     fn step(&self, step: Step) -> SqlCommit {
-        let (database, is_upgrade) = (Some(database_message(&self.id)), self.caller.is_none());
+        let database = Some(database_message(&self.id));
+        let is_upgrade = self.caller.is_none();
         SqlCommit {
             database,
             step: Some(step),
@@ -406,10 +405,8 @@ impl StagedSet {
 
 impl Drop for StagedSet {
     fn drop(&mut self) {
-        let (shard, command) = (
-            self.target.shard.clone(),
-            self.command(Step::Discard(Done {})),
-        );
+        let shard = self.target.shard.clone();
+        let command = self.command(Step::Discard(Done {}));
         // If this fails, the leader deletes the pages later, as abandoned ones.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {

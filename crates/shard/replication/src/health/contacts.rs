@@ -99,7 +99,8 @@ impl Contact {
             return;
         }
         if !self.runs(at) {
-            (self.outgoing.is_broken, self.incoming.is_broken) = (false, false);
+            self.outgoing.is_broken = false;
+            self.incoming.is_broken = false;
         }
         if !is_within(self.ran, PING_GAP_MAX, at) {
             self.expected_from = Some(at + RETURN_GRACE);
@@ -355,7 +356,8 @@ mod tests {
             mut look: impl FnMut(Connectivity),
         ) {
             for _ in 0..tenths {
-                (self.now, self.tenths) = (self.now + Duration::from_millis(100), self.tenths + 1);
+                self.now += Duration::from_millis(100);
+                self.tenths += 1;
                 for (from, to, phase) in [
                     (1, 2, 0),
                     (2, 1, 1),

@@ -76,7 +76,8 @@ impl DiskSpace {
         let Some(DiskUsage { total, free }) = (self.read)() else {
             return;
         };
-        let (was_low, had_quarter) = (self.is_low(), !self.is_below(4));
+        let was_low = self.is_low();
+        let had_quarter = !self.is_below(4);
         // The configured reserve could be most of a small disk, so limit it.
         let reserve = self.reserve.min(total / 8);
         // Require a little more free space before the node stores data again, so that it does not

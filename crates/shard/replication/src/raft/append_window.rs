@@ -92,7 +92,8 @@ mod tests {
     #[test]
     fn all_streams_to_a_peer_share_its_bytes_and_each_has_its_own_requests() {
         let peer = PeerWindow::new();
-        let (one, other) = (AppendWindow::new(peer.clone()), AppendWindow::new(peer));
+        let one = AppendWindow::new(peer.clone());
+        let other = AppendWindow::new(peer);
         let enters = |window: &AppendWindow, bytes| window.enter(bytes).now_or_never().is_some();
         assert!(enters(&one, 15 << 20) && enters(&other, 1 << 20));
         assert!(!enters(&one, 1) && !enters(&other, 1));

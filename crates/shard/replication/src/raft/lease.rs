@@ -80,7 +80,8 @@ impl Lease {
 
     /// Whether a quorum, including the leader `own_id`, still holds back its votes.
     pub(crate) fn is_held(&self, own_id: u64, voters: &[BTreeSet<u64>]) -> bool {
-        let (accepted, now) = (self.accepted.lock(), Instant::now());
+        let accepted = self.accepted.lock();
+        let now = Instant::now();
         is_quorum(voters, |id| {
             *id == own_id || accepted.get(id).is_some_and(|sent| now < *sent + LENGTH)
         })

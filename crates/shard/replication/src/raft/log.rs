@@ -283,7 +283,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Raft removes committed entries only if a majority of the voters lost them. Refuse that,
         // since this log may hold the last copy of them.
         if kept < committed {
-            let (kept, committed) = (kept.unwrap_or(0), committed.unwrap_or(0));
+            let kept = kept.unwrap_or(0);
+            let committed = committed.unwrap_or(0);
             return Err(io::Error::other(format!(
                 "the leader lacks entries {} to {committed}, which were committed: other nodes \
                  lost acknowledged data, and this replica keeps its own",

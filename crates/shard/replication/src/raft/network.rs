@@ -74,7 +74,8 @@ impl NetworkFactory {
             shard_id: self.shard_id,
             replica_id: target,
         };
-        let (links, followers) = (self.links.clone(), self.followers.clone());
+        let links = self.links.clone();
+        let followers = self.followers.clone();
         Network {
             target,
             node: node.clone(),
@@ -141,7 +142,8 @@ impl Network {
         request: AppendRequest,
         bound: Duration,
     ) -> Result<AppendResult, RPCError<TypeConfig>> {
-        let (body, sent) = (Body::Heartbeat(append_to_pb(request)), Instant::now());
+        let body = Body::Heartbeat(append_to_pb(request));
+        let sent = Instant::now();
         let answer = self
             .link
             .ask(self.target, body, bound)
@@ -222,7 +224,8 @@ impl NetStreamAppend<TypeConfig> for Network {
             }
             // openraft builds a request before it checks that it still leads. If the next leader
             // has shortened the log, this fails one of its debug assertions.
-            let (followers, term) = (self.followers.clone(), self.term);
+            let followers = self.followers.clone();
+            let term = self.term;
             let mut input =
                 futures::stream::poll_fn(move |context| match followers.term() == term {
                     true => input.poll_next_unpin(context),
@@ -254,7 +257,9 @@ impl NetStreamAppend<TypeConfig> for Network {
                 budget,
                 input,
             )));
-            let (links, lease, target) = (self.links.clone(), self.lease.clone(), self.target);
+            let links = self.links.clone();
+            let lease = self.lease.clone();
+            let target = self.target;
             let stream = AppendStream {
                 answers,
                 call,
@@ -296,7 +301,8 @@ async fn pump<S>(
     // The first request on a stream determines the follower's position, so it needs an answer even
     // if it has no entries.
     let mut probed = false;
-    let (mut input, mut pace) = (input.fuse(), Pace::default());
+    let mut input = input.fuse();
+    let mut pace = Pace::default();
     while let Some(mut request) = input.next().await {
         while request.entries.is_empty()
             && let Some(until) = pace.next_entries_by()

@@ -53,7 +53,8 @@ impl Positions {
     /// Passes on all batches after the returned index, until the receiver is closed. Replaces an
     /// earlier subscriber.
     pub(crate) fn subscribe(&self) -> (u64, mpsc::Receiver<AppliedBatch>) {
-        let ((sender, batches), mut known) = (mpsc::channel(BATCHES_MAX), self.0.lock());
+        let (sender, batches) = mpsc::channel(BATCHES_MAX);
+        let mut known = self.0.lock();
         known.subscriber = Some(sender);
         (known.applied.index, batches)
     }

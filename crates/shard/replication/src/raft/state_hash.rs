@@ -207,7 +207,9 @@ mod tests {
     async fn apply_stops_at_the_index_until_the_snapshot_is_taken() {
         let stops = Arc::new(ApplyStops::default());
         assert!(!stops.are_at(u64::MAX - 1), "nobody waits");
-        let (missed, mut stopped, later) = (stops.ask(4), stops.ask(5), stops.ask(7));
+        let missed = stops.ask(4);
+        let mut stopped = stops.ask(5);
+        let later = stops.ask(7);
         assert!(!stops.are_at(3) && stops.are_at(5));
 
         let applying = tokio::spawn({

@@ -80,10 +80,8 @@ impl StateMachine {
         splits.load(&state)?;
         applied.set_next(next_index(&state));
         let shard = shard_id.to_string();
-        let (position, positions) = (
-            position_of(shard_id, &state, fence)?,
-            Arc::new(Positions::default()),
-        );
+        let position = position_of(shard_id, &state, fence)?;
+        let positions = Arc::new(Positions::default());
         positions.reset(position);
         Ok(StateMachine {
             position,
@@ -172,8 +170,8 @@ impl StateMachine {
                 }
                 staged.batch.effects.extend(proposal.effects);
                 staged.proposals += 1;
-                (staged.own_slots, staged.new_shard_head) =
-                    (proposal.own_slots, proposal.new_shard_head);
+                staged.own_slots = proposal.own_slots;
+                staged.new_shard_head = proposal.new_shard_head;
                 staged.bytes += size;
             }
         }
@@ -336,10 +334,8 @@ fn position_of(
         own_slots,
         ..
     } = ShardHead::load(&StateView(state)).map_err(io::Error::other)?;
-    let (index, slots) = (
-        next_index(state).saturating_sub(1),
-        own_slots.map(pb::OwnSlots::range),
-    );
+    let index = next_index(state).saturating_sub(1);
+    let slots = own_slots.map(pb::OwnSlots::range);
     Ok(pb::LogCursor {
         shard_id,
         index,

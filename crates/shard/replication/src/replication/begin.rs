@@ -106,7 +106,8 @@ impl Replication {
     /// Stops a replica permanently. Its state stays open until `ReplicaFiles::close_retired`
     /// succeeds.
     pub(super) async fn retire(&self, shard: Arc<Shard>) {
-        let (shard_id, replica_id) = (shard.id(), shard.replica_id());
+        let shard_id = shard.id();
+        let replica_id = shard.replica_id();
         tracing::info!(
             shard = shard_id,
             replica = replica_id,
@@ -216,7 +217,8 @@ impl Replication {
             let is_new = prepare_log(&self.context.log.shard(shard_id), &state)
                 .await
                 .map_err(Failure::internal)?;
-            let (lease, splits) = (Lease::new(is_new), Splits::new(self.children_of(shard_id)));
+            let lease = Lease::new(is_new);
+            let splits = Splits::new(self.children_of(shard_id));
             let shard = Shard::start(
                 &self.context,
                 shard_id,

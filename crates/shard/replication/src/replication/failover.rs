@@ -54,7 +54,9 @@ async fn stand_for_election(
     shard: Arc<Shard>,
     ended_node_id: u64,
 ) -> Result<(), Fatal<TypeConfig>> {
-    let (group, links, report) = (shard.group(), shard.links(), shard.report());
+    let group = shard.group();
+    let links = shard.links();
+    let report = shard.report();
     let own_id = links.peers().own().node_id;
     let candidates: Vec<u64> = report
         .voters

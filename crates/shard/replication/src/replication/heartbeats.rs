@@ -36,7 +36,9 @@ pub(crate) async fn share_heartbeats(groups: Weak<Groups>, links: Arc<Links>, ti
         let Some(groups) = groups.upgrade() else {
             return;
         };
-        let (shards, now, mut round) = (groups.all(), Instant::now(), Round::new());
+        let shards = groups.all();
+        let now = Instant::now();
+        let mut round = Round::new();
         let is_due = |shard: &&Arc<Shard>| {
             step.is_multiple_of(sleeping_steps) || !(shard.is_asleep() && shard.leads())
         };

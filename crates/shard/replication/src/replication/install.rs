@@ -43,13 +43,15 @@ pub(super) async fn receive_snapshot(
     let received = receive(incoming, files.disk(), find, space)
         .await
         .map_err(Status::invalid_argument)?;
-    let (arrived, resources) = (received.directory.clone(), files.resources().clone());
+    let arrived = received.directory.clone();
+    let resources = files.resources().clone();
     let checkpoint = threads::spawn_blocking(move || Checkpoint::open(arrived.path(), &resources))
         .await
         .map_err(|error| Status::internal(error.to_string()))?
         .map_err(|error| Status::invalid_argument(format!("the snapshot is not sound: {error}")))?;
     if checkpoint.applied.log_id != received.meta.last_log_id.as_ref().map(log_id_to_pb) {
-        let (says, holds) = (received.meta.last_log_id, checkpoint.applied.log_id);
+        let says = received.meta.last_log_id;
+        let holds = checkpoint.applied.log_id;
         return Err(Status::invalid_argument(format!(
             "the snapshot says it ends at {says:?}, its files at {holds:?}"
         )));
@@ -81,7 +83,8 @@ async fn install(
         ..
     }: Received,
 ) -> Result<Vote, Status> {
-    let (group, last) = (shard.group(), meta.last_log_id);
+    let group = shard.group();
+    let last = meta.last_log_id;
     shard.lease().renew();
     if let Some(split) = last_split {
         apply_split(shard, vote, split).await?;

@@ -121,7 +121,8 @@ impl Round {
             .into_values()
             .filter(|node| node.node_id != self.node_id)
             .map(|node| {
-                let (link, body) = (links.to(node), Body::ConfirmLeader(question.clone()));
+                let link = links.to(node);
+                let body = Body::ConfirmLeader(question.clone());
                 let node = node.node_id;
                 async move { (node, link.ask(Target::default(), body, bound).await) }
             })

@@ -62,10 +62,8 @@ impl Replication {
         membership_from_pb(members.clone()).map_err(|error| refused(&error.to_string()))?;
         let leap = leap_over_lost_versions(&shard)?;
         shard.stop_to_restart().await;
-        let (log, last) = (
-            shard.log(),
-            shard.survivor().last_log_id.unwrap_or_default(),
-        );
+        let log = shard.log();
+        let last = shard.survivor().last_log_id.unwrap_or_default();
         let term = log.vote().map_or(0, |vote| vote.term).max(last.term) + 1;
         let vote = pb::Vote {
             term,

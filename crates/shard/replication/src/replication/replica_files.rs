@@ -98,7 +98,8 @@ impl ReplicaFiles {
     }
 
     pub(super) async fn remove_state(&self, shard_id: u32) -> Result<(), Failure> {
-        let (disk, directory) = (self.disk.clone(), self.state_of(shard_id));
+        let disk = self.disk.clone();
+        let directory = self.state_of(shard_id);
         self.undeleted.lock().insert(shard_id);
         let removed = threads::spawn_blocking(move || remove_directory(&*disk, &directory)).await;
         removed

@@ -90,7 +90,8 @@ fn admit(
     opening: pb::LinkOpening,
     certified_id: Option<u64>,
 ) -> Result<Caller, String> {
-    let (own, greeting) = (peers.own(), opening.from.unwrap_or_default());
+    let own = peers.own();
+    let greeting = opening.from.unwrap_or_default();
     let stated_id = greeting.node.as_ref().map_or(0, |node| node.node_id);
     if let Some(certified_id) = certified_id.filter(|certified_id| *certified_id != stated_id) {
         return Err(format!(
@@ -424,7 +425,8 @@ async fn answer_one(shard: &Shard, body: Body) -> Result<Body, String> {
             Ok(Body::HeartbeatResponse(append_result_to_pb(response)))
         }
         Body::Vote(request) => {
-            let (pre_vote, is_transfer) = (request.pre_vote, request.leader_transfer);
+            let pre_vote = request.pre_vote;
+            let is_transfer = request.leader_transfer;
             let vote = required_vote(&request.vote, "VoteRequest").map_err(text)?;
             let last = checked_log_id(&request.last_log_id, vote.leader_id().term, "VoteRequest")
                 .map_err(text)?;

@@ -31,8 +31,8 @@ const ELECTION_ATTEMPTS: u32 = 30;
 impl Replication {
     /// Returns what begins the children of a shard.
     pub(super) fn children_of(self: &Arc<Self>, parent_id: u32) -> BeginChild {
-        let (replication, replica_id) =
-            (Arc::downgrade(self), self.context.log.replica_id(parent_id));
+        let replication = Arc::downgrade(self);
+        let replica_id = self.context.log.replica_id(parent_id);
         Box::new(move |child| {
             let replication = replication
                 .upgrade()
@@ -79,7 +79,8 @@ impl Replication {
             index = batch.applied.index,
             "split: forks the state"
         );
-        let (directory, term) = (self.files.state_of(shard_id), batch.applied.term);
+        let directory = self.files.state_of(shard_id);
+        let term = batch.applied.term;
         let forked =
             threads::spawn_blocking(move || parent.fork(&directory, replica_id, &batch)).await;
         let state = forked
@@ -125,10 +126,8 @@ async fn stand_for_election(shard: Arc<Shard>, term: u64) {
         .voters
         .into_iter()
         .filter_map(|id| shard.links().peers().round_trip(id));
-    let (interval, with_pre_vote) = (
-        ELECTION_INTERVAL + 2 * round_trips.min().unwrap_or_default(),
-        true,
-    );
+    let interval = ELECTION_INTERVAL + 2 * round_trips.min().unwrap_or_default();
+    let with_pre_vote = true;
     for _ in 0..ELECTION_ATTEMPTS {
         // If the group fails, its supervisor reports that.
         if shard.term() != term

@@ -61,7 +61,8 @@ pub(crate) async fn keep_logs_short(
         metrics::Unit::Bytes,
         "Snapshots sent to followers"
     );
-    let (mut activities, mut last_record) = (BTreeMap::new(), 0);
+    let mut activities = BTreeMap::new();
+    let mut last_record = 0;
     let period = Duration::from_millis(timing.quiet_after_ms);
     let (to_reclaim, quiet_states) = tokio::sync::mpsc::channel(SHARDS_MAX as usize);
     tokio::spawn(reclaim_space(quiet_states));

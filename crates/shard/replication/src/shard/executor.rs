@@ -292,7 +292,8 @@ impl Executor {
     }
 
     async fn propose(&mut self, leading: &mut Leadership, batch: Batch) {
-        let (term, sequence) = (leading.term, leading.sequence + 1);
+        let term = leading.term;
+        let sequence = leading.sequence + 1;
         let Batch {
             effects,
             commands,
@@ -338,8 +339,10 @@ impl Executor {
         sequence: u64,
         replies: Vec<PendingReply>,
     ) -> Completion<WriteResult> {
-        let (mailbox, shard_id) = (self.mailbox.clone(), self.shard_id);
-        let (commit_seconds, proposed) = (self.metrics.commit_seconds.clone(), Instant::now());
+        let mailbox = self.mailbox.clone();
+        let shard_id = self.shard_id;
+        let commit_seconds = self.metrics.commit_seconds.clone();
+        let proposed = Instant::now();
         Completion::new(move |result| {
             let (outcome, index) = ending(&result);
             commit_seconds.record(proposed.elapsed().as_secs_f64());

@@ -45,7 +45,8 @@ impl History {
     /// Returns the earliest position from which the log can be read, with the slots of
     /// [`Self::position`].
     pub(super) async fn first_position(&self) -> Result<LogCursor, Failure> {
-        let (log, now) = (self.log.clone(), self.position());
+        let log = self.log.clone();
+        let now = self.position();
         let Some(purged) = log.state().last_purged else {
             return Ok(LogCursor {
                 index: 0,
@@ -88,7 +89,8 @@ impl History {
 
     /// Returns the next applied entries after a cursor. The segment is empty if there are none.
     pub(super) async fn read(&self, cursor: LogCursor) -> Result<LogSegment, Failure> {
-        let (log, applied) = (self.log.clone(), self.position().index);
+        let log = self.log.clone();
+        let applied = self.position().index;
         if applied < cursor.index {
             return Ok(LogSegment::empty_at(&cursor));
         }
@@ -155,7 +157,8 @@ impl LogTail {
 /// Nodes that are started from old copies of their directories use the same indexes again, and
 /// often the same terms and sequence numbers. But their changes have later times.
 fn fits(log: &ShardLog, cursor: &LogCursor) -> Result<bool, Failure> {
-    let (mut fence, mut skipped) = (cursor.fence.unwrap_or_default(), 0);
+    let mut fence = cursor.fence.unwrap_or_default();
+    let mut skipped = 0;
     for index in (0..=cursor.index).rev().take(COMPARED_MAX) {
         let entries = log.read(index..index + 1, 0).map_err(Failure::internal)?;
         let Some(encoded) = entries
@@ -178,7 +181,8 @@ fn fits(log: &ShardLog, cursor: &LogCursor) -> Result<bool, Failure> {
         } else if is_history(&proposal) {
             return Ok(cursor.clock_ms == 0 || proposal.clock_ms <= cursor.clock_ms);
         } else {
-            (fence.sequence, skipped) = (fence.sequence - 1, 0);
+            fence.sequence -= 1;
+            skipped = 0;
         }
     }
     Ok(true)
@@ -217,10 +221,8 @@ fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, 
         );
         return Err(Failure::new(Reason::HistoryPurged, text));
     }
-    let (mut segment, mut fence) = (
-        LogSegment::empty_at(cursor),
-        cursor.fence.unwrap_or_default(),
-    );
+    let mut segment = LogSegment::empty_at(cursor);
+    let mut fence = cursor.fence.unwrap_or_default();
     for encoded in entries {
         segment.last_index = encoded.index;
         let Some(proposal) = proposal_in(&encoded)? else {
@@ -230,7 +232,8 @@ fn read(log: &ShardLog, cursor: &LogCursor, applied: u64) -> Result<LogSegment, 
         if !admits(&fence, encoded.term, &proposal) {
             continue;
         }
-        (fence.term, fence.sequence) = (proposal.term, proposal.sequence);
+        fence.term = proposal.term;
+        fence.sequence = proposal.sequence;
         add(&mut segment, encoded.index, proposal)?;
     }
     Ok(LogSegment {
@@ -315,13 +318,11 @@ mod tests {
                 ..Proposal::default()
             }
             .encode_to_vec();
-            let (log_id, payload) = (
-                LogId {
-                    term: entry_term,
-                    index,
-                },
-                entry::Payload::Proposal(proposal.into()),
-            );
+            let log_id = LogId {
+                term: entry_term,
+                index,
+            };
+            let payload = entry::Payload::Proposal(proposal.into());
             Arc::new(
                 EncodedEntry::encode(&Entry {
                     log_id: Some(log_id),

@@ -67,7 +67,8 @@ pub(super) async fn follow_leadership(
             if let Some(term) = leading {
                 mailbox.tell(Message::Follow { term });
             }
-            (leading, told) = (now_leading, false);
+            leading = now_leading;
+            told = false;
         }
         // A new leader may evaluate only once it has applied everything up to the first entry of
         // its term. Otherwise it could miss effects that earlier leaders acknowledged.

@@ -78,7 +78,8 @@ impl Shard {
                 .membership_config
                 .membership(),
         );
-        let (bounds, clock_ms) = (self.log.state(), self.position().clock_ms);
+        let bounds = self.log.state();
+        let clock_ms = self.position().clock_ms;
         let last_log_id = bounds.last.or(bounds.last_purged);
         let was_leader = self
             .log
@@ -135,7 +136,8 @@ impl Shard {
         let mut members: Vec<(&u64, &Node)> = membership.nodes().collect();
         members.sort_by_key(|(replica_id, _)| !voters.contains(replica_id));
         for (replica_id, node) in members {
-            let (node_id, votes) = (node.node_id, voters.contains(replica_id));
+            let node_id = node.node_id;
+            let votes = voters.contains(replica_id);
             if metrics.current_leader == Some(*replica_id) {
                 report.leader = Some(node_id);
             }

@@ -32,7 +32,8 @@ pub(crate) fn seal(
             "this node does not have the cluster's key ring yet",
         )
     };
-    let (mut sealed, mut last_owner) = (Sealed::default(), None);
+    let mut sealed = Sealed::default();
+    let mut last_owner = None;
     for effect in effects {
         let user = evaluator.sealed_for(command, effect);
         sealed.effects.push(match (&effect.change, &user) {

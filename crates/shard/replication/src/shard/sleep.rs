@@ -186,14 +186,13 @@ impl Sleep {
         let timeout = Duration::from_millis(
             election_max_ms + rand::random_range(election_min_ms..election_max_ms),
         );
-        let (mut state, now) = (self.state.lock(), Instant::now());
-        (state.mode, state.contact) = (
-            Mode::Following {
-                term,
-                until: now + timeout,
-            },
-            Some(now),
-        );
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        state.mode = Mode::Following {
+            term,
+            until: now + timeout,
+        };
+        state.contact = Some(now);
         self.set_asleep(&mut state, true);
     }
 
@@ -240,7 +239,8 @@ impl Sleep {
                     .push(idle.claim);
             }
             let confirmed = idle.confirmed(now);
-            (is_asleep, state.contact) = (confirmed.is_some(), confirmed.or(state.contact));
+            is_asleep = confirmed.is_some();
+            state.contact = confirmed.or(state.contact);
         }
         self.set_asleep(&mut state, is_asleep);
     }

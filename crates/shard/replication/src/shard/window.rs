@@ -66,7 +66,8 @@ impl Window {
     }
 
     pub(crate) fn note_proposed(&mut self, commands: usize) {
-        (self.last_proposed, self.last_commands) = (Instant::now(), commands);
+        self.last_proposed = Instant::now();
+        self.last_commands = commands;
     }
 
     /// `bytes` is the size of the effects in flight, and `waiting` the number of commands that

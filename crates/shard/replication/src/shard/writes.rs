@@ -153,7 +153,8 @@ impl Shard {
     /// the data.
     fn check_space(&self, command: &Command) -> Result<(), Failure> {
         let peers = self.links().peers();
-        let (space, own_id) = (peers.space(), peers.own().node_id);
+        let space = peers.space();
+        let own_id = peers.own().node_id;
         if space.low_nodes(own_id).is_empty()
             || describe(command).properties().space == Space::NotNeeded
         {

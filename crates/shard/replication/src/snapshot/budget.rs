@@ -26,10 +26,8 @@ impl TransferBudget {
 
     /// Waits until this many bytes may be sent.
     pub(crate) async fn spend(&self, bytes: usize) {
-        let (rate, now) = (
-            self.bytes_per_second.load(Ordering::Relaxed),
-            Instant::now(),
-        );
+        let rate = self.bytes_per_second.load(Ordering::Relaxed);
+        let now = Instant::now();
         if rate == 0 {
             return;
         }

@@ -27,7 +27,8 @@ pub(crate) struct Quiet {
 
 impl Quiet {
     pub(crate) fn of(state: &ShardState) -> Quiet {
-        let (sizes, deletions) = (state.statistics(), state.unflushed_deletions());
+        let sizes = state.statistics();
+        let deletions = state.unflushed_deletions();
         let is_large = sizes.disk_bytes + sizes.memory_bytes >= STATE_BYTES_MIN;
         let has_deletions = is_large && deletions > 0 && deletions >= sizes.entries_estimate / 10;
         Quiet {
@@ -114,7 +115,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_shard_is_quiet_one_period_after_its_last_burst() {
-        let (mut activity, period) = (Activity::new(0), Duration::from_secs(20));
+        let mut activity = Activity::new(0);
+        let period = Duration::from_secs(20);
         assert!(!activity.was_quiet(period, 1, &Burst));
         tokio::time::advance(period).await;
         assert!(activity.was_quiet(period, 1, &Burst));

@@ -209,7 +209,8 @@ mod tests {
     }
 
     fn at(last: u64, snapshot: u64, purged: u64, followers: &[(u64, u64)]) -> LogStatus {
-        let (snapshot, purged) = (Some(snapshot), Some(purged));
+        let snapshot = Some(snapshot);
+        let purged = Some(purged);
         LogStatus {
             last,
             applied: last,

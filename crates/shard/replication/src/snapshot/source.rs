@@ -52,7 +52,8 @@ impl SnapshotDirectory {
 
 impl Drop for OwnedDirectory {
     fn drop(&mut self) {
-        let (disk, path) = (self.disk.clone(), std::mem::take(&mut self.path));
+        let disk = self.disk.clone();
+        let path = std::mem::take(&mut self.path);
         let remove = move || match disk.remove_directory(&path) {
             Ok(()) => {}
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}

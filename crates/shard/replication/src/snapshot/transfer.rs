@@ -187,10 +187,12 @@ async fn read_file(
     output: &ChunkSender,
 ) -> Result<u32, String> {
     let file = blocking(move || disk.open(&path, OpenMode::Existing)).await?;
-    let (mut offset, mut whole) = (0, 0);
+    let mut offset = 0;
+    let mut whole = 0;
     while offset < bytes {
         let length = (bytes - offset).min(CHUNK_BYTES as u64) as usize;
-        let (file, from) = (file.clone(), offset);
+        let file = file.clone();
+        let from = offset;
         let read = move || {
             let mut buffer = BytesMut::zeroed(length);
             file.read_exact_at(&mut buffer, from)?;
@@ -369,7 +371,8 @@ impl IncomingSnapshot {
         if name.is_empty() || name.contains(['/', '\\', '\0']) || name == "." || name == ".." {
             return Err(format!("a snapshot's file may not be named {name:?}"));
         }
-        let (directory, path) = (self.directory.clone(), self.directory.path().join(&name));
+        let directory = self.directory.clone();
+        let path = self.directory.path().join(&name);
         let file = blocking(move || directory.disk().open(&path, OpenMode::New)).await?;
         Ok(OpenFile {
             name,
@@ -394,7 +397,8 @@ impl OpenFile {
         }
         let syncs = self.written - self.synced >= UNSYNCED_BYTES_MAX;
         let file = self.file.clone();
-        let (length, expected) = (chunk.data.len(), chunk.crc32c);
+        let length = chunk.data.len();
+        let expected = chunk.crc32c;
         let write = move || {
             if crc32c::crc32c(&chunk.data) != expected {
                 return Err(io::Error::other(format!(

@@ -34,8 +34,8 @@ impl Windows {
     /// For at most `streams_max` streams whose readers may stall. The connection has room for the
     /// unread data of all of them, so that a stalled stream does not block the others.
     pub fn for_slow_streams(streams_max: usize) -> Windows {
-        let (stream_bytes, streams_max) =
-            (256u32 << 10, u32::try_from(streams_max).unwrap_or(u32::MAX));
+        let stream_bytes = 256u32 << 10;
+        let streams_max = u32::try_from(streams_max).unwrap_or(u32::MAX);
         // HTTP/2 allows no larger window.
         Windows {
             stream_bytes,
@@ -74,7 +74,8 @@ pub(crate) fn channel_with(
 fn with_shared_timeout(connector: Connector) -> Connector {
     let timed_out: Arc<Mutex<Option<Instant>>> = Arc::default();
     Connector::new(Arc::new(move |address, _| {
-        let (connector, timed_out) = (connector.clone(), timed_out.clone());
+        let connector = connector.clone();
+        let timed_out = timed_out.clone();
         async move {
             let is_paused = timed_out
                 .lock()
@@ -104,7 +105,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn calls_to_a_silent_address_all_fail_after_one_timeout() {
         let silent = Connector::new(Arc::new(|_, _| std::future::pending().boxed()));
-        let (channel, began) = (channel(&silent, "node-2:7100").unwrap(), Instant::now());
+        let channel = channel(&silent, "node-2:7100").unwrap();
+        let began = Instant::now();
         let call = async |_| {
             ClusterClient::new(channel.clone())
                 .status(StatusRequest::default())

@@ -215,7 +215,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_ping_leaves_at_once_so_that_a_near_node_does_not_look_distant() {
-        let ((outbox, messages), before) = (outbox(), Instant::now());
+        let (outbox, messages) = outbox();
+        let before = Instant::now();
         outbox.try_send(pb::LinkFrame {
             body: Some(Body::Ping(pb::Ping::default())),
             ..frame(1)

@@ -57,7 +57,9 @@ impl PeerRecordsFile {
         if *stored == records {
             return;
         }
-        let (disk, path, bytes) = (self.disk.clone(), self.path.clone(), seal(&records));
+        let disk = self.disk.clone();
+        let path = self.path.clone();
+        let bytes = seal(&records);
         let write = move || {
             let new = path.with_extension("new");
             let file = disk.open(&new, OpenMode::Empty)?;

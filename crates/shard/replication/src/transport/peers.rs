@@ -374,7 +374,8 @@ impl Peers {
             // This refusal is temporary: after a quick restart, a node may greet its peers before
             // they notice that its old links have ended.
             if node.starts > known.node.starts && known.runs() {
-                let (id, address) = (node.node_id, &known.node.address);
+                let id = node.node_id;
+                let address = &known.node.address;
                 return Err(format!(
                     "{node} has the data of node {id}, which runs at {address}: stop one of them"
                 ));
@@ -389,7 +390,8 @@ impl Peers {
         if self.is_removed(caller.node.node_id) {
             return false;
         }
-        let (node, known) = (&caller.node, self.known.lock());
+        let node = &caller.node;
+        let known = self.known.lock();
         let Some(known) = known.get(&node.node_id) else {
             return true;
         };

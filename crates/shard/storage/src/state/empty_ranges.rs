@@ -113,7 +113,8 @@ impl EmptyRanges {
         if !is_before(start, end) {
             return;
         }
-        let (mut start, mut end) = (Arc::<[u8]>::from(start), end.map(Arc::<[u8]>::from));
+        let mut start = Arc::<[u8]>::from(start);
+        let mut end = end.map(Arc::<[u8]>::from);
         while let Some((other_start, other)) = self.at_or_before(end.as_deref())
             && other
                 .end
@@ -122,10 +123,8 @@ impl EmptyRanges {
         {
             self.remove(&other_start, &other);
             tombstones = tombstones.max(other.tombstones);
-            (start, end) = (
-                start.min(other_start),
-                end.zip(other.end).map(|(one, other)| one.max(other)),
-            );
+            start = start.min(other_start);
+            end = end.zip(other.end).map(|(one, other)| one.max(other));
         }
         self.inserted += 1;
         self.add(
@@ -176,7 +175,8 @@ impl EmptyRanges {
             return;
         }
         self.remove(&start, &range);
-        let (keeps_both, cuts) = (range.cuts < CUTS_MAX, range.cuts.saturating_add(1));
+        let keeps_both = range.cuts < CUTS_MAX;
+        let cuts = range.cuts.saturating_add(1);
         if keeps_both || !range.is_upper {
             self.add(
                 start,
@@ -234,7 +234,8 @@ mod tests {
     use super::*;
 
     fn is_read(ranges: &EmptyRanges, (start, end): (u8, Option<u8>), key: u8) -> bool {
-        let (start, end) = ([start], end.map(|end| [end]));
+        let start = [start];
+        let end = end.map(|end| [end]);
         let mut parts = ranges.remainder(&start, end.as_ref().map(|end| &end[..]));
         parts.any(|(from, to)| from <= &[key][..] && is_before(&[key], to))
     }
@@ -245,7 +246,8 @@ mod tests {
             steps in prop::collection::vec((any::<bool>(), 0..16_u8, prop::option::of(0..16_u8)), 0..24),
             scan in (0..16_u8, prop::option::of(0..16_u8)),
         ) {
-            let (mut ranges, mut is_empty) = (EmptyRanges::default(), [false; 16]);
+            let mut ranges = EmptyRanges::default();
+            let mut is_empty = [false; 16];
             let is_in = |(start, end): (u8, Option<u8>), key| start <= key && end.is_none_or(|end| key < end);
             for (is_put, key, end) in steps {
                 if is_put {

@@ -39,13 +39,16 @@ impl Garbage {
                         .unordered(table)
                         .filter(|(_, value)| value.is_none() == are_deletions)
                 };
-                let (mut sampled, mut read, mut freed) = (0, 0, 0);
+                let mut sampled = 0;
+                let mut read = 0;
+                let mut freed = 0;
                 for (key, value) in changes().take(most) {
                     let old = store
                         .get(table_name(table)?, key)?
                         .as_ref()
                         .map_or(0, Bytes::len);
-                    (sampled, read) = (sampled + 1, read + old);
+                    sampled += 1;
+                    read += old;
                     // A value that was replaced by one of about its size brings enough new data for
                     // RocksDB's own compactions.
                     freed += old.saturating_sub(2 * value.map_or(0, <[u8]>::len)) as u64;
@@ -65,12 +68,11 @@ impl Garbage {
     pub(super) fn collect(&self, store: &dyn Store) -> Result<bool, StorageError> {
         let mut next = self.next.lock();
         if next.is_none() {
-            let (worthwhile, mut bytes) = (
-                (store.statistics().disk_bytes / STATE_PART_MIN).max(BYTES_MIN),
-                self.bytes.lock(),
-            );
+            let worthwhile = (store.statistics().disk_bytes / STATE_PART_MIN).max(BYTES_MIN);
+            let mut bytes = self.bytes.lock();
             if *bytes >= worthwhile {
-                (*bytes, *next) = (0, Some((0, Vec::new())));
+                *bytes = 0;
+                *next = Some((0, Vec::new()));
             }
         }
         while let Some((position, start)) =

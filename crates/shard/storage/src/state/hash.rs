@@ -39,7 +39,9 @@ impl StateSnapshot<'_> {
         go_on: &mut dyn FnMut(u64) -> ControlFlow<()>,
     ) -> Result<Option<StateHash>, StorageError> {
         let mut hasher = Sha256::new();
-        let (mut keys, mut bytes, mut step) = (0, 0, 0);
+        let mut keys = 0;
+        let mut bytes = 0;
+        let mut step = 0;
         for table in TABLES {
             let mut broken = false;
             let mut add = |key: &[u8], value: &[u8]| {

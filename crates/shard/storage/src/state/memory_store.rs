@@ -40,7 +40,8 @@ impl MemoryStore {
             true => Arc::new(read(&*disk, directory)?),
             false => Arc::default(),
         };
-        let (newest, flushed) = (RwLock::new(tables.clone()), RwLock::new(tables));
+        let newest = RwLock::new(tables.clone());
+        let flushed = RwLock::new(tables);
         Ok(MemoryStore {
             disk,
             directory: directory.to_owned(),

@@ -235,7 +235,8 @@ impl ShardState {
             metrics::counter!("cirrus_state_write_stalls_total").increment(1);
             live.write_back()?;
         }
-        let (mut bytes, mut deletions) = (0, 0);
+        let mut bytes = 0;
+        let mut deletions = 0;
         // Hold this lock while the effects become readable, so that `applied` includes every effect
         // that somebody has read.
         let mut applied = live.applied.write();

@@ -183,10 +183,8 @@ impl StateSnapshot<'_> {
     /// # Errors
     /// `Damaged`, `Failed`.
     pub fn applied(&self) -> Result<Applied, StorageError> {
-        let (stored, (log_id, membership)) = (
-            store::applied(|table, key| self.stored.get(table, key))?,
-            &self.buffered_applied,
-        );
+        let stored = store::applied(|table, key| self.stored.get(table, key))?;
+        let (log_id, membership) = &self.buffered_applied;
         let membership = membership.as_deref().cloned().unwrap_or(stored.membership);
         Ok(Applied {
             log_id: log_id.or(stored.log_id),

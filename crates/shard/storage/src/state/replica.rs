@@ -32,7 +32,8 @@ impl ShardState {
         begins: bool,
         resources: &SharedResources,
     ) -> Result<Self, StorageError> {
-        let (disk, path) = (&**resources.disk(), directory.join(FILE_NAME));
+        let disk = &**resources.disk();
+        let path = directory.join(FILE_NAME);
         match disk.read(&path).map(named_replica) {
             Ok(Some(found)) if found == replica_id => {}
             Ok(found) if begins || found.is_some() => begin(disk, directory, replica_id)?,
@@ -74,7 +75,8 @@ impl ShardState {
         directory: &Path,
         resources: &SharedResources,
     ) -> Result<InspectedState, StorageError> {
-        let (disk, path) = (&**resources.disk(), directory.join(FILE_NAME));
+        let disk = &**resources.disk();
+        let path = directory.join(FILE_NAME);
         let replica_id = named_replica(
             disk.read(&path)
                 .map_err(StorageError::file("read", &path))?,

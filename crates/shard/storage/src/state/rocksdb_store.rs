@@ -74,7 +74,8 @@ impl RocksDbStore {
         config: &StorageConfig,
         resources: &RocksDbResources,
     ) -> Result<(Applied, u64), StorageError> {
-        let (db, mut keys) = (Self::open_to_read(directory, config, resources)?, 0);
+        let db = Self::open_to_read(directory, config, resources)?;
+        let mut keys = 0;
         for table in NAMES
             .into_iter()
             .filter(|table| *table != APPLIED && db.cf_handle(table).is_some())
@@ -244,7 +245,8 @@ impl StoreSnapshot for Snapshot<'_> {
         // RocksDB tells of tombstones only by giving up among them. The scan then goes on after the
         // last key that it has visited, and gives up later each time, which shows roughly how many
         // there are.
-        let (mut unseen, mut passed) = (scan.start.to_vec(), 0);
+        let mut unseen = scan.start.to_vec();
+        let mut passed = 0;
         let scanned = loop {
             let skipped_max = TOMBSTONES_MAX.max(passed * TOMBSTONES_STEP);
             let iterator = seek(&unseen, skipped_max);

@@ -37,11 +37,13 @@ impl TableScan<'_> {
             self.recent
                 .note_empty(self.table, self.buffered.epoch, start, end, tombstones);
         };
-        let (first, last) = (start, end);
+        let first = start;
+        let last = end;
         for (start, end) in self.buffered.empty_ranges.remainder(start, end) {
             // The buffers' tombstones since the last visited key, and the first key after that one.
-            let (tombstones, mut unseen, mut flow) =
-                (Cell::new(0), start.to_vec(), ControlFlow::Continue(()));
+            let tombstones = Cell::new(0);
+            let mut unseen = start.to_vec();
+            let mut flow = ControlFlow::Continue(());
             let scan = StoreScan {
                 table,
                 start,

@@ -101,7 +101,8 @@ impl Recorder {
                 .iter()
                 .filter(|file| image.0.contains_key(*file) && image_after.0.contains_key(*file));
             let file = written.next().filter(|_| written.next().is_none())?;
-            let (old, new) = (&image.0[file], &image_after.0[file]);
+            let old = &image.0[file];
+            let new = &image_after.0[file];
             Some(Step {
                 image,
                 image_after,

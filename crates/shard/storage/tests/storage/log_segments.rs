@@ -101,7 +101,8 @@ fn readers_notice_nothing_of_segments_that_are_freed_and_used_again() {
     std::thread::scope(|scope| {
         let readers = [(); 2].map(|()| {
             let log = node.shard(1);
-            let (stop, idle) = (&stop, &idle);
+            let stop = &stop;
+            let idle = &idle;
             scope.spawn(move || {
                 let mut reads = 0;
                 while !stop.load(std::sync::atomic::Ordering::Relaxed) {

@@ -13,7 +13,9 @@ use crate::state_power_cut::{apply, contents, model_of};
 
 #[test]
 fn a_replica_gets_back_everything_acknowledged_by_replaying_its_log() {
-    let (live, cut, resources) = (scratch(), scratch(), resources());
+    let live = scratch();
+    let cut = scratch();
+    let resources = resources();
     let node = Arc::new(NodeLog::open(&live.path().join("log"), log_config()).unwrap());
     let log = node.shard(4);
     let state = ShardState::open(&live.path().join("state"), &resources).unwrap();

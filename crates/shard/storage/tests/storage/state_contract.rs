@@ -592,7 +592,8 @@ fn a_buffer_that_nobody_writes_back_stays_bounded() {
     let directory = scratch();
     let state = ShardState::open(directory.path(), &resources()).unwrap();
     let buffer_bytes = resources().config().state_buffer_bytes as u64;
-    let (mut was_due, mut largest) = (false, 0);
+    let mut was_due = false;
+    let mut largest = 0;
     for index in 1..=2_000u64 {
         state
             .apply(&batch(

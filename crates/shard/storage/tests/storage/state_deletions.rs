@@ -104,7 +104,8 @@ fn urgent_jobs_do_not_bring_back_the_cost_of_earlier_deletions() {
     let mut counts = PerfContext::default();
     counts.reset();
     for round in 0..100 {
-        let (jobs, index) = ([key(20_000 + round), key(round)], 2 * u64::from(round) + 2);
+        let jobs = [key(20_000 + round), key(round)];
+        let index = 2 * u64::from(round) + 2;
         state
             .apply(&batch(
                 index,
@@ -157,7 +158,8 @@ proptest! {
     fn scans_among_tombstones_give_exactly_the_live_keys(steps in prop::collection::vec(step(), 1..60)) {
         let directory = scratch();
         let state = ShardState::open(directory.path(), &resources()).unwrap();
-        let (mut model, pinned) = (Model::new(), state.pin());
+        let mut model = Model::new();
+        let pinned = state.pin();
         let mut earlier = (pinned.snapshot(), Model::new());
         for (index, step) in (1_u64..).zip(steps.into_iter().chain([Step::Scan(0..1000, usize::MAX)])) {
             match step {
@@ -171,7 +173,8 @@ proptest! {
                     state.apply(&batch(index, range.map(|at| delete(Table::Data, key(at))).collect())).unwrap();
                 }
                 Step::Scan(range, most) => {
-                    let (start, end) = (key(range.start), key(range.end));
+                    let start = key(range.start);
+                    let end = key(range.end);
                     let of = |model: &Model| -> Vec<_> {
                         model.range(start.clone()..end.clone()).take(most).map(|(k, v)| (k.clone(), v.clone())).collect()
                     };

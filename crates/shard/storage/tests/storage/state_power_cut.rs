@@ -102,7 +102,9 @@ fn flushed_index(state: &ShardState) -> u64 {
 
 #[test]
 fn a_cut_between_any_two_calls_leaves_the_state_at_what_was_flushed() {
-    let (live, cut, resources) = (scratch(), scratch(), resources());
+    let live = scratch();
+    let cut = scratch();
+    let resources = resources();
     let state = ShardState::open(live.path(), &resources).unwrap();
     let mut random = StdRng::seed_from_u64(3);
     let mut flushes = 0;
@@ -122,7 +124,9 @@ fn a_cut_between_any_two_calls_leaves_the_state_at_what_was_flushed() {
 
 #[test]
 fn a_cut_at_any_byte_of_a_flush_leaves_all_tables_at_one_index() {
-    let (live, cut, resources) = (scratch(), scratch(), resources());
+    let live = scratch();
+    let cut = scratch();
+    let resources = resources();
     let state = ShardState::open(live.path(), &resources).unwrap();
     (1..=3).for_each(|index| apply(&state, index));
     state.flush().unwrap();
@@ -142,7 +146,8 @@ fn a_cut_at_any_byte_of_a_flush_leaves_all_tables_at_one_index() {
                 .starts_with("MANIFEST")
         })
         .unwrap();
-    let (old, new) = (&before.0[&manifest], &after.0[&manifest]);
+    let old = &before.0[&manifest];
+    let new = &after.0[&manifest];
     let changed = difference(old, new);
     assert!(changed.len() > 100, "{changed:?}");
     // Each cut opens RocksDB. The header of a record in the manifest has 7 bytes, so the quick tier
@@ -187,7 +192,9 @@ fn a_cut_at_any_byte_of_a_flush_leaves_all_tables_at_one_index() {
 
 #[test]
 fn cuts_during_background_flushes_and_compactions_leave_one_index() {
-    let (live, cut, resources) = (scratch(), scratch(), resources());
+    let live = scratch();
+    let cut = scratch();
+    let resources = resources();
     let state = ShardState::open(live.path(), &resources).unwrap();
     let mut cuts = 0;
     for index in 1..=200 {

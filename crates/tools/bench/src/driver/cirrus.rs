@@ -120,7 +120,8 @@ impl CirrusDriver {
         )
         .await?;
         let authorized = |channel| Connection::new(channel, config.authorization.clone());
-        let (mut channels, mut reaches_all) = (Vec::new(), true);
+        let mut channels = Vec::new();
+        let mut reaches_all = true;
         for address in client.raw().addresses() {
             // From outside a container's network, only the endpoints may be reachable. They forward
             // the requests.
@@ -244,7 +245,8 @@ impl Session for CirrusSession {
     }
 
     async fn call(&mut self, key: Bytes) -> Result<(), OperationError> {
-        let (procedure, args) = (PROCEDURE.to_owned(), vec![Bytes::from_static(b"1")]);
+        let procedure = PROCEDURE.to_owned();
+        let args = vec![Bytes::from_static(b"1")];
         let answer = self
             .client
             .raw()
@@ -270,10 +272,8 @@ impl Session for CirrusSession {
     }
 
     async fn transfer(&mut self, key: Bytes, to: Bytes) -> Result<(), OperationError> {
-        let (procedure, args) = (
-            TRANSFER_PROCEDURE.to_owned(),
-            vec![Bytes::from_static(b"1")],
-        );
+        let procedure = TRANSFER_PROCEDURE.to_owned();
+        let args = vec![Bytes::from_static(b"1")];
         let call = CallRequest {
             procedure,
             key,

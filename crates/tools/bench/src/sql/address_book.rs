@@ -92,7 +92,9 @@ pub(crate) struct Contact {
 impl Contact {
     pub(crate) fn random(random: &mut StdRng) -> Contact {
         let mut pick = |from: &[&'static str]| from[random.random_range(0..from.len())];
-        let (first, last, domain) = (pick(&FIRST), pick(&LAST), pick(&DOMAIN));
+        let first = pick(&FIRST);
+        let last = pick(&LAST);
+        let domain = pick(&DOMAIN);
         let number: u16 = random.random_range(0..10_000);
         Contact {
             name: format!("{first} {last}"),
@@ -107,10 +109,8 @@ impl Contact {
 }
 
 fn phone(random: &mut StdRng) -> String {
-    let (area, number): (u32, u32) = (
-        random.random_range(100..1000),
-        random.random_range(0..10_000_000),
-    );
+    let area: u32 = random.random_range(100..1000);
+    let number: u32 = random.random_range(0..10_000_000);
     format!("+44 {area} {number:07}")
 }
 
@@ -189,12 +189,12 @@ mod tests {
 
     #[test]
     fn writes_are_inserts_and_updates_by_halves_within_the_active_databases() {
-        let (mut first, mut again, mut neighbour) = (
-            Writes::new(10, 5, 1),
-            Writes::new(10, 5, 1),
-            Writes::new(10, 5, 2),
-        );
-        let (mut inserts, mut same, mut used) = (0, 0, [false; 10]);
+        let mut first = Writes::new(10, 5, 1);
+        let mut again = Writes::new(10, 5, 1);
+        let mut neighbour = Writes::new(10, 5, 2);
+        let mut inserts = 0;
+        let mut same = 0;
+        let mut used = [false; 10];
         for _ in 0..1000 {
             let (database, write) = first.next();
             assert_eq!((database, write.clone()), again.next());

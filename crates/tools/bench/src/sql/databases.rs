@@ -69,17 +69,18 @@ pub(crate) async fn fill<D: Databases>(
     count: u32,
     clients: usize,
 ) -> anyhow::Result<Filled> {
-    let (next, created, done) = (
-        Arc::new(AtomicU32::new(0)),
-        Arc::new(AtomicU32::new(0)),
-        Arc::new(AtomicU64::new(0)),
-    );
+    let next = Arc::new(AtomicU32::new(0));
+    let created = Arc::new(AtomicU32::new(0));
+    let done = Arc::new(AtomicU64::new(0));
     let failure = Arc::new(Mutex::new(None));
     let began = Instant::now();
     let workers: Vec<_> = (0..clients)
         .map(|_| {
-            let (own, next, created) = (databases.clone(), next.clone(), created.clone());
-            let (done, failure) = (done.clone(), failure.clone());
+            let own = databases.clone();
+            let next = next.clone();
+            let created = created.clone();
+            let done = done.clone();
+            let failure = failure.clone();
             databases.spawn(async move {
                 loop {
                     let database = next.fetch_add(1, Relaxed);
@@ -185,7 +186,8 @@ async fn read<D: Databases>(
 ) -> anyhow::Result<Recorder> {
     let window = Window::after(Duration::ZERO, length);
     let notes = Arc::new(Mutex::new(Recorder::new()));
-    let (own, noted) = (databases.clone(), notes.clone());
+    let own = databases.clone();
+    let noted = notes.clone();
     let mut client = databases.spawn(async move {
         for database in order {
             let began = Instant::now();
@@ -247,7 +249,8 @@ pub(crate) async fn write<D: Databases>(
         .map(|_| Arc::new(Mutex::new(Recorder::new())))
         .collect();
     let clients = notes.iter().enumerate().map(|(number, notes)| {
-        let (own, notes) = (databases.clone(), notes.clone());
+        let own = databases.clone();
+        let notes = notes.clone();
         databases.spawn(async move {
             let mut writes = Writes::new(plan.active, plan.rows, number);
             let mut began = Instant::now();
@@ -274,7 +277,8 @@ pub(crate) async fn write<D: Databases>(
         window.start,
     )
     .await;
-    let (own_before, servers_before) = (processor::time_used(), databases.processor_time().await);
+    let own_before = processor::time_used();
+    let servers_before = databases.processor_time().await;
     watch(&progress, title, &notes, window.end).await;
     let processor_time = own_before.and_then(|before| processor::time_used()?.checked_sub(before));
     let servers_after = databases.processor_time().await;

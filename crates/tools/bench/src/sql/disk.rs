@@ -47,7 +47,8 @@ const SETTLED_LOOKS: u32 = 6;
 /// Waits until the state's size on disk no longer changes, but not longer than `bound`.
 pub(crate) async fn settled(client: &Client, bound: Duration) -> anyhow::Result<ClusterDisk> {
     let deadline = Instant::now() + bound;
-    let (mut last, mut same) = (of_cluster(client).await?, 0);
+    let mut last = of_cluster(client).await?;
+    let mut same = 0;
     while same < SETTLED_LOOKS && Instant::now() < deadline {
         tokio::time::sleep(SETTLE_INTERVAL).await;
         let disk = of_cluster(client).await?;
@@ -96,7 +97,9 @@ pub(crate) fn of_directory(
     directory: &Path,
     counts: &dyn Fn(&Path) -> bool,
 ) -> anyhow::Result<u64> {
-    let (mut bytes, mut seen, mut waiting) = (0, HashSet::new(), vec![directory.to_owned()]);
+    let mut bytes = 0;
+    let mut seen = HashSet::new();
+    let mut waiting = vec![directory.to_owned()];
     while let Some(directory) = waiting.pop() {
         let entries =
             fs::read_dir(&directory).with_context(|| format!("reading {}", directory.display()))?;

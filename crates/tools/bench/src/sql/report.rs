@@ -192,7 +192,8 @@ impl SqlReport {
                 );
             }
             for writing in &system.writes {
-                let (name, active) = (&system.system, writing.active);
+                let name = &system.system;
+                let active = writing.active;
                 anyhow::ensure!(
                     writing.operations > 0,
                     "{name}: not one write in {active} databases succeeded"
@@ -357,7 +358,8 @@ impl SqlReport {
                 )?;
             }
             if let (Some(log), Some(snapshots)) = (idle.log_bytes, idle.snapshot_bytes) {
-                let (log, snapshots) = (log as f64 / 1e6, snapshots as f64 / 1e6);
+                let log = log as f64 / 1e6;
+                let snapshots = snapshots as f64 / 1e6;
                 write!(
                     f,
                     "; beside it, a node's log takes {log:.0} MB, its snapshots {snapshots:.0} MB"

@@ -150,7 +150,7 @@ impl<'a> Scan<'a, '_> {
                 Kind::GetUpvalue => value = upvalues.get(usize::from(b)).copied().flatten(),
                 Kind::GetField => value = self.field(registers.get(b), name()?, line),
                 Kind::SetField if registers.is_environment(b) => {
-                    drop(self.assigned.insert(name()?))
+                    self.assigned.insert(name()?);
                 }
                 Kind::Method => self.method(registers.get(b), name()?, line),
                 Kind::Call => self.call(registers.get(a), b, c, line),
@@ -370,10 +370,8 @@ impl<'f, 'a> Registers<'f, 'a> {
     }
 
     fn write(&mut self, instruction: &Instruction, value: Option<Path<'a>>, place: usize) {
-        let (start, end) = (
-            usize::from(instruction.writes.start),
-            usize::from(instruction.writes.end),
-        );
+        let start = usize::from(instruction.writes.start);
+        let end = usize::from(instruction.writes.end);
         if start < self.unknown_from {
             self.known[start..end.min(self.unknown_from).max(start)].fill(None);
         }

@@ -52,7 +52,8 @@ fn warning(finding: &Finding<'_>, lines: &[&str], sandbox: &Sandbox) -> Warning 
         }
         What::UnknownField { table, name } => {
             let guess = guess(name, &sandbox.names(Some(table)));
-            let (table, name) = (text(table), text(name));
+            let table = text(table);
+            let name = text(name);
             (
                 "unknown-field",
                 name.clone(),
@@ -60,7 +61,8 @@ fn warning(finding: &Finding<'_>, lines: &[&str], sandbox: &Sandbox) -> Warning 
             )
         }
         What::MethodCall { table, name } => {
-            let (table, name) = (text(table), text(name));
+            let table = text(table);
+            let name = text(name);
             let message = format!(
                 "{table}:{name}(…) passes {table} as the first argument; write {table}.{name}(…)"
             );
@@ -135,10 +137,8 @@ fn places<'t>(line: &'t str, name: &'t str) -> impl Iterator<Item = usize> + 't 
     line.match_indices(name)
         .map(|(place, _)| place)
         .filter(move |&place| {
-            let (before, behind) = (
-                &line.as_bytes()[..place],
-                &line.as_bytes()[place + name.len()..],
-            );
+            let before = &line.as_bytes()[..place];
+            let behind = &line.as_bytes()[place + name.len()..];
             !is_word(before.last()) && !is_word(behind.first())
         })
 }

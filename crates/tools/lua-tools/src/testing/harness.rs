@@ -61,8 +61,10 @@ impl<'a> Harness<'a> {
         let platform = Platform::simulated(CLOCK_BEGINS_MS, settings.seed);
         let made = || {
             let machine = VirtualMachine::new(Arc::default(), platform.clone(), &EXTENSION)?;
-            let (environment, lua) = (machine.environment()?, machine.lua());
-            let (failure, expectation) = (lua.create_table()?, lua.create_table()?);
+            let environment = machine.environment()?;
+            let lua = machine.lua();
+            let failure = lua.create_table()?;
+            let expectation = lua.create_table()?;
             Ok(Harness {
                 file,
                 bytecode,
@@ -108,7 +110,8 @@ impl<'a> Harness<'a> {
         took: Duration,
         failure: Option<Box<TestFailure>>,
     ) -> TestReport {
-        let (output, last_call) = (self.shards.into_inner().output, self.last_call.into_inner());
+        let output = self.shards.into_inner().output;
+        let last_call = self.last_call.into_inner();
         TestReport {
             name: name.to_owned(),
             took,
@@ -374,10 +377,8 @@ fn stack(lua: &Lua) -> Vec<Frame> {
     let mut frames = Vec::new();
     for level in 0..LEVELS_MAX {
         let frame = lua.inspect_stack(level, |debug| {
-            let (source, line) = (
-                debug.source().short_src.map(|source| source.into_owned()),
-                debug.current_line(),
-            );
+            let source = debug.source().short_src.map(|source| source.into_owned());
+            let line = debug.current_line();
             let function = debug.names().name.map(|name| name.into_owned());
             (source, line, function)
         });

@@ -42,7 +42,8 @@ impl<'v> RemoteReads<'v> {
 
     /// Fails with TRANSACTION_TOO_LARGE if the call has read too much.
     pub(super) fn check(&self) -> Result<(), Failure> {
-        let (actual, limit) = (self.bytes.get(), self.limit_bytes);
+        let actual = self.bytes.get();
+        let limit = self.limit_bytes;
         if actual <= limit {
             return Ok(());
         }

@@ -199,7 +199,8 @@ impl<'a> Shards<'a> {
             timer.map_or(&request.key, |timer| &timer.id.user),
             self.settings.shard_count,
         );
-        let (platform, limits) = (&self.platform, self.settings.limits);
+        let platform = &self.platform;
+        let limits = self.settings.limits;
         let runtime = self
             .runtimes
             .entry(shard_id)
@@ -271,7 +272,8 @@ impl<'a> Shards<'a> {
             declaration,
             timer.map_or(Trigger::Unspecified, Timer::trigger),
         )?;
-        let (mut request, handlers) = (request.clone(), LinkedHandlers(self.linker));
+        let mut request = request.clone();
+        let handlers = LinkedHandlers(self.linker);
         if let Some(timer) = timer {
             fit_arguments(&mut request, declaration);
             timer.remove(&mut transaction)?;

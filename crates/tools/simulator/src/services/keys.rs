@@ -27,10 +27,8 @@ impl KeyVault {
         let mut keys = self.keys.lock();
         match *arguments {
             ["create"] => {
-                let (id, key) = (
-                    hex(&rand::random::<[u8; 8]>()),
-                    hex(&rand::random::<[u8; 32]>()),
-                );
+                let id = hex(&rand::random::<[u8; 8]>());
+                let key = hex(&rand::random::<[u8; 32]>());
                 keys.insert(id.clone(), key.clone());
                 Ok(format!("{id} {key}"))
             }

@@ -78,7 +78,9 @@ impl Services {
 
 /// Plans the faults of the services that a run uses.
 pub(crate) fn plan(seed: u64, settings: &Settings, from: Duration, to: Duration) -> Vec<Fault> {
-    let (mut dice, mut faults, mut at) = (Dice::new(seed, "services"), Vec::new(), from);
+    let mut dice = Dice::new(seed, "services");
+    let mut faults = Vec::new();
+    let mut at = from;
     // After the store has gone back, less can be checked, so most runs do without.
     let goes_back = dice.once_in(4);
     while at < to {

@@ -126,7 +126,8 @@ impl ObjectStore for Access {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (bucket, prefix) = (self.0.clone(), prefix.cloned());
+        let bucket = self.0.clone();
+        let prefix = prefix.cloned();
         let listing = async move {
             bucket
                 .serve(async { Ok(bucket.files().list(prefix.as_ref())) })

@@ -30,7 +30,8 @@ pub(crate) fn run(request: Request, seed: u64, observer: &Observer) -> Outcome {
     let ended = Cluster::start(seed, NODES.len(), observer).and_then(|cluster| {
         // The process ends after this run, so the nodes need not be dropped.
         let cluster = Box::leak(Box::new(cluster));
-        let (keys, leader) = (keys(cluster, "key", CLIENTS)?, cluster.leader_of(SHARD)?);
+        let keys = keys(cluster, "key", CLIENTS)?;
+        let leader = cluster.leader_of(SHARD)?;
         let client = cluster.client(leader, PATIENCE)?;
         let uploader = client.clone();
         cluster.block_on(async move { uploader.upload("cost", LIBRARY).await })??;
@@ -64,7 +65,8 @@ fn load(
     count: usize,
 ) -> Result<()> {
     let repeat = |key: &String| {
-        let (mut client, key) = (client.clone(), key.clone());
+        let mut client = client.clone();
+        let key = key.clone();
         async move {
             for _ in 0..count {
                 match request {

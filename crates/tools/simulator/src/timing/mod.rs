@@ -215,7 +215,8 @@ fn partition(cluster: &mut Cluster) -> Result<()> {
 /// deadline.
 fn check_refuses_in_time(cluster: &mut Cluster, id: usize) -> Result<()> {
     let deadline = Duration::from_secs(3);
-    let (client, began) = (cluster.client(id, deadline)?, time::now());
+    let client = cluster.client(id, deadline)?;
+    let began = time::now();
     let (put, get) = cluster.block_on(async move {
         tokio::join!(
             client.put("key", "never"),
@@ -288,10 +289,8 @@ fn minority(cluster: &mut Cluster) -> Result<()> {
 
         // From now on, requests fail long before their deadline, because the node does not wait for
         // dead nodes.
-        let (client, began) = (
-            cluster.client(survivor, Duration::from_secs(60))?,
-            time::now(),
-        );
+        let client = cluster.client(survivor, Duration::from_secs(60))?;
+        let began = time::now();
         cluster.block_on(async move {
             for key in 0..12 {
                 let refused = client
@@ -340,7 +339,8 @@ fn idle(cluster: &mut Cluster) -> Result<()> {
     )?;
 
     // The followers of a sleeping leader notice its silence as soon as those of one that is awake.
-    let (leader, key) = (cluster.leader_of(SHARD)?, keys(cluster, "key", 1)?.concat());
+    let leader = cluster.leader_of(SHARD)?;
+    let key = keys(cluster, "key", 1)?.concat();
     let client = cluster.client(others(leader)[0], PATIENCE)?;
     cluster.pause(leader);
     let began = time::now();

@@ -234,9 +234,11 @@ pub(super) fn distance(cluster: &mut Cluster) -> Result<()> {
     const ONE_WAY: Duration = Duration::from_millis(30);
     cluster.network().set_distance(ONE_WAY);
     cluster.run_for(Duration::from_secs(10))?;
-    let (keys, leader) = (keys(cluster, "far", 32)?, cluster.leader_of(SHARD)?);
+    let keys = keys(cluster, "far", 32)?;
+    let leader = cluster.leader_of(SHARD)?;
     let mut median = |count: usize| {
-        let (client, keys) = (cluster.client(leader, PATIENCE)?, keys[..count].to_vec());
+        let client = cluster.client(leader, PATIENCE)?;
+        let keys = keys[..count].to_vec();
         let write = async move |key: &String| {
             let mut times = Vec::new();
             for _ in 0..30 {
@@ -255,6 +257,7 @@ pub(super) fn distance(cluster: &mut Cluster) -> Result<()> {
         times.sort_unstable();
         anyhow::Ok(times[times.len() / 2])
     };
-    let (alone, among_many) = (median(1)?, median(32)?);
+    let alone = median(1)?;
+    let among_many = median(32)?;
     cluster.check("a put among many is answered", among_many, alone + ONE_WAY)
 }

@@ -90,7 +90,8 @@ impl Backups {
             every_ms: rand::random_range(0..=1) * 25_000,
             keep,
         };
-        let (mut has_begun, mut listings) = (false, 0);
+        let mut has_begun = false;
+        let mut listings = 0;
         while site
             .goes_on(if site.settings.is_bank_only {
                 1000
@@ -138,7 +139,8 @@ impl Backups {
         bank: &ClosedBank,
         copy: Option<&KeyRingCopy>,
     ) -> Result<()> {
-        let (healed_ms, client) = (true_ms() + self.skew_ms(), self.client.clone());
+        let healed_ms = true_ms() + self.skew_ms();
+        let client = self.client.clone();
         within(PATIENCE, "there is an archive", async || {
             match client.admin().backup_status().await?.targets[..] {
                 [] => create(&client).await,

@@ -39,10 +39,8 @@ pub(super) async fn start(client: &Client, site: &Site) -> Result<JoinHandle<Res
     }
     .start(client)
     .await?;
-    let (opened_ms, progress) = (
-        true_ms() - bank.recorder().elapsed().as_millis() as u64,
-        site.progress.clone(),
-    );
+    let opened_ms = true_ms() - bank.recorder().elapsed().as_millis() as u64;
+    let progress = site.progress.clone();
     Ok(spawn_local(async move {
         while !progress.is_healed.load(Ordering::Relaxed) {
             tokio::time::sleep(LOOK_INTERVAL).await;

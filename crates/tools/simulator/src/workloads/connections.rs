@@ -72,10 +72,8 @@ async fn run(client: Client, site: Site) -> Result<()> {
     let outcomes = Outcomes::default();
     let writing = (0..WRITERS).map(async |_| {
         while site.goes_on(1200).await {
-            let (database, id) = (
-                client.database(USERS[rand::random_range(0..USERS.len())], DBNAME),
-                rand::random(),
-            );
+            let database = client.database(USERS[rand::random_range(0..USERS.len())], DBNAME);
+            let id = rand::random();
             let outcome = write(&client, &database, id, &site).await;
             outcomes
                 .borrow_mut()

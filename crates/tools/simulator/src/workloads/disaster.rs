@@ -142,10 +142,8 @@ async fn change_catalog(client: &Client, site: &Site) -> Result<()> {
 
 /// Stores a schema with one table, and writes to that.
 async fn use_schema(client: &Client, table: &str) -> Result<()> {
-    let (dbname, ddl) = (
-        "late".to_owned(),
-        format!("CREATE TABLE {table} (number INTEGER)"),
-    );
+    let dbname = "late".to_owned();
+    let ddl = format!("CREATE TABLE {table} (number INTEGER)");
     client
         .admin()
         .put_schema(SqlPutSchemaRequest {

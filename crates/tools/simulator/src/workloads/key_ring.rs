@@ -28,7 +28,8 @@ pub(super) struct KeyRingCopy {
 /// Returns a current copy, after the faults have ended. It is the earliest one that no erasure or
 /// rotation has made outdated.
 pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<KeyRingCopy> {
-    let (mut copy, mut changes) = (None::<KeyRingCopy>, 0);
+    let mut copy = None::<KeyRingCopy>;
+    let mut changes = 0;
     let (pause_ms_max, changes_one_in) = if site.settings.is_bank_only {
         (1000, 3)
     } else {
@@ -42,7 +43,8 @@ pub(super) async fn run(client: Client, ledger: Ledger, site: Site) -> Result<Ke
                 while site.goes_on(1000).await {}
             }
             Some(_) if changes < CHANGES_MAX && rand::random_ratio(1, changes_one_in) => {
-                (copy, changes) = (None, changes + 1);
+                copy = None;
+                changes += 1;
                 change_keys(&client.with_timeout(ERASURE_BOUND), &ledger).await;
             }
             Some(_) => {}

@@ -132,7 +132,8 @@ impl Ledger {
             })
             .await?;
             for (number, write) in writes.iter().enumerate() {
-                let (has_key, has_row) = (keys.contains(&number), rows.contains(&number));
+                let has_key = keys.contains(&number);
+                let has_row = rows.contains(&number);
                 let what = || format!("write {number} of {name} ({write:?})");
                 ensure!(
                     write.sent_ms <= *moment_ms.end() || !(has_key || has_row),

@@ -90,10 +90,8 @@ async fn run(client: Client, site: Site) -> Result<()> {
                 PATIENCE,
                 "the live queries have the result of a fresh one",
                 async || {
-                    let (fresh, last) = (
-                        of_rows(pair(&client, number).2.query(QUERY, ()).await?)?,
-                        seen.each_ref().map(Cell::get),
-                    );
+                    let fresh = of_rows(pair(&client, number).2.query(QUERY, ()).await?)?;
+                    let last = seen.each_ref().map(Cell::get);
                     ensure!(last == [fresh; 2], "it is {fresh}, and they have {last:?}");
                     Ok(())
                 },
@@ -120,7 +118,8 @@ async fn read<T>(
     loop {
         match live.next().await {
             Ok(result) => {
-                let (number, before) = (number_of(result)?, seen.get());
+                let number = number_of(result)?;
+                let before = seen.get();
                 ensure!(
                     number >= before,
                     "a live query has gone back from {before} to {number}"

@@ -11,7 +11,8 @@ use crate::network::address;
 use crate::progress::PATIENCE;
 
 pub(super) async fn run(connector: Connector, site: Site) -> Result<()> {
-    let (mut last, mut unknown) = (0, 0);
+    let mut last = 0;
+    let mut unknown = 0;
     while site.goes_on(500).await {
         let Ok(count) = add(&connector, &site, 1).await else {
             unknown += 1;
@@ -21,7 +22,8 @@ pub(super) async fn run(connector: Connector, site: Site) -> Result<()> {
             (last + 1..=last + 1 + unknown).contains(&count),
             "memcached counts {count} after {last}, with {unknown} unknown"
         );
-        (last, unknown) = (count, unknown - (count - last - 1));
+        unknown -= count - last - 1;
+        last = count;
     }
     let count = within(PATIENCE, "memcached's port answers", async || {
         add(&connector, &site, 0).await

@@ -91,7 +91,8 @@ impl Workloads {
         config: &ClientConfig,
         site: &Site,
     ) -> Result<Workloads> {
-        let (ledger, mut others) = (Ledger::new(), Vec::new());
+        let ledger = Ledger::new();
+        let mut others = Vec::new();
         if site.settings.has_roles {
             let token = roles::enforce(client).await?;
             *site.progress.token.lock() = Some(token);

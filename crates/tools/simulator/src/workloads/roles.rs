@@ -142,13 +142,11 @@ pub(super) async fn run(client: Client, config: ClientConfig, site: Site) -> Res
         .await
     {
         round += 1;
-        let (account, config) = (
-            format!("guest-{round}"),
-            ClientConfig {
-                authorization: Authorization::default(),
-                ..config.clone()
-            },
-        );
+        let account = format!("guest-{round}");
+        let config = ClientConfig {
+            authorization: Authorization::default(),
+            ..config.clone()
+        };
         let prepare = async {
             set_account(&client, &account, &["writer"]).await?;
             let issued = token(&client, &account).await?;

@@ -43,12 +43,11 @@ impl Spare {
         copy: Option<&KeyRingCopy>,
     ) -> Result<Spare> {
         let host = LAST_HOST.replace(LAST_HOST.get() + 1) + 1;
-        let (address, disk) = (
-            format!("spare-{host}:7100"),
-            SimulatedDisk::new(Dice::new(rand::random(), "spare")),
-        );
+        let address = format!("spare-{host}:7100");
+        let disk = SimulatedDisk::new(Dice::new(rand::random(), "spare"));
         disk.make_steady();
-        let (disk, clock) = (disk.mount(), time::clock(Arc::default()));
+        let disk = disk.mount();
+        let clock = time::clock(Arc::default());
         if let Some(copy) = copy {
             cirrus_storage::create_directory(&*disk, Path::new(DATA_DIR))?;
             cirrus_storage::replace_file(&*disk, Path::new(KEY_RING), &copy.file)?;
@@ -76,11 +75,10 @@ impl Spare {
             connector: site.network.connector(host),
             clock: clock.clone(),
         };
-        let (server, accepted) = (
-            SimulatedNode::start(&config, machine, adjust).await?,
-            site.network.listen(&address, host),
-        );
-        let (node, (running, dropped)) = (server.node.clone(), oneshot::channel());
+        let server = SimulatedNode::start(&config, machine, adjust).await?;
+        let accepted = site.network.listen(&address, host);
+        let node = server.node.clone();
+        let (running, dropped) = oneshot::channel();
         tokio::task::spawn_local(server.serve(accepted, async { drop(dropped.await) }));
         let config = ClientConfig {
             connector: site.network.connector(CLIENTS),

@@ -42,7 +42,8 @@ impl World {
             self.run_until("the next look", PATIENCE, |_| time::now() >= next_look)?;
         }
         let mut ids: Vec<usize> = self.in_service.iter().copied().collect();
-        let (breakage, rejects) = (Breakage::draw(&mut dice, &ids), dice.once_in(3));
+        let breakage = Breakage::draw(&mut dice, &ids);
+        let rejects = dice.once_in(3);
         self.observer.line(&format!(
             "links break until the others serve: {breakage:?}, rejects: {rejects}"
         ));
@@ -52,15 +53,13 @@ impl World {
 
         let ended = Arc::new(Mutex::new(None));
         let token = self.progress.token.lock().clone();
-        let (checking, result) = (
-            check_all_serve(
-                self.network.connector(CLIENTS),
-                token,
-                ids.clone(),
-                SERVES_WITHIN,
-            ),
-            ended.clone(),
+        let checking = check_all_serve(
+            self.network.connector(CLIENTS),
+            token,
+            ids.clone(),
+            SERVES_WITHIN,
         );
+        let result = ended.clone();
         self.clients.spawn(async move {
             let checked = checking.await;
             metrics::counter!("lasting_breakages").increment(1);

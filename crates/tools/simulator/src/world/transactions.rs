@@ -80,7 +80,8 @@ impl World {
     }
 
     fn check_unlocked(&self) -> Result<()> {
-        let (mut known, mut led) = (BTreeSet::new(), BTreeSet::new());
+        let mut known = BTreeSet::new();
+        let mut led = BTreeSet::new();
         for host in self.hosts() {
             let Started::Runs(node) = host.started() else {
                 continue;

@@ -22,10 +22,8 @@ pub(super) struct Connection(BufReader<Box<dyn Stream>>);
 
 impl Connection {
     pub(super) fn open(url: &Url) -> Result<Connection> {
-        let (host, port) = (
-            url.host_str().unwrap_or_default().trim_matches(['[', ']']),
-            url.port().unwrap_or(6379),
-        );
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let port = url.port().unwrap_or(6379);
         let socket = TcpStream::connect((host, port))
             .with_context(|| format!("connecting to {host}:{port}"))?;
         socket
@@ -73,8 +71,9 @@ impl Connection {
     }
 
     pub(super) fn read(&mut self) -> Result<Reply> {
-        let (mut input, mut bytes, mut values_left) =
-            ((&mut self.0).take(REPLY_BYTES_MAX), Vec::new(), 1u64);
+        let mut input = (&mut self.0).take(REPLY_BYTES_MAX);
+        let mut bytes = Vec::new();
+        let mut values_left = 1u64;
         while values_left > 0 {
             let start = bytes.len();
             ensure!(

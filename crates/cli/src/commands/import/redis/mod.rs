@@ -156,10 +156,12 @@ impl Redis {
                     return Ok(None);
                 };
                 self.connection.call(&["SELECT", &index.to_string()])?;
-                (self.prefix, self.cursor) = (prefix, Some("0".into()));
+                self.prefix = prefix;
+                self.cursor = Some("0".into());
             }
         };
-        let (key, mut is_broken) = (names::stored(&self.prefix, &pair.key), false);
+        let key = names::stored(&self.prefix, &pair.key);
+        let mut is_broken = false;
         if value_type == "string" {
             return Ok(Some(Ok(Item::Key(Pair { key, ..pair }))));
         }

@@ -131,7 +131,8 @@ impl Blocks {
 
     /// Fails if fewer than `bytes` bytes are left in the file.
     fn require(&self, bytes: u64) -> Result<(), String> {
-        let (offset, end) = (self.offset, self.header.file_bytes);
+        let offset = self.offset;
+        let end = self.header.file_bytes;
         match bytes <= end - offset {
             true => Ok(()),
             false => Err(format!(

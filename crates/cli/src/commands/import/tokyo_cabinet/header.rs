@@ -85,7 +85,8 @@ impl Header {
                 u64::from_le_bytes(bytes)
             }
         };
-        let (file_bytes, first_block) = (number(FILE_BYTES_AT), number(FIRST_BLOCK_AT));
+        let file_bytes = number(FILE_BYTES_AT);
+        let first_block = number(FIRST_BLOCK_AT);
         if file_bytes > actual_bytes {
             return Err(format!(
                 "is cut off: it has {actual_bytes} bytes of {file_bytes}"

@@ -21,7 +21,8 @@ pub(super) fn records(page: &[u8]) -> Result<VecDeque<Result<Pair, String>>, Str
     number(&mut rest)?;
     number(&mut rest)?;
     while !rest.is_empty() {
-        let (key_bytes, value_bytes) = (number(&mut rest)?, number(&mut rest)?);
+        let key_bytes = number(&mut rest)?;
+        let value_bytes = number(&mut rest)?;
         let more_values = number(&mut rest)?;
         let key = bytes(&mut rest, key_bytes)?;
         let value = bytes(&mut rest, value_bytes)?;

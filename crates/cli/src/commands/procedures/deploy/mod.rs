@@ -166,10 +166,8 @@ async fn changed_lines(
             (Change::New, _) => Default::default(),
             _ => library.source.clone(),
         };
-        let (old, new) = (
-            String::from_utf8_lossy(&old),
-            String::from_utf8_lossy(&library.source),
-        );
+        let old = String::from_utf8_lossy(&old);
+        let new = String::from_utf8_lossy(&library.source);
         let diff = TextDiff::from_lines(&*old, &*new);
         let count = |tag: ChangeTag| {
             diff.iter_all_changes()

@@ -211,10 +211,8 @@ async fn store(
         .upload(request)
         .await
         .map_err(|error| (error.into(), None))?;
-    let (header, activation) = (
-        answer.library.unwrap_or_default(),
-        answer.activation.unwrap_or_default(),
-    );
+    let header = answer.library.unwrap_or_default();
+    let activation = answer.activation.unwrap_or_default();
     let deployed = Deployed {
         name: library.name.clone(),
         // A library's first version becomes active immediately, so there is no previous one.
@@ -276,7 +274,8 @@ async fn undo(
     deployed: &Deployed,
     author: &str,
 ) -> Result<String, String> {
-    let (name, pinned) = (&deployed.name, deployed.pinned());
+    let name = &deployed.name;
+    let pinned = deployed.pinned();
     let failed =
         |error: ClientError, command: String| format!("{pinned} ({}): {command}", error.message);
     let listed = registry.versions(name).await.map_err(|error| {

@@ -24,7 +24,8 @@ impl Connection {
         bytes_max: usize,
     ) -> Result<(HeaderMap, Bytes), Status> {
         let answer = {
-            let (mut request, mut uri) = (Request::new(()), self.origin().into_parts());
+            let mut request = Request::new(());
+            let mut uri = self.origin().into_parts();
             uri.path_and_query = Some(PathAndQuery::from_static(path));
             *request.uri_mut() =
                 Uri::from_parts(uri).expect("invariant: an origin has a scheme and an authority");

@@ -65,12 +65,11 @@ impl Survey {
         ledger: Ledger,
     ) -> Result<(), Failure> {
         // The time up to which to read is known once the wanted moment is passed.
-        let (mut open, mut log) = (
-            vec![(cursor, ledger, None::<u64>)],
-            ArchivedLog::new(plan.archive.clone()),
-        );
+        let mut open = vec![(cursor, ledger, None::<u64>)];
+        let mut log = ArchivedLog::new(plan.archive.clone());
         while let Some((mut cursor, mut ledger, mut last_ms)) = open.pop() {
-            let (shard_id, includes) = (cursor.shard_id, plan.includes(cursor.shard_id, u64::MAX));
+            let shard_id = cursor.shard_id;
+            let includes = plan.includes(cursor.shard_id, u64::MAX);
             let end = 'log: loop {
                 let segment = match plan.read(&mut log, &cursor).await {
                     // What comes after the wanted moment may help, but is not required.
@@ -126,7 +125,8 @@ impl Survey {
         slots: Option<SlotRange>,
         ledger: &mut Ledger,
     ) -> Result<(), Failure> {
-        let (address, place) = (command.address, (command.address, command.at_ms));
+        let address = command.address;
+        let place = (command.address, command.at_ms);
         self.needs.add_commits(command.effects, Some(place))?;
         self.needs.add_release(command, Some(place))?;
         for effect in command.effects {
@@ -194,10 +194,8 @@ impl Survey {
     pub(super) fn cut(mut self) -> Cut {
         let mut dependencies = std::mem::take(&mut self.splits);
         for need in &self.needs.list {
-            let (transaction_id, cause) = (
-                need.step.transaction_id(),
-                self.steps.get(&need.step).copied(),
-            );
+            let transaction_id = need.step.transaction_id();
+            let cause = self.steps.get(&need.step).copied();
             let has_it = |(slots, loaded_ms): &(SlotRange, u64)| {
                 slots.first <= need.slots.last
                     && need.slots.first <= slots.last

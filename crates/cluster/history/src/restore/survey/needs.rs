@@ -73,10 +73,8 @@ impl Needs {
                 continue;
             };
             for receipt in &commit.receipts {
-                let (step, slots) = (
-                    Step::Lock((commit.transaction_id, receipt.token)),
-                    receipt.slots.unwrap_or_default(),
-                );
+                let step = Step::Lock((commit.transaction_id, receipt.token));
+                let slots = receipt.slots.unwrap_or_default();
                 self.add(Need {
                     by,
                     step,
@@ -97,10 +95,8 @@ impl Needs {
         if !command.is_release() || users_with_timers_of(command.effects).is_empty() {
             return Ok(());
         }
-        let (step, slots) = (
-            Step::Commit(command.record.transaction_id),
-            one_slot(command.record.home_slot),
-        );
+        let step = Step::Commit(command.record.transaction_id);
+        let slots = one_slot(command.record.home_slot);
         self.add(Need {
             by,
             step,

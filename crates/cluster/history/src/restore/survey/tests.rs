@@ -11,13 +11,16 @@ type Counts = (usize, usize, usize);
 /// Restores as `ClusterRestore` does. Returns the last transaction that ada and bob have, and the
 /// cut.
 fn restore(logs: &Logs, counts: [Counts; 2]) -> ([u64; 2], Cut) {
-    let (mut survey, before) = (Survey::default(), |shard_id, count| ChangeAddress {
+    let mut survey = Survey::default();
+    let before = |shard_id, count| ChangeAddress {
         shard_id,
         index: count as u64 + 1,
         number: 0,
-    });
+    };
     for (shard_id, (loaded, wanted, archived)) in (1..).zip(counts) {
-        let (mut ledger, mut needs, mut loaded_ms) = (Ledger::default(), Needs::default(), 0);
+        let mut ledger = Ledger::default();
+        let mut needs = Needs::default();
+        let mut loaded_ms = 0;
         for command in logs.commands(shard_id).take(loaded) {
             ledger.apply(command.effects).unwrap();
             needs
@@ -35,7 +38,8 @@ fn restore(logs: &Logs, counts: [Counts; 2]) -> ([u64; 2], Cut) {
         survey.wanted.set_before(before(shard_id, wanted));
         survey.add_end(before(shard_id, archived), &ledger);
     }
-    let (cut, mut data) = (survey.cut(), MemoryView::new());
+    let cut = survey.cut();
+    let mut data = MemoryView::new();
     let ledgers = [1, 2].map(|shard_id| {
         let mut ledger = Ledger::default();
         for command in logs
@@ -138,11 +142,12 @@ fn a_cut_at_one_time_stays_where_it_is_and_has_what_was_committed() {
 
 #[test]
 fn a_step_in_a_new_shard_brings_the_split_along() {
-    let (mut survey, at) = (Survey::default(), |shard_id, index| ChangeAddress {
+    let mut survey = Survey::default();
+    let at = |shard_id, index| ChangeAddress {
         shard_id,
         index,
         number: 0,
-    });
+    };
     survey.add_split(
         at(2, 5),
         &LogCursor {

@@ -75,8 +75,9 @@ impl ParsedRequest {
 }
 
 fn database(lua: &Lua, key: Option<&Bytes>, given: &Value) -> Result<SqlDatabase, Raised> {
-    let (mut dbname, mut dbfile, mut user) =
-        (None, 0, key.map(|key| key.slice_ref(routing_key(key))));
+    let mut dbname = None;
+    let mut dbfile = 0;
+    let mut user = key.map(|key| key.slice_ref(routing_key(key)));
     match given {
         Value::Table(_) => {
             for (name, value) in options(Some(given))? {
@@ -249,7 +250,8 @@ impl Reader<'_> {
         self.ticks.tick(self.context)?;
         self.bytes = self.bytes.saturating_add(VALUE_BYTES + bytes);
         if self.bytes > self.bytes_max {
-            let (actual, limit) = (self.bytes, self.bytes_max);
+            let actual = self.bytes;
+            let limit = self.bytes_max;
             let problem = format!("{actual} bytes or more in all, above the limit of {limit}");
             let failure = Failure::invalid_field("statements", problem)
                 .with("actual", actual)

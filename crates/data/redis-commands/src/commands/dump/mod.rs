@@ -26,7 +26,8 @@ pub(crate) fn dump(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let Some(value) = cx.get(&args[1])? else {
         return Ok(Reply::Null);
     };
-    let (value_type, bare) = (value.value_type(), |member| (member, Bytes::new()));
+    let value_type = value.value_type();
+    let bare = |member| (member, Bytes::new());
     let (tag, elements) = match value_type {
         ValueType::STRING => (rdb::STRING, vec![bare(value.value)]),
         ValueType::List => (
@@ -64,7 +65,10 @@ pub(crate) fn dump(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 pub(crate) fn restore(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (key, mut words, mut replaces, mut form) = (&args[1], Words(&args[4..]), false, "px");
+    let key = &args[1];
+    let mut words = Words(&args[4..]);
+    let mut replaces = false;
+    let mut form = "px";
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "replace" => replaces = true,

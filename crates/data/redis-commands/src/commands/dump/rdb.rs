@@ -37,7 +37,8 @@ pub(super) fn write_string(out: &mut Vec<u8>, bytes: &[u8]) {
 /// Returns the elements, at least one. In a hash and a sorted set, each member is followed by its
 /// value or its score.
 pub(super) fn read(cx: &Context<'_, '_>, mut input: Bytes) -> Result<(ValueType, Vec<Bytes>)> {
-    let (tag, mut words) = (input.get_u8(), Vec::new());
+    let tag = input.get_u8();
+    let mut words = Vec::new();
     let (value_type, width) = match tag {
         STRING => (ValueType::STRING, 1),
         LIST | PACKED_LIST => (ValueType::List, 1),
@@ -125,7 +126,9 @@ fn string(cx: &Context<'_, '_>, input: &mut Bytes) -> Option<Bytes> {
     match *input.first()? {
         0xc0..=0xc2 => byte(input).and_then(|tag| digits(input, 1 << (tag & 3))),
         0xc3 => {
-            let (_, compressed, size) = (byte(input), length(input)?, length(input)?);
+            let _ = byte(input);
+            let compressed = length(input)?;
+            let size = length(input)?;
             cx.spend(4 * size).ok()?;
             decompress(split(input, compressed)?, size)
         }

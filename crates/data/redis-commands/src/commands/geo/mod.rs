@@ -38,7 +38,8 @@ fn interleave(column: i64, row: i64) -> i64 {
 
 impl Point {
     fn parse(words: &[Bytes]) -> Result<Point> {
-        let (longitude, latitude) = (double(&words[0])?, double(&words[1])?);
+        let longitude = double(&words[0])?;
+        let latitude = double(&words[1])?;
         if longitude.abs() > 180.0 || latitude.abs() > LATITUDE_MAX {
             return fail(format!(
                 "invalid longitude,latitude pair {longitude:.6},{latitude:.6}"
@@ -74,10 +75,8 @@ impl Point {
     /// By the haversine formula.
     fn distance_m(self, other: Point) -> f64 {
         let half_sine = |from: f64, to: f64| ((to.to_radians() - from.to_radians()) / 2.0).sin();
-        let (north, east) = (
-            half_sine(self.latitude, other.latitude),
-            half_sine(self.longitude, other.longitude),
-        );
+        let north = half_sine(self.latitude, other.latitude);
+        let east = half_sine(self.longitude, other.longitude);
         let narrowing = self.latitude.to_radians().cos() * other.latitude.to_radians().cos();
         2.0 * EARTH_RADIUS_M
             * (north * north + narrowing * east * east)
@@ -129,10 +128,8 @@ pub(crate) fn geoadd(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
 
 pub(crate) fn geodist(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     ensure(args.len() <= 5, "syntax error")?;
-    let (unit, places) = (
-        args.get(4).map_or(Ok(1.0), |name| unit_m(name))?,
-        Members::open(cx, &args[1], ValueType::Zset)?,
-    );
+    let unit = args.get(4).map_or(Ok(1.0), |name| unit_m(name))?;
+    let places = Members::open(cx, &args[1], ValueType::Zset)?;
     let both = places.score(cx, &args[2])?.zip(places.score(cx, &args[3])?);
     Ok(both
         .map(|(one, other)| {

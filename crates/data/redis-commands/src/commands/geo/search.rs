@@ -121,21 +121,18 @@ fn parse<'a>(
             |score| Ok(Some((Point::of_score(score), true))),
         )
     };
-    let (mut options, is_old) = (
-        Options {
-            destination,
-            ..Options::default()
-        },
-        name.starts_with("georadius"),
-    );
+    let mut options = Options {
+        destination,
+        ..Options::default()
+    };
+    let is_old = name.starts_with("georadius");
     if is_old {
-        (options.centre, options.area) = (
-            centre(&mut words, name.contains("member"))?,
-            Some(Area::parse(words.values(2)?)?),
-        );
+        options.centre = centre(&mut words, name.contains("member"))?;
+        options.area = Some(Area::parse(words.values(2)?)?);
     }
     while let Some(keyword) = words.keyword() {
-        let (is_member, is_box) = (keyword == "frommember", keyword == "bybox");
+        let is_member = keyword == "frommember";
+        let is_box = keyword == "bybox";
         match (&*keyword, is_old) {
             ("withdist", _) => options.with[0] = true,
             ("withhash", _) => options.with[1] = true,
@@ -144,8 +141,8 @@ fn parse<'a>(
             ("asc" | "desc", _) => options.is_descending = Some(keyword == "desc"),
             ("count", _) => options.count = Some(integer(words.value()?)?.max(0) as usize),
             ("store" | "storedist", true) if !name.ends_with("_ro") => {
-                (options.destination, options.stores_distances) =
-                    (Some(words.value()?), keyword == "storedist");
+                options.destination = Some(words.value()?);
+                options.stores_distances = keyword == "storedist";
             }
             ("storedist", false) if destination.is_some() => options.stores_distances = true,
             ("frommember" | "fromlonlat", false)
@@ -178,7 +175,8 @@ fn parse<'a>(
 }
 
 pub(crate) fn search(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (name, mut words) = (lower(&args[0]), Words(&args[1..]));
+    let name = lower(&args[0]);
+    let mut words = Words(&args[1..]);
     let destination = (name == "geosearchstore")
         .then(|| words.value())
         .transpose()?;
@@ -198,7 +196,8 @@ pub(crate) fn search(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
         !options.takes_any || options.count.is_some(),
         "the ANY argument requires COUNT argument",
     )?;
-    let (mut found, count) = (Vec::new(), options.count.unwrap_or(usize::MAX));
+    let mut found = Vec::new();
+    let count = options.count.unwrap_or(usize::MAX);
     for (start, end) in area.squares(centre) {
         let rank = |score: i64| places.rank(cx, &encode_score(score as f64), b"");
         for (member, score) in places.ranked(cx, rank(start)?..rank(end)?, false)? {

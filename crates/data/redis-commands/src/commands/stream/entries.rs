@@ -140,11 +140,9 @@ pub(crate) fn xadd(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     stream
         .tree
         .put(cx, &key(ENTRIES, &[], &id.to_be_bytes()), &fields)?;
-    (stream.last_id, stream.length, stream.entries_added) = (
-        id,
-        stream.length + 1,
-        stream.entries_added.saturating_add(1),
-    );
+    stream.last_id = id;
+    stream.length += 1;
+    stream.entries_added = stream.entries_added.saturating_add(1);
     stream.put_head(cx)?;
     trim.apply(cx, &mut stream)?;
     stream.save(cx, id::text(id))
@@ -169,12 +167,10 @@ pub(crate) fn xrange(cx: &mut Context<'_, '_>, args: &[Bytes], backwards: bool) 
     } else {
         (&args[2], &args[3])
     };
-    let (first, last, mut words, mut count) = (
-        id::bound(first, false)?,
-        id::bound(last, true)?,
-        Words(&args[4..]),
-        u64::MAX,
-    );
+    let first = id::bound(first, false)?;
+    let last = id::bound(last, true)?;
+    let mut words = Words(&args[4..]);
+    let mut count = u64::MAX;
     while words.skip("count") {
         count = integer(words.value()?)?.max(0) as u64;
     }
@@ -197,14 +193,16 @@ pub(crate) fn xrange(cx: &mut Context<'_, '_>, args: &[Bytes], backwards: bool) 
 }
 
 pub(crate) fn xdel(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (mut stream, mut removed) = (Stream::open(cx, &args[1])?, 0u64);
+    let mut stream = Stream::open(cx, &args[1])?;
+    let mut removed = 0u64;
     for id in id::parse_all(if stream.exists() { &args[2..] } else { &[] })? {
         if stream
             .tree
             .remove(cx, &key(ENTRIES, &[], &id.to_be_bytes()))?
             .is_some()
         {
-            (stream.max_deleted_id, removed) = (stream.max_deleted_id.max(id), removed + 1);
+            stream.max_deleted_id = stream.max_deleted_id.max(id);
+            removed += 1;
         }
     }
     if removed > 0 {
@@ -214,8 +212,10 @@ pub(crate) fn xdel(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 pub(crate) fn xsetid(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (last_id, mut words, mut added, mut deleted) =
-        (id::parse(&args[2])?, Words(&args[3..]), None, 0);
+    let last_id = id::parse(&args[2])?;
+    let mut words = Words(&args[3..]);
+    let mut added = None;
+    let mut deleted = 0;
     while let Some(keyword) = words.keyword() {
         match (&*keyword, words.value()?) {
             ("entriesadded", word) => {
@@ -236,7 +236,8 @@ pub(crate) fn xsetid(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
         stream.edge_id(cx, true)? <= last_id,
         "The ID specified in XSETID is smaller than the target stream top item",
     )?;
-    (stream.last_id, stream.entries_added) = (last_id, added.unwrap_or(stream.entries_added));
+    stream.last_id = last_id;
+    stream.entries_added = added.unwrap_or(stream.entries_added);
     ensure(
         stream.length as i64 <= stream.entries_added,
         "The entries_added specified in XSETID is smaller than the target stream length",

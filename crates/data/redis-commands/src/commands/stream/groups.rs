@@ -8,7 +8,8 @@ use crate::error::ensure;
 use crate::{Context, Error, Reply, Result};
 
 pub(super) fn wrong_options(args: &[Bytes]) -> Error {
-    let (command, subcommand) = (shown(&args[0]).to_uppercase(), shown(&args[1]));
+    let command = shown(&args[0]).to_uppercase();
+    let subcommand = shown(&args[1]);
     Error::new(format!(
         "unknown subcommand or wrong number of arguments for '{subcommand}'. Try {command} HELP."
     ))
@@ -37,7 +38,9 @@ pub(super) fn with_group(cx: &Context<'_, '_>, args: &[Bytes], stream: Stream) -
 
 /// Returns ENTRIESREAD and MKSTREAM.
 fn options(args: &[Bytes]) -> Result<(Option<i64>, bool)> {
-    let (mut words, mut read, mut may_create) = (Words(&args[5..]), -1, false);
+    let mut words = Words(&args[5..]);
+    let mut read = -1;
+    let mut may_create = false;
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "mkstream" if is(&args[1], "create") => may_create = true,
@@ -75,10 +78,8 @@ pub(crate) fn create(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
 }
 
 pub(crate) fn set_id(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let ((entries_read, _), mut stream) = (
-        options(args)?,
-        with_group(cx, args, open(cx, args, false)?)?,
-    );
+    let (entries_read, _) = options(args)?;
+    let mut stream = with_group(cx, args, open(cx, args, false)?)?;
     let last_id = match &args[4][..] {
         b"$" => stream.last_id,
         edge @ (b"-" | b"+") => id::bound(edge, false)?,

@@ -22,18 +22,17 @@ fn each_group(
     stream: &Stream,
     describe: &dyn Fn(&Bytes, Fields) -> Result<[Fields; 2]>,
 ) -> Result<Reply> {
-    let (first_id, mut groups) = (stream.edge_id(cx, false)?, Vec::new());
+    let first_id = stream.edge_id(cx, false)?;
+    let mut groups = Vec::new();
     for (key, stored) in stream
         .tree
         .elements(cx, stream.region(cx, GROUPS, &[])?, false)?
     {
-        let (
-            name,
-            Group {
-                last_id,
-                entries_read,
-            },
-        ) = (key.slice(1..), Group::decode(stored));
+        let name = key.slice(1..);
+        let Group {
+            last_id,
+            entries_read,
+        } = Group::decode(stored);
         let lag = stream
             .entries_up_to(last_id, first_id, entries_read)
             .map(|read| stream.entries_added - read);
@@ -71,10 +70,8 @@ pub(crate) fn groups(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
 pub(crate) fn consumers(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
     let stream = with_group(cx, args, open(cx, args)?)?;
     let describe = |(name, seen_ms): (Bytes, u64)| {
-        let (pending, idle_ms) = (
-            stream.region(cx, OWN_PENDING, &[&args[3], &name])?.count(),
-            cx.tx.now_ms().saturating_sub(seen_ms),
-        );
+        let pending = stream.region(cx, OWN_PENDING, &[&args[3], &name])?.count();
+        let idle_ms = cx.tx.now_ms().saturating_sub(seen_ms);
         Ok(Reply::record(vec![
             ("name", name.into()),
             ("pending", pending.into()),

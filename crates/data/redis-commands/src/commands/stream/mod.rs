@@ -250,7 +250,8 @@ impl Stream {
         consumer: &[u8],
         precision_ms: u64,
     ) -> Result<bool> {
-        let (key, now_ms) = (key(CONSUMERS, &[group], consumer), cx.tx.now_ms());
+        let key = key(CONSUMERS, &[group], consumer);
+        let now_ms = cx.tx.now_ms();
         let seen_ms = self.tree.get(cx, &key)?.map(|mut seen| seen.get_u64());
         if seen_ms.is_none_or(|seen_ms| now_ms.saturating_sub(seen_ms) > precision_ms) {
             self.tree.put(cx, &key, &now_ms.to_be_bytes())?;

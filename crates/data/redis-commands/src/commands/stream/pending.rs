@@ -30,7 +30,8 @@ pub(crate) fn xack(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
 }
 
 fn summary(cx: &Context<'_, '_>, stream: &Stream, group: &[u8]) -> Result<Reply> {
-    let (all, mut consumers) = (stream.region(cx, PENDING, &[group])?, Vec::new());
+    let all = stream.region(cx, PENDING, &[group])?;
+    let mut consumers = Vec::new();
     for (name, _) in stream.consumers(cx, group)? {
         let count = stream.region(cx, OWN_PENDING, &[group, &name])?.count();
         consumers.extend((count > 0).then(|| Reply::pair(name, count.to_string())));
@@ -54,25 +55,23 @@ fn summary(cx: &Context<'_, '_>, stream: &Stream, group: &[u8]) -> Result<Reply>
 }
 
 pub(crate) fn xpending(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let (group, mut words) = (&args[2], Words(&args[3..]));
+    let group = &args[2];
+    let mut words = Words(&args[3..]);
     if args.len() == 3 {
         return summary(cx, &Stream::with_group(cx, &args[1], group, "")?.0, group);
     }
     ensure((6..=9).contains(&args.len()), "syntax error")?;
-    let (idle_min_ms, range) = (
-        if words.skip("idle") {
-            integer(words.value()?)?
-        } else {
-            0
-        },
-        words.values(3)?,
-    );
-    let (count, first, last) = (
-        integer(&range[2])?.max(0) as usize,
-        id::bound(&range[0], false)?,
-        id::bound(&range[1], true)?,
-    );
-    let ((stream, _), mut found) = (Stream::with_group(cx, &args[1], group, "")?, Vec::new());
+    let idle_min_ms = if words.skip("idle") {
+        integer(words.value()?)?
+    } else {
+        0
+    };
+    let range = words.values(3)?;
+    let count = integer(&range[2])?.max(0) as usize;
+    let first = id::bound(&range[0], false)?;
+    let last = id::bound(&range[1], true)?;
+    let (stream, _) = Stream::with_group(cx, &args[1], group, "")?;
+    let mut found = Vec::new();
     let span = match words.0.first() {
         Some(consumer) => stream.span(cx, OWN_PENDING, &[group, consumer], first, last)?,
         None => stream.span(cx, PENDING, &[group], first, last)?,
@@ -120,18 +119,20 @@ fn claim(
 }
 
 pub(crate) fn xclaim(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> {
-    let ((mut stream, group), now_ms) = (
-        Stream::with_group(cx, &args[1], &args[2], "")?,
-        cx.tx.now_ms() as i64,
-    );
+    let (mut stream, group) = Stream::with_group(cx, &args[1], &args[2], "")?;
+    let now_ms = cx.tx.now_ms() as i64;
     let idle_min_ms = at_least(
         &args[4],
         i64::MIN,
         "Invalid min-idle-time argument for XCLAIM",
     )?;
     let ids = Vec::from_iter(args[5..].iter().map_while(|word| id::parse(word).ok()));
-    let (mut words, mut at_ms, mut count, mut last_id, mut forces, mut with_fields) =
-        (Words(&args[5 + ids.len()..]), now_ms, -1, 0, false, true);
+    let mut words = Words(&args[5 + ids.len()..]);
+    let mut at_ms = now_ms;
+    let mut count = -1;
+    let mut last_id = 0;
+    let mut forces = false;
+    let mut with_fields = true;
     while let Ok(option) = words.value() {
         let number = |word: &[u8]| {
             at_least(
@@ -156,7 +157,8 @@ pub(crate) fn xclaim(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Reply> 
     if last_id > group.last_id {
         stream.put_group(cx, &args[2], Group { last_id, ..group })?;
     }
-    let (at_ms, mut claimed) = ((at_ms as u64).min(now_ms as u64), Vec::new());
+    let at_ms = (at_ms as u64).min(now_ms as u64);
+    let mut claimed = Vec::new();
     for id in ids {
         let Some(fields) = stream.fields(cx, id)? else {
             stream.acknowledge(cx, &args[2], id)?;
@@ -196,8 +198,10 @@ pub(crate) fn xautoclaim(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Rep
         i64::MIN,
         "Invalid min-idle-time argument for XAUTOCLAIM",
     )?;
-    let (first, mut words, mut count, mut with_fields) =
-        (id::bound(&args[5], false)?, Words(&args[6..]), 100, true);
+    let first = id::bound(&args[5], false)?;
+    let mut words = Words(&args[6..]);
+    let mut count = 100;
+    let mut with_fields = true;
     while let Some(keyword) = words.keyword() {
         match &*keyword {
             "count" => {
@@ -208,16 +212,16 @@ pub(crate) fn xautoclaim(cx: &mut Context<'_, '_>, args: &[Bytes]) -> Result<Rep
             _ => return Err(Error::SYNTAX),
         }
     }
-    let ((mut stream, _), attempts) = (
-        Stream::with_group(cx, &args[1], &args[2], "")?,
-        count * ATTEMPTS_PER_CLAIM,
-    );
+    let (mut stream, _) = Stream::with_group(cx, &args[1], &args[2], "")?;
+    let attempts = count * ATTEMPTS_PER_CLAIM;
     let span = take(
         stream.span(cx, PENDING, &[&args[2]], first, Id::MAX)?,
         attempts + 1,
         false,
     );
-    let (mut next, mut claimed, mut deleted) = (0, Vec::new(), Vec::new());
+    let mut next = 0;
+    let mut claimed = Vec::new();
+    let mut deleted = Vec::new();
     for (old, attempt) in stream.deliveries(cx, &args[2], span)?.into_iter().zip(0..) {
         if attempt == attempts || (claimed.len() + deleted.len()) as u64 == count {
             next = old.id;

@@ -28,7 +28,8 @@ struct Options<'a> {
 }
 
 fn parse(args: &[Bytes]) -> Result<Options<'_>> {
-    let (mut words, has_group) = (Words(&args[1..]), is(&args[0], "xreadgroup"));
+    let mut words = Words(&args[1..]);
+    let has_group = is(&args[0], "xreadgroup");
     let mut options = Options {
         count: u64::MAX,
         timeout_ms: None,
@@ -133,11 +134,9 @@ fn read(
         )?;
         return Ok(Some(entries).filter(|entries| !entries.is_empty()));
     };
-    let ((mut stream, mut group), at_ms, mut entries) = (
-        Stream::with_group(cx, key, name, MISSING_GROUP)?,
-        cx.tx.now_ms(),
-        Vec::new(),
-    );
+    let (mut stream, mut group) = Stream::with_group(cx, key, name, MISSING_GROUP)?;
+    let at_ms = cx.tx.now_ms();
+    let mut entries = Vec::new();
     if let Some(after) = after {
         for delivery in stream.deliveries(
             cx,

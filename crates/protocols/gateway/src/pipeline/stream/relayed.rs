@@ -115,7 +115,8 @@ where
     }
 
     fn settle_relayed(&mut self, (pending, operation): (Pending, Operation), response: Response) {
-        let (shard_id, number) = (pending.shard_id, pending.number);
+        let shard_id = pending.shard_id;
+        let number = pending.number;
         if is_refusal(&response) && self.has_moved(&pending, &operation) {
             self.hold(None, pending, operation);
             return self.advance(shard_id);

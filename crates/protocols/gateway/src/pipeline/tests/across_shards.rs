@@ -18,8 +18,10 @@ struct Stage {
 
 impl Stage {
     fn new() -> Stage {
-        let (world, begun) = (Arc::new(World::default()), Arc::new(Mutex::new(Vec::new())));
-        let ((requests, receiver), for_runs) = (mpsc::unbounded_channel(), Arc::clone(&begun));
+        let world = Arc::new(World::default());
+        let begun = Arc::new(Mutex::new(Vec::new()));
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let for_runs = Arc::clone(&begun);
         let run = move |Job {
                             pending,
                             runner,

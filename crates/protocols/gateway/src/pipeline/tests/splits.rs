@@ -16,7 +16,8 @@ struct Script {
 
 impl Script {
     fn new() -> Script {
-        let (world, (answers, scripted)) = (Arc::new(World::default()), mpsc::unbounded_channel());
+        let world = Arc::new(World::default());
+        let (answers, scripted) = mpsc::unbounded_channel();
         world.led_elsewhere.store(true, Ordering::Relaxed);
         *world.scripted.lock().unwrap() = Some(scripted);
         let bounds = Bounds {

@@ -551,7 +551,8 @@ fn what_a_call_would_change_is_known() {
     let mut transaction = Transaction::new(&shard.state, shard.head, &shard.limits);
     let before = transaction.savepoint();
     assert!(changed_databases(&transaction, before).is_empty());
-    let (bank, new) = (database("ada", "bank"), database("bob", "new"));
+    let bank = database("ada", "bank");
+    let new = database("bob", "new");
     for (database, text) in [
         (&bank, "UPDATE savings SET balance = 1"),
         (&new, "CREATE TABLE t (x)"),

@@ -244,7 +244,8 @@ async fn what_was_acknowledged_survives_a_stop_without_a_flush() {
             Some(100 * (restarts + 1)),
             "it went on from what it had"
         );
-        let (term, applied) = (shard.report().term, shard.applied_next());
+        let term = shard.report().term;
+        let applied = shard.applied_next();
         drop(shard);
 
         node = node.crash_and_restart().await;

@@ -226,7 +226,8 @@ async fn after_a_false_alarm_a_follower_that_hears_its_leader_refuses_pre_votes(
 #[tokio::test(flavor = "multi_thread")]
 async fn late_answers_do_not_extend_the_lease() {
     let cluster = without_timeouts().await;
-    let (leader, followers) = (cluster.0[0].shard(), &cluster.0[1..]);
+    let leader = cluster.0[0].shard();
+    let followers = &cluster.0[1..];
     let index = leader.report().last_log_index + 1;
     followers
         .iter()

@@ -186,7 +186,8 @@ async fn a_failed_group_stays_down_until_its_leaders_lease_has_ended() {
     };
     settings.timing.election_max_ms = 5000;
     let node = TestNode::lead_alone(settings).await;
-    let (before, failed) = (node.shard(), Instant::now());
+    let before = node.shard();
+    let failed = Instant::now();
     before
         .group()
         .external_request(|_| panic!("as the test wants"))

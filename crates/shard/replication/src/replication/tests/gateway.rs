@@ -94,7 +94,8 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
             };
             inside.set_nodelay(true).unwrap();
             outside.set_nodelay(true).unwrap();
-            let ((requests, to_caller), (answers, to_node)) = (inside.split(), outside.split());
+            let (requests, to_caller) = inside.split();
+            let (answers, to_node) = outside.split();
             let both = futures::future::try_join(
                 pass(requests, to_node, holds.0),
                 pass(answers, to_caller, holds.1),

@@ -25,7 +25,8 @@ async fn a_follower_applies_the_entries_after_a_snapshot_that_arrives_late() {
         .unwrap();
     cluster.put("key", "first").await;
     cluster.until_all_have("key", "first").await;
-    let (source, replica) = (leader.shard(), follower.shard());
+    let source = leader.shard();
+    let replica = follower.shard();
 
     follower.gateway.close();
     until("the link is down", || {

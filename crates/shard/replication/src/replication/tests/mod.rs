@@ -315,7 +315,8 @@ impl TestNode {
         let evaluations = Arc::new(Evaluations::default());
         let for_executor = evaluations.clone();
         let ahead_ms = settings.clocks_ahead_ms.get(&id).copied().unwrap_or(0);
-        let (free_bytes, syncs_fail) = (settings.free_bytes.clone(), settings.syncs_fail.clone());
+        let free_bytes = settings.free_bytes.clone();
+        let syncs_fail = settings.syncs_fail.clone();
         let disk = FaultyDisk::new(move || match syncs_fail.load(Ordering::Relaxed) {
             true => Err(std::io::Error::other("as the test wants")),
             false => Ok(()),
@@ -386,7 +387,8 @@ impl TestNode {
         let accepting = async move {
             let mut open = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
-                let (requests, links) = (requests.clone(), links.clone());
+                let requests = requests.clone();
+                let links = links.clone();
                 open.spawn(async move {
                     let mut first = [1];
                     match stream.peek(&mut first).await {
@@ -480,7 +482,8 @@ impl TestNode {
         replication.context.links.close();
         // Dropping the last reference closes the files. Do that here, since another thread might
         // otherwise still be closing them when they are opened again.
-        let (log, state) = (replication.context.log.clone(), shard.state().clone());
+        let log = replication.context.log.clone();
+        let state = shard.state().clone();
         drop((replication, shard));
         until("everybody else let go of the log", || {
             Arc::strong_count(&log) == 1

@@ -81,7 +81,8 @@ async fn a_linearizable_read_sees_what_a_follower_has_applied_before_its_leader(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_must_greet_again_can_be_called_meanwhile() {
     let cluster = Cluster::start(2, Settings::default()).await;
-    let (first, second) = (&cluster.0[0].replication, cluster.0[1].member());
+    let first = &cluster.0[0].replication;
+    let second = cluster.0[1].member();
     until("the link is up", || first.is_connected(2)).await;
     let openings = || first.context.links.peers().contacts().openings(2);
     let before = openings();

@@ -67,7 +67,8 @@ async fn a_transfer_that_is_not_whole_is_refused_and_leaves_nothing_behind() {
     let mut client = NodeClient::connect(format!("http://{}", node.gateway.address()))
         .await
         .unwrap();
-    let (size, sound) = (DATA.len(), crc32c::crc32c(DATA));
+    let size = DATA.len();
+    let sound = crc32c::crc32c(DATA);
     let file = |name| [start(name, size), chunk(sound), file_end(sound)];
     let [one, two, three] = file("000008.sst");
     let Part::Header(sound_header) = header(1) else {

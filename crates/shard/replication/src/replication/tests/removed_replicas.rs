@@ -29,10 +29,8 @@ async fn excluded() -> (TestNode, pb::DescribeReplicaResponse) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deletion_that_failed_is_repeated() {
     let (node, proof) = excluded().await;
-    let (directory, aside) = (
-        node.replication.files.state_of(1),
-        node.data.path().join("aside"),
-    );
+    let directory = node.replication.files.state_of(1);
+    let aside = node.data.path().join("aside");
     std::fs::rename(&directory, &aside).unwrap();
     std::fs::write(&directory, "no directory").unwrap();
     node.replication
@@ -58,10 +56,8 @@ async fn the_last_reader_does_not_close_a_state_that_is_being_deleted() {
         .execute(put("key", "value"), soon())
         .await
         .unwrap();
-    let (shard, state) = (
-        std::sync::Arc::downgrade(&node.shard()),
-        node.shard().state().clone(),
-    );
+    let shard = std::sync::Arc::downgrade(&node.shard());
+    let state = node.shard().state().clone();
     let reader = async {
         until("the replica has stopped", || shard.strong_count() == 0).await;
         assert!(std::sync::Arc::into_inner(state).is_none());

@@ -57,7 +57,8 @@ async fn a_replica_that_is_being_filled_outlives_a_change_of_leaders() {
     cluster.put("key", "before").await;
     cluster.transfer_to(1).await;
     let loser = &cluster.0[2];
-    let (shard_id, replica_id) = (loser.shard().id(), loser.shard().replica_id());
+    let shard_id = loser.shard().id();
+    let replica_id = loser.shard().replica_id();
     let shard = loser.shard();
     loser.replication.groups.set_lost(
         Target {

@@ -32,10 +32,8 @@ async fn a_leader_answers_no_read_while_its_followers_run_the_new_shard_without_
     let cluster = Cluster::start(3, Settings::default()).await;
     cluster.put(MOVES, "before").await;
     let leader = cluster.leader().unwrap();
-    let (parent, delay) = (
-        leader.shard(),
-        leader.replication.files.lock_replica(2).await,
-    );
+    let parent = leader.shard();
+    let delay = leader.replication.files.lock_replica(2).await;
     let submitted = parent.submit(split(), soon(), None).unwrap();
     let child = || {
         cluster
@@ -80,7 +78,8 @@ async fn a_leader_answers_no_read_while_its_followers_run_the_new_shard_without_
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_does_not_skip_a_split_that_the_follower_has_acknowledged() {
     let cluster = Cluster::start(1, Settings::default()).await;
-    let (leader, follower) = (&cluster.0[0], TestNode::start(2, Settings::default()).await);
+    let leader = &cluster.0[0];
+    let follower = TestNode::start(2, Settings::default()).await;
     let source = leader.shard();
     source.add_learner(follower.member(), BOUND).await.unwrap();
     until("the learner has begun", || {
@@ -99,10 +98,8 @@ async fn a_snapshot_does_not_skip_a_split_that_the_follower_has_acknowledged() {
         state: source.state().clone(),
         folder: leader.replication.files.snapshots_of(1),
     });
-    let ((meta, files), last_split) = (
-        own.clone().files(SnapshotMeta::default()).await.unwrap(),
-        own.last_split().await.unwrap(),
-    );
+    let (meta, files) = own.clone().files(SnapshotMeta::default()).await.unwrap();
+    let last_split = own.last_split().await.unwrap();
 
     // From here on, the test sends the leader's messages.
     source.stop().await;
@@ -114,10 +111,8 @@ async fn a_snapshot_does_not_skip_a_split_that_the_follower_has_acknowledged() {
         Default::default(),
         leader.replication.context.completions.clone(),
     );
-    let (vote, entries) = (
-        log.read_vote().await.unwrap().unwrap(),
-        log.try_get_log_entries(..=index).await.unwrap(),
-    );
+    let vote = log.read_vote().await.unwrap().unwrap();
+    let entries = log.try_get_log_entries(..=index).await.unwrap();
     let append = AppendRequest {
         vote,
         prev_log_id: None,

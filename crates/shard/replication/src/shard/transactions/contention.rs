@@ -62,7 +62,8 @@ impl ContentionMeter {
     /// Stores what a look at the locks has shown.
     pub fn note_locks(&self, locks: u64, oldest_lock_ms: u64) {
         self.update(|contention| {
-            (contention.locks, contention.oldest_lock_ms) = (locks, oldest_lock_ms)
+            contention.locks = locks;
+            contention.oldest_lock_ms = oldest_lock_ms;
         });
     }
 

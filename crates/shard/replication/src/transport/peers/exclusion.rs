@@ -82,10 +82,8 @@ impl Peers {
         if self.is_removed(node.node_id) {
             return Err(format!("{node} {REMOVED}"));
         }
-        let (supported, level) = (
-            greeting.feature_level_max.max(feature_level::FIRST),
-            self.feature_level(),
-        );
+        let supported = greeting.feature_level_max.max(feature_level::FIRST);
+        let level = self.feature_level();
         if supported < level {
             return Err(format!(
                 "{node} supports feature level {supported}, but the cluster is at {level}: \

@@ -37,7 +37,8 @@ impl Listener<'_> {
 
     /// Stores the report in a ping.
     pub(crate) fn note_report(&self, ping: &pb::Ping) {
-        let (peers, now) = (self.peers, Instant::now());
+        let peers = self.peers;
+        let now = Instant::now();
         if peers.node(self.node_id).is_none() {
             return;
         }

@@ -211,11 +211,10 @@ impl CirrusDriver {
         warmup: Duration,
         length: Duration,
     ) -> anyhow::Result<Measurement> {
-        let (mut streams, mut writer) = (
-            self.watch(vec![WATCHED_KEY.to_owned(); count]).await?,
-            self.session(0).await?,
-        );
-        let (window, mut notes) = (Window::after(warmup, length), Recorder::new());
+        let mut streams = self.watch(vec![WATCHED_KEY.to_owned(); count]).await?;
+        let mut writer = self.session(0).await?;
+        let window = Window::after(warmup, length);
+        let mut notes = Recorder::new();
         // After an error, nobody knows which watcher has seen what.
         while Instant::now() < window.end && notes.error_count() == 0 {
             let began = Instant::now();
