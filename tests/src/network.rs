@@ -156,7 +156,7 @@ impl Relay {
             caller: OnceCell::new(),
         };
         let mut cut = self.cut.clone();
-        if wire.wait_until_whole(&mut cut, Way::In).await.is_err() {
+        if wire.wait_until_whole(&mut cut, Flow::In).await.is_err() {
             return;
         }
         // If the node is down, the relay closes the incoming connection, as the node's own
@@ -170,8 +170,8 @@ impl Relay {
         // If one side closes its connection, for example because its process was killed, the relay
         // closes the other one, too.
         tokio::select! {
-            _ = copy(incoming_read, outgoing_write, &wire, Way::In) => {}
-            _ = copy(outgoing_read, incoming_write, &wire, Way::Out) => {}
+            _ = copy(incoming_read, outgoing_write, &wire, Flow::In) => {}
+            _ = copy(outgoing_read, incoming_write, &wire, Flow::Out) => {}
             () = wire.find_caller_once_cut(&mut cut) => {}
         }
     }
@@ -264,7 +264,7 @@ fn hexadecimal(address: SocketAddr) -> Option<String> {
 
 /// The direction in which bytes travel: to the relay's node, or away from it.
 #[derive(Clone, Copy)]
-enum Way {
+enum Flow {
     In,
     Out,
 }
@@ -294,7 +294,7 @@ impl Wire<'_> {
     async fn wait_until_whole(
         &self,
         cut: &mut watch::Receiver<BTreeSet<Direction>>,
-        way: Way,
+        flow: Flow,
     ) -> Result<(), watch::error::RecvError> {
         if cut.borrow().is_empty() {
             return Ok(());
@@ -302,9 +302,9 @@ impl Wire<'_> {
         let Some(caller) = self.caller().await else {
             return Ok(());
         };
-        let direction = match way {
-            Way::In => (caller, self.relay.node_id),
-            Way::Out => (self.relay.node_id, caller),
+        let direction = match flow {
+            Flow::In => (caller, self.relay.node_id),
+            Flow::Out => (self.relay.node_id, caller),
         };
         cut.wait_for(|cut| !cut.contains(&direction))
             .await
@@ -325,7 +325,7 @@ async fn copy(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
     wire: &Wire<'_>,
-    way: Way,
+    flow: Flow,
 ) -> io::Result<()> {
     let mut cut = wire.relay.cut.clone();
     let gone = |_| io::Error::from(io::ErrorKind::NotConnected);
@@ -333,7 +333,7 @@ async fn copy(
     loop {
         let count = from.read(&mut buffer).await?;
         // A cut link also delays the end of the stream.
-        wire.wait_until_whole(&mut cut, way).await.map_err(gone)?;
+        wire.wait_until_whole(&mut cut, flow).await.map_err(gone)?;
         if count == 0 {
             return Ok(());
         }

@@ -323,7 +323,7 @@ async fn no_shard_keeps_the_names_after_splits() -> TestResult {
         let mut node = NodeClient::connect(format!("http://{}", cluster.endpoint(1)?)).await?;
         let mut found = Vec::new();
         for shard_id in 1..cluster.status().await?.shards.len() as u32 {
-            for table in [Table::Data, Table::Sql, Table::Expiry] {
+            for table in [Table::Data, Table::Objects, Table::Expiry] {
                 let start = if table == Table::Data { "{" } else { "" }.into();
                 let read = ReadState {
                     table: table.into(),

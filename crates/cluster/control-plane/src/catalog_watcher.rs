@@ -25,7 +25,7 @@ pub struct CatalogWatcher {
 }
 
 impl CatalogWatcher {
-    /// Creates it from the parts that it uses.
+    /// Creates a watcher that updates `cluster` and `router`.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,

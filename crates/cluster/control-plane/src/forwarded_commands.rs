@@ -16,7 +16,7 @@ pub struct ForwardedCommands {
 }
 
 impl ForwardedCommands {
-    /// Creates it from the parts that it uses.
+    /// Creates the check that forwarded commands must pass.
     pub fn new(registrar: &Arc<Registrar>, editor: &Arc<LayoutEditor>) -> Arc<Self> {
         Arc::new(ForwardedCommands {
             registrar: registrar.clone(),

@@ -56,7 +56,7 @@ pub struct Verifier {
 }
 
 impl Verifier {
-    /// Creates it from the parts that it uses.
+    /// Creates a verifier. It compares replicas only on request.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,

@@ -48,7 +48,7 @@ pub struct ReplicaReader {
 }
 
 impl ReplicaReader {
-    /// Creates it from the parts that it uses.
+    /// Creates a reader that uses local replicas and those of other nodes.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,
@@ -410,7 +410,7 @@ pub async fn read_page(
             match (!users.is_empty()).then(|| user_of_entry(table, key, request.with_pages)) {
                 _ if SecurityRecord::is_secret(table, key) => {}
                 // The entries of databases come first.
-                Some(None) if table == Table::Sql && !request.with_pages => {
+                Some(None) if table == Table::Objects && !request.with_pages => {
                     return ControlFlow::Break(());
                 }
                 Some(owner)

@@ -68,7 +68,7 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// Creates it from the parts that it uses.
+    /// Creates the view of a node that has not read its catalog yet.
     pub fn new(
         limits: CurrentLimits,
         sql: SqlLimits,

@@ -41,7 +41,7 @@ pub struct Resolver {
 }
 
 impl Resolver {
-    /// Creates the task from the parts that it uses.
+    /// Creates the task. It does nothing until it is started.
     pub fn new(router: &Arc<Router>, replication: &Arc<Replication>) -> Self {
         // An alert needs this metric before there has been a lock. The catalog never has one.
         metrics::gauge!("cirrus_oldest_lock_seconds", "shard" => cirrus_proto::CATALOG_SHARD.to_string()).set(0);

@@ -37,7 +37,7 @@ fn due_at_ms(record: &[u8]) -> u64 {
 
 fn set_due(set: &PageSet<'_>, at_ms: Option<u64>, tx: &mut Transaction<'_>) {
     tx.write_unlimited(
-        Table::Sql,
+        Table::Objects,
         set.record_key(),
         at_ms.map(|at_ms| Bytes::copy_from_slice(&at_ms.to_be_bytes())),
     );
@@ -46,7 +46,7 @@ fn set_due(set: &PageSet<'_>, at_ms: Option<u64>, tx: &mut Transaction<'_>) {
 /// Fails unless a set is being staged, and its deletion has not begun.
 fn check_staged(set: &PageSet<'_>, reason: Reason, tx: &Transaction<'_>) -> Result<(), Failure> {
     let record = tx
-        .read(Table::Sql, &set.record_key())?
+        .read(Table::Objects, &set.record_key())?
         .filter(|record| due_at_ms(record) != 0);
     record
         .map(drop)
@@ -70,7 +70,7 @@ pub fn stage(user: &[u8], pages: &[Effect], tx: &mut Transaction<'_>) -> Result<
         }
         set_due(&set, Some(tx.now_ms() + ABANDONED_AFTER_MS), tx);
         tx.write_unlimited(
-            Table::Sql,
+            Table::Objects,
             page.key.clone(),
             effect::value_after(page).cloned(),
         );
@@ -104,7 +104,7 @@ pub fn sweep(tx: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
     let mut due = Vec::new();
     let mut removed = 0;
     tx.scan_table(
-        Table::Sql,
+        Table::Objects,
         &[RECORDS],
         Some(&[RECORDS + 1]),
         &mut |key, record| {
@@ -122,21 +122,21 @@ pub fn sweep(tx: &mut Transaction<'_>) -> Result<SweepOutcome, Failure> {
     )?;
     for (set, _) in due.iter().filter_map(|key| PageSet::parse(key)) {
         let holder = tx
-            .read(Table::Sql, &set.page_key(0))?
+            .read(Table::Objects, &set.page_key(0))?
             .map(|key| tx.stored(&key))
             .transpose()?
             .flatten();
         if holder.is_none_or(|value| value.page_set() != set.id) {
             let keys = first_keys(
                 tx,
-                Table::Sql,
+                Table::Objects,
                 &set.page_key(0),
                 Some(&set.page_key(u64::MAX)),
                 SWEPT_MAX - removed,
             )?;
             removed += keys.len();
             keys.into_iter()
-                .for_each(|key| tx.write_unlimited(Table::Sql, key, None));
+                .for_each(|key| tx.write_unlimited(Table::Objects, key, None));
         }
         set_due(&set, (removed >= SWEPT_MAX).then_some(0), tx);
         removed += 1;

@@ -113,7 +113,7 @@ pub fn walk(
     from: &StatePosition,
 ) -> Result<(Vec<Item>, Option<StatePosition>), Failure> {
     let table = if from.in_databases {
-        Table::Sql
+        Table::Objects
     } else {
         Table::Data
     };

@@ -32,7 +32,7 @@ pub fn get(tx: &Transaction<'_>, key: &[u8]) -> Result<Option<Bytes>, Failure> {
     if key.len() > tx.limits().key_bytes {
         Ok(None)
     } else {
-        tx.read(Table::Sql, &entry_key(key))
+        tx.read(Table::Objects, &entry_key(key))
     }
 }
 
@@ -46,7 +46,7 @@ pub fn set(tx: &mut Transaction<'_>, key: &[u8], value: Option<Bytes>) -> Result
     let [removed, added] =
         [&old, &value].map(|value| value.as_ref().map_or(0, |value| cost(key, value)));
     let before = tx
-        .read(Table::Sql, &size_key())?
+        .read(Table::Objects, &size_key())?
         .and_then(|size| size.first_chunk().copied())
         .map_or(0, u64::from_be_bytes);
     let size = (before as usize).saturating_sub(removed) + added;
@@ -61,12 +61,12 @@ pub fn set(tx: &mut Transaction<'_>, key: &[u8], value: Option<Bytes>) -> Result
                 limit,
             ));
         }
-        Some(value) => tx.write(Table::Sql, entry_key(key), value)?,
-        None if old.is_some() => tx.remove(Table::Sql, entry_key(key))?,
+        Some(value) => tx.write(Table::Objects, entry_key(key), value)?,
+        None if old.is_some() => tx.remove(Table::Objects, entry_key(key))?,
         None => return Ok(false),
     }
     tx.write_unlimited(
-        Table::Sql,
+        Table::Objects,
         size_key(),
         (size > 0).then(|| Bytes::copy_from_slice(&(size as u64).to_be_bytes())),
     );
@@ -84,7 +84,7 @@ pub fn scan(tx: &Transaction<'_>, after: Option<&[u8]>, visit: Visit<'_>) -> Res
         |after| [&prefix[..], after, &[0]].concat(),
     );
     tx.scan_table(
-        Table::Sql,
+        Table::Objects,
         &start,
         Some(&past(&prefix)),
         &mut |key, value| {

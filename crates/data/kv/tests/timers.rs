@@ -120,7 +120,7 @@ impl Shard {
     fn assert_empty(&mut self) {
         assert!(self.due_at(self.head.clock_ms).is_empty());
         assert_eq!(
-            (self.view.count(Table::Sql), self.head.next_timer_ms),
+            (self.view.count(Table::Objects), self.head.next_timer_ms),
             (0, 0)
         );
     }
@@ -258,7 +258,7 @@ fn a_user_is_limited_in_bytes_and_in_number() {
         (0..fitting).for_each(|name| set(name).unwrap());
         assert_eq!(set(fitting).unwrap_err().reason, Reason::TimersFull);
         set(0).unwrap();
-        let stored = shard.view.count(Table::Sql);
+        let stored = shard.view.count(Table::Objects);
         assert_eq!(
             shard
                 .run(|tx| timers::send(tx, &"ada".into(), make()))
@@ -266,7 +266,7 @@ fn a_user_is_limited_in_bytes_and_in_number() {
                 .reason,
             Reason::TimersFull
         );
-        assert_eq!(shard.view.count(Table::Sql), stored);
+        assert_eq!(shard.view.count(Table::Objects), stored);
         shard.set("bob", "b", 2000);
     }
 }
@@ -279,14 +279,14 @@ fn each_entry_goes_with_its_user_into_a_restore_and_a_split() {
         let mut alone = Shard::new();
         alone.set(user, "t", 2000);
         alone.send(user, "eve", "m");
-        assert_eq!(alone.view.count(Table::Sql), 6);
-        for key in alone.view.table(Table::Sql).keys() {
+        assert_eq!(alone.view.count(Table::Objects), 6);
+        for key in alone.view.table(Table::Objects).keys() {
             assert_eq!(
-                owner_of(Table::Sql, key, true).as_deref(),
+                owner_of(Table::Objects, key, true).as_deref(),
                 Some(user.as_bytes())
             );
             assert_eq!(
-                slot_of(Table::Sql, key),
+                slot_of(Table::Objects, key),
                 Some(SlotRange::of_key(user.as_bytes()))
             );
         }
@@ -294,8 +294,8 @@ fn each_entry_goes_with_its_user_into_a_restore_and_a_split() {
     old.set("foo", "foo", 2000);
     old.set("bar", "bar", 3000);
     let mut new = Shard::new();
-    for (key, value) in old.view.table(Table::Sql) {
-        new.run(|tx| restoring::load(&effect::put(Table::Sql, key.clone(), value.clone()), tx))
+    for (key, value) in old.view.table(Table::Objects) {
+        new.run(|tx| restoring::load(&effect::put(Table::Objects, key.clone(), value.clone()), tx))
             .unwrap();
     }
     assert_eq!(new.head.next_timer_ms, 2000);

@@ -39,6 +39,8 @@ pub use context::Context;
 pub use cursors::Cursors;
 pub use error::{Error, Result, fail};
 pub use reply::Reply;
-pub use runner::{Pace, Runner, SCRIPT_CPU_FACTOR, Scope, ScriptOwner, ScriptSupervisor, Scripts};
+pub use runner::{
+    RunMode, Runner, SCRIPT_CPU_FACTOR, Scope, ScriptOwner, ScriptSupervisor, Scripts,
+};
 pub use spec::{Keys, Kind, Spec};
 pub use time_limit::TimeLimit;

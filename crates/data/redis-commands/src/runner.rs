@@ -76,15 +76,15 @@ impl Scope for cirrus_kv::AnyKey {}
 
 /// How long a request may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
-    /// Like `Brief`, but outside the executor, with a runner that is then dropped. Any failure
-    /// means that the executor must run it.
+pub enum RunMode {
+    /// Like `SharedThread`, but outside the executor, with a runner that is then dropped. Any
+    /// failure means that the executor must run it.
     Read,
     /// Other tasks wait for its thread. If it has a script or much work, it asks the scheduler for
     /// the shard's own thread.
-    Brief,
+    SharedThread,
     /// As long as the limits allow.
-    Patient,
+    OwnThread,
 }
 
 /// Surrounds each command that compiles or runs a script.
@@ -153,15 +153,15 @@ impl<S: Scripts> Runner<S> {
     /// Runs a request that was validated.
     ///
     /// # Errors
-    /// INTERNAL, NOT_READY, and see [`Pace::Brief`]. Other failures abort only their unit.
+    /// INTERNAL, NOT_READY, and see [`RunMode::Brief`]. Other failures abort only their unit.
     pub fn run(
         &mut self,
         request: &RedisExecuteRequest,
         tx: &mut Transaction<'_>,
         scope: &dyn Scope,
-        pace: Pace,
+        mode: RunMode,
     ) -> std::result::Result<RedisExecuteResponse, Failure> {
-        self.run_supervised(request, tx, scope, pace, &Unsupervised)
+        self.run_supervised(request, tx, scope, mode, &Unsupervised)
     }
 
     /// Like [`Self::run`], with the same errors. Scripts run through `supervisor`.
@@ -170,7 +170,7 @@ impl<S: Scripts> Runner<S> {
         request: &RedisExecuteRequest,
         tx: &mut Transaction<'_>,
         scope: &dyn Scope,
-        pace: Pace,
+        mode: RunMode,
         supervisor: &dyn ScriptSupervisor,
     ) -> std::result::Result<RedisExecuteResponse, Failure> {
         let prefix = request.key.slice(
@@ -180,7 +180,7 @@ impl<S: Scripts> Runner<S> {
                 0
             },
         );
-        let work_max = if pace != Pace::Patient {
+        let work_max = if mode != RunMode::OwnThread {
             WORK_TARGET
         } else {
             tx.limits().write_set_bytes * WORK_PER_WRITTEN_BYTE
@@ -192,7 +192,7 @@ impl<S: Scripts> Runner<S> {
         let clock = &RequestClock::default();
         clock.allow(SHARED_THREAD_TIME);
         for unit in &request.units {
-            if pace == Pace::Patient {
+            if mode == RunMode::OwnThread {
                 clock.allow(unit_time(tx.limits()));
             }
             let before = tx.savepoint();
@@ -201,7 +201,8 @@ impl<S: Scripts> Runner<S> {
             cx.prefix = prefix.clone();
             cx.resp3 = unit.resp3;
             cx.cursors = Some(&mut self.cursors);
-            let scripts = (pace == Pace::Patient).then_some(&mut self.scripts as &mut dyn Scripts);
+            let scripts =
+                (mode == RunMode::OwnThread).then_some(&mut self.scripts as &mut dyn Scripts);
             let outcome = Unit {
                 request,
                 unit,
@@ -217,7 +218,7 @@ impl<S: Scripts> Runner<S> {
             let result = match outcome.inspect_err(|_| tx.rollback_to(before)) {
                 Ok(result) => result,
                 Err(Error::Failure(failure)) => match failure.reason {
-                    _ if pace == Pace::Read || tx.scheduling().needs_own_thread() => {
+                    _ if mode == RunMode::Read || tx.scheduling().needs_own_thread() => {
                         return Err(*failure);
                     }
                     Reason::Internal | Reason::NotReady => return Err(*failure),
@@ -236,7 +237,7 @@ impl<S: Scripts> Runner<S> {
                 break;
             }
         }
-        if pace == Pace::Read && !self.missing.is_empty() {
+        if mode == RunMode::Read && !self.missing.is_empty() {
             return Err(Failure::new(
                 Reason::ConditionFailed,
                 "only the executor can watch a missing key",

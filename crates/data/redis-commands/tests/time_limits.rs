@@ -10,7 +10,7 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{RedisExecuteRequest, RedisScript, RedisUnit};
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::{
-    Context, Pace, Reply, Result, Runner, ScriptOwner, Scripts, Spec, TimeLimit, request, table,
+    Context, Reply, Result, RunMode, Runner, ScriptOwner, Scripts, Spec, TimeLimit, request, table,
 };
 
 /// A clock that advances only when it is asked.
@@ -137,12 +137,12 @@ fn a_command_with_many_words_leaves_a_shared_thread_before_it_is_split() {
         let mut runner = Runner::<NoScripts>::default();
 
         let failure = runner
-            .run(&request, transaction, &AnyKey, Pace::Read)
+            .run(&request, transaction, &AnyKey, RunMode::Read)
             .unwrap_err();
         assert_eq!(failure.reason, Reason::ResultTooLarge);
 
         let response = runner
-            .run(&request, transaction, &AnyKey, Pace::Patient)
+            .run(&request, transaction, &AnyKey, RunMode::OwnThread)
             .unwrap();
         assert!(
             response.results[0].replies[0].starts_with(b"-ERR Protocol error"),
@@ -168,7 +168,7 @@ fn a_reply_that_is_far_too_large_is_refused_before_it_is_encoded() {
         &[format!("SET text {}", "a".repeat(1_000_000))],
         |transaction| {
             let response = Runner::<NoScripts>::default()
-                .run(&request, transaction, &AnyKey, Pace::Patient)
+                .run(&request, transaction, &AnyKey, RunMode::OwnThread)
                 .unwrap();
             let error = String::from_utf8_lossy(&response.results[0].replies[0]);
             assert!(

@@ -95,7 +95,7 @@ fn main() {
         let inserted: usize = (0..50).map(|n| shard.insert(n).0).sum();
         let described = shard.databases.describe(&shard.state, &shard.id).unwrap();
         let full = described.info.stored_bytes;
-        let keys = shard.state.count(Table::Sql);
+        let keys = shard.state.count(Table::Objects);
 
         // Take the best of several rounds, since other processes can slow down a round.
         let mut number = 1_000_000;

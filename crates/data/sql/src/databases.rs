@@ -419,7 +419,7 @@ impl Databases {
         }
         entry.schema_failure = Some(record);
         transaction.write(
-            Table::Sql,
+            Table::Objects,
             entry_key(id).into(),
             entry.encode_to_vec().into(),
         )

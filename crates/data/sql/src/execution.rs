@@ -91,6 +91,6 @@ pub(crate) fn run_statements(
         Ok(_) => false,
         Err(failure) => schema.is_some() || errors::spoils_connection(failure),
     };
-    let clean = connection.is_autocommit() && !running.authorizer.noticed().temporary;
+    let clean = connection.is_autocommit() && !running.authorizer.facts().temporary;
     (results, (clean && !spoiled).then_some(connection))
 }

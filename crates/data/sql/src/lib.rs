@@ -9,7 +9,7 @@
 //! [`View`](cirrus_kv::View), and does not depend on Raft or gRPC.
 //!
 //! ```text
-//! Request ─► entry in TABLE_SQL ─► connection, kept or opened             databases.rs, cache.rs, sqlite/connection.rs
+//! Request ─► entry in TABLE_OBJECTS ─► connection, kept or opened             databases.rs, cache.rs, sqlite/connection.rs
 //!   the request is lent to SQLite's callbacks:                            sqlite/running.rs
 //!     pages, current time │ may it go on? │ may it do this?               sqlite/vfs.rs │ limits/ │ sqlite/authorizer.rs
 //!   PRAGMA foreign_keys, schema upgrade, BEGIN, statements, COMMIT        sqlite/session.rs, schema/

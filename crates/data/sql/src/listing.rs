@@ -19,7 +19,7 @@ use crate::{DatabaseId, Databases, Request, Statement};
 /// the filter.
 const ENTRIES_EXAMINED_MAX: usize = 20_000;
 
-/// Information about a database, from its entry in `TABLE_SQL`.
+/// Information about a database, from its entry in `TABLE_OBJECTS`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DatabaseInfo {
     /// The database.

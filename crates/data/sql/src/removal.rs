@@ -68,7 +68,7 @@ impl Databases {
         let mut changes = Changes::default();
         for number in first + 1..=entry.page_count {
             let key = page_key(&prefix, number);
-            let old = transaction.read(Table::Sql, &key)?;
+            let old = transaction.read(Table::Objects, &key)?;
             changes.add(key, old.as_ref(), None);
         }
         if first == 0 {

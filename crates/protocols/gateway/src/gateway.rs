@@ -163,12 +163,12 @@ impl Gateway {
     ///
     /// # Errors
     /// UNAUTHENTICATED.
-    pub fn stranger(
+    pub fn authenticate_anonymous(
         &self,
         shown: Option<&impl Credentials>,
         request: &str,
     ) -> Result<Authenticated, Failure> {
-        self.authenticator.stranger(shown, request)
+        self.authenticator.authenticate_anonymous(shown, request)
     }
 
     /// Checks that a request comes from another node.

@@ -179,15 +179,16 @@ impl Dispatcher {
             ("cirrus.internal.v1.Node", _) => self.peer(shown, Peer::Member, path),
             ("grpc.health.v1.Health", _) => self
                 .gateway
-                .stranger(None::<&HeaderCredentials<'_>>, path)
+                .authenticate_anonymous(None::<&HeaderCredentials<'_>>, path)
                 .map(Sender::Client),
             (
                 "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
                 _,
             )
-            | ("cirrus.v1.Security", "Enroll") => {
-                self.gateway.stranger(Some(shown), path).map(Sender::Client)
-            }
+            | ("cirrus.v1.Security", "Enroll") => self
+                .gateway
+                .authenticate_anonymous(Some(shown), path)
+                .map(Sender::Client),
             _ => {
                 let client = self.gateway.try_authenticate(shown, path)?;
                 Ok(client

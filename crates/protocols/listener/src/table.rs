@@ -66,7 +66,7 @@ impl Timeouts {
 
 /// The reason why a connection is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Why {
+enum CloseReason {
     Silent,
     Unfinished,
     Idle,
@@ -154,7 +154,7 @@ impl ConnectionTable {
         timeouts: Timeouts,
         answers: Arc<Answers>,
     ) -> ConnectionTable {
-        let closed = |why: &'static str| metrics::counter!("cirrus_connections_closed_total", "listener" => name, "why" => why);
+        let closed = |reason: &'static str| metrics::counter!("cirrus_connections_closed_total", "listener" => name, "why" => reason);
         ConnectionTable {
             protocol,
             most,
@@ -206,7 +206,7 @@ impl ConnectionTable {
                 return None;
             };
             if let Some(displaced) = open.remove(&displaced) {
-                self.close(&displaced, Why::Displaced);
+                self.close(&displaced, CloseReason::Displaced);
             }
         }
         let now = Instant::now();
@@ -279,8 +279,8 @@ impl ConnectionTable {
             .then(|| greedy_tenant(&open, |state| state.waiting.bytes()))
             .flatten();
         open.retain(|_, entry| match self.given_up(entry, now, greedy) {
-            Some(why) => {
-                self.close(entry, why);
+            Some(reason) => {
+                self.close(entry, reason);
                 false
             }
             None => true,
@@ -288,7 +288,7 @@ impl ConnectionTable {
     }
 
     /// `greedy` is the tenant whose unread answers leave no room for those of the others.
-    fn given_up(&self, entry: &mut Open, now: Instant, greedy: Option<u64>) -> Option<Why> {
+    fn given_up(&self, entry: &mut Open, now: Instant, greedy: Option<u64>) -> Option<CloseReason> {
         let state = &entry.state;
         let phase = state.phase.load(Ordering::Relaxed);
         let received = state.received.load(Ordering::Relaxed);
@@ -306,9 +306,9 @@ impl ConnectionTable {
         entry.received = received;
         if now.duration_since(entry.unfinished_since) >= self.timeouts.unfinished {
             return Some(if received == 0 {
-                Why::Silent
+                CloseReason::Silent
             } else {
-                Why::Unfinished
+                CloseReason::Unfinished
             });
         }
         let sent = state.sent.load(Ordering::Relaxed);
@@ -326,14 +326,14 @@ impl ConnectionTable {
         } else {
             idle
         };
-        (now.duration_since(entry.taken_at) >= idle).then_some(Why::Idle)
+        (now.duration_since(entry.taken_at) >= idle).then_some(CloseReason::Idle)
     }
 
     /// Shuts down the socket, which ends the task that serves the connection.
-    fn close(&self, entry: &Open, why: Why) {
-        self.closed[why as usize].increment(1);
+    fn close(&self, entry: &Open, reason: CloseReason) {
+        self.closed[reason as usize].increment(1);
         if let Err(error) = shutdown(entry.socket, Shutdown::Both) {
-            tracing::debug!(%error, ?why, "a connection ended before it was closed");
+            tracing::debug!(%error, ?reason, "a connection ended before it was closed");
         }
     }
 }

@@ -64,7 +64,7 @@ impl<'s> Socket<'s> {
         if bytes <= SMALL_BYTES {
             return Ok(None);
         }
-        let stranger = || {
+        let unauthenticated = || {
             Failure::too_large(
                 Reason::Unauthenticated,
                 "a request before the login",
@@ -74,7 +74,7 @@ impl<'s> Socket<'s> {
         };
         self.service
             .buffers
-            .try_acquire_many(self.tenant.ok_or_else(stranger)?, bytes >> 10)
+            .try_acquire_many(self.tenant.ok_or_else(unauthenticated)?, bytes >> 10)
             .map(Some)
     }
 

@@ -136,7 +136,7 @@ impl Erasure {
             let mut next_key = Some(Bytes::new());
             while let Some(start) = next_key {
                 let request = ReadState {
-                    table: Table::Sql.into(),
+                    table: Table::Objects.into(),
                     start,
                     users: vec![user.clone()],
                     with_pages: false,

@@ -153,7 +153,7 @@ mod tests {
         );
         assert!(
             ring.open(Table::Data, b"l", &sealed).is_err()
-                && ring.open(Table::Sql, b"k", &sealed).is_err()
+                && ring.open(Table::Objects, b"k", &sealed).is_err()
         );
         assert!(
             KeyRing::generate()

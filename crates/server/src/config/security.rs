@@ -53,13 +53,12 @@ pub struct JwtSection {
 
 impl Default for JwtSection {
     fn default() -> Self {
-        let (keys, issuer, audience, roles_claim) = Default::default();
         JwtSection {
-            keys,
-            issuer,
-            audience,
+            keys: Default::default(),
+            issuer: Default::default(),
+            audience: Default::default(),
             name_claim: "sub".to_owned(),
-            roles_claim,
+            roles_claim: Default::default(),
             roles: Vec::new(),
         }
     }

@@ -75,10 +75,10 @@ impl Runnable {
 }
 
 #[derive(Default)]
-pub(crate) struct LibraryCache(Mutex<Kept>);
+pub(crate) struct LibraryCache(Mutex<CachedLibraries>);
 
 #[derive(Default)]
-struct Kept {
+struct CachedLibraries {
     /// `libraries` is valid as long as this is the index of the next log entry that the catalog
     /// will apply.
     applied_next: u64,
@@ -109,11 +109,11 @@ impl LibraryCache {
         procedure: &ProcedureName<'_>,
         key: &[u8],
     ) -> Result<(Arc<Runnable>, Terms), Failure> {
-        let mut kept = self.0.lock();
-        if kept.applied_next < applied_next || kept.is_full() {
-            *kept = Kept {
+        let mut cached = self.0.lock();
+        if cached.applied_next < applied_next || cached.is_full() {
+            *cached = CachedLibraries {
                 applied_next,
-                ..Kept::default()
+                ..CachedLibraries::default()
             };
         }
         let name = procedure.library;
@@ -122,7 +122,7 @@ impl LibraryCache {
                 .version
                 .unwrap_or_else(|| libraries::version_for(name, activation, key))
         };
-        let (version, terms) = match kept
+        let (version, terms) = match cached
             .libraries
             .get(name)
             .and_then(|known| known.entry.as_ref())
@@ -132,20 +132,20 @@ impl LibraryCache {
                 let active = libraries::active(reads, name)?;
                 let terms = Terms::of(&active.activation, active.limits());
                 let version = chosen(&active.activation);
-                kept.library(name).entry = Some((active.activation, terms));
+                cached.library(name).entry = Some((active.activation, terms));
                 if version == active.versioned.header.version {
-                    return Ok((kept.keep(Runnable::new(reads, active.versioned)?), terms));
+                    return Ok((cached.keep(Runnable::new(reads, active.versioned)?), terms));
                 }
                 (version, terms)
             }
         };
-        let runnable = match kept
+        let runnable = match cached
             .libraries
             .get(name)
             .and_then(|known| known.versions.get(&version))
         {
             Some(runnable) => runnable.clone(),
-            None => kept.keep(Runnable::new(
+            None => cached.keep(Runnable::new(
                 reads,
                 libraries::version(reads, name, version)?,
             )?),
@@ -154,7 +154,7 @@ impl LibraryCache {
     }
 }
 
-impl Kept {
+impl CachedLibraries {
     fn is_full(&self) -> bool {
         self.source_bytes > SOURCE_BYTES_KEPT || self.versions > VERSIONS_KEPT
     }

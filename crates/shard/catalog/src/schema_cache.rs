@@ -21,12 +21,12 @@ use super::{rollouts, schemas};
 const DBNAMES_KEPT: usize = 4096;
 
 pub(crate) struct SchemaCache {
-    kept: Mutex<Kept>,
+    cached: Mutex<CachedSchemas>,
     quarantine: Arc<Quarantine>,
 }
 
 #[derive(Default)]
-struct Kept {
+struct CachedSchemas {
     /// `current` is valid as long as this is the index of the next log entry that the catalog will
     /// apply.
     applied_next: u64,
@@ -38,7 +38,7 @@ struct Kept {
 impl SchemaCache {
     pub(crate) fn new(quarantine: Arc<Quarantine>) -> Self {
         SchemaCache {
-            kept: Mutex::default(),
+            cached: Mutex::default(),
             quarantine,
         }
     }
@@ -56,27 +56,27 @@ impl SchemaCache {
         dbname: &str,
         limits: &SqlLimits,
     ) -> Result<Option<Arc<Schema>>, Failure> {
-        let mut kept = self.kept.lock();
-        if kept.applied_next < applied_next || kept.current.len() >= DBNAMES_KEPT {
-            kept.applied_next = kept.applied_next.max(applied_next);
-            kept.current.clear();
+        let mut cached = self.cached.lock();
+        if cached.applied_next < applied_next || cached.current.len() >= DBNAMES_KEPT {
+            cached.applied_next = cached.applied_next.max(applied_next);
+            cached.current.clear();
         }
-        if let Some(known) = kept.current.get(dbname) {
+        if let Some(known) = cached.current.get(dbname) {
             return Ok(known.clone());
         }
         let Some(stored) = schemas::current(reads, dbname)? else {
-            kept.current.insert(dbname.to_owned(), None);
+            cached.current.insert(dbname.to_owned(), None);
             return Ok(None);
         };
-        let cached = kept
+        let compiled = cached
             .declared
             .get(dbname)
             .filter(|declared| declared.version() == stored.version)
             .cloned();
         // Running DDL may take a while, and an abort would leave the lock locked.
-        drop(kept);
+        drop(cached);
 
-        let declared = match cached {
+        let declared = match compiled {
             Some(declared) => declared,
             None => self.load_and_cache(dbname, stored, limits)?,
         };
@@ -85,9 +85,10 @@ impl SchemaCache {
             None => declared,
         };
 
-        let mut kept = self.kept.lock();
-        if kept.applied_next == applied_next {
-            kept.current
+        let mut cached = self.cached.lock();
+        if cached.applied_next == applied_next {
+            cached
+                .current
                 .insert(dbname.to_owned(), Some(current.clone()));
         }
         Ok(Some(current))
@@ -101,11 +102,11 @@ impl SchemaCache {
     ) -> Result<Arc<Schema>, Failure> {
         let schema = Arc::new(self.load(stored, limits)?);
 
-        let mut kept = self.kept.lock();
-        if kept.declared.len() >= DBNAMES_KEPT {
-            kept.declared.clear();
+        let mut cached = self.cached.lock();
+        if cached.declared.len() >= DBNAMES_KEPT {
+            cached.declared.clear();
         }
-        kept.declared.insert(dbname.to_owned(), schema.clone());
+        cached.declared.insert(dbname.to_owned(), schema.clone());
         Ok(schema)
     }
 

@@ -25,7 +25,7 @@ use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::v1::CallResponse;
 use cirrus_proto::{Failure, Principal, Reason};
 use cirrus_quarantine::{Leak, Quarantine, Suspect};
-use cirrus_redis_commands::Pace;
+use cirrus_redis_commands::RunMode;
 use cirrus_replication::{Attempt, Evaluated, Evaluator, Outcome, Stopped, ThreadKind};
 use prost::Message as _;
 
@@ -212,10 +212,10 @@ impl ShardEvaluator {
             }
             Kind::Redis(request) => {
                 let runner = self.redis.get_or_insert_default();
-                let pace = if thread == ThreadKind::Shared {
-                    Pace::Brief
+                let mode = if thread == ThreadKind::Shared {
+                    RunMode::SharedThread
                 } else {
-                    Pace::Patient
+                    RunMode::OwnThread
                 };
                 reply::Kind::Redis(crate::redis::run(
                     runner,
@@ -223,7 +223,7 @@ impl ShardEvaluator {
                     &self.quarantine,
                     (command, request),
                     transaction,
-                    pace,
+                    mode,
                 )?)
             }
             Kind::RestoreUser(request) => self.restore_user(request, transaction)?,

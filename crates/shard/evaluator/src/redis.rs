@@ -8,7 +8,7 @@ use cirrus_proto::internal::v1::{Caller, Command};
 use cirrus_proto::v1::{RedisExecuteRequest, RedisExecuteResponse};
 use cirrus_proto::{Failure, Principal};
 use cirrus_quarantine::{Code, Quarantine};
-use cirrus_redis_commands::{Pace, Scope, ScriptOwner, ScriptSupervisor, names};
+use cirrus_redis_commands::{RunMode, Scope, ScriptOwner, ScriptSupervisor, names};
 use prost::Message as _;
 
 use crate::quotas::Claim;
@@ -27,7 +27,7 @@ pub(crate) fn run(
     quarantine: &Quarantine,
     (command, request): (&Command, &RedisExecuteRequest),
     transaction: &mut Transaction<'_>,
-    pace: Pace,
+    mode: RunMode,
 ) -> Result<RedisExecuteResponse, Failure> {
     let policy = rights.policy();
     let scope: &dyn Scope = match command.principal() {
@@ -45,7 +45,7 @@ pub(crate) fn run(
         command,
         abort: Cell::new(None),
     };
-    let response = runner.run_supervised(request, transaction, scope, pace, &supervisor);
+    let response = runner.run_supervised(request, transaction, scope, mode, &supervisor);
     // A refused script fails only its own unit. An aborted one may have left the whole transaction
     // half changed.
     match supervisor.abort.into_inner() {

@@ -22,7 +22,7 @@ pub struct Definitions {
 }
 
 impl Definitions {
-    /// Creates it from the parts that it uses.
+    /// Creates the service. Its changes go to the catalog through `router`.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,

@@ -138,7 +138,7 @@ impl Task for ScheduleRunner {
 }
 
 impl ScheduleRunner {
-    /// Creates the task from the parts that it uses.
+    /// Creates the task. It does nothing until it is started.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,

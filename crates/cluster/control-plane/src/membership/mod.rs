@@ -67,7 +67,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Creates it from the parts that it uses.
+    /// Creates the membership of a node that has not yet entered its cluster.
     pub fn new(
         config: MembershipConfig,
         cluster: &Arc<ClusterView>,

@@ -36,7 +36,7 @@ pub struct Registrar {
 }
 
 impl Registrar {
-    /// Creates it from the parts that it uses.
+    /// Creates the service that joining nodes talk to.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,

@@ -40,7 +40,7 @@ pub struct LayoutEditor {
 }
 
 impl LayoutEditor {
-    /// Creates it from the parts that it uses.
+    /// Creates an editor that sends its changes to the catalog's leader.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,

@@ -40,7 +40,7 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Creates it from the parts that it uses.
+    /// Creates the service. Its changes of the layout go through the editor.
     pub fn new(
         cluster: &Arc<ClusterView>,
         replication: &Arc<Replication>,

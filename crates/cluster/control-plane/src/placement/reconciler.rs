@@ -15,7 +15,7 @@ use cirrus_routing::{CatalogSnapshot, ClusterView, Router};
 use tokio::time::Instant;
 
 use super::hand_overs::FailedHandOvers;
-use crate::planning::steps::{Goal, Step, Surroundings, next_step};
+use crate::planning::steps::{Goal, NodeObservations, Step, next_step};
 
 /// While nothing changes, a sleeping shard is only checked at one of this many rounds.
 const SLEEPING_ROUNDS: u64 = 10;
@@ -37,11 +37,11 @@ pub struct Reconciler {
     hand_over_from: BTreeMap<u32, Instant>,
     failed: FailedHandOvers,
     /// What the last round was based on, if it found nothing to do.
-    at_rest: Option<(u64, Surroundings)>,
+    at_rest: Option<(u64, NodeObservations)>,
 }
 
 impl Reconciler {
-    /// Creates the task from the parts that it uses.
+    /// Creates the task. It does nothing until it is started.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,
@@ -59,7 +59,7 @@ impl Reconciler {
         }
     }
 
-    fn observe_nodes(&mut self, known: &CatalogSnapshot) -> Surroundings {
+    fn observe_nodes(&mut self, known: &CatalogSnapshot) -> NodeObservations {
         let own_id = self.cluster.node_id();
         let members = self.cluster.learn_members();
         // Connect even if no shard needs the link. Nodes report their last log records over links,
@@ -89,7 +89,7 @@ impl Reconciler {
             .map(|(id, _)| *id);
         let (paused, paused_aside) = self.failed.paused(Instant::now());
         let is_mutual = |id: u64| id == own_id || self.replication.is_called_by(id);
-        Surroundings {
+        NodeObservations {
             own_id,
             members,
             reached: self.connected_since.keys().copied().collect(),
@@ -111,7 +111,7 @@ impl Reconciler {
         &self,
         shard: &Shard,
         known: &CatalogSnapshot,
-        around: &Surroundings,
+        observations: &NodeObservations,
     ) -> Option<Step> {
         let report = shard.report();
         if let Some(split) = self
@@ -123,8 +123,8 @@ impl Reconciler {
         let step = next_step(
             shard.id(),
             &report,
-            &self.goal(shard.id(), &report, known, around),
-            around,
+            &self.goal(shard.id(), &report, known, observations),
+            observations,
         )?;
         // A leader whose catalog lags would undo what an earlier leader has done. Reading the head
         // rarely needs the disk.
@@ -137,7 +137,7 @@ impl Reconciler {
             .inspect_err(|failure| tracing::warn!(shard = shard.id(), %failure, "placement: the state is unreadable"))
         {
             Ok(head) if head.catalog_index <= known.read_at => Some(step),
-            _ => next_step(shard.id(), &report, &Goal::unchanged(&report), around),
+            _ => next_step(shard.id(), &report, &Goal::unchanged(&report), observations),
         }
     }
 
@@ -169,7 +169,7 @@ impl Reconciler {
         shard_id: u32,
         report: &ShardReport,
         known: &CatalogSnapshot,
-        around: &Surroundings,
+        observations: &NodeObservations,
     ) -> Goal {
         match known.layout.shards.get(&shard_id) {
             Some(wanted) => Goal {
@@ -177,7 +177,7 @@ impl Reconciler {
                 leader: Some(wanted.leader),
             },
             None if self.replication.feature_level() < feature_level::LAYOUT => {
-                Goal::first_nodes(shard_id, report, around)
+                Goal::first_nodes(shard_id, report, observations)
             }
             None => Goal::unchanged(report),
         }
@@ -192,7 +192,7 @@ impl Task for Reconciler {
         let checks_all = self.round.is_multiple_of(SLEEPING_ROUNDS);
         self.round += 1;
         let known = self.cluster.snapshot();
-        let around = self.observe_nodes(&known);
+        let observations = self.observe_nodes(&known);
         let mut shards = self.replication.shards();
         shards.retain(|_, shard| shard.leads() && shard.successor().is_none());
         self.hand_over_from
@@ -200,7 +200,7 @@ impl Task for Reconciler {
         let is_unchanged = self
             .at_rest
             .as_ref()
-            .is_some_and(|(read_at, before)| *read_at == known.read_at && around == *before);
+            .is_some_and(|(read_at, before)| *read_at == known.read_at && observations == *before);
         shards.retain(|_, shard| !is_unchanged || checks_all || !shard.is_asleep());
         let mut steps = Vec::new();
         let mut has_work = false;
@@ -210,7 +210,7 @@ impl Task for Reconciler {
                 .entry(*shard_id)
                 .or_insert_with(|| Instant::now() + LEADER_SETTLE)
                 <= Instant::now();
-            let step = self.step_of(shard, &known, &around).await;
+            let step = self.step_of(shard, &known, &observations).await;
             has_work |= step.is_some();
             steps.extend(
                 step.filter(|step| is_settled || !matches!(step, Step::HandOver(_)))
@@ -221,10 +221,10 @@ impl Task for Reconciler {
         let taken = futures::future::join_all(
             steps
                 .iter()
-                .map(|(shard, step)| take(shard, *step, &known, &around)),
+                .map(|(shard, step)| take(shard, *step, &known, &observations)),
         )
         .await;
-        self.at_rest = (!has_work).then_some((known.read_at, around));
+        self.at_rest = (!has_work).then_some((known.read_at, observations));
         for ((shard, step), result) in steps.into_iter().zip(taken) {
             self.failed.note(step, result.is_ok(), Instant::now());
             if let Err(failure) = result {
@@ -252,11 +252,11 @@ async fn take(
     shard: &Shard,
     step: Step,
     known: &CatalogSnapshot,
-    around: &Surroundings,
+    observations: &NodeObservations,
 ) -> Result<(), Failure> {
     tracing::info!(shard = shard.id(), ?step, "placement");
     let member = |id| {
-        around
+        observations
             .members
             .get(&id)
             .cloned()

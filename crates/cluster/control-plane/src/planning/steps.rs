@@ -45,7 +45,7 @@ pub(crate) enum Step {
 
 /// What a shard's leader knows about the nodes.
 #[derive(Default, PartialEq)]
-pub(crate) struct Surroundings {
+pub(crate) struct NodeObservations {
     pub(crate) own_id: u64,
     pub(crate) members: BTreeMap<u64, Node>,
     /// The nodes with a working link, and this one.
@@ -78,16 +78,20 @@ impl Goal {
 
     /// Returns the goal at the first feature level, at which a shard grows to the first nodes and
     /// stays there.
-    pub(crate) fn first_nodes(shard_id: u32, report: &ShardReport, around: &Surroundings) -> Goal {
+    pub(crate) fn first_nodes(
+        shard_id: u32,
+        report: &ShardReport,
+        observations: &NodeObservations,
+    ) -> Goal {
         let mut voters = Goal::unchanged(report).voters;
-        for node_id in report.learners.iter().chain(around.members.keys()) {
+        for node_id in report.learners.iter().chain(observations.members.keys()) {
             if voters.len() < first_voters_max(shard_id) {
                 voters.insert(*node_id);
             }
         }
         Goal {
             voters,
-            leader: default_leader(shard_id, &(&report.voters - &around.unfit)),
+            leader: default_leader(shard_id, &(&report.voters - &observations.unfit)),
         }
     }
 }
@@ -96,27 +100,27 @@ pub(crate) fn next_step(
     shard_id: u32,
     report: &ShardReport,
     goal: &Goal,
-    around: &Surroundings,
+    observations: &NodeObservations,
 ) -> Option<Step> {
     if report.is_changing {
         return Some(Step::CompleteChange);
     }
-    if let Some(id) = better_connected(shard_id, report, goal, around) {
+    if let Some(id) = better_connected(shard_id, report, goal, observations) {
         return Some(Step::Resign(id));
     }
     let should_hold = |id: &u64| shard_id == CATALOG_SHARD || goal.voters.contains(id);
-    if let Some(id) = around
+    if let Some(id) = observations
         .members
         .keys()
         .find(|id| should_hold(id) && !report.nodes.contains_key(id))
     {
         return Some(Step::AddLearner(*id));
     }
-    let hand_over = better_leader(shard_id, report, goal, around).map(Step::HandOver);
-    if hand_over.is_some() && !goal.voters.contains(&around.own_id) {
+    let hand_over = better_leader(shard_id, report, goal, observations).map(Step::HandOver);
+    if hand_over.is_some() && !goal.voters.contains(&observations.own_id) {
         return hand_over;
     }
-    if let Some(step) = change_of_voters(report, goal, around) {
+    if let Some(step) = change_of_voters(report, goal, observations) {
         return Some(step);
     }
     if report.has_idle_learners {
@@ -126,13 +130,14 @@ pub(crate) fn next_step(
     // layout.
     let is_surplus = |id: &&u64| {
         goal.leader.is_some()
-            && (!should_hold(id) || shard_id == CATALOG_SHARD && !around.members.contains_key(id))
+            && (!should_hold(id)
+                || shard_id == CATALOG_SHARD && !observations.members.contains_key(id))
     };
     if let Some(id) = report.learners.iter().find(is_surplus) {
         return Some(Step::RemoveLearner(*id));
     }
     let moved = |(id, node): &(&u64, &Node)| {
-        around.members.get(id).is_some_and(|known| {
+        observations.members.get(id).is_some_and(|known| {
             known.incarnation == node.incarnation && known.address != node.address
         })
     };
@@ -142,9 +147,13 @@ pub(crate) fn next_step(
     hand_over
 }
 
-fn change_of_voters(report: &ShardReport, goal: &Goal, around: &Surroundings) -> Option<Step> {
+fn change_of_voters(
+    report: &ShardReport,
+    goal: &Goal,
+    observations: &NodeObservations,
+) -> Option<Step> {
     let keeps_up = |id: &u64| {
-        around.reached.contains(id)
+        observations.reached.contains(id)
             && report.matched.contains_key(id)
             && report.lag(*id) <= PROMOTION_LAG_MAX
     };
@@ -156,7 +165,7 @@ fn change_of_voters(report: &ShardReport, goal: &Goal, around: &Surroundings) ->
     let surplus = counted
         .difference(&goal.voters)
         .copied()
-        .filter(|id| *id != around.own_id)
+        .filter(|id| *id != observations.own_id)
         .min_by_key(works);
     if let Some(&learner) = report
         .learners
@@ -203,14 +212,18 @@ fn handicap(report: &ShardReport, cut_off: &BTreeSet<u64>) -> (usize, usize) {
 }
 
 /// Returns the other voters that stay, and have caught up.
-fn possible_leaders(report: &ShardReport, goal: &Goal, around: &Surroundings) -> BTreeSet<u64> {
+fn possible_leaders(
+    report: &ShardReport,
+    goal: &Goal,
+    observations: &NodeObservations,
+) -> BTreeSet<u64> {
     let keeps_up =
         |id: &u64| report.matched.contains_key(id) && report.lag(*id) <= HAND_OVER_LAG_MAX;
     report
         .voters
         .intersection(&goal.voters)
         .copied()
-        .filter(|id| *id != around.own_id && keeps_up(id))
+        .filter(|id| *id != observations.own_id && keeps_up(id))
         .collect()
 }
 
@@ -237,31 +250,31 @@ fn better_connected(
     shard_id: u32,
     report: &ShardReport,
     goal: &Goal,
-    around: &Surroundings,
+    observations: &NodeObservations,
 ) -> Option<u64> {
-    let own =
-        Some(around.links.cut_off_from(around.own_id)).filter(|cut_off| !cut_off.is_empty())?;
+    let own = Some(observations.links.cut_off_from(observations.own_id))
+        .filter(|cut_off| !cut_off.is_empty())?;
     let is_better = |id: &u64| {
-        let cut_off = around.links.possibly_cut_off_from(*id);
+        let cut_off = observations.links.possibly_cut_off_from(*id);
         let electors = report
             .voters
             .iter()
-            .filter(|voter| around.reached.contains(*voter) && !cut_off.contains(*voter));
+            .filter(|voter| observations.reached.contains(*voter) && !cut_off.contains(*voter));
         handicap(report, &cut_off) < handicap(report, &own)
             && electors.count() * 2 > report.voters.len() + report.lost_voters.len()
     };
     let may_lead = |id: &u64| {
-        around.reached.contains(id)
-            && !around.unfit.contains(id)
-            && !around.paused_aside.contains(id)
+        observations.reached.contains(id)
+            && !observations.unfit.contains(id)
+            && !observations.paused_aside.contains(id)
     };
-    let better = possible_leaders(report, goal, around)
+    let better = possible_leaders(report, goal, observations)
         .into_iter()
         .filter(may_lead)
         .filter(is_better)
         .collect();
     best_of(shard_id, &better, |id| {
-        handicap(report, &around.links.possibly_cut_off_from(id))
+        handicap(report, &observations.links.possibly_cut_off_from(id))
     })
 }
 
@@ -269,12 +282,12 @@ fn better_leader(
     shard_id: u32,
     report: &ShardReport,
     goal: &Goal,
-    around: &Surroundings,
+    observations: &NodeObservations,
 ) -> Option<u64> {
-    let own_id = around.own_id;
-    let links = &around.links;
-    let ready = &possible_leaders(report, goal, around) & &around.settled;
-    let fit = &ready - &around.unfit;
+    let own_id = observations.own_id;
+    let links = &observations.links;
+    let ready = &possible_leaders(report, goal, observations) & &observations.settled;
+    let fit = &ready - &observations.unfit;
     let now = |id| handicap(report, &links.cut_off_from(id));
     let recently = |id| handicap(report, &links.recently_cut_off_from(id));
     let is_no_worse = |id: u64| {
@@ -291,7 +304,7 @@ fn better_leader(
         None if !goal.voters.contains(&own_id) => {
             best_of(shard_id, &fit, now).or(ready.first().copied())
         }
-        None if around.unfit.contains(&own_id) => best_of(shard_id, &fit, now),
+        None if observations.unfit.contains(&own_id) => best_of(shard_id, &fit, now),
         None => None,
     }
 }
@@ -314,15 +327,15 @@ mod tests {
     }
 
     /// Returns five nodes.
-    fn without(down: &[u64]) -> Surroundings {
+    fn without(down: &[u64]) -> NodeObservations {
         let reached: BTreeSet<u64> = (1..=5).filter(|id| !down.contains(id)).collect();
         let members = (1..=5).map(|id| (id, Node::default())).collect();
-        Surroundings {
+        NodeObservations {
             own_id: 1,
             members,
             settled: reached.clone(),
             reached,
-            ..Surroundings::default()
+            ..NodeObservations::default()
         }
     }
 
@@ -402,11 +415,16 @@ mod tests {
     #[test]
     fn an_unfit_leader_hands_over_if_another_voter_is_fit() {
         let step = |unfit: &[u64]| {
-            let around = Surroundings {
+            let observations = NodeObservations {
                 unfit: unfit.iter().copied().collect(),
                 ..without(&[])
             };
-            next_step(3, &report(&[1, 2, 3], &[]), &goal(&[1, 2, 3]), &around)
+            next_step(
+                3,
+                &report(&[1, 2, 3], &[]),
+                &goal(&[1, 2, 3]),
+                &observations,
+            )
         };
         assert_eq!(step(&[1, 3]), Some(Step::HandOver(2)));
         assert_eq!(step(&[1, 2, 3]), None);
@@ -417,7 +435,7 @@ mod tests {
         let step = |voters: &[u64], broken: &[(u64, u64)], repaired: &[(u64, u64)]| {
             let broken = broken.iter().copied().collect();
             let repaired = repaired.iter().copied().collect();
-            let around = Surroundings {
+            let observations = NodeObservations {
                 links: Connectivity {
                     broken,
                     repaired,
@@ -425,7 +443,7 @@ mod tests {
                 },
                 ..without(&[])
             };
-            next_step(3, &report(&[1, 2, 3], &[]), &goal(voters), &around)
+            next_step(3, &report(&[1, 2, 3], &[]), &goal(voters), &observations)
         };
         assert_eq!(step(&[1, 2, 3], &[(1, 2)], &[]), Some(Step::Resign(3)));
         assert_eq!(
@@ -452,13 +470,13 @@ mod tests {
 
     #[test]
     fn at_the_first_level_data_stays_on_three_nodes_and_every_node_holds_the_catalog() {
-        let around = without(&[]);
+        let observations = without(&[]);
         let step = |shard_id, report| {
             next_step(
                 shard_id,
                 &report,
-                &Goal::first_nodes(shard_id, &report, &around),
-                &around,
+                &Goal::first_nodes(shard_id, &report, &observations),
+                &observations,
             )
         };
         assert_eq!(step(3, report(&[1], &[])), Some(Step::AddLearner(2)));

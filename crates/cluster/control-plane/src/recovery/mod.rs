@@ -156,7 +156,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Creates it from the parts that it uses.
+    /// Creates the service. A recovery begins only when an operator asks for it.
     pub fn new(
         steps: Arc<Reconciliation>,
         archive: Arc<dyn ArchiveProbe>,

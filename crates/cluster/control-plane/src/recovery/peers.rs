@@ -26,7 +26,7 @@ pub struct RecoveryPeers {
 }
 
 impl RecoveryPeers {
-    /// Creates it from the parts that it uses.
+    /// Creates the client and the service for these requests.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,

@@ -96,7 +96,7 @@ pub struct Reconciliation {
 }
 
 impl Reconciliation {
-    /// Creates it from the parts that it uses.
+    /// Creates the steps, without running any.
     pub fn new(
         security: Arc<dyn SecurityRecovery>,
         cluster: &Arc<ClusterView>,

@@ -23,7 +23,7 @@ pub struct RestoreLock {
 }
 
 impl RestoreLock {
-    /// Creates it from the parts that it uses.
+    /// Creates a handle to the lock, without taking it.
     pub fn new(
         cluster: &Arc<ClusterView>,
         surveyor: &Arc<Surveyor>,

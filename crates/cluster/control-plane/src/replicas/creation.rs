@@ -28,7 +28,7 @@ pub struct ReplicaCreator {
 }
 
 impl ReplicaCreator {
-    /// Creates it from the parts that it uses.
+    /// Creates the service that leaders ask for new replicas.
     pub fn new(router: &Arc<Router>, replication: &Arc<Replication>) -> Arc<Self> {
         Arc::new(ReplicaCreator {
             router: router.clone(),

@@ -29,7 +29,7 @@ pub struct ExpirySweep {
 }
 
 impl ExpirySweep {
-    /// Creates the task from the parts that it uses.
+    /// Creates the task. It does nothing until it is started.
     pub fn new(cluster: &Arc<ClusterView>, replication: &Arc<Replication>) -> Self {
         ExpirySweep {
             cluster: cluster.clone(),

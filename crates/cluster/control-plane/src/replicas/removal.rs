@@ -16,7 +16,7 @@ pub struct ReplicaRemoval {
 }
 
 impl ReplicaRemoval {
-    /// Creates the task from the parts that it uses.
+    /// Creates the task. It does nothing until it is started.
     pub fn new(
         cluster: &Arc<ClusterView>,
         replication: &Arc<Replication>,

@@ -62,7 +62,7 @@ pub struct SplitReasons {
 }
 
 impl SplitReasons {
-    /// Creates it from the parts that it uses.
+    /// Creates it without any reasons to split.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,

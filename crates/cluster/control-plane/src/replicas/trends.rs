@@ -27,7 +27,7 @@ pub struct Trends {
 }
 
 impl Trends {
-    /// Creates it from the parts that it uses.
+    /// Creates trends without measurements. [`TrendSampler`] adds them.
     pub fn new(read_usage: ReadDiskUsage, replication: &Arc<Replication>) -> Arc<Self> {
         Arc::new(Trends {
             read_usage,

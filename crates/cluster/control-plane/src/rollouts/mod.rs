@@ -35,7 +35,7 @@ pub struct Rollouts {
 }
 
 impl Rollouts {
-    /// Creates it from the parts that it uses.
+    /// Creates the service. [`RolloutRunner`](crate::RolloutRunner) does the upgrades.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,

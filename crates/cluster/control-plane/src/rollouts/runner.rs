@@ -36,7 +36,7 @@ pub struct RolloutRunner {
 }
 
 impl RolloutRunner {
-    /// Creates the task from the parts that it uses.
+    /// Creates the task. It does nothing until it is started.
     pub fn new(
         router: &Arc<Router>,
         databases: &Arc<Databases>,

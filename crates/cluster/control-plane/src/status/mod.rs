@@ -49,7 +49,7 @@ pub struct LocalStatus {
 }
 
 impl LocalStatus {
-    /// Creates it from the parts that it uses.
+    /// Creates a status that reads its sources whenever it is asked.
     pub fn new(
         config: ReportedConfig,
         sources: Vec<Arc<dyn HealthSource>>,

@@ -46,7 +46,7 @@ pub struct Surveyor {
 }
 
 impl Surveyor {
-    /// Creates it from the parts that it uses.
+    /// Creates a surveyor that has not asked any node yet.
     pub fn new(
         cluster: &Arc<ClusterView>,
         replication: &Arc<Replication>,

@@ -36,7 +36,7 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// Creates it from the parts that it uses.
+    /// Creates the service. [`TimerRunner`](crate::TimerRunner) runs what is due.
     pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>) -> Arc<Self> {
         Arc::new(Timers {
             cluster: cluster.clone(),

@@ -27,7 +27,7 @@ pub struct TimerRunner {
 }
 
 impl TimerRunner {
-    /// Creates the task from the parts that it uses.
+    /// Creates the task. It does nothing until it is started.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,

@@ -161,7 +161,7 @@ pub struct Archivers {
 }
 
 impl Archivers {
-    /// Creates it from the parts that it uses.
+    /// Creates it without progress for any URL.
     pub fn new(
         stores: Stores,
         cluster: &Arc<ClusterView>,

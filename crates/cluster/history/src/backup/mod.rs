@@ -57,7 +57,7 @@ pub struct BackupSupervisor {
 }
 
 impl BackupSupervisor {
-    /// Creates it from the parts that it uses.
+    /// Creates the task. It does nothing until it is started.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,

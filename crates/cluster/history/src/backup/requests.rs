@@ -84,7 +84,7 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// Creates it from the parts that it uses.
+    /// Creates the service. The tasks of the supervisor write the files.
     pub fn new(
         stores: Stores,
         cluster: &Arc<ClusterView>,

@@ -201,7 +201,7 @@ mod tests {
         let of_database = |user, name| {
             concerned(
                 &index,
-                Table::Sql,
+                Table::Objects,
                 &[cirrus_kv::tables::database_keys::entry_key(&database(user, name)).into()],
             )
         };

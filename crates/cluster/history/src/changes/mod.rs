@@ -39,7 +39,7 @@ pub struct ChangeFeed {
 }
 
 impl ChangeFeed {
-    /// Creates it from the parts that it uses.
+    /// Creates a feed without subscribers.
     pub fn new(
         keys: Keys,
         cluster: &Arc<ClusterView>,

@@ -59,14 +59,13 @@ pub(super) struct Subscriber {
 impl ShardFeed {
     /// Creates a feed whose first entry is the one after a cursor.
     pub(super) fn new(position: LogCursor) -> Arc<ShardFeed> {
-        let (kept, index, inboxes) = Default::default();
         Arc::new(ShardFeed(Mutex::new(State {
             position,
             failure: None,
-            kept,
+            kept: Default::default(),
             kept_bytes: 0,
-            index,
-            inboxes,
+            index: Default::default(),
+            inboxes: Default::default(),
             last_id: 0,
         })))
     }

@@ -76,15 +76,14 @@ impl Sources {
         let cluster = cluster.clone();
         let reader = reader.clone();
         let archivers = archivers.clone();
-        let (unsent, subscriptions) = Default::default();
         Arc::new(Sources {
             keys,
             cluster,
             feeds: Feeds::new(&reader),
             reader,
             archivers,
-            unsent,
-            subscriptions,
+            unsent: Default::default(),
+            subscriptions: Default::default(),
         })
     }
 

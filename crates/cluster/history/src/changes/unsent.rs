@@ -48,10 +48,10 @@ pub(super) fn memory_bytes(entry: &LoggedProposal) -> usize {
 }
 
 #[derive(Default)]
-pub(super) struct Unsent(Mutex<Kept>);
+pub(super) struct Unsent(Mutex<UnsentEntries>);
 
 #[derive(Default)]
-struct Kept {
+struct UnsentEntries {
     /// The oldest come first. Each has its size.
     by_number: BTreeMap<u64, (Entries, usize)>,
     bytes: usize,

@@ -41,7 +41,7 @@ pub struct Past {
 }
 
 impl Past {
-    /// Creates it from the parts that it uses.
+    /// Creates a reader of the past.
     pub fn new(
         keys: Keys,
         cluster: &Arc<ClusterView>,
@@ -103,7 +103,7 @@ impl Past {
         cirrus_kv::statements(&request.statements, &self.cluster.limits())?;
         let statements = statements(&request.statements, false)?;
         let limits = *self.cluster.sql_limits();
-        let only = (Table::Sql, cirrus_sql::prefixes_of(&id).into());
+        let only = (Table::Objects, cirrus_sql::prefixes_of(&id).into());
         let mut excerpt = Excerpt::of_one(&id.user, SlotRange::of_user(&id.user), moment, only);
         self.read_past(&mut excerpt).await?;
         Ok(move || {

@@ -108,7 +108,7 @@ pub struct ClusterRestore {
 }
 
 impl ClusterRestore {
-    /// Creates it from the parts that it uses.
+    /// Creates the service. A restore begins only when an operator asks for it.
     pub fn new(
         stores: Stores,
         keys: Keys,

@@ -26,7 +26,7 @@ pub(super) async fn count_and_pause(
                 .read_state(
                     shard_id,
                     ReadState {
-                        table: Table::Sql.into(),
+                        table: Table::Objects.into(),
                         start,
                         ..ReadState::default()
                     },

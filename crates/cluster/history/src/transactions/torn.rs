@@ -40,7 +40,7 @@ pub struct TornSearch {
 }
 
 impl TornSearch {
-    /// Creates it from the parts that it uses.
+    /// Creates a search that has not read any log yet.
     pub fn new(reader: &Arc<ReplicaReader>, past: &Arc<Past>) -> Arc<Self> {
         Arc::new(TornSearch {
             reader: reader.clone(),
@@ -305,7 +305,7 @@ mod tests {
             101,
             record,
             vec![
-                effect::delete(Table::Sql, record_key(&id)),
+                effect::delete(Table::Objects, record_key(&id)),
                 commit(7, 1007, 100, 101),
             ],
         );

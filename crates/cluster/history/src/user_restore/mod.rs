@@ -10,9 +10,9 @@
 //! Before that, `partners` finds the users who have shared transactions with the changes that are
 //! undone.
 
+mod desired_state;
 mod partners;
 mod shared_commands;
-mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -34,9 +34,9 @@ use cirrus_sql::DatabaseId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use self::desired_state::{DesiredState, has_data};
 use self::partners::find_partners;
 use self::shared_commands::shared_commands;
-use self::wanted::{Wanted, has_data};
 use crate::past::Past;
 use crate::past::excerpt::Excerpt;
 use crate::token::new_token;
@@ -82,7 +82,7 @@ pub struct UserRestore {
 }
 
 impl UserRestore {
-    /// Creates it from the parts that it uses.
+    /// Creates the service. A restore begins only when somebody asks for it.
     pub fn new(
         keys: Keys,
         cluster: &Arc<ClusterView>,
@@ -152,19 +152,19 @@ impl UserRestore {
                     return Err(Failure::new(Reason::ChangeRefused, text));
                 }
                 let own_moment = user.moment.filter(|_| *name == user.user);
-                let wanted = Wanted::new(
+                let desired = DesiredState::new(
                     name.clone(),
                     data.clone(),
                     own_moment,
                     *name == user.user || request.replace,
                 )?;
-                wanted.check_may_replace(present.excerpt.data(name)?, self.cluster.now_ms())?;
+                desired.check_may_replace(present.excerpt.data(name)?, self.cluster.now_ms())?;
                 let erasures = key_ring
                     .as_ref()
                     .map_or(0, |ring| ring.generation(ring.leaf(name)));
                 let difference = match request.dry_run {
-                    true => self.describe_restore(wanted, &present).await?,
-                    false => self.restore_user(&wanted, erasures, &mut present).await?,
+                    true => self.describe_restore(desired, &present).await?,
+                    false => self.restore_user(&desired, erasures, &mut present).await?,
                 };
                 send(RestoreUsersResponse {
                     finished: Some(difference),
@@ -325,16 +325,16 @@ impl UserRestore {
 
     async fn describe_restore(
         &self,
-        wanted: Wanted,
+        desired: DesiredState,
         present: &Present,
     ) -> Result<UserDifference, Failure> {
-        let present = present.excerpt.data(&wanted.user)?.clone();
+        let present = present.excerpt.data(&desired.user)?.clone();
         let now_ms = self.cluster.now_ms();
         let limits = *self.cluster.sql_limits();
         let quarantine = self.quarantine.clone();
         let comparing = threads::spawn_blocking(move || {
-            let (mut difference, _) = wanted.compare(&present, now_ms)?;
-            wanted.compare_rows(&present, &mut difference, limits, &quarantine);
+            let (mut difference, _) = desired.compare(&present, now_ms)?;
+            desired.compare_rows(&present, &mut difference, limits, &quarantine);
             Ok(difference)
         });
         comparing.await.map_err(Failure::internal)?
@@ -342,19 +342,19 @@ impl UserRestore {
 
     async fn restore_user(
         &self,
-        wanted: &Wanted,
+        desired: &DesiredState,
         erasures: u32,
         present: &mut Present,
     ) -> Result<UserDifference, Failure> {
         let (difference, _) =
-            wanted.compare(present.excerpt.data(&wanted.user)?, self.cluster.now_ms())?;
+            desired.compare(present.excerpt.data(&desired.user)?, self.cluster.now_ms())?;
         let mut tokens = vec![new_token()];
         let mut staged = Staged::default();
         let mut gives_up = None;
         let mut may_have_happened = false;
         loop {
             let Err(failure) = self
-                .attempt_restore(wanted, erasures, present, &tokens, &mut staged)
+                .attempt_restore(desired, erasures, present, &tokens, &mut staged)
                 .await
             else {
                 return Ok(difference);
@@ -381,7 +381,7 @@ impl UserRestore {
                     };
                     let message = format!(
                         "user {}: {}{hint}",
-                        wanted.user.escape_ascii(),
+                        desired.user.escape_ascii(),
                         failure.message
                     );
                     return Err(Failure {
@@ -401,15 +401,15 @@ impl UserRestore {
     /// `tokens` has this attempt's token, and then those of the earlier ones.
     async fn attempt_restore(
         &self,
-        wanted: &Wanted,
+        desired: &DesiredState,
         erasures: u32,
         present: &mut Present,
         tokens: &[u64],
         staged: &mut Staged,
     ) -> Result<(), Failure> {
-        let user = &wanted.user;
+        let user = &desired.user;
         let token = tokens[0];
-        let moment = wanted.own_moment;
+        let moment = desired.own_moment;
         let take = |step| async move {
             let command = Command::own(Kind::RestoreUser(RestoreUser {
                 user: user.clone(),
@@ -428,19 +428,19 @@ impl UserRestore {
                 .await
                 .map(drop)
         };
-        for id in wanted.missing_databases(present.excerpt.data(user)?)? {
+        for id in desired.missing_databases(present.excerpt.data(user)?)? {
             if staged.databases.insert(id.clone()) {
-                for part in wanted.parts(&id)? {
+                for part in desired.parts(&id)? {
                     take(Step::Stage(part)).await?;
                 }
             }
         }
         for part in
-            wanted.collection_parts(present.excerpt.data(user)?, token, &mut staged.page_sets)?
+            desired.collection_parts(present.excerpt.data(user)?, token, &mut staged.page_sets)?
         {
             take(Step::StageCollections(part)).await?;
         }
-        let creations_only = wanted.sends_all_keys() && wanted.may_replace;
+        let creations_only = desired.sends_all_keys() && desired.may_replace;
         take(Step::GuardCreationsOnly(creations_only)).await?;
         // If this fails halfway, the next attempt applies some entries again, which leads to the
         // same data.
@@ -455,9 +455,9 @@ impl UserRestore {
         {
             return Ok(());
         }
-        wanted.check_may_replace(present.excerpt.data(user)?, self.cluster.now_ms())?;
+        desired.check_may_replace(present.excerpt.data(user)?, self.cluster.now_ms())?;
         take(Step::Publish(
-            wanted
+            desired
                 .compare(present.excerpt.data(user)?, self.cluster.now_ms())?
                 .1,
         ))

@@ -44,7 +44,7 @@ type Messages = BoxStream<'static, Result<FollowLocalLogsResponse, Failure>>;
 
 /// An update from one of the followed nodes.
 enum NodeUpdate {
-    Kept(Vec<LogLine>),
+    Backlog(Vec<LogLine>),
     /// All kept lines have been sent; the following ones are new.
     Began,
     Written(FollowLocalLogsResponse),
@@ -95,7 +95,7 @@ impl Calls {
 
 /// The kept lines received so far. Later events are held back until all nodes have sent their kept
 /// lines.
-struct Gathering {
+struct BacklogMerge {
     until: Instant,
     missing: BTreeSet<u64>,
     kept: Vec<LogLine>,
@@ -117,7 +117,7 @@ async fn fan_in(
         tasks.spawn(follow(node_id, request.clone()));
     }
     let until = Instant::now() + GATHER_TIMEOUT;
-    let mut gathering = Some(Gathering {
+    let mut merge = Some(BacklogMerge {
         until,
         missing: known.clone(),
         kept: Vec::new(),
@@ -125,19 +125,17 @@ async fn fan_in(
     });
     let mut look = tokio::time::interval(RETRY_INTERVAL);
     loop {
-        let gathered_at = gathering
-            .as_ref()
-            .map_or(until, |gathering| gathering.until);
+        let merge_deadline = merge.as_ref().map_or(until, |merge| merge.until);
         let mut told = Vec::new();
         tokio::select! {
             () = events.closed() => return,
-            Some((node_id, update)) = updates.recv() => match &mut gathering {
-                Some(gathering) => gathering.take(node_id, update),
+            Some((node_id, update)) = updates.recv() => match &mut merge {
+                Some(merge) => merge.take(node_id, update),
                 None => push_events(node_id, update, &mut told),
             },
-            () = tokio::time::sleep_until(gathered_at), if gathering.is_some() => {
-                if let Some(gathering) = &mut gathering {
-                    gathering.give_up();
+            () = tokio::time::sleep_until(merge_deadline), if merge.is_some() => {
+                if let Some(merge) = &mut merge {
+                    merge.give_up();
                 }
             }
             _ = look.tick(), if request.follow => {
@@ -147,8 +145,8 @@ async fn fan_in(
                 known.extend(calls.cluster.members().into_keys());
             }
         }
-        if let Some(gathered) = gathering.take_if(|gathering| gathering.missing.is_empty()) {
-            told = gathered.into_events(last_of(&request));
+        if let Some(merged) = merge.take_if(|merge| merge.missing.is_empty()) {
+            told = merged.into_events(last_of(&request));
             if !request.follow {
                 // The stream ends here, so do not report that nodes are being followed.
                 told.retain(|event| {
@@ -176,7 +174,7 @@ async fn send(events: &mpsc::Sender<FollowLogsResponse>, told: Vec<Event>) -> Re
 
 fn push_events(node_id: u64, update: NodeUpdate, told: &mut Vec<Event>) {
     match update {
-        NodeUpdate::Kept(lines) => told.extend(lines.into_iter().map(Event::Line)),
+        NodeUpdate::Backlog(lines) => told.extend(lines.into_iter().map(Event::Line)),
         NodeUpdate::Began => told.push(Event::Node(FollowedNode {
             node_id,
             followed: true,
@@ -203,15 +201,17 @@ fn lost(node_id: u64, problem: String) -> Event {
     })
 }
 
-impl Gathering {
+impl BacklogMerge {
     fn take(&mut self, node_id: u64, update: NodeUpdate) {
         match update {
-            NodeUpdate::Kept(lines) if self.missing.contains(&node_id) => self.kept.extend(lines),
+            NodeUpdate::Backlog(lines) if self.missing.contains(&node_id) => {
+                self.kept.extend(lines)
+            }
             NodeUpdate::Began | NodeUpdate::Lost(_) => {
                 self.missing.remove(&node_id);
                 push_events(node_id, update, &mut self.later);
             }
-            NodeUpdate::Kept(_) | NodeUpdate::Written(_) => {
+            NodeUpdate::Backlog(_) | NodeUpdate::Written(_) => {
                 push_events(node_id, update, &mut self.later)
             }
         }
@@ -313,8 +313,8 @@ async fn follow_once(
         let message = message?;
         let told = match *began {
             true => vec![NodeUpdate::Written(message)],
-            false if message.more_kept => vec![NodeUpdate::Kept(message.lines)],
-            false => vec![NodeUpdate::Kept(message.lines), NodeUpdate::Began],
+            false if message.more_kept => vec![NodeUpdate::Backlog(message.lines)],
+            false => vec![NodeUpdate::Backlog(message.lines), NodeUpdate::Began],
         };
         *began |= matches!(told.last(), Some(NodeUpdate::Began));
         for one in told {
@@ -338,9 +338,9 @@ mod tests {
         }
     }
 
-    fn gathering(nodes: &[u64]) -> Gathering {
+    fn merge(nodes: &[u64]) -> BacklogMerge {
         let missing = nodes.iter().copied().collect();
-        Gathering {
+        BacklogMerge {
             until: Instant::now(),
             missing,
             kept: Vec::new(),
@@ -367,13 +367,13 @@ mod tests {
 
     #[test]
     fn kept_lines_of_all_nodes_come_first_and_by_time() {
-        let mut gathering = gathering(&[1, 2, 3]);
-        gathering.take(
+        let mut merge = merge(&[1, 2, 3]);
+        merge.take(
             1,
-            NodeUpdate::Kept(vec![line(1, 10, "a"), line(1, 30, "c1"), line(1, 30, "c2")]),
+            NodeUpdate::Backlog(vec![line(1, 10, "a"), line(1, 30, "c1"), line(1, 30, "c2")]),
         );
-        gathering.take(1, NodeUpdate::Began);
-        gathering.take(
+        merge.take(1, NodeUpdate::Began);
+        merge.take(
             1,
             NodeUpdate::Written(FollowLocalLogsResponse {
                 lines: vec![line(1, 50, "new")],
@@ -381,12 +381,12 @@ mod tests {
                 more_kept: false,
             }),
         );
-        gathering.take(2, NodeUpdate::Kept(vec![line(2, 20, "b")]));
-        gathering.take(2, NodeUpdate::Kept(vec![line(2, 40, "d")]));
-        gathering.take(2, NodeUpdate::Began);
-        assert_eq!(gathering.missing, BTreeSet::from([3]));
-        gathering.give_up();
-        assert!(gathering.missing.is_empty());
+        merge.take(2, NodeUpdate::Backlog(vec![line(2, 20, "b")]));
+        merge.take(2, NodeUpdate::Backlog(vec![line(2, 40, "d")]));
+        merge.take(2, NodeUpdate::Began);
+        assert_eq!(merge.missing, BTreeSet::from([3]));
+        merge.give_up();
+        assert!(merge.missing.is_empty());
         let expected = [
             "b",
             "c1",
@@ -398,17 +398,17 @@ mod tests {
             "2 followed",
             "3 lost: no answer within 2000 ms",
         ];
-        assert_eq!(told(gathering.into_events(4)), expected);
+        assert_eq!(told(merge.into_events(4)), expected);
     }
 
     #[test]
     fn a_node_that_is_lost_is_not_waited_for() {
-        let mut gathering = gathering(&[1]);
-        gathering.take(1, NodeUpdate::Lost(Failure::internal("broken")));
-        assert!(gathering.missing.is_empty());
+        let mut merge = merge(&[1]);
+        merge.take(1, NodeUpdate::Lost(Failure::internal("broken")));
+        assert!(merge.missing.is_empty());
         // Node 1 returns while its events are still being held back.
-        gathering.take(1, NodeUpdate::Began);
+        merge.take(1, NodeUpdate::Began);
         let expected = ["1 lost: INTERNAL: broken", "1 followed"];
-        assert_eq!(told(gathering.into_events(10)), expected);
+        assert_eq!(told(merge.into_events(10)), expected);
     }
 }

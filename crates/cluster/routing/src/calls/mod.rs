@@ -25,7 +25,7 @@ pub struct Calls {
 }
 
 impl Calls {
-    /// Creates it from the parts that it uses.
+    /// Creates the service, which asks the other nodes for their share of each answer.
     pub fn new(
         cluster: &Arc<ClusterView>,
         router: &Arc<Router>,

@@ -37,7 +37,7 @@ pub struct Databases {
 }
 
 impl Databases {
-    /// Creates it from the parts that it uses.
+    /// Creates the service, which reaches the databases' shards through `router`.
     pub fn new(cluster: &Arc<ClusterView>, router: &Arc<Router>) -> Arc<Self> {
         Arc::new(Databases {
             cluster: cluster.clone(),

@@ -114,7 +114,7 @@ pub struct Router {
 }
 
 impl Router {
-    /// Creates it from the parts that it uses.
+    /// Creates a router for the shards of `cluster`.
     pub fn new(
         cluster: &Arc<ClusterView>,
         replication: &Arc<Replication>,

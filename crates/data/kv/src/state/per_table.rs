@@ -9,7 +9,7 @@ use cirrus_proto::internal::v1::Table;
 
 /// The variants of `Table` are numbered from 0, and `Sql` is the last one. `crate::tables` checks
 /// that.
-pub(crate) const TABLE_COUNT: usize = Table::Sql as usize + 1;
+pub(crate) const TABLE_COUNT: usize = Table::Objects as usize + 1;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PerTable<T>([T; TABLE_COUNT]);

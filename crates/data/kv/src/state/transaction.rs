@@ -497,7 +497,7 @@ impl<'v> Transaction<'v> {
     pub(crate) fn write_unlimited(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
         // Whatever writes the due index passes here: a call, a restore, or a transaction of another
         // shard.
-        if table == Table::Sql
+        if table == Table::Objects
             && let Some(due_at_ms) = due_time(&key).filter(|_| value.is_some())
             && !(1..=due_at_ms).contains(&self.head.next_timer_ms)
         {
@@ -564,7 +564,7 @@ impl<'v> Transaction<'v> {
             .filter(|old| ![0, page_set].contains(old))
         {
             let record = PageSet::new(routing::routing_key(key), unused).record_key();
-            self.write_unlimited(Table::Sql, record, Some(Bytes::from_static(&[0; 8])));
+            self.write_unlimited(Table::Objects, record, Some(Bytes::from_static(&[0; 8])));
         }
     }
 

@@ -1,4 +1,4 @@
-//! Encodes the keys of collections' pages in `TABLE_SQL`. They contain no field and no member,
+//! Encodes the keys of collections' pages in `TABLE_OBJECTS`. They contain no field and no member,
 //! since only values are encrypted.
 //!
 //! ```text
@@ -24,7 +24,7 @@ pub const RECORDS: u8 = 8;
 /// Whether an entry is a collection's page, or the record of a set of them.
 #[inline]
 pub fn is_collection_entry(table: Table, key: &[u8]) -> bool {
-    table == Table::Sql && matches!(key.first(), Some(&(PAGES | RECORDS)))
+    table == Table::Objects && matches!(key.first(), Some(&(PAGES | RECORDS)))
 }
 
 /// The name of one collection's pages.
@@ -49,7 +49,7 @@ impl<'u> PageSet<'u> {
     pub fn parse(key: &'u [u8]) -> Option<(Self, Option<u64>)> {
         let (user, rest) = unescape_borrowed(
             key.get(1..)
-                .filter(|_| is_collection_entry(Table::Sql, key))?,
+                .filter(|_| is_collection_entry(Table::Objects, key))?,
         )?;
         let (id, number) = rest.split_first_chunk()?;
         Some((

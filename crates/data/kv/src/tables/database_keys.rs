@@ -1,4 +1,4 @@
-//! Encodes the keys of databases in `TABLE_SQL`.
+//! Encodes the keys of databases in `TABLE_OBJECTS`.
 //!
 //! ```text
 //! 1, dbfile, user, dbname            a database's entry; entries are sorted by dbfile, user and dbname

@@ -111,7 +111,7 @@ tables! {
         sealing: Sealing::ForOwner,
         restore: Restore::BySlot,
     },
-    Sql => TableDescription {
+    Objects => TableDescription {
         ownership: Ownership::Data(UserData::Databases),
         sealing: Sealing::ForOwner,
         restore: Restore::BySlot,

@@ -1,4 +1,4 @@
-//! Encodes the keys of timers and messages. They are in `TABLE_SQL`, behind those of databases,
+//! Encodes the keys of timers and messages. They are in `TABLE_OBJECTS`, behind those of databases,
 //! since no client can name a key there.
 //!
 //! ```text
@@ -31,7 +31,7 @@ const MESSAGES: u8 = 2;
 /// Whether an entry belongs to timers and messages.
 #[inline]
 pub fn is_timer_entry(table: Table, key: &[u8]) -> bool {
-    table == Table::Sql && matches!(key.first(), Some(&(RECORDS | DUE)))
+    table == Table::Objects && matches!(key.first(), Some(&(RECORDS | DUE)))
 }
 
 /// Returns the common prefix of a user's records.

@@ -59,7 +59,7 @@ impl DueScan {
         };
         let mut ids = Vec::new();
         let mut visited = 0;
-        tx.scan_table(Table::Sql, &start, Some(&self.end), &mut |key, _| {
+        tx.scan_table(Table::Objects, &start, Some(&self.end), &mut |key, _| {
             if ids.len() == count || visited - ids.len() == SKIPPED_MAX {
                 self.next_key = Some(key.to_vec());
                 return ControlFlow::Break(());
@@ -98,7 +98,7 @@ pub fn advance(tx: &mut Transaction<'_>) -> Result<Done, Failure> {
     let mut next_ms = 0;
     let mut skipped = 0;
     tx.scan_table(
-        Table::Sql,
+        Table::Objects,
         &due_from(before_ms),
         Some(&[DUE + 1]),
         &mut |key, _| {

@@ -52,7 +52,7 @@ pub fn list(view: &dyn View, query: &ShardTimers) -> Result<ListTimersResponse, 
     let mut read_bytes = 0;
     let mut page_bytes = 0;
     view.scan(
-        Table::Sql,
+        Table::Objects,
         prefix.as_slice().max(&request.page_token[..]),
         Some(&past(&prefix)),
         &mut |key, stored| {

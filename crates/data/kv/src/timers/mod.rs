@@ -168,7 +168,7 @@ pub fn written_after(
 ) -> Result<(Vec<v1::Timer>, Vec<TimerId>), Failure> {
     let mut stored = Vec::new();
     let mut deleted = Vec::new();
-    for (key, record) in tx.written_after(savepoint, Table::Sql) {
+    for (key, record) in tx.written_after(savepoint, Table::Objects) {
         match (id_of_record(key), record) {
             (Some(id), Some(record)) => stored.push(
                 Timer {

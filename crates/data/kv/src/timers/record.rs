@@ -39,14 +39,14 @@ pub(super) fn read<M: Message + Default>(
     tx: &Transaction<'_>,
     key: &[u8],
 ) -> Result<Option<M>, Failure> {
-    tx.read(Table::Sql, key)?.map(decode).transpose()
+    tx.read(Table::Objects, key)?.map(decode).transpose()
 }
 
 /// Writes or removes a record regardless of the limit, so that nothing fails after an operation's
 /// first write.
 pub(super) fn write(tx: &mut Transaction<'_>, key: Bytes, record: Option<impl Message>) {
     tx.write_unlimited(
-        Table::Sql,
+        Table::Objects,
         key,
         record.map(|record| record.encode_to_vec().into()),
     );
@@ -124,7 +124,7 @@ impl Timer {
             (usage.bytes, USER_BYTES_MAX),
         )?;
         tx.write(
-            Table::Sql,
+            Table::Objects,
             record_key(&self.id),
             self.stored.encode_to_vec().into(),
         )?;
@@ -165,7 +165,7 @@ impl Timer {
     /// WRITE_SET_TOO_LARGE, READ_ONLY; INTERNAL if the state is unreadable.
     pub fn remove(&self, tx: &mut Transaction<'_>) -> Result<(), Failure> {
         let usage = self.usage_without(tx, Some(self))?;
-        tx.remove(Table::Sql, record_key(&self.id))?;
+        tx.remove(Table::Objects, record_key(&self.id))?;
         write(
             tx,
             usage_key(&self.id.user),
@@ -300,7 +300,7 @@ impl Timer {
     fn move_in_index(&self, tx: &mut Transaction<'_>, from_ms: u64, to_ms: u64) {
         for (due_at_ms, value) in [(from_ms, None), (to_ms, Some(Bytes::new()))] {
             if due_at_ms != 0 {
-                tx.write_unlimited(Table::Sql, due_key(due_at_ms, &self.id), value);
+                tx.write_unlimited(Table::Objects, due_key(due_at_ms, &self.id), value);
             }
         }
     }
@@ -348,8 +348,8 @@ pub fn pause(id: &TimerId, record: &[u8]) -> Result<Vec<Effect>, Failure> {
     if stored.state() == TimerState::Failed {
         return Ok(Vec::new());
     }
-    let in_index =
-        (stored.due_at_ms != 0).then(|| effect::delete(Table::Sql, due_key(stored.due_at_ms, id)));
+    let in_index = (stored.due_at_ms != 0)
+        .then(|| effect::delete(Table::Objects, due_key(stored.due_at_ms, id)));
     let paused = StoredTimer {
         state: TimerState::Paused.into(),
         due_at_ms: 0,
@@ -358,7 +358,7 @@ pub fn pause(id: &TimerId, record: &[u8]) -> Result<Vec<Effect>, Failure> {
     Ok(in_index
         .into_iter()
         .chain([effect::put(
-            Table::Sql,
+            Table::Objects,
             record_key(id),
             paused.encode_to_vec().into(),
         )])

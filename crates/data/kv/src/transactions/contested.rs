@@ -26,7 +26,7 @@ impl Contested {
         let mut users: BTreeSet<Bytes> = lost.users.iter().cloned().collect();
         for read in &lost.reads {
             users.extend(user_of(read));
-            if read.table() == Table::Sql
+            if read.table() == Table::Objects
                 && read.end.is_none()
                 && database_of_entry(&read.key).is_some()
             {
@@ -41,7 +41,7 @@ impl Contested {
     pub fn add_to(&self, lock: &mut Lock) {
         for key in &self.entry_keys {
             let read = RemoteRead {
-                table: Table::Sql.into(),
+                table: Table::Objects.into(),
                 key: key.clone(),
                 ..RemoteRead::default()
             };
@@ -98,7 +98,10 @@ mod tests {
 
     #[test]
     fn contested_databases_are_asked_for_with_their_user() {
-        let database = read(Table::Sql, entry_key(&DatabaseId::new(0, "ada", "notes")));
+        let database = read(
+            Table::Objects,
+            entry_key(&DatabaseId::new(0, "ada", "notes")),
+        );
         let mut contested = Contested::default();
         contested.retry(Lock {
             reads: vec![database.clone()],

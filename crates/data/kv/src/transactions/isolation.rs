@@ -136,7 +136,7 @@ impl<'v> Isolation<'v> {
         let databases = self.scope.databases().map(|named| {
             let id = DatabaseId::new(named.dbfile, named.user.clone(), &named.dbname);
             (
-                Table::Sql,
+                Table::Objects,
                 database_keys::entry_key(&id).into(),
                 lock_name_of_user(&named.user),
             )
@@ -366,7 +366,7 @@ impl View for Isolation<'_> {
         }
         self.miss(&user, Some((table, key)));
         // SQLite would keep a page that reads as absent in its cache.
-        match table == Table::Sql && database_keys::database_of_page(key).is_some() {
+        match table == Table::Objects && database_keys::database_of_page(key).is_some() {
             true => Err(ViewError("the page is in another shard".to_owned())),
             false => Ok(None),
         }
@@ -382,7 +382,7 @@ impl View for Isolation<'_> {
     ) -> Result<(), ViewError> {
         match table {
             Table::Data => self.scan_keys(Reach::Cluster, start, end, visit),
-            Table::Sql if start.starts_with(&stash_keys::entries_prefix()) => {
+            Table::Objects if start.starts_with(&stash_keys::entries_prefix()) => {
                 if self.is_remote_user(stash_keys::USER) {
                     let elsewhere = vec![(SlotRange::of_key(stash_keys::USER), stash_keys::USER)];
                     return self.scan_known(table, elsewhere, (start, end), visit);

@@ -118,7 +118,7 @@ impl Reader<'_, '_> {
             return Ok(());
         };
         self.add(table, key.clone(), value.clone());
-        if table != Table::Sql {
+        if table != Table::Objects {
             return Ok(());
         }
         if let Some((set, Some(number))) = PageSet::parse(key) {
@@ -166,10 +166,10 @@ impl Reader<'_, '_> {
             if self.bytes_left <= until {
                 break;
             }
-            let Some(page) = self.tx.read(Table::Sql, &key)? else {
+            let Some(page) = self.tx.read(Table::Objects, &key)? else {
                 break;
             };
-            self.add(Table::Sql, key, page);
+            self.add(Table::Objects, key, page);
         }
         Ok(())
     }

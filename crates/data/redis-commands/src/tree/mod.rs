@@ -340,7 +340,7 @@ impl Tree {
             if child.len() > PAGE_BYTES {
                 break;
             }
-            cx.tx.remove(Table::Sql, self.page_key(only.child))?;
+            cx.tx.remove(Table::Objects, self.page_key(only.child))?;
             root = child.into();
         }
         self.set_root(cx, root)
@@ -384,7 +384,7 @@ impl Tree {
                 self.store(cx, (left.key, left.child), both, &mut entries)?;
                 replaced.start = left.bytes.start;
             }
-            cx.tx.remove(Table::Sql, self.page_key(entry.child))?;
+            cx.tx.remove(Table::Objects, self.page_key(entry.child))?;
         }
         Ok(page::splice(
             page,
@@ -449,7 +449,7 @@ impl Tree {
     /// Another shard's page is missing until it is fetched. That run is discarded, whatever its
     /// failure.
     fn read(&self, cx: &Context<'_, '_>, number: u64) -> Result<Bytes> {
-        let page = cx.tx.read(Table::Sql, &self.page_key(number))?;
+        let page = cx.tx.read(Table::Objects, &self.page_key(number))?;
         let page = page.ok_or_else(|| {
             Failure::internal(format!("page {number} of a collection is missing"))
         })?;
@@ -458,7 +458,7 @@ impl Tree {
 
     fn write(&self, cx: &mut Context<'_, '_>, number: u64, page: Bytes) -> Result<()> {
         cx.spend(KEY_WORK + page.len() / 4)?;
-        Ok(cx.tx.write(Table::Sql, self.page_key(number), page)?)
+        Ok(cx.tx.write(Table::Objects, self.page_key(number), page)?)
     }
 }
 

@@ -42,7 +42,7 @@ impl Shard {
 
     fn sweep(&mut self) -> usize {
         while self.run(|cx| Ok(collections::sweep(cx.tx)?)).more {}
-        self.state.count(Table::Sql)
+        self.state.count(Table::Objects)
     }
 }
 
@@ -145,5 +145,5 @@ fn the_pages_of_a_locked_user_stay_until_the_lock_is_released() {
     let mut shard = Shard::with_list(1000);
     shard.call("del {u}list");
     shard.head.lock_buckets = u64::MAX;
-    assert_eq!(shard.state.count(Table::Sql), shard.sweep());
+    assert_eq!(shard.state.count(Table::Objects), shard.sweep());
 }

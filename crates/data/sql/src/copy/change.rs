@@ -80,7 +80,9 @@ impl PendingChange {
     }
 
     fn stored_page(&self, prefix: &[u8], number: u32) -> Result<Bytes, Failure> {
-        let page = self.snapshot.get(Table::Sql, &page_key(prefix, number))?;
+        let page = self
+            .snapshot
+            .get(Table::Objects, &page_key(prefix, number))?;
         page.ok_or_else(|| Failure::internal(format!("page {number} of a database is not stored")))
     }
 

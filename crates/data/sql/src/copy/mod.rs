@@ -241,7 +241,7 @@ impl PrivateCopy {
                 };
                 let noted = state.update(
                     &session,
-                    running.authorizer.noticed(),
+                    running.authorizer.facts(),
                     kind == StatementKind::Modification
                         && outcome
                             .as_ref()

@@ -10,7 +10,7 @@ use rusqlite::backup::Backup;
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::{Connection, TEMP_DB};
 
-use crate::sqlite::authorizer::{CONNECTION_PRAGMAS, Noticed};
+use crate::sqlite::authorizer::{CONNECTION_PRAGMAS, StatementFacts};
 use crate::sqlite::connection::{OwnedConnection, set_last_insert_rowid};
 use crate::sqlite::session::Session;
 
@@ -81,7 +81,7 @@ impl ConnectionState {
     pub(super) fn update(
         &mut self,
         session: &Session<'_>,
-        noticed: Noticed,
+        facts: StatementFacts,
         counts_changes: bool,
     ) -> Result<(), Failure> {
         let connection = session.connection();
@@ -95,7 +95,7 @@ impl ConnectionState {
             .earlier_total
             .saturating_add_unsigned(connection.total_changes());
         // SQLite resets `defer_foreign_keys` when a transaction ends.
-        if noticed.pragma || remembered.pragmas.get("defer_foreign_keys") == Some(&1) {
+        if facts.pragma || remembered.pragmas.get("defer_foreign_keys") == Some(&1) {
             for &name in CONNECTION_PRAGMAS {
                 let value = session
                     .rows(&format!("PRAGMA {name}"), [], |row| row.get(0))?
@@ -108,7 +108,7 @@ impl ConnectionState {
                 }
             }
         }
-        self.may_have_temporary |= noticed.temporary;
+        self.may_have_temporary |= facts.temporary;
         if self.may_have_temporary && connection.is_autocommit() {
             let any = "SELECT 1 FROM temp.sqlite_schema WHERE name NOT GLOB 'sqlite_*' LIMIT 1";
             self.has_temporary = !session.rows(any, [], |_| Ok(()))?.is_empty();

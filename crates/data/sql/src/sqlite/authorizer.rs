@@ -124,12 +124,12 @@ pub(crate) struct Authorizer {
     /// Whether the last statement has been compiled, and runs. What SQLite compiles then comes from
     /// a virtual table.
     is_running: Cell<bool>,
-    noticed: Cell<Noticed>,
+    facts: Cell<StatementFacts>,
 }
 
 /// Facts about the statements that have been compiled so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Noticed {
+pub(crate) struct StatementFacts {
     /// Whether the last statement is a pragma.
     pub(crate) pragma: bool,
     /// Whether the last statement switches foreign keys on or off.
@@ -151,7 +151,7 @@ impl Authorizer {
             refused: RefCell::new(None),
             before_transaction: Cell::new(true),
             is_running: Cell::new(false),
-            noticed: Cell::default(),
+            facts: Cell::default(),
         }
     }
 
@@ -172,9 +172,9 @@ impl Authorizer {
     pub(crate) fn next_statement(&self) {
         self.refused.take();
         self.is_running.set(false);
-        self.noticed.set(Noticed {
-            temporary: self.noticed.get().temporary,
-            ..Noticed::default()
+        self.facts.set(StatementFacts {
+            temporary: self.facts.get().temporary,
+            ..StatementFacts::default()
         });
     }
 
@@ -183,8 +183,8 @@ impl Authorizer {
         self.is_running.set(true);
     }
 
-    pub(crate) fn noticed(&self) -> Noticed {
-        self.noticed.get()
+    pub(crate) fn facts(&self) -> StatementFacts {
+        self.facts.get()
     }
 
     /// Records why a running statement is refused.
@@ -201,9 +201,9 @@ impl Authorizer {
         if context.database_name == Some("temp")
             && matches!(context.action, AuthAction::Insert { .. })
         {
-            self.noticed.set(Noticed {
+            self.facts.set(StatementFacts {
                 temporary: true,
-                ..self.noticed.get()
+                ..self.facts.get()
             });
         }
         let refused = match self.mode.get() {
@@ -242,10 +242,10 @@ impl Authorizer {
         };
         let tuning = among(TUNING_PRAGMAS);
         tuning.or_else(|| among(CONNECTION_PRAGMAS))?;
-        self.noticed.set(Noticed {
+        self.facts.set(StatementFacts {
             pragma: true,
             tuning,
-            ..self.noticed.get()
+            ..self.facts.get()
         });
         Some(if tuning.is_some() && pragma_value.is_some() {
             Authorization::Ignore
@@ -255,7 +255,7 @@ impl Authorizer {
     }
 
     fn check(&self, action: &AuthAction<'_>, read_only: bool) -> Option<String> {
-        let mut noticed = self.noticed.get();
+        let mut facts = self.facts.get();
         let refused = match *action {
             AuthAction::Attach { filename: "" } | AuthAction::Detach { .. } => Some(
                 "VACUUM, ATTACH and DETACH are refused: a request has one database, and one \
@@ -280,18 +280,18 @@ impl Authorizer {
                 pragma_name,
                 pragma_value,
             } => {
-                noticed.pragma = true;
+                facts.pragma = true;
                 let name = pragma_name.to_ascii_lowercase();
                 if name == "foreign_keys" && pragma_value.is_some() {
-                    noticed.switches_foreign_keys = true;
+                    facts.switches_foreign_keys = true;
                 }
                 if name == "optimize" && !self.is_running.get() {
-                    noticed.optimizes = true;
+                    facts.optimizes = true;
                 }
                 self.check_pragma(&name, pragma_value.is_some(), read_only)
             }
             AuthAction::CreateVtable { module_name, .. } => {
-                noticed.virtual_table = true;
+                facts.virtual_table = true;
                 let known = MODULES
                     .iter()
                     .any(|known| known.eq_ignore_ascii_case(module_name));
@@ -307,7 +307,7 @@ impl Authorizer {
             | AuthAction::CreateTempIndex { .. }
             | AuthAction::CreateTempTrigger { .. }
             | AuthAction::CreateTempView { .. } => {
-                noticed.temporary = true;
+                facts.temporary = true;
                 None
             }
             AuthAction::Unknown { code, .. } => Some(format!(
@@ -315,7 +315,7 @@ impl Authorizer {
             )),
             _ => None,
         };
-        self.noticed.set(noticed);
+        self.facts.set(facts);
         refused
     }
 
@@ -327,7 +327,7 @@ impl Authorizer {
             return has_argument.then(|| format!("PRAGMA {name} is refused with an argument"));
         }
         // It creates tables, and the right to do so is decided by a statement's first word.
-        if name == "optimize" && self.is_running.get() && !self.noticed.get().optimizes {
+        if name == "optimize" && self.is_running.get() && !self.facts.get().optimizes {
             return Some("the table pragma_optimize is refused: send PRAGMA optimize".to_owned());
         }
         if WRITING_PRAGMAS.contains(&name) {

@@ -28,11 +28,11 @@ pub(crate) trait Reads {
 
 impl Reads for Transaction<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
-        self.read(Table::Sql, key)
+        self.read(Table::Objects, key)
     }
 
     fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure> {
-        self.scan_table(Table::Sql, start, Some(end), visit)
+        self.scan_table(Table::Objects, start, Some(end), visit)
     }
 }
 
@@ -41,11 +41,11 @@ pub(crate) struct Committed<'a>(pub(crate) &'a dyn View);
 
 impl Reads for Committed<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Failure> {
-        Ok(self.0.get(Table::Sql, key)?)
+        Ok(self.0.get(Table::Objects, key)?)
     }
 
     fn scan(&self, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), Failure> {
-        Ok(self.0.scan(Table::Sql, start, Some(end), visit)?)
+        Ok(self.0.scan(Table::Objects, start, Some(end), visit)?)
     }
 }
 

@@ -125,7 +125,7 @@ impl<'s> Session<'s> {
         match self
             .running
             .authorizer
-            .noticed()
+            .facts()
             .tuning
             .filter(|_| begins_with_pragma(&statement.sql))
         {
@@ -257,7 +257,7 @@ impl<'s> Session<'s> {
         self.running.authorizer.enter(mode);
         self.running.authorizer.next_statement();
         let compiled = self.connection.prepare(&statement.sql);
-        let switched = self.running.authorizer.noticed().switches_foreign_keys;
+        let switched = self.running.authorizer.facts().switches_foreign_keys;
         if switched {
             compiled.map_err(|error| match error {
                 Error::MultipleStatement => Failure::new(
@@ -285,7 +285,7 @@ impl<'s> Session<'s> {
             .bind(&mut compiled, &statement.parameters)
             .and_then(|()| self.step(&mut compiled, read_only));
         // Do not cache a pragma, since it may take effect when it is compiled, not when it runs.
-        if self.running.authorizer.noticed().pragma || outcome.is_err() {
+        if self.running.authorizer.facts().pragma || outcome.is_err() {
             compiled.discard();
         }
         outcome
@@ -392,7 +392,7 @@ impl<'s> Session<'s> {
         // SQLite counts these two as writes, even if they only ask.
         let only_asks = || {
             matches!(
-                self.running.authorizer.noticed().tuning,
+                self.running.authorizer.facts().tuning,
                 Some("journal_mode" | "wal_checkpoint")
             )
         };
@@ -402,7 +402,7 @@ impl<'s> Session<'s> {
                 "a query only reads, and the statement writes",
             ));
         }
-        if self.running.authorizer.noticed().virtual_table {
+        if self.running.authorizer.facts().virtual_table {
             let actual = statement.expanded_sql().map_or(usize::MAX, |sql| sql.len());
             let limit = VIRTUAL_TABLE_BYTES_MAX;
             if actual > limit {

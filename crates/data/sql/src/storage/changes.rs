@@ -24,7 +24,7 @@ pub fn changed_databases(
     savepoint: Savepoint,
 ) -> BTreeMap<DatabaseId, Change> {
     let mut changes: BTreeMap<DatabaseId, Change> = BTreeMap::new();
-    for (key, value) in transaction.written_after(savepoint, Table::Sql) {
+    for (key, value) in transaction.written_after(savepoint, Table::Objects) {
         let page = database_of_page(key);
         let pages = usize::from(page.is_some());
         if let Some(id) = page.or_else(|| database_of_entry(key)) {

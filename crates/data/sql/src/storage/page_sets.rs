@@ -39,7 +39,7 @@ fn staged_pages(
     set: u64,
 ) -> Result<Option<u32>, Failure> {
     let record = transaction
-        .read(Table::Sql, &set_record_key(id, set))?
+        .read(Table::Objects, &set_record_key(id, set))?
         .map(|stored| decode(&stored))
         .transpose()?;
     Ok(record
@@ -49,7 +49,7 @@ fn staged_pages(
 
 /// An empty record has `staged_at_ms` 0, which means that the set is to be deleted.
 fn retire(transaction: &mut Transaction<'_>, id: &DatabaseId, set: u64) -> Result<(), Failure> {
-    transaction.write(Table::Sql, set_record_key(id, set), Bytes::new())
+    transaction.write(Table::Objects, set_record_key(id, set), Bytes::new())
 }
 
 fn not_staged() -> Failure {
@@ -68,7 +68,7 @@ impl Databases {
     ) -> Result<(), Failure> {
         id.check(self.limits())?;
         let is_new = transaction
-            .read(Table::Sql, &set_record_key(id, set))?
+            .read(Table::Objects, &set_record_key(id, set))?
             .is_none()
             && entry(transaction, id)?.is_none_or(|entry| entry.page_set != set);
         let staged = if is_new && set != 0 {
@@ -84,14 +84,14 @@ impl Databases {
             .ok_or_else(not_staged)?;
         let prefix = page_prefix(id, set);
         for (number, page) in (first_page..=page_count).zip(pages) {
-            transaction.write(Table::Sql, page_key(&prefix, number), page.clone())?;
+            transaction.write(Table::Objects, page_key(&prefix, number), page.clone())?;
         }
         let record = StoredPageSet {
             staged_at_ms: transaction.now_ms().max(1),
             page_count,
         };
         transaction.write(
-            Table::Sql,
+            Table::Objects,
             set_record_key(id, set),
             record.encode_to_vec().into(),
         )
@@ -180,11 +180,11 @@ impl Databases {
                     changed_at_ms: transaction.now_ms(),
                     ..restored.clone()
                 };
-                transaction.write(Table::Sql, key, entry.encode_to_vec().into())?;
-                transaction.remove(Table::Sql, set_record_key(id, set))?;
+                transaction.write(Table::Objects, key, entry.encode_to_vec().into())?;
+                transaction.remove(Table::Objects, set_record_key(id, set))?;
             }
             Some(_) => return staged.map_or(Ok(()), |_| retire(transaction, id, set)),
-            None if present.is_some() => transaction.remove(Table::Sql, key)?,
+            None if present.is_some() => transaction.remove(Table::Objects, key)?,
             None => {}
         }
         self.close(id);
@@ -227,7 +227,7 @@ pub fn sweep_page_sets(transaction: &mut Transaction<'_>) -> Result<SweepOutcome
     let now_ms = transaction.now_ms();
     let mut due = Vec::new();
     transaction.scan_table(
-        Table::Sql,
+        Table::Objects,
         &[UNUSED_SETS],
         Some(&[UNUSED_SETS + 1]),
         &mut |key, stored| {
@@ -252,22 +252,27 @@ pub fn sweep_page_sets(transaction: &mut Transaction<'_>) -> Result<SweepOutcome
         let prefix = page_prefix(&id, set);
         let mut keys = Vec::new();
         let start = page_key(&prefix, used.saturating_add(1));
-        transaction.scan_table(Table::Sql, &start, Some(&past(&prefix)), &mut |key, _| {
-            keys.push(Bytes::copy_from_slice(key));
-            if removed + keys.len() < SWEPT_MAX {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        })?;
+        transaction.scan_table(
+            Table::Objects,
+            &start,
+            Some(&past(&prefix)),
+            &mut |key, _| {
+                keys.push(Bytes::copy_from_slice(key));
+                if removed + keys.len() < SWEPT_MAX {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
+            },
+        )?;
         removed += keys.len() + 1;
         keys.into_iter()
-            .try_for_each(|key| transaction.remove(Table::Sql, key))?;
+            .try_for_each(|key| transaction.remove(Table::Objects, key))?;
         if removed > SWEPT_MAX {
             retire(transaction, &id, set)?;
             break;
         }
-        transaction.remove(Table::Sql, set_record_key(&id, set))?;
+        transaction.remove(Table::Objects, set_record_key(&id, set))?;
     }
     Ok(SweepOutcome {
         removed: removed as u32,

@@ -110,7 +110,7 @@ pub(crate) fn store(
         let key = page_key(&prefix, number);
         let old = match written.stored.get(&number) {
             Some(stored) => Some(stored.clone()),
-            None if number <= stored_count => transaction.read(Table::Sql, &key)?,
+            None if number <= stored_count => transaction.read(Table::Objects, &key)?,
             None => None,
         };
         let new = page::encode(page);
@@ -120,7 +120,7 @@ pub(crate) fn store(
     }
     for number in written.page_count + 1..=stored_count {
         let key = page_key(&prefix, number);
-        let old = transaction.read(Table::Sql, &key)?;
+        let old = transaction.read(Table::Objects, &key)?;
         changes.add(key, old.as_ref(), None);
     }
     entry.page_count = written.page_count;
@@ -199,8 +199,8 @@ impl Changes {
         let savepoint = (!fits).then(|| transaction.savepoint());
         for (key, value) in self.writes {
             let outcome = match value {
-                Some(value) => transaction.write(Table::Sql, key, value),
-                None => transaction.remove(Table::Sql, key),
+                Some(value) => transaction.write(Table::Objects, key, value),
+                None => transaction.remove(Table::Objects, key),
             };
             if let Err(failure) = outcome {
                 if let Some(savepoint) = savepoint {

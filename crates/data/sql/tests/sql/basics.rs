@@ -560,7 +560,7 @@ struct Broken<'a>(&'a MemoryView);
 impl View for Broken<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
         match self.0.get(table, key)? {
-            Some(stored) if table == Table::Sql && key[0] == 2 => {
+            Some(stored) if table == Table::Objects && key[0] == 2 => {
                 Err(ViewError(format!("{} bytes out of reach", stored.len())))
             }
             other => Ok(other),

@@ -82,7 +82,7 @@ impl Shard {
     }
 
     pub(crate) fn stored_keys(&self) -> usize {
-        self.state.count(Table::Sql)
+        self.state.count(Table::Objects)
     }
 }
 

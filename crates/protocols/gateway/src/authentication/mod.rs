@@ -173,7 +173,7 @@ impl Authenticator {
         self.accept(self.remember(header, caller), request)
     }
 
-    pub(crate) fn stranger(
+    pub(crate) fn authenticate_anonymous(
         &self,
         shown: Option<&impl Credentials>,
         request: &str,

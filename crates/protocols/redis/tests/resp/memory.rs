@@ -12,7 +12,7 @@ use cirrus_proto::internal::v1::Caller;
 use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason, v1};
 use cirrus_redis::{Backend, Login, Service, Settings};
-use cirrus_redis_commands::{Pace, Runner};
+use cirrus_redis_commands::{RunMode, Runner};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
@@ -51,12 +51,11 @@ impl Node {
             port_offset: 0,
             transfer_timeout: Duration::from_secs(600),
         });
-        let (shard, caller, requests) = Default::default();
         Node {
             service,
-            shard,
-            caller,
-            requests,
+            shard: Default::default(),
+            caller: Default::default(),
+            requests: Default::default(),
             buffers: Limiter::new("KiB", 1 << 20),
             standing: Arc::default(),
         }
@@ -173,7 +172,7 @@ impl Backend for Node {
         tx.set_read_only(!may_write);
         let start = tx.savepoint();
         runner.begin_command(&tx);
-        let response = runner.run(&request, &mut tx, &AnyKey, Pace::Patient)?;
+        let response = runner.run(&request, &mut tx, &AnyKey, RunMode::OwnThread)?;
         runner.end_command(&tx, start);
         let written = tx.values_written_after(start)?;
         watchers.retain(|(prefix, watcher)| {

@@ -496,7 +496,7 @@ impl SqlCommands {
             )),
             // The read waits for a transaction across shards that has locked the user.
             Step::Begin(_) => transaction
-                .read(pb::Table::Sql, &cirrus_sql::entry_key(&id))
+                .read(pb::Table::Objects, &cirrus_sql::entry_key(&id))
                 .map(drop),
             Step::Stage(part) => self.databases()?.stage(
                 transaction,

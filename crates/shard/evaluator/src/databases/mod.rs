@@ -1,4 +1,4 @@
-//! SQLite databases in a shard's executor. Changes to them are written to TABLE_SQL, in the
+//! SQLite databases in a shard's executor. Changes to them are written to TABLE_OBJECTS, in the
 //! transaction of the command or call that makes them.
 
 mod calls;

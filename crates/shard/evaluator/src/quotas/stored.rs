@@ -69,7 +69,7 @@ impl StoredBytes {
         };
         snapshot
             .scan(
-                Table::Sql,
+                Table::Objects,
                 &[UNUSED_SETS],
                 Some(&[UNUSED_SETS + 1]),
                 &mut note_set,
@@ -86,7 +86,7 @@ impl StoredBytes {
                         .is_some_and(|cipher| matches!(cipher.open(table, key, stored), Ok(None)))
             };
             let mut visit = |key: &[u8], stored: &[u8]| {
-                let is_unused = table == Table::Sql
+                let is_unused = table == Table::Objects
                     && key
                         .split_last_chunk::<4>()
                         .is_some_and(|(prefix, _)| unused.contains(prefix));
@@ -189,12 +189,12 @@ impl StoredBytes {
         since: Savepoint,
     ) -> Result<(), Failure> {
         for (key, _) in transaction
-            .written_after(since, Table::Sql)
+            .written_after(since, Table::Objects)
             .filter(|_| policy.has_byte_quotas())
         {
             if let (Some((set, Some(_))), Some(page)) = (
                 PageSet::parse(key),
-                transaction.read_before(Table::Sql, key)?,
+                transaction.read_before(Table::Objects, key)?,
             ) {
                 add(
                     self.0.lock().entry(shard_id).or_default(),
@@ -255,7 +255,7 @@ fn changes(
     for table in tables::with_user_data() {
         for (key, stored) in transaction.written_after(since, table) {
             // Deleting a collection leaves a record, which must not count as growth.
-            let is_record = table == Table::Sql && key.first() == Some(&RECORDS);
+            let is_record = table == Table::Objects && key.first() == Some(&RECORDS);
             let Some(user) = owner_of(table, key, true).filter(|_| !is_record) else {
                 continue;
             };
@@ -266,7 +266,7 @@ fn changes(
                 stored.map_or(0, |stored| (key.len() + stored.len()) as i64)
             };
             let before = transaction.read_before(table, key)?;
-            let switched = if table == Table::Sql {
+            let switched = if table == Table::Objects {
                 growth_by_switch(key, before.as_ref(), stored)?
             } else {
                 None

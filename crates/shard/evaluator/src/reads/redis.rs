@@ -8,7 +8,7 @@ use cirrus_proto::internal::v1::{Command, Table};
 use cirrus_proto::limits::Limits;
 use cirrus_proto::v1::{ReadConsistency, RedisExecuteRequest, RedisExecuteResponse};
 use cirrus_proto::{Failure, Principal};
-use cirrus_redis_commands::Pace;
+use cirrus_redis_commands::RunMode;
 use cirrus_replication::{MemoryView, Shard};
 use tokio::time::Instant;
 
@@ -64,7 +64,7 @@ pub(crate) async fn read(
             quarantine,
             (command, request),
             &mut transaction,
-            Pace::Read,
+            RunMode::Read,
         )
     });
     Ok(response.ok().filter(|_| {

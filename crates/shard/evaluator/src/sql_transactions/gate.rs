@@ -92,7 +92,11 @@ impl Gate {
         lock: &Lock,
         transaction: &mut Transaction<'_>,
     ) -> Result<(), Failure> {
-        for read in lock.reads.iter().filter(|read| read.table() == Table::Sql) {
+        for read in lock
+            .reads
+            .iter()
+            .filter(|read| read.table() == Table::Objects)
+        {
             let Some(id) = database_of_entry(&read.key) else {
                 continue;
             };
@@ -109,7 +113,7 @@ impl Gate {
                 self.check_write(&id, limit, transaction)?;
             }
 
-            let Some(entry) = transaction.read(Table::Sql, &read.key)? else {
+            let Some(entry) = transaction.read(Table::Objects, &read.key)? else {
                 continue;
             };
             let entry = decode_entry(&entry)?;

@@ -38,7 +38,7 @@ pub(crate) enum Direction {
 
 /// How a call gets to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum Reachability {
     /// The link to the node works.
     Direct,
     /// This other node has a working link to it.
@@ -213,7 +213,9 @@ impl Contacts {
                 outgoing_broken: contact.outgoing.is_broken,
                 incoming_broken: contact.incoming.is_broken,
                 repaired: contact.probation.is_pausing(now),
-                leads: match self.way_to(node_id, now) == Way::Direct && misses(node_id) {
+                leads: match self.reachability_of(node_id, now) == Reachability::Direct
+                    && misses(node_id)
+                {
                     true => leads(node_id),
                     false => BTreeMap::new(),
                 },
@@ -237,13 +239,13 @@ impl Contacts {
             .is_some_and(|contact| is_within(contact.incoming.heard, BROKEN_AFTER, now))
     }
 
-    pub(crate) fn way_to(&self, node_id: u64, now: Instant) -> Way {
+    pub(crate) fn reachability_of(&self, node_id: u64, now: Instant) -> Reachability {
         let Some(contact) = self.nodes.get(&node_id) else {
-            return Way::Unknown;
+            return Reachability::Unknown;
         };
         let answers = |contact: &Contact| is_within(contact.outgoing.heard, PING_GAP_MAX, now);
         if answers(contact) {
-            return Way::Direct;
+            return Reachability::Direct;
         }
         let reaches_it = |other: &Contact| {
             has_outlasted(other.heard_from(node_id).0, contact.outgoing.heard, now)
@@ -253,9 +255,9 @@ impl Contacts {
             .iter()
             .find(|(_, other)| answers(other) && reaches_it(other))
         {
-            Some((other_id, _)) => Way::Through(*other_id),
-            None if contact.outgoing.is_broken && contact.runs(now) => Way::Blocked,
-            None => Way::Unknown,
+            Some((other_id, _)) => Reachability::Through(*other_id),
+            None if contact.outgoing.is_broken && contact.runs(now) => Reachability::Blocked,
+            None => Reachability::Unknown,
         }
     }
 
@@ -387,8 +389,8 @@ mod tests {
             let is_sound = |seen| assert_eq!(seen, Connectivity::default(), "{phase}, {away}");
             mesh.run(away, |from, to| from == 2 || to == 2, is_sound);
             assert!(matches!(
-                mesh.nodes[1].way_to(2, mesh.now),
-                Way::Direct | Way::Unknown
+                mesh.nodes[1].reachability_of(2, mesh.now),
+                Reachability::Direct | Reachability::Unknown
             ));
             mesh.run(50, |_, _| false, is_sound);
         }
@@ -428,13 +430,19 @@ mod tests {
         for probation_tenths in [80, 160, 320] {
             mesh.run(60, |from, to| from + to == 3, |_| ());
             assert_eq!(mesh.seen().broken, BTreeSet::from([(1, 2), (2, 1)]));
-            assert_eq!(mesh.nodes[1].way_to(2, mesh.now), Way::Through(3));
+            assert_eq!(
+                mesh.nodes[1].reachability_of(2, mesh.now),
+                Reachability::Through(3)
+            );
             mesh.run(
                 probation_tenths,
                 |_, _| false,
                 |seen| assert!(seen.recently_cut_off_from(1).contains(&2)),
             );
-            assert_eq!(mesh.nodes[1].way_to(2, mesh.now), Way::Direct);
+            assert_eq!(
+                mesh.nodes[1].reachability_of(2, mesh.now),
+                Reachability::Direct
+            );
             mesh.run(30, |_, _| false, |_| ());
             assert_eq!(mesh.seen(), Connectivity::default());
         }

@@ -302,16 +302,16 @@ async fn pump<S>(
     // if it has no entries.
     let mut probed = false;
     let mut input = input.fuse();
-    let mut pace = Pace::default();
+    let mut activity = StreamActivity::default();
     while let Some(mut request) = input.next().await {
         while request.entries.is_empty()
-            && let Some(until) = pace.next_entries_by()
+            && let Some(until) = activity.next_entries_by()
             && let Ok(Some(later)) = tokio::time::timeout_at(until, input.next()).await
         {
             request = later;
         }
         if !request.entries.is_empty() {
-            pace.note_entries();
+            activity.note_entries();
         }
         let silent = request.entries.is_empty() && probed;
         // Only entries that are older than the replica count as a copy of the shard's data. New
@@ -341,12 +341,12 @@ async fn pump<S>(
 
 /// Knows whether a stream is so busy that its next entries will come soon.
 #[derive(Default)]
-struct Pace {
+struct StreamActivity {
     last_entries: Option<Instant>,
     is_busy: bool,
 }
 
-impl Pace {
+impl StreamActivity {
     fn note_entries(&mut self) {
         let now = Instant::now();
         self.is_busy = self

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::Replication;
 use crate::health::connectivity::Connectivity;
-use crate::health::contacts::Way;
+use crate::health::contacts::Reachability;
 use crate::node::{Incarnation, Node};
 use crate::transport::channel::Windows;
 use crate::transport::node_channels::NodeChannels;
@@ -183,18 +183,18 @@ impl Replication {
 
     /// Whether it is worth calling a node: the link to it is open, or a third node passes calls on.
     pub fn can_call(&self, node_id: u64) -> bool {
-        match self.context.links.peers().way_to(node_id) {
-            Way::Through(_) => true,
-            Way::Direct | Way::Unknown => self.is_connected(node_id),
-            Way::Blocked => false,
+        match self.context.links.peers().reachability_of(node_id) {
+            Reachability::Through(_) => true,
+            Reachability::Direct | Reachability::Unknown => self.is_connected(node_id),
+            Reachability::Blocked => false,
         }
     }
 
     /// Whether a node has just answered this one, or a third node that passes calls on.
     pub fn is_answering(&self, node_id: u64) -> bool {
         matches!(
-            self.context.links.peers().way_to(node_id),
-            Way::Direct | Way::Through(_)
+            self.context.links.peers().reachability_of(node_id),
+            Reachability::Direct | Reachability::Through(_)
         )
     }
 }

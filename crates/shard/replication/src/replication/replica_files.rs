@@ -31,14 +31,13 @@ pub(super) struct ReplicaFiles {
 
 impl ReplicaFiles {
     pub(super) fn new(data_dir: PathBuf, disk: Arc<dyn Disk>, resources: SharedResources) -> Self {
-        let (undeleted, retired, locks) = Default::default();
         ReplicaFiles {
             data_dir,
             disk,
             resources,
-            undeleted,
-            retired,
-            locks,
+            undeleted: Default::default(),
+            retired: Default::default(),
+            locks: Default::default(),
         }
     }
 

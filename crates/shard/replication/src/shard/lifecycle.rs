@@ -28,14 +28,13 @@ impl Lifecycle {
         mailbox: Mailbox,
         executor: JoinHandle<()>,
     ) -> Self {
-        let (stopping, restarting) = Default::default();
         Lifecycle {
             shard_id,
             group,
             mailbox,
             executor: Mutex::new(Some(executor)),
-            stopping,
-            restarting,
+            stopping: Default::default(),
+            restarting: Default::default(),
         }
     }
 

@@ -25,7 +25,7 @@ use tonic::body::Body;
 use tonic::transport::Channel;
 use tower_service::Service;
 
-use crate::health::contacts::Way;
+use crate::health::contacts::Reachability;
 use crate::node::Node;
 use crate::transport::channel::{Windows, channel_with};
 use crate::transport::peers::Peers;
@@ -182,17 +182,17 @@ impl NodeChannel {
         } = self;
         let headers = request.headers_mut();
         headers.remove(PASS_TO_METADATA);
-        let next = match pool.peers.way_to(recipient.node_id) {
-            Way::Through(other_id) if may_detour => {
+        let next = match pool.peers.reachability_of(recipient.node_id) {
+            Reachability::Through(other_id) if may_detour => {
                 headers.insert(PASS_TO_METADATA, recipient.node_id.into());
                 pool.recipient(other_id)?
             }
             // The connection may still look open, but a write that vanishes in it has an unknown
             // outcome.
-            Way::Blocked => {
+            Reachability::Blocked => {
                 return Err(unreached(&recipient, "it runs, but the link to it is broken").into());
             }
-            Way::Direct | Way::Through(_) | Way::Unknown => recipient,
+            Reachability::Direct | Reachability::Through(_) | Reachability::Unknown => recipient,
         };
         headers.insert(RECEIVER_METADATA, next.node_id.into());
         headers.insert(NODE_METADATA, pool.peers.own().node_id.into());

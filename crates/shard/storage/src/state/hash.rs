@@ -154,7 +154,10 @@ mod tests {
 
     #[test]
     fn any_difference_of_table_key_or_value_is_one_of_the_hash() {
-        let same = [put(Table::Data, "ab", "cd"), put(Table::Sql, "page", "1")];
+        let same = [
+            put(Table::Data, "ab", "cd"),
+            put(Table::Objects, "page", "1"),
+        ];
         let hash = Replica::of(&same).hash();
         assert_eq!(Replica::of(&same).hash(), hash);
         assert_eq!(
@@ -162,10 +165,22 @@ mod tests {
             (2, 9, Some(LogId { term: 1, index: 1 }))
         );
         let others = [
-            vec![put(Table::Data, "ab", "cd"), put(Table::Sql, "page", "2")],
-            vec![put(Table::Data, "ab", "cd"), put(Table::Sql, "pagf", "1")],
-            vec![put(Table::Data, "abc", "d"), put(Table::Sql, "page", "1")],
-            vec![put(Table::Sql, "ab", "cd"), put(Table::Sql, "page", "1")],
+            vec![
+                put(Table::Data, "ab", "cd"),
+                put(Table::Objects, "page", "2"),
+            ],
+            vec![
+                put(Table::Data, "ab", "cd"),
+                put(Table::Objects, "pagf", "1"),
+            ],
+            vec![
+                put(Table::Data, "abc", "d"),
+                put(Table::Objects, "page", "1"),
+            ],
+            vec![
+                put(Table::Objects, "ab", "cd"),
+                put(Table::Objects, "page", "1"),
+            ],
             vec![put(Table::Data, "ab", "cd"), put(Table::Meta, "page", "1")],
             vec![put(Table::Data, "ab", "cd")],
             [&same[..], &[put(Table::Expiry, "", "")]].concat(),
@@ -194,7 +209,10 @@ mod tests {
     #[test]
     fn it_is_given_up_when_it_is_told_to() {
         let large = "x".repeat(STEP_BYTES as usize);
-        let replica = Replica::of(&[put(Table::Data, "a", &large), put(Table::Sql, "b", &large)]);
+        let replica = Replica::of(&[
+            put(Table::Data, "a", &large),
+            put(Table::Objects, "b", &large),
+        ]);
         let pinned = replica.state.pin();
         let mut asked = Vec::new();
         let hash = pinned.snapshot().hash(&mut |bytes| {

@@ -42,5 +42,5 @@ names! {
     Sessions => "sessions",
     Meta => "meta",
     Catalog => "catalog",
-    Sql => "sql",
+    Objects => "sql",
 }

@@ -676,10 +676,13 @@ fn a_state_of_before_there_were_databases_opens() {
     let state = ShardState::open(directory.path(), &resources()).unwrap();
     assert_eq!(state.get(Table::Data, b"a").unwrap(), Some("1".into()));
     state
-        .apply(&batch(4, vec![put(Table::Sql, "page", "2")]))
+        .apply(&batch(4, vec![put(Table::Objects, "page", "2")]))
         .unwrap();
     state.checkpoint(&checkpoint).unwrap();
-    assert_eq!(state.get(Table::Sql, b"page").unwrap(), Some("2".into()));
+    assert_eq!(
+        state.get(Table::Objects, b"page").unwrap(),
+        Some("2".into())
+    );
 
     // A checkpoint from an older node can be opened, too.
     without_databases(&checkpoint);

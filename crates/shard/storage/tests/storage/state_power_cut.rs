@@ -18,7 +18,7 @@ const TABLES: [Table; 6] = [
     Table::Sessions,
     Table::Meta,
     Table::Catalog,
-    Table::Sql,
+    Table::Objects,
 ];
 
 /// Expected contents of all tables after a certain entry.

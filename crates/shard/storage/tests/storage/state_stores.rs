@@ -25,7 +25,7 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let table = prop::sample::select(vec![Table::Data, Table::Expiry, Table::Sql]);
+    let table = prop::sample::select(vec![Table::Data, Table::Expiry, Table::Objects]);
     let change = (table, 0..12_u8, prop::option::of(any::<u8>()));
     prop_oneof![
         8 => prop::collection::vec(change, 1..6).prop_map(Step::Apply),
@@ -40,7 +40,7 @@ fn step() -> impl Strategy<Value = Step> {
 /// Returns everything that a state contains, read in one way and another.
 fn contents(state: &ShardState) -> String {
     let mut read = format!("{:?}", state.applied());
-    for table in [Table::Data, Table::Expiry, Table::Sql] {
+    for table in [Table::Data, Table::Expiry, Table::Objects] {
         for (start, end) in [(&b""[..], None), (&[3], Some(&[9][..]))] {
             let mut add = |key: &[u8], value: &[u8]| {
                 read += &format!(" {table:?} {key:?}: {value:?}");

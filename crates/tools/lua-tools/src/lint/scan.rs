@@ -21,12 +21,12 @@ use cirrus_lua::bytecode::{Chunk, Function, Local, Unreadable};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Finding<'a> {
     pub(super) line: u32,
-    pub(super) what: What<'a>,
+    pub(super) kind: FindingKind<'a>,
 }
 
 /// The kinds of mistakes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum What<'a> {
+pub(super) enum FindingKind<'a> {
     /// Reads a global variable that nothing defines.
     UnknownGlobal { name: &'a [u8] },
     /// Reads a field that a table of the sandbox does not have.
@@ -108,7 +108,7 @@ impl<'a> Scan<'a, '_> {
             let line = function.line(local.start.saturating_sub(1));
             self.found.push(Finding {
                 line,
-                what: What::UnusedLocal { name: local.name },
+                kind: FindingKind::UnusedLocal { name: local.name },
             });
         }
 
@@ -186,7 +186,7 @@ impl<'a> Scan<'a, '_> {
         if self.sandbox.global(name).is_none() {
             self.found.push(Finding {
                 line,
-                what: What::UnknownGlobal { name },
+                kind: FindingKind::UnknownGlobal { name },
             });
         }
         Path {
@@ -216,7 +216,7 @@ impl<'a> Scan<'a, '_> {
         if !fields.contains(name) {
             self.found.push(Finding {
                 line,
-                what: What::UnknownField { table, name },
+                kind: FindingKind::UnknownField { table, name },
             });
             return None;
         }
@@ -235,11 +235,11 @@ impl<'a> Scan<'a, '_> {
             return;
         };
         if let Some(Global::Table(fields)) = self.sandbox.global(table) {
-            let what = match fields.contains(name) {
-                true => What::MethodCall { table, name },
-                false => What::UnknownField { table, name },
+            let kind = match fields.contains(name) {
+                true => FindingKind::MethodCall { table, name },
+                false => FindingKind::UnknownField { table, name },
             };
-            self.found.push(Finding { line, what });
+            self.found.push(Finding { line, kind });
         }
     }
 
@@ -255,13 +255,13 @@ impl<'a> Scan<'a, '_> {
         {
             self.found.push(Finding {
                 line,
-                what: What::ArgumentCount { path, count },
+                kind: FindingKind::ArgumentCount { path, count },
             });
         }
         if results == 1 && self.sandbox.is_for_its_result(path) {
             self.found.push(Finding {
                 line,
-                what: What::UnusedResult { path },
+                kind: FindingKind::UnusedResult { path },
             });
         }
     }
@@ -274,18 +274,18 @@ impl<'a> Scan<'a, '_> {
             mut found,
             ..
         } = self;
-        found.retain(|finding| match finding.what {
-            What::UnknownGlobal { name } => !environment_escapes && !assigned.contains(name),
-            What::UnknownField { table: global, .. }
-            | What::MethodCall { table: global, .. }
-            | What::UnusedResult {
+        found.retain(|finding| match finding.kind {
+            FindingKind::UnknownGlobal { name } => !environment_escapes && !assigned.contains(name),
+            FindingKind::UnknownField { table: global, .. }
+            | FindingKind::MethodCall { table: global, .. }
+            | FindingKind::UnusedResult {
                 path: Path { global, .. },
             }
-            | What::ArgumentCount {
+            | FindingKind::ArgumentCount {
                 path: Path { global, .. },
                 ..
             } => !assigned.contains(global),
-            What::UnusedLocal { .. } => true,
+            FindingKind::UnusedLocal { .. } => true,
         });
         found
     }

@@ -6,7 +6,7 @@ use cirrus_lua::sandbox::argument_count;
 use cirrus_proto::counted;
 
 use super::sandbox::{Sandbox, full_name};
-use super::scan::{Finding, What};
+use super::scan::{Finding, FindingKind};
 use super::{WARNINGS_MAX, Warning};
 
 /// Maximum length of a name in a message, in characters.
@@ -40,8 +40,8 @@ pub(super) fn words(mut found: Vec<Finding<'_>>, source: &[u8], sandbox: &Sandbo
 
 fn warning(finding: &Finding<'_>, lines: &[&str], sandbox: &Sandbox) -> Warning {
     let mut line = finding.line;
-    let (code, place, message) = match finding.what {
-        What::UnknownGlobal { name } => {
+    let (code, place, message) = match finding.kind {
+        FindingKind::UnknownGlobal { name } => {
             let place = text(name);
             let guess = guess(name, &sandbox.names(None));
             (
@@ -50,7 +50,7 @@ fn warning(finding: &Finding<'_>, lines: &[&str], sandbox: &Sandbox) -> Warning 
                 format!("there is no global variable {}{guess}", short(&place)),
             )
         }
-        What::UnknownField { table, name } => {
+        FindingKind::UnknownField { table, name } => {
             let guess = guess(name, &sandbox.names(Some(table)));
             let table = text(table);
             let name = text(name);
@@ -60,7 +60,7 @@ fn warning(finding: &Finding<'_>, lines: &[&str], sandbox: &Sandbox) -> Warning 
                 format!("{} has no {}{guess}", short(&table), short(&name)),
             )
         }
-        What::MethodCall { table, name } => {
+        FindingKind::MethodCall { table, name } => {
             let table = text(table);
             let name = text(name);
             let message = format!(
@@ -68,7 +68,7 @@ fn warning(finding: &Finding<'_>, lines: &[&str], sandbox: &Sandbox) -> Warning 
             );
             ("method-call", name, message)
         }
-        What::UnusedResult { path } => {
+        FindingKind::UnusedResult { path } => {
             let name = full_name(path);
             (
                 "unused-result",
@@ -76,7 +76,7 @@ fn warning(finding: &Finding<'_>, lines: &[&str], sandbox: &Sandbox) -> Warning 
                 format!("the result of {name} is not used"),
             )
         }
-        What::ArgumentCount { path, count } => {
+        FindingKind::ArgumentCount { path, count } => {
             let name = full_name(path);
             let expected = sandbox
                 .arguments(path)
@@ -88,7 +88,7 @@ fn warning(finding: &Finding<'_>, lines: &[&str], sandbox: &Sandbox) -> Warning 
                 format!("{name} takes {expected}, not {count}"),
             )
         }
-        What::UnusedLocal { name } => {
+        FindingKind::UnusedLocal { name } => {
             let name = text(name);
             line = declared(&name, line, lines);
             let message = format!(

@@ -30,13 +30,13 @@ pub(super) struct LocalLibrary {
 /// the cluster.
 pub(super) struct Sources {
     directory: LibraryDirectory,
-    fetched: BTreeMap<Wanted, Bytes>,
+    fetched: BTreeMap<LibraryReference, Bytes>,
     /// Libraries that the directory lacks, and that have not been requested from the cluster yet.
-    missing: RefCell<BTreeSet<Wanted>>,
+    missing: RefCell<BTreeSet<LibraryReference>>,
 }
 
 /// A library's name and, if a particular version is required, its number.
-type Wanted = (String, Option<u64>);
+type LibraryReference = (String, Option<u64>);
 
 impl LibrarySources for Sources {
     fn source(&self, name: &str, version: Option<u64>) -> Result<Bytes, Failure> {
@@ -78,7 +78,7 @@ pub(super) async fn read(
     let mut asked = BTreeSet::new();
     loop {
         let linked = link(&sources, &names);
-        let missing: Vec<Wanted> = sources
+        let missing: Vec<LibraryReference> = sources
             .missing
             .take()
             .into_iter()

@@ -167,7 +167,7 @@ const TRANSFER: &str = "
 #[test]
 fn keys_and_databases_change_together_or_not_at_all() {
     let mut shard = Shard::with_accounts();
-    let stored = shard.state.count(Table::Sql);
+    let stored = shard.state.count(Table::Objects);
     for (end, reason) in [
         ("error('no')", Reason::ProcedureFailed),
         ("error('ABORTED', 'no')", Reason::ProcedureFailed),
@@ -196,7 +196,7 @@ fn keys_and_databases_change_together_or_not_at_all() {
             "{end}"
         );
         assert_eq!(shard.accounts(), "100 100 100", "{end}");
-        assert_eq!(shard.state.count(Table::Sql), stored, "{end}");
+        assert_eq!(shard.state.count(Table::Objects), stored, "{end}");
         assert_eq!(
             shard
                 .run("return #sql.query('other', 'SELECT * FROM sqlite_schema')")

@@ -7,7 +7,7 @@ use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
 use super::Peers;
-use crate::health::contacts::{Contacts, Direction, Way};
+use crate::health::contacts::{Contacts, Direction, Reachability};
 use crate::node::Node;
 
 /// A busy link records its messages only this often.
@@ -54,7 +54,12 @@ impl Listener<'_> {
             }) else {
                 continue;
             };
-            if !contact.leads.is_empty() && matches!(peers.way_to(node.node_id), Way::Through(_)) {
+            if !contact.leads.is_empty()
+                && matches!(
+                    peers.reachability_of(node.node_id),
+                    Reachability::Through(_)
+                )
+            {
                 peers.leaders.note_passed_on(&node, contact.leads.clone());
             }
             report.push(pb::Contact {
@@ -71,8 +76,8 @@ impl Peers {
         self.contacts.lock()
     }
 
-    pub(crate) fn way_to(&self, node_id: u64) -> Way {
-        self.contacts().way_to(node_id, Instant::now())
+    pub(crate) fn reachability_of(&self, node_id: u64) -> Reachability {
+        self.contacts().reachability_of(node_id, Instant::now())
     }
 
     /// Returns another node of the cluster.

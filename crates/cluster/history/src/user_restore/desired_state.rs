@@ -33,7 +33,7 @@ const PART_BYTES: usize = 512 * 1024;
 /// keep changing them.
 const ALL_KEYS_BYTES_MAX: usize = 1 << 20;
 
-pub(super) struct Wanted {
+pub(super) struct DesiredState {
     /// The user who gets the data.
     pub(super) user: Bytes,
     /// The moment at which the user had this data; `None` if it is another user's.
@@ -50,7 +50,7 @@ pub(super) struct Wanted {
 
 fn entries(data: &MemoryView) -> Result<BTreeMap<DatabaseId, StoredDatabase>, Failure> {
     let stored = data
-        .table(Table::Sql)
+        .table(Table::Objects)
         .iter()
         .map_while(|(key, stored)| Some((cirrus_sql::database_of_entry(key)?, stored)));
     stored
@@ -75,22 +75,22 @@ fn renamed(key: &Bytes, user: &[u8]) -> Bytes {
 
 /// Whether a user has a key or a database.
 pub(super) fn has_data(data: &MemoryView, now_ms: u64) -> bool {
-    data.table(Table::Sql)
+    data.table(Table::Objects)
         .keys()
-        .any(|key| !is_collection_entry(Table::Sql, key))
+        .any(|key| !is_collection_entry(Table::Objects, key))
         || data
             .table(Table::Data)
             .values()
             .any(|stored| !matches!(live_value(Some(stored), now_ms), Ok(None)))
 }
 
-impl Wanted {
+impl DesiredState {
     pub(super) fn new(
         user: Bytes,
         source: MemoryView,
         own_moment: Option<Moment>,
         may_replace: bool,
-    ) -> Result<Wanted, Failure> {
+    ) -> Result<DesiredState, Failure> {
         let keys = source
             .table(Table::Data)
             .iter()
@@ -110,7 +110,7 @@ impl Wanted {
                 )
             })
             .collect();
-        Ok(Wanted {
+        Ok(DesiredState {
             user,
             own_moment,
             may_replace,
@@ -186,7 +186,7 @@ impl Wanted {
             };
             let page = self
                 .source
-                .get(Table::Sql, &cirrus_sql::page_key(&prefix, number))?
+                .get(Table::Objects, &cirrus_sql::page_key(&prefix, number))?
                 .ok_or_else(lost)?;
             if bytes >= PART_BYTES {
                 parts.push(std::mem::replace(&mut last, part(number)));
@@ -226,7 +226,7 @@ impl Wanted {
             let to = PageSet::new(&self.user, staged_id(from.id, token));
             let pages = self
                 .source
-                .table(Table::Sql)
+                .table(Table::Objects)
                 .range(from.page_key(1)..from.page_key(u64::MAX));
             let pages =
                 pages.filter_map(|(page_key, page)| Some((PageSet::parse(page_key)?.1?, page)));
@@ -236,8 +236,11 @@ impl Wanted {
                     bytes = 0;
                 }
                 bytes += page.len() + PAGE_KEY_BYTES;
-                last.pages
-                    .push(effect::put(Table::Sql, to.page_key(number), page.clone()));
+                last.pages.push(effect::put(
+                    Table::Objects,
+                    to.page_key(number),
+                    page.clone(),
+                ));
             }
         }
         parts.extend(Some(last).filter(|last| !last.pages.is_empty()));
