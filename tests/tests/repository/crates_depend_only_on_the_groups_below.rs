@@ -1,0 +1,133 @@
+//! Checks the dependencies between the groups in `crates/` (docs/decisions/0091).
+//!
+//! What only the tests of a crate use does not count.
+#![allow(clippy::unwrap_used)]
+
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+
+/// For each group or crate, the folders in `crates/` that it may depend on. The first row that fits
+/// a crate counts.
+#[rustfmt::skip]
+const ALLOWED: &[(&str, &[&str])] = &[
+    ("cli", &["server", "clients", "tools", "cluster/archive", "shard", "security", "data"]),
+    ("server", &["protocols", "cluster", "shard", "security", "data"]),
+    ("protocols/gateway", &["cluster", "shard", "security", "data"]),
+    // A protocol is a codec. It reaches the node only through the gateway.
+    ("protocols", &["protocols", "security/tls", "data"]),
+    // Libraries are linted when they are uploaded.
+    ("cluster", &["cluster", "shard", "security", "data", "tools/lua-tools"]),
+    // Replication knows neither Lua nor SQL.
+    ("shard/replication", &["shard/storage", "data/kv"]),
+    ("shard", &["shard", "security", "data"]),
+    // It spreads changes of rights and keys through the cluster. The other crates only decide.
+    ("security/admin", &["security", "cluster", "shard", "data"]),
+    ("security", &["security", "data"]),
+    ("data", &["data"]),
+    ("base", &[]),
+    ("clients", &["clients", "security/tls"]),
+    ("tools/lua-tools", &["data"]),
+    ("tools", &["cli", "server", "protocols", "cluster", "shard", "security", "data", "clients"]),
+];
+
+/// Every crate may depend on this group.
+const BASE: &str = "base";
+
+/// A dependency of a crate of ours.
+struct Edge {
+    /// The crate's folder, within `crates/`.
+    from: String,
+    /// The dependency's folder within `crates/`, or the name of a library.
+    to: String,
+    is_library: bool,
+}
+
+fn folder_in_crates(path: &Value) -> Option<String> {
+    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("crates");
+    let relative = Path::new(path.as_str()?)
+        .strip_prefix(crates)
+        .ok()?
+        .to_str()?;
+    Some(relative.trim_end_matches("/Cargo.toml").to_owned())
+}
+
+fn edges() -> Vec<Edge> {
+    let output = Command::new(std::env::var("CARGO").unwrap_or("cargo".to_owned()))
+        .args(["metadata", "--format-version=1", "--offline", "--no-deps"])
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
+
+    let mut edges = Vec::new();
+    for package in metadata["packages"].as_array().unwrap() {
+        let Some(from) = folder_in_crates(&package["manifest_path"]) else {
+            continue;
+        };
+        for dependency in package["dependencies"].as_array().unwrap() {
+            if dependency["kind"] == "dev" {
+                continue;
+            }
+            let folder = folder_in_crates(&dependency["path"]);
+            let name = dependency["name"].as_str().unwrap();
+            edges.push(Edge {
+                from: from.clone(),
+                is_library: folder.is_none(),
+                to: folder.unwrap_or(name.to_owned()),
+            });
+        }
+    }
+    edges
+}
+
+fn is_allowed(from: &str, to: &str) -> bool {
+    let is_within = |path: &str, folder: &str| Path::new(path).starts_with(folder);
+    let Some((_, allowed)) = ALLOWED.iter().find(|(folder, _)| is_within(from, folder)) else {
+        return false;
+    };
+    is_within(to, BASE) || allowed.iter().any(|folder| is_within(to, folder))
+}
+
+#[test]
+fn every_edge_is_in_the_list() {
+    let mut edges = edges();
+    edges.retain(|edge| !edge.is_library);
+    assert!(edges.len() > 100, "only {} edges were found", edges.len());
+
+    let forbidden: Vec<String> = edges
+        .iter()
+        .filter(|edge| !is_allowed(&edge.from, &edge.to))
+        .map(|edge| format!("{} must not depend on {}", edge.from, edge.to))
+        .collect();
+    assert!(forbidden.is_empty(), "\n{}", forbidden.join("\n"));
+}
+
+#[test]
+fn the_list_forbids_what_would_break_the_design() {
+    assert!(!is_allowed("protocols/redis", "cluster/routing"));
+    assert!(!is_allowed("protocols/gateway", "protocols/grpc"));
+    assert!(!is_allowed("shard/replication", "data/lua"));
+    assert!(!is_allowed("data/kv", "shard/storage"));
+    assert!(!is_allowed("a-new-group/one", "base/proto"));
+}
+
+#[test]
+fn the_gateway_depends_on_no_library_for_a_protocol() {
+    let mut edges = edges();
+    edges.retain(|edge| edge.from == "protocols/gateway" && edge.is_library);
+    assert!(edges.iter().any(|edge| edge.to == "tokio"));
+
+    for edge in edges {
+        let is_for_a_protocol = ["tonic", "hyper", "axum", "http", "h2", "tower"]
+            .iter()
+            .any(|library| edge.to.contains(library));
+        assert!(!is_for_a_protocol, "the gateway depends on {}", edge.to);
+    }
+}
