@@ -25,7 +25,7 @@ pub(crate) struct Pages {
 }
 
 pub(crate) fn routes() -> Routes<Pages> {
-    Routes::new()
+    Routes::default()
         .get("/metrics", metrics)
         .get("/livez", live)
         .get("/readyz", ready)

@@ -37,7 +37,7 @@ pub struct Endpoint {
 
 /// Returns the route of gRPC-Web.
 pub fn routes() -> Routes<Arc<Endpoint>> {
-    Routes::new().post("/cirrus.v1.{service}/{method}", serve)
+    Routes::default().post("/cirrus.v1.{service}/{method}", serve)
 }
 
 /// Returns a router that serves gRPC-Web.

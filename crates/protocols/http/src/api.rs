@@ -77,7 +77,7 @@ const LIVE_EVENTS: &str = "Each event's data is a whole result. An event named `
 
 /// Returns the routes of the public API.
 pub fn routes() -> Routes<Arc<Ingress>> {
-    let routes = with_procedures(with_sql(with_keys(Routes::new())));
+    let routes = with_procedures(with_sql(with_keys(Routes::default())));
     routes
         .get_untagged("/v1/watch", events::watch)
         .is(

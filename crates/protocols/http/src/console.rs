@@ -41,7 +41,9 @@ pub struct Console {
 
 /// Returns the routes of the console's files.
 pub fn routes() -> Routes<Console> {
-    Routes::new().get("/", page).get("/console/{file}", file)
+    Routes::default()
+        .get("/", page)
+        .get("/console/{file}", file)
 }
 
 /// Returns a router that serves the console's files.

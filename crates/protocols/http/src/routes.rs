@@ -15,15 +15,16 @@ pub struct Routes<S> {
     listed: Vec<(&'static str, &'static str, Option<Operation>)>,
 }
 
-impl<S: Clone + Send + Sync + 'static> Routes<S> {
-    /// Creates a set without routes.
-    pub fn new() -> Self {
+impl<S: Clone + Send + Sync + 'static> Default for Routes<S> {
+    fn default() -> Self {
         Routes {
             router: Router::new(),
             listed: Vec::new(),
         }
     }
+}
 
+impl<S: Clone + Send + Sync + 'static> Routes<S> {
     fn add(mut self, method: &'static str, path: &'static str, handler: MethodRouter<S>) -> Self {
         self.listed.push((method, path, None));
         Routes {

@@ -31,7 +31,7 @@ const VALUES_MAX: usize = 2 * cirrus_proto::json::VALUES_MAX;
 
 /// Returns the routes of libSQL's protocol.
 pub fn routes() -> Routes<Arc<Ingress>> {
-    Routes::new().get(PATH, serve).post(PATH, serve)
+    Routes::default().get(PATH, serve).post(PATH, serve)
 }
 
 /// Returns a router that serves libSQL's protocol.

@@ -40,7 +40,7 @@ pub struct Endpoint {
 /// Returns the routes of SPHiveDB's protocol.
 pub fn routes() -> Routes<Arc<Endpoint>> {
     // The fallback serves all other paths, but not the one that the console has for GET.
-    Routes::new().post("/sphivedb", serve).post("/", serve)
+    Routes::default().post("/sphivedb", serve).post("/", serve)
 }
 
 /// Returns a router that serves SPHiveDB's protocol, also on all paths that no other router has.
