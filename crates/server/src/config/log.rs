@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct LogSection {
-    /// A filter for `tracing`. With "info,openraft=error,cirrus_server=debug", each request has a
+    /// A filter for `tracing`. With "info,openraft=error,cirrus_gateway=debug", each request has a
     /// span with its shard and request id.
     pub filter: String,
     /// The format of the log: text or JSON.
