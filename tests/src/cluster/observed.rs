@@ -51,29 +51,26 @@ impl TestCluster {
         Ok(std::fs::read_dir(self.in_proc(node_id, "fd")?)?.count())
     }
 
-    /// Returns the processor time that all of a node's threads have used, in the kernel's clock
-    /// ticks of 10 ms.
+    /// Returns the processor time that all of a node's threads have used.
     pub fn cpu_time(&self, node_id: u64) -> Result<Duration> {
-        let stat = std::fs::read_to_string(self.in_proc(node_id, "stat")?)?;
-        let (_, after_name) = stat.rsplit_once(')').context("the process has no name")?;
-
-        // proc_pid_stat(5) numbers the fields from 1: the state after the name is 3, utime is 14,
-        // and stime is 15.
-        let mut ticks = 0;
-        for field in after_name.split_whitespace().skip(14 - 3).take(2) {
-            ticks += field.parse::<u64>()?;
-        }
-        Ok(Duration::from_millis(10 * ticks))
+        Ok(cirrus_platform::cpu_clock::process_time_of(
+            self.running_process_id(node_id)?,
+        )?)
     }
 
     /// Returns the path of the kernel's information about a node's process.
     fn in_proc(&self, node_id: u64, name: &str) -> Result<String> {
-        let process = self
-            .of(node_id)?
-            .process
-            .as_ref()
-            .with_context(|| format!("node {node_id} does not run"))?;
-        Ok(format!("/proc/{}/{name}", process.id()))
+        Ok(format!(
+            "/proc/{}/{name}",
+            self.running_process_id(node_id)?
+        ))
+    }
+
+    fn running_process_id(&self, node_id: u64) -> Result<u32> {
+        let process = self.of(node_id)?.process.as_ref();
+        Ok(process
+            .with_context(|| format!("node {node_id} does not run"))?
+            .id())
     }
 
     fn memory(&self, node_id: u64, name: &str) -> Result<u64> {

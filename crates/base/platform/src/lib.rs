@@ -7,6 +7,7 @@
 mod channels;
 mod clock;
 mod connections;
+pub mod cpu_clock;
 mod disk;
 mod faulty_disk;
 mod resource_limits;

@@ -8,8 +8,9 @@ use std::cell::Cell;
 use std::io;
 use std::time::Duration;
 
-use nix::time::{ClockId, clock_gettime};
 use tokio::task::JoinHandle;
+
+use crate::cpu_clock;
 
 thread_local! {
     /// In a simulation, returns how long the next blocking work takes.
@@ -78,9 +79,7 @@ pub fn cpu_time() -> Duration {
     if are_simulated() {
         return Duration::ZERO;
     }
-    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)
-        .expect("every thread has a CPU clock")
-        .into()
+    cpu_clock::thread_time()
 }
 
 #[cfg(test)]

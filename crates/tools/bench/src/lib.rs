@@ -36,7 +36,6 @@ mod comparison;
 mod driver;
 mod format;
 mod load;
-mod processor;
 mod recorder;
 mod report;
 mod sql;

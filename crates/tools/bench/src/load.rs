@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use cirrus_platform::cpu_clock;
 use cirrus_proto::counted;
 use futures::{StreamExt as _, TryStreamExt as _};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -16,7 +17,6 @@ use crate::arguments::{KvArgs, Mode};
 use crate::driver::cirrus::CirrusDriver;
 use crate::driver::{Answer, Driver, PipelinedSession, ServerTime, Session, perform};
 use crate::format;
-use crate::processor;
 use crate::recorder::{OperationError, Recorder, Window};
 use crate::workload::{KeySpace, Operation, Request, RequestSource, ValuePool};
 
@@ -372,11 +372,10 @@ where
         window.start,
     )
     .await;
-    let processor_before = processor::time_used();
+    let processor_before = cpu_clock::process_time();
     let server_before = driver.processor_time().await;
     watch(&progress, &title, &notes, window.end).await;
-    let processor_time =
-        processor_before.and_then(|before| processor::time_used()?.checked_sub(before));
+    let processor_time = Some(cpu_clock::process_time() - processor_before);
     let server_after = driver.processor_time().await;
     let server_time = server_after
         .zip(server_before)

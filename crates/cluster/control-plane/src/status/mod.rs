@@ -10,13 +10,12 @@ mod warnings;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
+use cirrus_platform::cpu_clock;
 use cirrus_proto::v1::{HotUser, NodeDetails, NodeStatus, ShardStatus, SlotRange, StatusResponse};
 use cirrus_proto::{CATALOG_SHARD, feature_level};
 use cirrus_replication::{Replication, Shard};
 use cirrus_routing::{ClusterView, Router};
-use nix::time::{ClockId, clock_gettime};
 
 use crate::health::HealthSource;
 use crate::replicas::split_reasons::SplitReasons;
@@ -159,7 +158,7 @@ impl LocalStatus {
             nodes,
             shards,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            process_cpu_us: process_cpu().as_micros() as u64,
+            process_cpu_us: cpu_clock::process_time().as_micros() as u64,
             not_ready: self.not_ready().unwrap_or_default(),
         }
     }
@@ -257,10 +256,4 @@ impl LocalStatus {
             ..ShardStatus::default()
         }
     }
-}
-
-fn process_cpu() -> Duration {
-    clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID)
-        .expect("every process has a CPU clock")
-        .into()
 }

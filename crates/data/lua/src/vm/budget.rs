@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use nix::time::{ClockId, clock_gettime};
+use cirrus_platform::cpu_clock;
 
 /// A call is charged for elapsed time, instead of CPU time, until it has used one tenth of its
 /// budget.
@@ -164,9 +164,7 @@ impl CpuBudget {
 
 /// Returns the CPU time that the calling thread has used since it started.
 fn thread_cpu_ns() -> u64 {
-    let time =
-        clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).expect("every thread has a CPU clock");
-    nanoseconds(Duration::from(time))
+    nanoseconds(cpu_clock::thread_time())
 }
 
 fn nanoseconds(duration: Duration) -> u64 {

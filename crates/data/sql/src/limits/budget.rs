@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use nix::time::{ClockId, clock_gettime};
+use cirrus_platform::cpu_clock;
 
 use super::depth;
 
@@ -100,7 +100,7 @@ impl<'a> Budget<'a> {
     pub(crate) fn used(&self) -> Duration {
         match self.cpu_began.get() {
             None => self.began.get().elapsed(),
-            Some(began) => thread_cpu().saturating_sub(began),
+            Some(began) => cpu_clock::thread_time().saturating_sub(began),
         }
     }
 
@@ -137,7 +137,7 @@ impl<'a> Budget<'a> {
     #[cold]
     fn check(&self) -> bool {
         let now = Instant::now();
-        let cpu = thread_cpu();
+        let cpu = cpu_clock::thread_time();
         let limit = self.limit.get();
         let elapsed = now - self.began.get();
         let cpu_began = self
@@ -150,13 +150,6 @@ impl<'a> Budget<'a> {
         self.check_at.set(now + left.min(wall_left));
         left.is_zero() || wall_left.is_zero()
     }
-}
-
-/// Returns the CPU time that the calling thread has used since it started.
-fn thread_cpu() -> Duration {
-    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)
-        .expect("every thread has a CPU clock")
-        .into()
 }
 
 #[cfg(test)]

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use cirrus_platform::cpu_clock;
 use cirrus_proto::limits::SqlLimits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_sql::{Cell, Schema, Statement};
-use nix::time::{ClockId, clock_gettime};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -189,12 +189,6 @@ fn generated_sql_runs_or_meets_a_limit() {
     });
 }
 
-fn cpu_time() -> Duration {
-    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)
-        .unwrap()
-        .into()
-}
-
 /// Flattening these takes a moment. Generating their code and choosing their index took many
 /// seconds, without a look at the clock.
 #[test]
@@ -204,7 +198,7 @@ fn compiling_a_flattened_expression_is_stopped() {
         chain.ddl += "; CREATE INDEX on_expression ON t0(~~x)";
         chain.statement += " WHERE x";
 
-        let began = cpu_time();
+        let began = cpu_clock::thread_time();
         let failure = run(
             &mut Shard::with_limits(SqlLimits {
                 cpu_ms: 500,
@@ -217,7 +211,10 @@ fn compiling_a_flattened_expression_is_stopped() {
             matches!(failure.reason, Reason::SqlTimeout | Reason::SqlMemory),
             "{template}: {failure}"
         );
-        assert!(cpu_time() - began < Duration::from_secs(3), "{template}");
+        assert!(
+            cpu_clock::thread_time() - began < Duration::from_secs(3),
+            "{template}"
+        );
     }
 }
 
@@ -228,7 +225,7 @@ fn matching_many_similar_terms_is_stopped() {
     let mut chain = chain(Link::TableExpression, 1, "x", "@");
     chain.statement = format!("SELECT {} ORDER BY {}", terms(2), terms(3));
 
-    let began = cpu_time();
+    let began = cpu_clock::thread_time();
     let failure = run(
         &mut Shard::with_limits(SqlLimits {
             cpu_ms: 500,
@@ -241,5 +238,5 @@ fn matching_many_similar_terms_is_stopped() {
         matches!(failure.reason, Reason::SqlTimeout | Reason::SqlMemory),
         "{failure}"
     );
-    assert!(cpu_time() - began < Duration::from_secs(2));
+    assert!(cpu_clock::thread_time() - began < Duration::from_secs(2));
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use cirrus_platform::cpu_clock;
 use parking_lot::Mutex;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -17,7 +18,6 @@ use super::address_book::{Write, Writes};
 use crate::driver::ServerTime;
 use crate::format::thousands;
 use crate::load::{finish, pause_after, progress_line, watch};
-use crate::processor;
 use crate::recorder::{OperationError, Recorder, Window};
 
 /// A system that holds databases, numbered from 0.
@@ -277,10 +277,10 @@ pub(crate) async fn write<D: Databases>(
         window.start,
     )
     .await;
-    let own_before = processor::time_used();
+    let own_before = cpu_clock::process_time();
     let servers_before = databases.processor_time().await;
     watch(&progress, title, &notes, window.end).await;
-    let processor_time = own_before.and_then(|before| processor::time_used()?.checked_sub(before));
+    let processor_time = Some(cpu_clock::process_time() - own_before);
     let servers_after = databases.processor_time().await;
     let server_time = servers_after
         .zip(servers_before)
