@@ -40,11 +40,8 @@ pub trait Backend: Send + Sync {
     fn buffers(&self) -> &Limiter;
     /// Makes a reservation cover a buffer of this size, from the caller's share.
     fn reserve(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), Failure> {
-        reservation.try_resize(
-            self.buffers(),
-            self.tenant(),
-            bytes.saturating_sub(FREE_BYTES).div_ceil(1024),
-        )
+        let kibibytes = bytes.saturating_sub(FREE_BYTES).div_ceil(1024);
+        reservation.try_resize(self.buffers(), self.tenant(), kibibytes)
     }
     /// Returns how often the only user of the caller's token has been erased; 0 for other callers.
     fn erasures(&self) -> u32;

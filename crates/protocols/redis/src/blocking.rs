@@ -7,69 +7,67 @@ use bytes::Bytes;
 use cirrus_limiter::Reservation;
 use cirrus_proto::Failure;
 use cirrus_proto::routing::{key_of_user, routing_key};
-use cirrus_proto::v1::RedisWait;
+use cirrus_proto::v1::{RedisResult, RedisWait};
 use cirrus_redis_commands::Reply;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::feeds::Feed;
-use crate::lanes::Pending;
-use crate::pipeline::Shape;
+use crate::lanes::PendingUnit;
+use crate::pipeline::ReplyShape;
 use crate::session::Session;
 use crate::socket::{Closed, Socket};
 use crate::tenant::Tenant;
 
 /// What a key in a queue counts as, besides its length.
 const KEY_BYTES: usize = 512;
+/// A waiting command counts as this many times its length.
+const COMMAND_FACTOR: usize = 3;
 
 /// Returns the reply. `feeds` are kept for the connection's next blocking command.
 pub(crate) async fn run(
     session: &Session,
     socket: &mut Socket,
-    mut unit: Pending,
-    is_xread: bool,
+    command_name: &str,
+    mut pending: PendingUnit,
     feeds: &mut Vec<Feed>,
 ) -> Result<Bytes, Closed> {
     let Session { tenant, client, .. } = session;
     let began = Instant::now();
-    let mut result = tenant.lanes.run_one(&unit).await?;
+
+    let mut result = tenant.lanes.run_one(&pending).await?;
     let Some(mut wait) = result.wait.take() else {
-        return Ok(Shape::default().reply(result));
+        return Ok(ReplyShape::default().reply(result));
     };
     drop(result);
-    // Slices would keep a whole response, or the socket's buffer, for as long as the client waits.
-    let command = Some(std::mem::take(&mut wait.command))
-        .filter(|command| !command.is_empty())
-        .unwrap_or(unit.unit.commands);
-    unit.unit.commands = command;
-    for bytes in wait
-        .keys
-        .iter_mut()
-        .chain([&mut unit.unit.commands, &mut unit.key])
-    {
-        *bytes = Bytes::copy_from_slice(bytes);
-    }
-    let _reservation = match prepare(tenant, &wait, unit.unit.commands.len(), feeds).await {
+    prepare_for_retries(&mut pending, &mut wait);
+
+    let _reservation = match start_following(tenant, &pending, &wait, feeds).await {
         Ok(reservation) => reservation,
         Err(failure) => return Ok(session.encode(Err(failure.into()))),
     };
     let waiter = tenant.waiters.add(&wait);
-    let deadline = began
-        .checked_add(Duration::from_millis(wait.timeout_ms))
-        .filter(|_| wait.timeout_ms > 0);
+    let deadline = match wait.timeout_ms {
+        0 => None,
+        timeout_ms => began.checked_add(Duration::from_millis(timeout_ms)),
+    };
     let (unblock, mut unblocked) = oneshot::channel();
     let mut unblock = Some(unblock);
     socket.flush().await?;
+
+    // The loop begins with an attempt, since a key may have changed before the waiter was added.
     loop {
-        let result = tenant.lanes.run_one(&unit).await?;
-        // As in Redis, XREAD waits on while its key holds something else.
-        if result.wait.is_none() && !(is_xread && result.replies[0].starts_with(b"-WRONGTYPE")) {
-            return Ok(Shape::default().reply(result));
+        let result = tenant.lanes.run_one(&pending).await?;
+        if !keeps_waiting(command_name, &result) {
+            return Ok(ReplyShape::default().reply(result));
         }
         drop(result);
+
+        // From here on, other connections see the client as blocked.
         if let Some(unblock) = unblock.take() {
             client.details.lock().unblock = Some(unblock);
         }
+
         tokio::select! {
             // A client that has left must not take an element with it.
             biased;
@@ -89,27 +87,50 @@ pub(crate) async fn run(
     }
 }
 
-async fn prepare(
+fn keeps_waiting(command_name: &str, result: &RedisResult) -> bool {
+    if result.wait.is_some() {
+        return true;
+    }
+    // As in Redis, XREAD waits on while its key holds something else.
+    command_name == "xread" && result.replies[0].starts_with(b"-WRONGTYPE")
+}
+
+fn prepare_for_retries(pending: &mut PendingUnit, wait: &mut RedisWait) {
+    // The leader may have rewritten the command, with an id in place of XREAD's `$`.
+    let rewritten = std::mem::take(&mut wait.command);
+    if !rewritten.is_empty() {
+        pending.unit.commands = rewritten;
+    }
+
+    // Slices would keep a whole response, or the socket's buffer, for as long as the client waits.
+    for key in &mut wait.keys {
+        *key = Bytes::copy_from_slice(key);
+    }
+    pending.unit.commands = Bytes::copy_from_slice(&pending.unit.commands);
+    pending.key = Bytes::copy_from_slice(&pending.key);
+}
+
+/// Reserves the memory for waiting, and replaces the feeds with those of the awaited keys.
+async fn start_following(
     tenant: &Tenant,
+    pending: &PendingUnit,
     wait: &RedisWait,
-    command_bytes: usize,
     feeds: &mut Vec<Feed>,
 ) -> Result<Reservation, Failure> {
     let mut reservation = Reservation::default();
+    let bytes = COMMAND_FACTOR * pending.unit.commands.len() + wait.keys.len() * KEY_BYTES;
+    tenant.backend.reserve(&mut reservation, bytes)?;
+
     let mut joined = Vec::new();
-    tenant.backend.reserve(
-        &mut reservation,
-        3 * command_bytes + wait.keys.len() * KEY_BYTES,
-    )?;
     for key in &wait.keys {
-        let tag = Some(key_of_user(routing_key(key))).filter(|tag| key.starts_with(tag));
-        joined.push(
-            tenant
-                .changes
-                .follow(tag.as_deref().unwrap_or(key), key)
-                .await?,
-        );
+        // One feed can serve all keys that begin with the same hash tag.
+        let tag = key_of_user(routing_key(key));
+        let wide_prefix: &[u8] = if key.starts_with(&tag) { &tag } else { key };
+        let feed = tenant.changes.follow(wide_prefix, key).await?;
+        joined.push(feed);
     }
+
+    // The old feeds are dropped last, so that a stream which is needed again stays open.
     *feeds = joined;
     Ok(reservation)
 }

@@ -1,19 +1,20 @@
 //! One caller's subscribers on this node.
 
 use std::collections::BTreeMap;
+use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_proto::routing::{key_of_user, routing_key};
 use cirrus_proto::v1::KeyValuePair;
-use cirrus_proto::{Failure, Reason};
-use cirrus_redis_commands::{Error, Reply, names, pattern, request};
+use cirrus_redis_commands::{Error, Reply, names, request};
 use parking_lot::Mutex;
 
 use crate::backend::Backend;
 use crate::client::Client;
-use crate::command::Command;
-use crate::metering::{measured, pause};
+use crate::command::{Command, Request};
+use crate::matching;
+use crate::metering::measured;
 
 /// What a subscription names.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,142 +41,158 @@ impl Family {
     }
 }
 
-/// The subscribers of each name, by their ids.
+/// One value for each family.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) struct ByFamily<T> {
+    pub(crate) channels: T,
+    pub(crate) patterns: T,
+    pub(crate) shard_channels: T,
+}
+
+impl<T> Index<Family> for ByFamily<T> {
+    type Output = T;
+
+    fn index(&self, family: Family) -> &T {
+        match family {
+            Family::Channel => &self.channels,
+            Family::Pattern => &self.patterns,
+            Family::ShardChannel => &self.shard_channels,
+        }
+    }
+}
+
+impl<T> IndexMut<Family> for ByFamily<T> {
+    fn index_mut(&mut self, family: Family) -> &mut T {
+        match family {
+            Family::Channel => &mut self.channels,
+            Family::Pattern => &mut self.patterns,
+            Family::ShardChannel => &mut self.shard_channels,
+        }
+    }
+}
+
+/// A channel or a pattern to which clients can subscribe.
+struct Topic {
+    family: Family,
+    name: Bytes,
+}
+
+impl Topic {
+    /// Returns what its subscribers get for a PUBLISH or an SPUBLISH.
+    fn message(&self, publish: &Command) -> Reply {
+        let mut elements: Vec<Reply> = match self.family {
+            Family::Channel => vec!["message".into()],
+            Family::Pattern => vec!["pmessage".into(), self.name.clone().into()],
+            Family::ShardChannel => vec!["smessage".into()],
+        };
+        elements.extend(publish.arguments().iter().map(Reply::from));
+        Reply::Push(elements)
+    }
+}
+
+/// The subscribers of each name, by their ids. A name without subscribers has no entry.
 type Subscribers = BTreeMap<Bytes, BTreeMap<u64, Arc<Client>>>;
 
 #[derive(Default)]
-pub(crate) struct Channels(Mutex<[Subscribers; 3]>);
-
-/// Other tasks get the thread after this many steps of matching.
-const STEPS_AT_ONCE: usize = 1 << 16;
-
-/// Keeps the names for which `pair` gives a pattern and a text that match. Clients choose both, so
-/// this lets others run.
-pub(crate) async fn matching(
-    backend: &dyn Backend,
-    names: Vec<Bytes>,
-    pair: impl Fn(Bytes) -> [Bytes; 2],
-) -> Vec<Bytes> {
-    let mut found = Vec::new();
-    let mut steps = 0;
-    for name in names {
-        let [glob, text] = pair(name.clone());
-        if pattern::matches(&glob, &text) {
-            found.push(name);
-        }
-
-        steps += 64 + pattern::cost(&glob, &text);
-        if steps >= STEPS_AT_ONCE {
-            steps = 0;
-            pause(backend).await;
-        }
-    }
-    found
-}
-
-/// Checks the length of a channel or a pattern, which bounds the time of one match.
-pub(crate) fn check_name(name: &[u8]) -> Result<(), Error> {
-    let limit = names::CHANNEL_BYTES_MAX;
-    if name.len() > limit {
-        Err(Failure::too_large(Reason::KeyTooLarge, "channel or pattern", name.len(), limit).into())
-    } else {
-        Ok(())
-    }
+pub(crate) struct Channels {
+    subscribers: Mutex<ByFamily<Subscribers>>,
 }
 
 impl Channels {
     pub(crate) fn add(&self, family: Family, name: Bytes, client: &Arc<Client>) {
-        self.0.lock()[family as usize]
-            .entry(name)
-            .or_default()
-            .insert(client.id, client.clone());
+        let mut subscribers = self.subscribers.lock();
+        let clients = subscribers[family].entry(name).or_default();
+        clients.insert(client.id, client.clone());
     }
 
     pub(crate) fn remove(&self, family: Family, name: &[u8], client: &Client) {
-        let all = &mut self.0.lock()[family as usize];
-        if all
-            .get_mut(name)
-            .is_some_and(|clients| clients.remove(&client.id).is_some() && clients.is_empty())
-        {
-            all.remove(name);
+        let mut subscribers = self.subscribers.lock();
+        let Some(clients) = subscribers[family].get_mut(name) else {
+            return;
+        };
+
+        clients.remove(&client.id);
+        if clients.is_empty() {
+            subscribers[family].remove(name);
         }
     }
 
     fn names(&self, family: Family) -> Vec<Bytes> {
-        self.0.lock()[family as usize].keys().cloned().collect()
+        self.subscribers.lock()[family].keys().cloned().collect()
     }
 
-    fn count(&self, family: Family, name: &[u8]) -> usize {
-        self.0.lock()[family as usize]
-            .get(name)
-            .map_or(0, BTreeMap::len)
+    fn count_subscribers(&self, family: Family, name: &[u8]) -> usize {
+        let subscribers = self.subscribers.lock();
+        subscribers[family].get(name).map_or(0, BTreeMap::len)
     }
 
-    /// Returns the subscriptions that a PUBLISH or an SPUBLISH concerns.
-    async fn concerned(&self, backend: &dyn Backend, publish: &Command) -> Vec<(Family, Bytes)> {
+    /// Returns the topics that a PUBLISH or an SPUBLISH concerns: its channel, and the patterns
+    /// that match it.
+    async fn topics(&self, backend: &dyn Backend, publish: &Command) -> Vec<Topic> {
         let family = Family::of(publish.spec.name);
         let channel = &publish.words[1];
-        let mut found = vec![(family, channel.clone())];
-        let globs = if family == Family::Channel {
-            self.names(Family::Pattern)
-        } else {
-            Vec::new()
-        };
-        if !globs.is_empty() && check_name(channel).is_ok() {
-            let globs = measured(
-                backend,
-                matching(backend, globs, |glob| [glob, channel.clone()]),
-            )
-            .await;
-            found.extend(globs.into_iter().map(|glob| (Family::Pattern, glob)));
+        let mut topics = vec![Topic {
+            family,
+            name: channel.clone(),
+        }];
+
+        // Patterns do not apply to shard channels.
+        if family != Family::Channel {
+            return topics;
         }
-        found
+        let globs = self.names(Family::Pattern);
+        if globs.is_empty() || matching::check_length(channel).is_err() {
+            return topics;
+        }
+
+        let matched = measured(backend, matching::filter_patterns(backend, globs, channel)).await;
+        for name in matched {
+            topics.push(Topic {
+                family: Family::Pattern,
+                name,
+            });
+        }
+        topics
     }
 
     pub(crate) async fn count_receivers(&self, backend: &dyn Backend, publish: &Command) -> usize {
-        self.concerned(backend, publish)
-            .await
-            .iter()
-            .map(|(family, name)| self.count(*family, name))
-            .sum()
+        let mut receivers = 0;
+        for topic in self.topics(backend, publish).await {
+            receivers += self.count_subscribers(topic.family, &topic.name);
+        }
+        receivers
     }
 
     /// Delivers the message in a changed key, if it has one.
     pub(crate) async fn deliver(&self, backend: &dyn Backend, pair: KeyValuePair) {
-        // Other users' names may begin like those of the databases.
-        let user = routing_key(&pair.key);
-        let is_own =
-            backend.caller().only_user == user || names::database_of(&key_of_user(user)).is_some();
-        let command = request::take(&mut pair.value.clone())
-            .and_then(|words| Command::new((Bytes::new(), words)));
-        let Some(publish) = command
-            .ok()
-            .filter(|command| is_own && command.spec.name.ends_with("publish"))
-        else {
+        let Some(publish) = publish_command_in(backend, &pair) else {
             return;
         };
-        for (family, name) in self.concerned(backend, &publish).await {
-            let head = [["message", "pmessage", "smessage"][family as usize].into()]
-                .into_iter()
-                .chain((family == Family::Pattern).then(|| name.clone()));
-            let message = Reply::Push(
-                head.chain(publish.words[1..].iter().cloned())
-                    .map(Reply::Bulk)
-                    .collect(),
-            );
+
+        for topic in self.topics(backend, &publish).await {
+            let message = topic.message(&publish);
             let mut next_id = 0;
-            // Sending under the lock keeps a message from following its client's UNSUBSCRIBE.
-            let mut send_next = || {
-                let all = self.0.lock();
-                let (id, client) = all[family as usize].get(&name)?.range(next_id..).next()?;
+            while let Some(id) = self.send_to_next(backend, &topic, next_id, &message) {
                 next_id = id + 1;
-                client.send(backend, &message);
-                Some(())
-            };
-            while send_next().is_some() {
                 tokio::task::consume_budget().await;
             }
         }
+    }
+
+    /// Sends a message to a topic's first subscriber with at least this id, and returns its id.
+    fn send_to_next(
+        &self,
+        backend: &dyn Backend,
+        topic: &Topic,
+        id_min: u64,
+        message: &Reply,
+    ) -> Option<u64> {
+        // Sending under the lock keeps a message from following its client's UNSUBSCRIBE.
+        let subscribers = self.subscribers.lock();
+        let clients = subscribers[topic.family].get(&topic.name)?;
+        let (id, client) = clients.range(id_min..).next()?;
+        client.send(backend, message);
+        Some(*id)
     }
 
     /// Answers PUBSUB.
@@ -184,28 +201,60 @@ impl Channels {
         backend: &dyn Backend,
         command: &Command,
     ) -> Result<Reply, Error> {
-        let name = command.spec.name;
         let family = Family::of(command.spec.name);
-        let words = &command.words[2..];
-        if family == Family::Pattern {
-            return Ok(self.names(family).len().into());
-        } else if name.ends_with("numsub") {
-            return Ok(Reply::Array(
-                words
-                    .iter()
-                    .flat_map(|channel| [channel.into(), self.count(family, channel).into()])
-                    .collect(),
-            ));
-        } else if words.len() > 1 {
-            return Err(Error::arity(name));
+        match command.spec.name {
+            "pubsub|numpat" => Ok(self.names(family).len().into()),
+            "pubsub|numsub" | "pubsub|shardnumsub" => {
+                Ok(self.list_counts(family, command.arguments()))
+            }
+            _ => self.list_channels(backend, family, command).await,
         }
-        let glob = words.first().cloned().unwrap_or("*".into());
-        check_name(&glob)?;
-        Ok(Reply::array(
-            matching(backend, self.names(family), |channel| {
-                [glob.clone(), channel]
-            })
-            .await,
-        ))
     }
+
+    /// `PUBSUB NUMSUB | SHARDNUMSUB [channel ...]`
+    fn list_counts(&self, family: Family, channels: &[Bytes]) -> Reply {
+        let mut elements = Vec::new();
+        for channel in channels {
+            elements.push(channel.into());
+            elements.push(self.count_subscribers(family, channel).into());
+        }
+        Reply::Array(elements)
+    }
+
+    /// `PUBSUB CHANNELS | SHARDCHANNELS [pattern]`
+    async fn list_channels(
+        &self,
+        backend: &dyn Backend,
+        family: Family,
+        command: &Command,
+    ) -> Result<Reply, Error> {
+        let glob: &[u8] = match command.arguments() {
+            [] => b"*",
+            [glob] => glob,
+            _ => return Err(Error::arity(command.spec.name)),
+        };
+        matching::check_length(glob)?;
+
+        let channels = matching::filter_names(backend, self.names(family), glob).await;
+        Ok(Reply::array(channels))
+    }
+}
+
+/// Returns the PUBLISH or SPUBLISH that a changed key holds, if it is meant for this caller.
+fn publish_command_in(backend: &dyn Backend, pair: &KeyValuePair) -> Option<Command> {
+    // Other users' names may begin like those of the databases.
+    let user = routing_key(&pair.key);
+    let is_own =
+        backend.caller().only_user == user || names::database_of(&key_of_user(user)).is_some();
+    if !is_own {
+        return None;
+    }
+
+    let words = request::take(&mut pair.value.clone()).ok()?;
+    let command = Command::new(Request {
+        encoded: Bytes::new(),
+        words,
+    })
+    .ok()?;
+    command.spec.name.ends_with("publish").then_some(command)
 }

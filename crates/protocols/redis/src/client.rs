@@ -9,6 +9,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::backend::Backend;
+use crate::channels::ByFamily;
 
 /// A subscriber that falls further behind is disconnected.
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
@@ -21,7 +22,14 @@ pub(crate) struct Client {
     pub(crate) has_messages: Notify,
     connected: Instant,
     /// `None` after a message was dropped.
-    messages: Mutex<Option<(Vec<u8>, Reservation)>>,
+    outbox: Mutex<Option<Outbox>>,
+}
+
+/// The messages that the client's connection has not taken yet.
+#[derive(Default)]
+struct Outbox {
+    encoded: Vec<u8>,
+    reservation: Reservation,
 }
 
 #[derive(Default)]
@@ -31,64 +39,70 @@ pub(crate) struct Details {
     pub(crate) library_version: String,
     pub(crate) database: i64,
     pub(crate) resp3: bool,
-    pub(crate) last_command: Option<(&'static str, Instant)>,
-    /// How many it has of each family.
-    pub(crate) subscriptions: [usize; 3],
+    pub(crate) last_command: Option<LastCommand>,
+    pub(crate) subscription_counts: ByFamily<usize>,
     /// Ends its blocking command with a reply. It is closed once that has ended.
     pub(crate) unblock: Option<oneshot::Sender<Reply>>,
 }
 
+#[derive(Clone, Copy)]
+pub(crate) struct LastCommand {
+    pub(crate) name: &'static str,
+    pub(crate) received: Instant,
+}
+
 impl Client {
     pub(crate) fn new(id: u64, address: String) -> Arc<Client> {
-        let (details, killed, has_messages, messages) = Default::default();
         Arc::new(Client {
             id,
             address,
-            details,
-            killed,
-            has_messages,
+            details: Mutex::default(),
+            killed: Notify::new(),
+            has_messages: Notify::new(),
             connected: Instant::now(),
-            messages: Mutex::new(Some(messages)),
+            outbox: Mutex::new(Some(Outbox::default())),
         })
     }
 
     pub(crate) fn is_blocked(&self) -> bool {
-        self.details
-            .lock()
-            .unblock
-            .as_ref()
-            .is_some_and(|unblock| !unblock.is_closed())
+        match &self.details.lock().unblock {
+            Some(unblock) => !unblock.is_closed(),
+            None => false,
+        }
     }
 
     pub(crate) fn is_subscriber(&self) -> bool {
-        self.details.lock().subscriptions != [0; 3]
+        self.details.lock().subscription_counts != ByFamily::default()
     }
 
     /// Never waits for the client.
     pub(crate) fn send(&self, backend: &dyn Backend, message: &Reply) {
         let resp3 = self.details.lock().resp3;
-        let mut messages = self.messages.lock();
-        let Some((unsent, reservation)) = &mut *messages else {
+        let mut outbox = self.outbox.lock();
+        let Some(Outbox {
+            encoded,
+            reservation,
+        }) = &mut *outbox
+        else {
             return;
         };
-        message.encode(resp3, unsent);
-        if unsent.len() > MESSAGE_BYTES_MAX || backend.reserve(reservation, unsent.len()).is_err() {
-            *messages = None;
+
+        message.encode(resp3, encoded);
+        let fits = encoded.len() <= MESSAGE_BYTES_MAX
+            && backend.reserve(reservation, encoded.len()).is_ok();
+        if !fits {
+            *outbox = None;
             self.killed.notify_one();
         }
         self.has_messages.notify_one();
     }
 
+    /// Moves the waiting messages to the output, and releases their reservation.
     pub(crate) fn take_messages(&self, output: &mut Vec<u8>) {
-        output.append(
-            &mut self
-                .messages
-                .lock()
-                .as_mut()
-                .map(std::mem::take)
-                .unwrap_or_default()
-                .0,
-        );
+        if let Some(outbox) = &mut *self.outbox.lock() {
+            output.extend_from_slice(&outbox.encoded);
+            *outbox = Outbox::default();
+        }
     }
 
     /// Returns its line in CLIENT LIST. The fields from `multi` to `tot-mem` are not measured, but
@@ -101,27 +115,36 @@ impl Client {
         } else {
             'N'
         };
+
+        let Client { id, address, .. } = self;
+        let details = self.details.lock();
         let Details {
             name,
             library_name,
             library_version,
             database,
-            resp3,
-            last_command,
-            subscriptions,
             ..
-        } = &*self.details.lock();
-        let (command, used) = last_command.unwrap_or(("NULL", self.connected));
-        let [sub, psub, ssub] = subscriptions;
-        let Client { id, address, .. } = self;
+        } = &*details;
+        let ByFamily {
+            channels,
+            patterns,
+            shard_channels,
+        } = details.subscription_counts;
+        let protocol = if details.resp3 { 3 } else { 2 };
+
+        let last_command = details.last_command.unwrap_or(LastCommand {
+            name: "NULL",
+            received: self.connected,
+        });
+        let command = last_command.name;
         let age = self.connected.elapsed().as_secs();
-        let idle = used.elapsed().as_secs();
-        let resp = 2 + u8::from(*resp3);
+        let idle = last_command.received.elapsed().as_secs();
+
         format!(
             "id={id} addr={address} name={name} age={age} idle={idle} flags={flags} db={database} \
-             sub={sub} psub={psub} ssub={ssub} multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 obl=0 oll=0 \
-             omem=0 tot-mem=0 cmd={command} resp={resp} lib-name={library_name} \
-             lib-ver={library_version}\n"
+             sub={channels} psub={patterns} ssub={shard_channels} multi=-1 qbuf=0 qbuf-free=0 \
+             argv-mem=0 obl=0 oll=0 omem=0 tot-mem=0 cmd={command} resp={protocol} \
+             lib-name={library_name} lib-ver={library_version}\n"
         )
     }
 }

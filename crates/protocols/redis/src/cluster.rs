@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cirrus_proto::Failure;
-use cirrus_proto::routing::slot;
-use cirrus_proto::v1::SlotRange;
-use cirrus_proto::v1::{NodeStatus, ShardStatus, StatusResponse};
+use cirrus_proto::routing::{SLOT_COUNT, slot};
+use cirrus_proto::v1::{NodeStatus, ShardStatus, SlotRange, StatusResponse};
 use cirrus_redis_commands::{Error, Reply};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -19,34 +18,35 @@ use crate::command::Command;
 /// An outdated leader does no harm, since every node forwards.
 const CACHED_FOR: Duration = Duration::from_secs(1);
 
+/// What happens to a command whose shard another node leads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Routing {
+    /// The client gets MOVED.
+    Redirect,
+    /// This node sends the command there.
+    Forward,
+}
+
 pub(crate) struct Topology {
     port_offset: i32,
-    cached: Mutex<Option<(Instant, Arc<StatusResponse>)>>,
+    cached: Mutex<Option<CachedStatus>>,
 }
 
-fn ranges(status: &StatusResponse) -> impl Iterator<Item = (SlotRange, &ShardStatus)> {
-    status
-        .shards
-        .iter()
-        .flat_map(|shard| shard.slots.iter().map(move |slots| (*slots, shard)))
+struct CachedStatus {
+    fetched: Instant,
+    status: Arc<StatusResponse>,
 }
 
-/// Without a leader that it can reach, a node names itself, and its requests wait.
-fn master<'s>(status: &'s StatusResponse, shard: &ShardStatus) -> Option<&'s NodeStatus> {
-    let node = |node_id| status.nodes.iter().find(|node| node.node_id == node_id);
-    node(shard.leader_node_id)
-        .filter(|node| node.reachable)
-        .or(node(status.answering_node_id))
+struct Address {
+    host: String,
+    redis_port: i64,
+    grpc_port: i64,
 }
 
-fn slots_of(status: &StatusResponse, node_id: u64) -> Vec<SlotRange> {
-    let own = ranges(status)
-        .filter(|(_, shard)| master(status, shard).is_some_and(|node| node.node_id == node_id));
-    own.map(|(slots, _)| slots).collect()
-}
-
-fn name(node_id: u64) -> String {
-    format!("{node_id:040x}")
+/// A node that has slots.
+struct Master<'s> {
+    node: &'s NodeStatus,
+    slots: Vec<SlotRange>,
 }
 
 impl Topology {
@@ -62,58 +62,65 @@ impl Topology {
         backend: &dyn Backend,
         age_max: Duration,
     ) -> Result<Arc<StatusResponse>, Failure> {
-        if let Some((_, status)) = self
-            .cached
-            .lock()
-            .as_ref()
-            .filter(|(at, _)| at.elapsed() < age_max)
+        if let Some(cached) = &*self.cached.lock()
+            && cached.fetched.elapsed() < age_max
         {
-            return Ok(status.clone());
+            return Ok(cached.status.clone());
         }
+
         let status = Arc::new(backend.status().await?);
-        *self.cached.lock() = Some((Instant::now(), status.clone()));
+        *self.cached.lock() = Some(CachedStatus {
+            fetched: Instant::now(),
+            status: status.clone(),
+        });
         Ok(status)
     }
 
-    /// Returns a node's host, its port for Redis, and its port for gRPC.
-    fn address(&self, node: &NodeStatus) -> (String, i64, i64) {
+    fn address(&self, node: &NodeStatus) -> Address {
         let (host, port) = node.address.rsplit_once(':').unwrap_or_default();
-        let port = port.parse().unwrap_or(0);
-        (
-            host.trim_matches(['[', ']']).to_owned(),
-            port + i64::from(self.port_offset),
-            port,
-        )
+        let grpc_port = port.parse().unwrap_or(0);
+        Address {
+            host: host.trim_matches(['[', ']']).to_owned(),
+            redis_port: grpc_port + i64::from(self.port_offset),
+            grpc_port,
+        }
     }
 
     /// Returns the slots for which this node answers KEYS and its relatives.
     pub(crate) async fn own_slots(&self, backend: &dyn Backend) -> Result<Vec<SlotRange>, Failure> {
-        self.status(backend, Duration::ZERO)
-            .await
-            .map(|status| slots_of(&status, status.answering_node_id))
+        let status = self.status(backend, Duration::ZERO).await?;
+        Ok(slots_of(&status, status.answering_node_id))
     }
 
-    /// Returns a key's shard. With `redirects`, fails with MOVED if another node leads it.
+    /// Returns a key's shard. With [`Routing::Redirect`], fails with MOVED if another node leads
+    /// it.
     pub(crate) async fn route(
         &self,
         backend: &dyn Backend,
         key: &[u8],
-        redirects: bool,
+        routing: Routing,
     ) -> Result<u32, Error> {
+        let key_slot = SlotRange::of_key(key);
         let mut error = "CLUSTERDOWN Hash slot not served".to_owned();
-        // Two nodes with outdated leaders would send the client back and forth.
+
+        // Two nodes with outdated leaders would send the client back and forth. So the client gets
+        // an error only after a second look, at a fresh status.
         for age_max in [CACHED_FOR, Duration::ZERO] {
             let status = self.status(backend, age_max).await?;
-            let wanted = SlotRange::of_key(key);
-            let Some((_, shard)) = ranges(&status).find(|(slots, _)| slots.covers(wanted)) else {
+            let Some(shard) = shard_with(&status, key_slot) else {
                 continue;
             };
-            match master(&status, shard)
-                .filter(|node| redirects && node.node_id != status.answering_node_id)
-                .map(|node| self.address(node))
+
+            if routing == Routing::Redirect
+                && let Some(master) = master_of(&status, shard)
+                && master.node_id != status.answering_node_id
             {
-                Some((host, port, _)) => error = format!("MOVED {} {host}:{port}", wanted.first),
-                None => return Ok(shard.shard_id),
+                let Address {
+                    host, redis_port, ..
+                } = self.address(master);
+                error = format!("MOVED {} {host}:{redis_port}", key_slot.first);
+            } else {
+                return Ok(shard.shard_id);
             }
         }
         Err(Error::Reply(error.into()))
@@ -126,89 +133,114 @@ impl Topology {
         command: &Command,
     ) -> Result<Reply, Error> {
         let status = self.status(backend, Duration::ZERO).await?;
-        let masters = Vec::from_iter(
-            status
-                .nodes
-                .iter()
-                .map(|node| (node, slots_of(&status, node.node_id)))
-                .filter(|(_, slots)| !slots.is_empty()),
-        );
-        let ends =
-            |slots: &SlotRange| [slots.first, slots.last].map(|end| Reply::Integer(end.into()));
         Ok(match command.spec.name {
             "cluster|keyslot" => Reply::Integer(slot(&command.words[2]).into()),
-            "cluster|myid" => name(status.answering_node_id).into(),
-            "cluster|info" => Reply::text(&info(&status, masters.len())),
-            "cluster|nodes" => Reply::text(&String::from_iter(
-                status.nodes.iter().map(|node| self.line(&status, node)),
-            )),
-            "cluster|slots" => {
-                let sorted = BTreeMap::from_iter(masters.iter().flat_map(|(node, all)| {
-                    all.iter().map(move |slots| (slots.first, (slots, node)))
-                }));
-                Reply::array(sorted.into_values().map(|(slots, node)| {
-                    let (host, port, _) = self.address(node);
-                    let node = Reply::Array(vec![
-                        host.into(),
-                        port.into(),
-                        name(node.node_id).into(),
-                        Reply::Map(Vec::new()),
-                    ]);
-                    Reply::array(ends(slots).into_iter().chain([node]))
-                }))
-            }
-            "cluster|shards" => Reply::array(masters.iter().map(|(node, all)| {
-                let (host, port, _) = self.address(node);
-                let node = Reply::record(vec![
-                    ("id", name(node.node_id).into()),
-                    ("port", port.into()),
-                    ("ip", host.clone().into()),
-                    ("endpoint", host.into()),
-                    ("role", "master".into()),
-                    ("replication-offset", Reply::Integer(0)),
-                    ("health", "online".into()),
-                ]);
-                Reply::record(vec![
-                    ("slots", Reply::array(all.iter().flat_map(ends))),
-                    ("nodes", Reply::array([node])),
-                ])
-            })),
+            "cluster|myid" => node_name(status.answering_node_id).into(),
+            "cluster|info" => info(&status),
+            "cluster|nodes" => self.nodes(&status),
+            "cluster|slots" => self.slots(&status),
+            "cluster|shards" => self.shards(&status),
             // ASKING, READONLY and READWRITE change nothing on a master whose slots are not being
             // moved.
             _ => Reply::OK,
         })
     }
 
-    fn line(&self, status: &StatusResponse, node: &NodeStatus) -> String {
-        let (host, port, bus) = self.address(node);
+    /// `CLUSTER NODES`
+    fn nodes(&self, status: &StatusResponse) -> Reply {
+        let mut lines = String::new();
+        for node in &status.nodes {
+            lines += &self.node_line(status, node);
+        }
+        Reply::text(&lines)
+    }
+
+    fn node_line(&self, status: &StatusResponse, node: &NodeStatus) -> String {
         let id = node.node_id;
-        let (flags, link) = match (id == status.answering_node_id, node.reachable) {
-            (true, _) => ("myself,master", "connected"),
-            (false, true) => ("master", "connected"),
-            (false, false) => ("master,fail", "disconnected"),
+        let name = node_name(id);
+        let Address {
+            host,
+            redis_port,
+            grpc_port,
+        } = self.address(node);
+        let (flags, link) = if id == status.answering_node_id {
+            ("myself,master", "connected")
+        } else if node.reachable {
+            ("master", "connected")
+        } else {
+            ("master,fail", "disconnected")
         };
-        let slots = String::from_iter(
-            slots_of(status, id)
-                .iter()
-                .map(|slots| format!(" {}-{}", slots.first, slots.last)),
-        );
-        format!(
-            "{} {host}:{port}@{bus} {flags} - 0 0 {id} {link}{slots}\n",
-            name(id)
-        )
+
+        let mut line = format!("{name} {host}:{redis_port}@{grpc_port} {flags} - 0 0 {id} {link}");
+        for range in slots_of(status, id) {
+            line += &format!(" {}-{}", range.first, range.last);
+        }
+        line.push('\n');
+        line
+    }
+
+    /// `CLUSTER SLOTS`
+    fn slots(&self, status: &StatusResponse) -> Reply {
+        let mut by_first_slot = BTreeMap::new();
+        for master in masters(status) {
+            let address = self.address(master.node);
+            let node = Reply::Array(vec![
+                address.host.into(),
+                address.redis_port.into(),
+                node_name(master.node.node_id).into(),
+                Reply::Map(Vec::new()),
+            ]);
+
+            for range in &master.slots {
+                let [first, last] = bounds(range);
+                by_first_slot.insert(range.first, Reply::Array(vec![first, last, node.clone()]));
+            }
+        }
+        Reply::array(by_first_slot.into_values())
+    }
+
+    /// `CLUSTER SHARDS`. To Redis, a shard is a master with all its slots.
+    fn shards(&self, status: &StatusResponse) -> Reply {
+        let mut shards = Vec::new();
+        for master in masters(status) {
+            let address = self.address(master.node);
+            let node = Reply::record(vec![
+                ("id", node_name(master.node.node_id).into()),
+                ("port", address.redis_port.into()),
+                ("ip", address.host.clone().into()),
+                ("endpoint", address.host.into()),
+                ("role", "master".into()),
+                ("replication-offset", Reply::Integer(0)),
+                ("health", "online".into()),
+            ]);
+
+            shards.push(Reply::record(vec![
+                ("slots", Reply::array(master.slots.iter().flat_map(bounds))),
+                ("nodes", Reply::array([node])),
+            ]));
+        }
+        Reply::Array(shards)
     }
 }
 
-fn info(status: &StatusResponse, masters: usize) -> String {
-    let served: u32 = ranges(status)
-        .filter(|(_, shard)| shard.leader_node_id != 0)
-        .map(|(slots, _)| slots.last - slots.first + 1)
-        .sum();
-    let all = u32::from(cirrus_proto::routing::SLOT_COUNT);
-    let nodes = status.nodes.len();
-    let state = if served == all { "ok" } else { "fail" };
+/// `CLUSTER INFO`
+fn info(status: &StatusResponse) -> Reply {
+    let mut served = 0;
+    for shard in &status.shards {
+        if shard.leader_node_id == 0 {
+            continue;
+        }
+        for range in &shard.slots {
+            served += range.last - range.first + 1;
+        }
+    }
+
+    let all = u32::from(SLOT_COUNT);
     let failed = all.saturating_sub(served);
-    format!(
+    let state = if served == all { "ok" } else { "fail" };
+    let nodes = status.nodes.len();
+    let masters = masters(status).len();
+    Reply::text(&format!(
         "cluster_state:{state}\r\n\
          cluster_slots_assigned:{all}\r\n\
          cluster_slots_ok:{served}\r\n\
@@ -216,5 +248,52 @@ fn info(status: &StatusResponse, masters: usize) -> String {
          cluster_slots_fail:{failed}\r\n\
          cluster_known_nodes:{nodes}\r\n\
          cluster_size:{masters}\r\n"
-    )
+    ))
+}
+
+fn shard_with(status: &StatusResponse, wanted: SlotRange) -> Option<&ShardStatus> {
+    let has_slots = |shard: &&ShardStatus| shard.slots.iter().any(|range| range.covers(wanted));
+    status.shards.iter().find(has_slots)
+}
+
+/// Without a leader that it can reach, a node names itself, and its requests wait.
+fn master_of<'s>(status: &'s StatusResponse, shard: &ShardStatus) -> Option<&'s NodeStatus> {
+    let find_node = |node_id| status.nodes.iter().find(|node| node.node_id == node_id);
+    match find_node(shard.leader_node_id) {
+        Some(leader) if leader.reachable => Some(leader),
+        _ => find_node(status.answering_node_id),
+    }
+}
+
+fn masters(status: &StatusResponse) -> Vec<Master<'_>> {
+    let mut masters = Vec::new();
+    for node in &status.nodes {
+        let slots = slots_of(status, node.node_id);
+        if !slots.is_empty() {
+            masters.push(Master { node, slots });
+        }
+    }
+    masters
+}
+
+fn slots_of(status: &StatusResponse, node_id: u64) -> Vec<SlotRange> {
+    let mut slots = Vec::new();
+    for shard in &status.shards {
+        if master_of(status, shard).is_some_and(|master| master.node_id == node_id) {
+            slots.extend_from_slice(&shard.slots);
+        }
+    }
+    slots
+}
+
+fn bounds(range: &SlotRange) -> [Reply; 2] {
+    [
+        Reply::Integer(range.first.into()),
+        Reply::Integer(range.last.into()),
+    ]
+}
+
+/// Redis names a node with 40 hexadecimal digits.
+fn node_name(node_id: u64) -> String {
+    format!("{node_id:040x}")
 }

@@ -35,11 +35,13 @@ const THRESHOLDS: [(&str, i64); 11] = [
 ];
 const PATTERNS_MAX: usize = 100;
 
-/// The thresholds that were changed.
 #[derive(Default)]
-pub(crate) struct Config(BTreeMap<&'static str, i64>);
+pub(crate) struct Config {
+    changed_thresholds: BTreeMap<&'static str, i64>,
+}
 
 impl Config {
+    /// `CONFIG GET pattern [pattern ...]`
     pub(crate) fn get(&self, patterns: &[Bytes]) -> Result<Reply, Error> {
         if patterns.len() > PATTERNS_MAX {
             return fail(format!(
@@ -47,52 +49,71 @@ impl Config {
                 patterns.len()
             ));
         }
-        let mut all =
-            BTreeMap::from(FIXED.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        for (name, default) in THRESHOLDS {
-            let value = self.0.get(name).unwrap_or(&default);
-            all.extend(
-                [name.to_owned(), name.replace("listpack", "ziplist")]
-                    .map(|name| (name, value.to_string())),
-            );
-        }
-        all.retain(|name, _| {
-            patterns
-                .iter()
-                .any(|glob| pattern::matches(lower(glob).as_bytes(), name.as_bytes()))
-        });
-        Ok(Reply::Map(
-            all.into_iter()
-                .flat_map(|(name, value)| [name.into(), value.into()])
-                .collect(),
-        ))
-    }
 
-    pub(crate) fn set(&mut self, mut words: Words<'_>) -> Result<Reply, Error> {
-        let mut changed = BTreeMap::new();
-        while let Some(name) = words.keyword() {
-            let value = words.value()?;
-            let current_name = name.replace("ziplist", "listpack");
-            match (
-                THRESHOLDS.iter().find(|(known, _)| *known == current_name),
-                FIXED.iter().find(|(known, _)| *known == name),
-            ) {
-                (Some((known, _)), _) => _ = changed.insert(*known, integer(value)?),
-                (_, Some((_, fixed))) if is(value, fixed) => {}
-                (_, Some(_)) => {
-                    return fail(format!(
-                        "CONFIG SET failed (possibly related to argument '{name}') - can't set \
-                         immutable config"
-                    ));
-                }
-                (None, None) => {
-                    return fail(format!(
-                        "Unknown option or number of arguments for CONFIG SET - '{name}'"
-                    ));
-                }
+        let mut elements = Vec::new();
+        for (name, value) in self.settings() {
+            let matches = |glob: &Bytes| pattern::matches(lower(glob).as_bytes(), name.as_bytes());
+            if patterns.iter().any(matches) {
+                elements.push(name.into());
+                elements.push(value.into());
             }
         }
-        self.0.append(&mut changed);
+        Ok(Reply::Map(elements))
+    }
+
+    /// Returns the current values, by their names.
+    fn settings(&self) -> BTreeMap<String, String> {
+        let mut settings = BTreeMap::new();
+        for (name, value) in FIXED {
+            settings.insert(name.to_owned(), value.to_owned());
+        }
+        for (name, default) in THRESHOLDS {
+            let value = self.changed_thresholds.get(name).unwrap_or(&default);
+            let old_name = name.replace("listpack", "ziplist");
+            settings.insert(name.to_owned(), value.to_string());
+            settings.insert(old_name, value.to_string());
+        }
+        settings
+    }
+
+    /// `CONFIG SET name value [name value ...]`
+    pub(crate) fn set(&mut self, mut words: Words<'_>) -> Result<Reply, Error> {
+        // All settings are checked first, so that a bad one changes nothing.
+        let mut changes = BTreeMap::new();
+        while let Some(name) = words.keyword() {
+            let value = words.value()?;
+            if let Some(threshold) = find_threshold(&name) {
+                changes.insert(threshold, integer(value)?);
+            } else {
+                check_fixed(&name, value)?;
+            }
+        }
+
+        self.changed_thresholds.append(&mut changes);
         Ok(Reply::OK)
     }
+}
+
+/// Returns the current name of a threshold, which may be given by its old one.
+fn find_threshold(name: &str) -> Option<&'static str> {
+    let current_name = name.replace("ziplist", "listpack");
+    let (known, _) = THRESHOLDS
+        .iter()
+        .find(|(known, _)| *known == current_name)?;
+    Some(known)
+}
+
+/// A fixed setting can only be set to the value that it has.
+fn check_fixed(name: &str, value: &[u8]) -> Result<(), Error> {
+    let Some((_, fixed_value)) = FIXED.iter().find(|(known, _)| *known == name) else {
+        return fail(format!(
+            "Unknown option or number of arguments for CONFIG SET - '{name}'"
+        ));
+    };
+    if !is(value, fixed_value) {
+        return fail(format!(
+            "CONFIG SET failed (possibly related to argument '{name}') - can't set immutable config"
+        ));
+    }
+    Ok(())
 }

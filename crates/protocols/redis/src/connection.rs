@@ -1,4 +1,24 @@
 //! Serves one connection: decides where each command runs, and keeps the replies in order.
+//!
+//! Commands for a shard collect in the pipeline for as long as further ones have arrived already. A
+//! command that this node answers first drains the pipeline, so that it sees what the earlier ones
+//! have done. Suppose that these five arrive together:
+//!
+//! | command | [`Action`] | what happens | units in the pipeline afterwards |
+//! | --- | --- | --- | --- |
+//! | `SET a 1` | `SendToShard` | | SET |
+//! | `NONSENSE` | | its error waits behind the SET | SET |
+//! | `GET a` | `SendToShard` | | SET, GET |
+//! | `SELECT 1` | `RunHere` | SET and GET run in one request, and then SELECT | |
+//! | `GET b` | `SendToShard` | | GET |
+//!
+//! The input is then used up, so the last GET runs, and the five replies are written together.
+//!
+//! Invariants:
+//! - Replies reach the socket in the order of their commands. Only an empty pipeline may be
+//!   bypassed.
+//! - The pipeline is empty while a command runs on this node, and while the client is blocked.
+//! - The connection waits for input only once it has answered all complete requests.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,17 +28,19 @@ use bytes::Bytes;
 use cirrus_platform::Stream;
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::arguments::{Words, flush_mode, is};
-use cirrus_redis_commands::{Error, Kind, Reply, fail};
+use cirrus_redis_commands::{Error, Reply, fail};
 use futures::FutureExt as _;
 use tokio::time::Instant;
 
 use crate::backend::{Backend, Login};
-use crate::client::Client;
-use crate::command::Command;
+use crate::client::{Client, LastCommand};
+use crate::cluster::Routing;
+use crate::command::{Command, Request};
 use crate::feeds::Feed;
 use crate::handshake::Handshake;
+use crate::lanes::PendingUnit;
 use crate::metering::{measured, pause};
-use crate::pipeline::Pipeline;
+use crate::pipeline::{LocalReply, Pipeline, PreparedUnit, ReplyShape};
 use crate::script_cache::ScriptCache;
 use crate::service::Service;
 use crate::session::Session;
@@ -30,6 +52,115 @@ use crate::{blocking, client_commands, introspection, keyspace};
 /// After a command that has taken this long on this node, other tasks get the thread.
 const SLOW_FROM: Duration = Duration::from_micros(100);
 
+/// Serves a connection until it ends. `address` is the client's, for CLIENT LIST.
+pub async fn serve(
+    service: Arc<Service>,
+    stream: Box<dyn Stream>,
+    address: String,
+    login: &dyn Login,
+) {
+    let id = service.connections.fetch_add(1, Relaxed) + 1;
+    let mut socket = Socket::new(stream, service.settings.transfer_timeout);
+
+    // After RESET, the client logs in again, and keeps only its socket and its id.
+    while let Ok(LoggedIn {
+        backend,
+        unanswered,
+    }) = Box::pin(log_in(&mut socket, login)).await
+    {
+        socket.payer = Some(backend.clone());
+        socket.unmute();
+
+        let client = Client::new(id, address.clone());
+        let session = Session::new(service.clone(), backend, client);
+        let mut connection = Connection::new(&mut socket, login, session);
+        if connection.run(unanswered).await.is_err() {
+            break;
+        }
+    }
+
+    // If this fails, the client has left.
+    let _ = socket.flush().await;
+}
+
+struct LoggedIn {
+    backend: Arc<dyn Backend>,
+    /// The request with which the client has logged in, if any. It has no reply yet.
+    unanswered: Option<Request>,
+}
+
+/// Refuses requests until the client has logged in.
+async fn log_in(socket: &mut Socket, login: &dyn Login) -> Result<LoggedIn, Closed> {
+    socket.payer = None;
+    socket.flush().await?;
+
+    // Trying without credentials first would put a refusal into the audit log for each client that
+    // has some.
+    if !socket.begins_with_credentials().await?
+        && let Ok(backend) = login.log_in(None).await
+    {
+        return Ok(LoggedIn {
+            backend,
+            unanswered: None,
+        });
+    }
+
+    loop {
+        let request = match socket.next_request() {
+            Ok(Some(request)) => request,
+            Ok(None) => {
+                socket.read().await?;
+                continue;
+            }
+            Err(malformed) => {
+                socket.reply(&Reply::from(malformed).to_bytes(false));
+                return Err(Closed);
+            }
+        };
+
+        match log_in_with(request, login).await {
+            Ok(logged_in) => return Ok(logged_in),
+            Err(error) => socket.reply(&Reply::from(error).to_bytes(false)),
+        }
+        socket.flush().await?;
+    }
+}
+
+/// Tries the credentials in a request or, if it has none, those of the connection.
+async fn log_in_with(request: Request, login: &dyn Login) -> Result<LoggedIn, Error> {
+    let command = Command::new(request)?;
+    let handshake = Handshake::read(&command, login).await?;
+
+    let backend = match handshake.backend {
+        Some(backend) => backend,
+        None => match login.log_in(None).await {
+            Ok(backend) => backend,
+            Err(failure) if failure.reason == Reason::Unauthenticated => {
+                return Err(Error::Reply("NOAUTH Authentication required.".into()));
+            }
+            Err(failure) => return Err(failure.into()),
+        },
+    };
+    Ok(LoggedIn {
+        backend,
+        unanswered: Some(command.into_request()),
+    })
+}
+
+/// What a connection does with a command.
+enum Action {
+    /// Answers with an error, which does not spoil a transaction.
+    Refuse(Error),
+    BeginTransaction,
+    /// Keeps it for EXEC.
+    Queue,
+    ExecuteTransaction,
+    /// Runs it on this node.
+    RunHere,
+    SendToShard,
+}
+
+/// A connection's state from its login until RESET.
 struct Connection<'c> {
     socket: &'c mut Socket,
     login: &'c dyn Login,
@@ -45,120 +176,40 @@ struct Connection<'c> {
     is_verified: bool,
 }
 
-/// Serves a connection until it ends. `address` is the client's, for CLIENT LIST.
-pub async fn serve(
-    service: Arc<Service>,
-    stream: Box<dyn Stream>,
-    address: String,
-    login: &dyn Login,
-) {
-    let id = service.connections.fetch_add(1, Relaxed) + 1;
-    let mut socket = Socket::new(stream, service.settings.transfer_timeout);
-    while let Ok((backend, first)) = Box::pin(log_in(&mut socket, login)).await {
-        socket.payer = Some(backend.clone());
-        socket.muted = 0;
-        let session = Session::new(service.clone(), backend, Client::new(id, address.clone()));
+impl<'c> Connection<'c> {
+    fn new(socket: &'c mut Socket, login: &'c dyn Login, session: Session) -> Self {
         let subscriptions = Subscriptions::new(session.tenant.clone(), session.client.clone());
-        let (pipeline, transaction, feeds) = Default::default();
-        let mut connection = Connection {
-            socket: &mut socket,
+        Connection {
+            socket,
             login,
             session,
-            pipeline,
-            transaction,
+            pipeline: Pipeline::default(),
+            transaction: Transaction::default(),
             subscriptions,
-            feeds,
+            feeds: Vec::new(),
             is_reset: false,
             is_verified: false,
-        };
-        if connection.run(first).await.is_err() {
-            break;
         }
     }
-    // If this fails, the client has left.
-    let _ = socket.flush().await;
-}
 
-/// If the client has logged in with a command, also returns that, since it has no reply yet.
-async fn log_in(
-    socket: &mut Socket,
-    login: &dyn Login,
-) -> Result<(Arc<dyn Backend>, Option<Command>), Closed> {
-    socket.payer = None;
-    socket.flush().await?;
-    // Trying without credentials first would put a refusal into the audit log for each client that
-    // has some.
-    if !socket.begins_with_credentials().await?
-        && let Ok(backend) = login.log_in(None).await
-    {
-        return Ok((backend, None));
-    }
-    loop {
-        let next = socket
-            .next()
-            .map_err(|malformed| socket.reply(&Reply::from(malformed).to_bytes(false)))
-            .or(Err(Closed))?;
-        let Some(request) = next else {
-            socket.read().await?;
-            continue;
-        };
-        let attempt = async {
-            let command = Command::new(request)?;
-            match Handshake::read(&command, login).await?.backend {
-                Some(backend) => Ok((backend, Some(command))),
-                None => login
-                    .log_in(None)
-                    .await
-                    .map(|backend| (backend, Some(command)))
-                    .map_err(|failure| match failure.reason {
-                        Reason::Unauthenticated => {
-                            Error::Reply("NOAUTH Authentication required.".into())
-                        }
-                        _ => failure.into(),
-                    }),
-            }
-        };
-        match attempt.await {
-            Ok(logged_in) => return Ok(logged_in),
-            Err(error) => socket.reply(&Reply::from(error).to_bytes(false)),
-        }
-        socket.flush().await?;
-    }
-}
-
-/// Whether a command replaces or ends the login, which a client may do even after its credentials
-/// have expired.
-fn changes_login(command: &Command) -> bool {
-    match command.spec.name {
-        "auth" | "reset" | "quit" => true,
-        // HELLO version [AUTH name password] [SETNAME name], with the options in any order.
-        "hello" => command
-            .words
-            .iter()
-            .skip(2)
-            .step_by(2)
-            .any(|option| option.eq_ignore_ascii_case(b"auth")),
-        _ => false,
-    }
-}
-
-impl Connection<'_> {
-    /// Returns after RESET.
-    async fn run(&mut self, first: Option<Command>) -> Result<(), Closed> {
-        let mut first = first.map(|command| (command.encoded, command.words));
+    /// Serves requests, beginning with one that the login has left unanswered. Returns after RESET.
+    async fn run(&mut self, mut unanswered: Option<Request>) -> Result<(), Closed> {
         while !self.is_reset {
-            match first
-                .take()
-                .map_or_else(|| self.socket.next(), |request| Ok(Some(request)))
-            {
+            let next = match unanswered.take() {
+                Some(request) => Ok(Some(request)),
+                None => self.socket.next_request(),
+            };
+            match next {
                 Ok(Some(request)) => self.dispatch(request).await?,
                 Ok(None) => self.wait().await?,
                 Err(malformed) => return self.close_with(malformed).await,
             }
+
             if self.pipeline.is_full() {
                 self.is_verified = false;
                 self.drain().await?;
             }
+
             // Commands that are answered at once never wait.
             tokio::task::consume_budget().await;
         }
@@ -171,25 +222,34 @@ impl Connection<'_> {
         if !self.pipeline.is_empty() {
             return self.drain().await;
         }
+
+        let client = &self.session.client;
         if !self.socket.output.is_empty() {
             return tokio::select! {
                 biased;
                 flushed = self.socket.flush() => flushed,
-                () = self.session.client.killed.notified() => {
+                () = client.killed.notified() => {
+                    // Otherwise, the last flush in `serve` would send it again from its start.
                     self.socket.output.clear();
                     Err(Closed)
                 }
             };
         }
-        let client = &self.session.client;
+
+        let is_subscriber = !self.subscriptions.is_empty();
+        let feeds = self.subscriptions.feed.as_mut_slice();
+        let has_feed = !feeds.is_empty();
         tokio::select! {
             biased;
-            () = client.killed.notified() => return Err(Closed),
-            read = self.socket.read() => read?,
-            () = client.has_messages.notified(), if !self.subscriptions.is_empty() => client.take_messages(&mut self.socket.output),
-            () = Feed::any_ended(self.subscriptions.feed.as_mut_slice()), if self.subscriptions.feed.is_some() => return Err(Closed),
+            () = client.killed.notified() => Err(Closed),
+            read = self.socket.read() => read,
+            () = client.has_messages.notified(), if is_subscriber => {
+                client.take_messages(&mut self.socket.output);
+                Ok(())
+            }
+            // A subscriber must not miss messages without noticing.
+            () = Feed::any_ended(feeds), if has_feed => Err(Closed),
         }
-        Ok(())
     }
 
     async fn drain(&mut self) -> Result<(), Closed> {
@@ -199,22 +259,72 @@ impl Connection<'_> {
     }
 
     fn reply(&mut self, outcome: Result<Reply, Error>) {
-        self.pipeline
-            .reply(self.socket, self.session.encode(outcome));
+        let reply = self.session.encode(outcome);
+        self.pipeline.reply(self.socket, reply);
     }
 
     /// Answers the earlier commands, and ends the connection with an error.
     async fn close_with(&mut self, error: Error) -> Result<(), Closed> {
         self.reply(Err(error));
-        self.drain().await.and(Err(Closed))
+        self.drain().await?;
+        Err(Closed)
     }
 
-    fn check(&self, request: (Bytes, Vec<Bytes>)) -> Result<Command, Error> {
+    async fn dispatch(&mut self, request: Request) -> Result<(), Closed> {
+        let command = match self.accept(request) {
+            Ok(command) => command,
+            Err(error) => {
+                self.transaction.spoil_if_open();
+                self.reply(Err(error));
+                return Ok(());
+            }
+        };
+
+        if !self.is_verified && !command.changes_login() {
+            if let Some(failure) = self.session.backend().revocation() {
+                return Box::pin(self.close_with(failure.into())).await;
+            }
+            self.session.tenant.forget_scripts_if_erased();
+            self.is_verified = true;
+        }
+
+        // The rare paths are boxed, so that an idle connection stays small.
+        match self.action_for(&command) {
+            Action::Refuse(error) => self.reply(Err(error)),
+            Action::BeginTransaction => {
+                self.transaction.begin();
+                self.reply(Ok(Reply::OK));
+            }
+            Action::Queue => Box::pin(self.queue(&command)).await,
+            Action::ExecuteTransaction => Box::pin(self.execute_transaction()).await?,
+            Action::RunHere => Box::pin(self.run_here(&command)).await?,
+            Action::SendToShard => {
+                let commands = std::slice::from_ref(&command);
+                match self.session.prepare(commands, Routing::Redirect).await {
+                    Ok(prepared) if command.spec.blocks => {
+                        Box::pin(self.run_blocking(command, prepared.pending)).await?;
+                    }
+                    Ok(prepared) => self.pipeline.push(prepared),
+                    Err(error) => self.reply(Err(error)),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds a request's command, notes it for CLIENT LIST, and checks that the client may send it
+    /// now.
+    fn accept(&self, request: Request) -> Result<Command, Error> {
         let command = Command::new(request)?;
         let name = command.spec.name;
-        self.session.client.details.lock().last_command = Some((name, Instant::now()));
+        let last_command = LastCommand {
+            name,
+            received: Instant::now(),
+        };
+        self.session.client.details.lock().last_command = Some(last_command);
+
         if self.only_listens()
-            && !name.ends_with("subscribe")
+            && !command.changes_subscriptions()
             && !matches!(name, "ping" | "quit" | "reset")
         {
             return fail(format!(
@@ -225,128 +335,117 @@ impl Connection<'_> {
         Ok(command)
     }
 
+    /// Whether the client is a subscriber in RESP2, where a message looks like a reply.
     fn only_listens(&self) -> bool {
         !self.session.resp3 && !self.subscriptions.is_empty()
     }
 
-    async fn dispatch(&mut self, request: (Bytes, Vec<Bytes>)) -> Result<(), Closed> {
-        let is_queueing = self.transaction.queued.is_some();
-        let command = match self.check(request) {
-            Ok(command) => command,
+    fn action_for(&self, command: &Command) -> Action {
+        let refuse = |message: &str| Action::Refuse(Error::new(message));
+        let name = command.spec.name;
+
+        if self.transaction.is_open() {
+            return match name {
+                "multi" => refuse("MULTI calls can not be nested"),
+                "watch" => refuse("WATCH inside MULTI is not allowed"),
+                "exec" => Action::ExecuteTransaction,
+                "discard" | "quit" | "reset" => Action::RunHere,
+                _ => Action::Queue,
+            };
+        }
+
+        match name {
+            "multi" => Action::BeginTransaction,
+            "exec" => refuse("EXEC without MULTI"),
+            "discard" => refuse("DISCARD without MULTI"),
+            "watch" | "quit" | "reset" => Action::RunHere,
+            _ if command.is_local() || keyspace::runs_here(&self.session, name) => Action::RunHere,
+            _ => Action::SendToShard,
+        }
+    }
+
+    /// Runs a blocking command, after all earlier ones.
+    async fn run_blocking(&mut self, command: Command, pending: PendingUnit) -> Result<(), Closed> {
+        let name = command.spec.name;
+        // Its words would keep the socket's buffer for as long as the client waits.
+        drop(command);
+        self.drain().await?;
+
+        let reply =
+            blocking::run(&self.session, self.socket, name, pending, &mut self.feeds).await?;
+        self.pipeline.reply(self.socket, reply);
+        Ok(())
+    }
+
+    async fn queue(&mut self, command: &Command) {
+        let outcome = self.transaction.queue(&self.session, command).await;
+        if outcome.is_err() {
+            self.transaction.spoil_if_open();
+        }
+        self.reply(outcome);
+    }
+
+    /// `EXEC`
+    async fn execute_transaction(&mut self) -> Result<(), Closed> {
+        let transaction = std::mem::take(&mut self.transaction);
+        let prepared = match transaction.prepare(&self.session).await {
+            Ok(prepared) => prepared,
             Err(error) => {
-                self.transaction.is_spoiled |= is_queueing;
                 self.reply(Err(error));
                 return Ok(());
             }
         };
 
-        if !self.is_verified && !changes_login(&command) {
-            if let Some(failure) = self.session.backend().revocation() {
-                return Box::pin(self.close_with(failure.into())).await;
-            }
-            self.session.tenant.forget_scripts_if_erased();
-            self.is_verified = true;
+        let commands = transaction.commands();
+        if !commands.iter().any(Command::is_local) {
+            self.pipeline.push(prepared);
+            return Ok(());
         }
 
-        // The rare paths are boxed, so that an idle connection stays small.
-        let outcome = match (command.spec.name, is_queueing) {
-            ("multi", true) => fail("MULTI calls can not be nested"),
-            ("watch", true) => fail("WATCH inside MULTI is not allowed"),
-            (name @ ("exec" | "discard"), false) => {
-                fail(format!("{} without MULTI", name.to_uppercase()))
-            }
-            ("multi", false) => {
-                self.transaction.queued = Some(Vec::new());
-                Ok(Reply::OK)
-            }
-            ("exec", true) => return Box::pin(self.exec()).await,
-            ("quit" | "reset" | "discard" | "watch", _) => {
-                return Box::pin(self.run_here(&command)).await;
-            }
-            (_, true) => Box::pin(self.transaction.queue(&self.session, &command))
-                .await
-                .inspect_err(|_| self.transaction.is_spoiled = true),
-            (name, _)
-                if command.spec.kind == Kind::Local || keyspace::runs_here(&self.session, name) =>
-            {
-                return Box::pin(self.run_here(&command)).await;
-            }
-            (name, _) => match self
-                .session
-                .unit(std::slice::from_ref(&command), true)
-                .await
-            {
-                Ok((unit, _)) if command.spec.blocks => {
-                    drop(command);
-                    self.drain().await?;
-                    let reply = Box::pin(blocking::run(
-                        &self.session,
-                        self.socket,
-                        unit,
-                        name == "xread",
-                        &mut self.feeds,
-                    ))
-                    .await?;
-                    self.pipeline.reply(self.socket, reply);
-                    return Ok(());
-                }
-                Ok((unit, shape)) => {
-                    self.pipeline.push(unit, shape);
-                    return Ok(());
-                }
-                Err(error) => Err(error),
-            },
-        };
-        self.reply(outcome);
+        // The shard goes first, since an aborted transaction must have no effect on this node
+        // either.
+        let PreparedUnit { pending, mut shape } = prepared;
+        self.drain().await?;
+        let result = self.session.tenant.lanes.run_one(&pending).await?;
+        if !result.is_aborted {
+            self.answer_local_commands(commands, &mut shape).await;
+        }
+
+        self.pipeline.reply(self.socket, shape.reply(result));
         Ok(())
     }
 
-    async fn exec(&mut self) -> Result<(), Closed> {
-        let transaction = std::mem::take(&mut self.transaction);
-        let own = Vec::from_iter(
-            transaction
-                .queued
-                .iter()
-                .flatten()
-                .enumerate()
-                .filter(|(_, command)| command.spec.kind == Kind::Local),
-        );
-        match transaction.unit(&self.session).await {
-            Err(error) => self.reply(Err(error)),
-            Ok((unit, shape)) if own.is_empty() => self.pipeline.push(unit, shape),
-            Ok((unit, mut shape)) => {
-                self.drain().await?;
-                let result = self.session.tenant.lanes.run_one(&unit).await?;
-                let mut bytes = 0;
-                for (index, command) in if result.is_aborted { Vec::new() } else { own } {
-                    let backend = self.session.tenant.backend.clone();
-                    let limit = backend.limits().call_reply_bytes;
-                    let reply = if bytes > limit {
-                        self.session.encode(Err(Failure::too_large(
-                            Reason::ResultTooLarge,
-                            "reply",
-                            bytes,
-                            limit,
-                        )
-                        .into()))
-                    } else {
-                        measured(&*backend, self.encoded_answer(command)).await
-                    };
-                    bytes += reply.len();
-                    shape.own_replies.push((index, reply));
-                    pause(&*backend).await;
-                }
-                self.pipeline.reply(self.socket, shape.reply(result));
+    /// Runs a transaction's local commands, and adds their replies to its shape. Once these exceed
+    /// the limit for a reply, the remaining commands get an error instead.
+    async fn answer_local_commands(&mut self, commands: &[Command], shape: &mut ReplyShape) {
+        let mut reply_bytes = 0;
+        for (index, command) in commands.iter().enumerate() {
+            if !command.is_local() {
+                continue;
             }
+
+            let backend = self.session.tenant.backend.clone();
+            let limit = backend.limits().call_reply_bytes;
+            let reply = if reply_bytes > limit {
+                let failure =
+                    Failure::too_large(Reason::ResultTooLarge, "reply", reply_bytes, limit);
+                self.session.encode(Err(failure.into()))
+            } else {
+                measured(&*backend, self.encoded_answer(command)).await
+            };
+
+            reply_bytes += reply.len();
+            shape.local_replies.push(LocalReply { index, reply });
+            pause(&*backend).await;
         }
-        Ok(())
     }
 
     /// Runs a command on this node, after all earlier ones.
     async fn run_here(&mut self, command: &Command) -> Result<(), Closed> {
         self.drain().await?;
+
         // WATCH is counted by the shard that it asks.
-        if !changes_login(command) && command.spec.name != "watch" {
+        if !command.changes_login() && command.spec.name != "watch" {
             self.admit().await?;
         }
 
@@ -366,6 +465,7 @@ impl Connection<'_> {
         let admitted = match (&mut admission).now_or_never() {
             Some(admitted) => admitted,
             None => {
+                // The replies to earlier commands need not wait for this one.
                 self.socket.flush().await?;
                 tokio::select! {
                     biased;
@@ -375,6 +475,7 @@ impl Connection<'_> {
                 }
             }
         };
+
         match admitted {
             Ok(()) => Ok(()),
             // The commands that follow may rely on this one, as on a SELECT.
@@ -383,152 +484,186 @@ impl Connection<'_> {
     }
 
     async fn run_admitted(&mut self, command: &Command) -> Result<(), Closed> {
-        if !command.spec.name.ends_with("subscribe") {
-            let reply = self.encoded_answer(command).await;
-            self.pipeline.reply(self.socket, reply);
-            return if command.spec.name == "quit" {
-                Err(Closed)
-            } else {
-                Ok(())
-            };
+        debug_assert!(
+            self.pipeline.is_empty(),
+            "a local command must follow all earlier ones"
+        );
+
+        if command.changes_subscriptions() {
+            self.change_subscriptions(command).await;
+            return Ok(());
         }
-        match self
-            .subscriptions
-            .change(command, &self.session.prefix)
-            .await
-        {
-            Ok(confirmations) => {
-                if command.spec.name.contains("unsub") {
-                    self.session.client.take_messages(&mut self.socket.output);
-                }
-                confirmations
-                    .iter()
-                    .for_each(|one| one.encode(self.session.resp3, &mut self.socket.output));
-            }
-            Err(error) => self.reply(Err(error)),
+
+        let reply = self.encoded_answer(command).await;
+        self.pipeline.reply(self.socket, reply);
+        if command.spec.name == "quit" {
+            return Err(Closed);
         }
         Ok(())
     }
 
+    /// `SUBSCRIBE`, `UNSUBSCRIBE` and their relatives, which have a confirmation for each name in
+    /// place of one reply.
+    async fn change_subscriptions(&mut self, command: &Command) {
+        let confirmations = match self
+            .subscriptions
+            .change(command, &self.session.prefix)
+            .await
+        {
+            Ok(confirmations) => confirmations,
+            Err(error) => {
+                self.reply(Err(error));
+                return;
+            }
+        };
+
+        // No message may follow the confirmation that its subscription has ended.
+        if command.unsubscribes() {
+            self.session.client.take_messages(&mut self.socket.output);
+        }
+        for confirmation in &confirmations {
+            confirmation.encode(self.session.resp3, &mut self.socket.output);
+        }
+    }
+
     async fn encoded_answer(&mut self, command: &Command) -> Bytes {
+        // HELLO is answered in the version that it has chosen, so this order matters.
         let outcome = self.answer(command).await;
         self.session.encode(outcome)
     }
 
+    /// Runs a command that this node answers with one reply.
     async fn answer(&mut self, command: &Command) -> Result<Reply, Error> {
-        let (name, subcommand) = command
-            .spec
-            .name
-            .split_once('|')
-            .unwrap_or((command.spec.name, ""));
-        let words = &command.words[if subcommand.is_empty() { 1 } else { 2 }..];
+        let full_name = command.spec.name;
+        let (name, subcommand) = full_name.split_once('|').unwrap_or((full_name, ""));
+        let arguments = command.arguments();
         let session = &self.session;
-        match (name, subcommand) {
-            ("ping", _) if words.len() > 1 => Err(Error::arity(name)),
-            ("ping", _) if self.only_listens() => Ok(Reply::pair(
-                "pong",
-                words.first().cloned().unwrap_or_default(),
-            )),
-            ("ping" | "echo", _) => Ok(words.first().map_or(Reply::status("PONG"), Reply::from)),
-            ("time", _) => Ok(Reply::time(session.backend().now_ms())),
-            ("role", _) => Ok(Reply::Array(vec![
-                "master".into(),
-                Reply::Integer(0),
-                Reply::EMPTY,
-            ])),
-            ("select", _) => self.session.select(&words[0]),
-            ("auth" | "hello", _) => self.shake_hands(command).await,
-            ("watch", _) => self.transaction.watch(session, command).await,
-            ("unwatch" | "discard" | "quit", _) => {
+        let tenant = &session.tenant;
+
+        match name {
+            "ping" => self.ping(arguments),
+            "echo" => Ok(Reply::from(&arguments[0])),
+            "time" => Ok(Reply::time(session.backend().now_ms())),
+            "select" => self.session.select(&arguments[0]),
+            "auth" | "hello" => self.shake_hands(command).await,
+            "reset" => {
+                self.is_reset = true;
+                self.socket.unmute();
+                Ok(Reply::status("RESET"))
+            }
+
+            "watch" => self.transaction.watch(session, command).await,
+            "unwatch" | "discard" | "quit" => {
                 self.transaction = Transaction::default();
                 Ok(Reply::OK)
             }
-            ("reset", _) => {
-                self.is_reset = true;
-                self.socket.muted = 0;
-                Ok(Reply::status("RESET"))
-            }
-            ("client", "reply") => {
-                let modes = [
-                    ("on", 0),
-                    ("off", u64::MAX),
-                    ("skip", self.socket.muted.max(2)),
-                ];
-                self.socket.muted = modes
-                    .into_iter()
-                    .find(|(mode, _)| is(&words[0], mode))
-                    .ok_or(Error::SYNTAX)?
-                    .1;
-                Ok(Reply::OK)
-            }
-            ("client", _) => client_commands::run(session, subcommand, words),
-            ("command", _) => introspection::command(subcommand, words),
-            ("info", _) => introspection::info(session, words).await,
-            ("config", "get") => session.tenant.config.lock().get(words),
-            ("config", _) => session.tenant.config.lock().set(Words(words)),
-            ("pubsub", _) => {
-                session
-                    .tenant
-                    .channels
-                    .describe(session.backend(), command)
-                    .await
-            }
-            ("script", "exists") => {
-                Ok(Reply::array(words.iter().map(|sha1| {
-                    session.tenant.scripts.lock().get(sha1).is_some()
-                })))
-            }
-            ("script", _) => {
-                flush_mode(words)
-                    .or_else(|_| fail("SCRIPT FLUSH only support SYNC|ASYNC option"))?;
-                *session.tenant.scripts.lock() = ScriptCache::default();
-                Ok(Reply::OK)
-            }
+
+            "client" if subcommand == "reply" => self.set_reply_mode(&arguments[0]),
+            "client" => client_commands::run(session, subcommand, arguments),
+            "config" if subcommand == "get" => tenant.config.lock().get(arguments),
+            "config" => tenant.config.lock().set(Words(arguments)),
+            "script" if subcommand == "exists" => Ok(self.scripts_exist(arguments)),
+            "script" => self.flush_scripts(arguments),
+
+            "role" => Ok(introspection::role()),
+            "command" => introspection::command(subcommand, arguments),
+            "info" => introspection::info(session, arguments).await,
+            "pubsub" => tenant.channels.describe(session.backend(), command).await,
             _ if keyspace::runs_here(session, name) => keyspace::run(session, command).await,
+
+            // Only the commands of the group "cluster" are left.
             _ if session.is_cluster() => {
-                session
-                    .service
-                    .topology
-                    .describe(session.backend(), command)
-                    .await
+                let topology = &session.service.topology;
+                topology.describe(session.backend(), command).await
             }
             _ => fail("This instance has cluster support disabled"),
         }
     }
 
+    /// `PING [message]`
+    fn ping(&self, arguments: &[Bytes]) -> Result<Reply, Error> {
+        if arguments.len() > 1 {
+            return Err(Error::arity("ping"));
+        }
+
+        let message = arguments.first().cloned();
+        if self.only_listens() {
+            return Ok(Reply::pair("pong", message.unwrap_or_default()));
+        }
+        Ok(message.map_or(Reply::status("PONG"), Reply::Bulk))
+    }
+
+    /// `CLIENT REPLY ON | OFF | SKIP`
+    fn set_reply_mode(&mut self, mode: &[u8]) -> Result<Reply, Error> {
+        if is(mode, "on") {
+            self.socket.unmute();
+        } else if is(mode, "off") {
+            self.socket.mute();
+        } else if is(mode, "skip") {
+            // This command's own reply, and that of the next one.
+            self.socket.skip_replies(2);
+        } else {
+            return Err(Error::SYNTAX);
+        }
+        Ok(Reply::OK)
+    }
+
+    /// `SCRIPT EXISTS sha1 [sha1 ...]`
+    fn scripts_exist(&self, hashes: &[Bytes]) -> Reply {
+        let scripts = &self.session.tenant.scripts;
+        Reply::array(hashes.iter().map(|sha1| scripts.lock().get(sha1).is_some()))
+    }
+
+    /// `SCRIPT FLUSH [ASYNC | SYNC]`
+    fn flush_scripts(&self, options: &[Bytes]) -> Result<Reply, Error> {
+        if flush_mode(options).is_err() {
+            return fail("SCRIPT FLUSH only support SYNC|ASYNC option");
+        }
+        *self.session.tenant.scripts.lock() = ScriptCache::default();
+        Ok(Reply::OK)
+    }
+
+    /// `AUTH` and `HELLO`
     async fn shake_hands(&mut self, command: &Command) -> Result<Reply, Error> {
-        let Handshake {
-            backend,
-            resp3,
-            name,
-        } = Handshake::read(command, self.login).await?;
-        let resp3 = resp3.unwrap_or(self.session.resp3);
-        if let Some(backend) = backend.filter(|new| new.caller() != self.session.backend().caller())
+        let handshake = Handshake::read(command, self.login).await?;
+        // A new session begins in RESP2, so the current version is read first.
+        let resp3 = handshake.resp3.unwrap_or(self.session.resp3);
+
+        if let Some(backend) = handshake.backend
+            && backend.caller() != self.session.backend().caller()
         {
-            if !self.subscriptions.is_empty() {
-                return fail("a subscriber cannot change its credentials");
-            }
-            self.socket.payer = Some(backend.clone());
-            let mut session = Session::new(
-                self.session.service.clone(),
-                backend,
-                self.session.client.clone(),
-            );
-            if session.backend().caller().only_user == self.session.backend().caller().only_user {
-                session.prefix = self.session.prefix.clone();
-            }
-            self.subscriptions = Subscriptions::new(session.tenant.clone(), session.client.clone());
-            self.session = session;
-            self.feeds = Vec::new();
-            self.is_verified = false;
+            self.change_caller(backend)?;
         }
         self.session.set_resp3(resp3);
-        name.into_iter()
-            .for_each(|name| self.session.client.details.lock().name = name);
-        Ok(if command.spec.name == "auth" {
-            Reply::OK
+        if let Some(name) = handshake.client_name {
+            self.session.client.details.lock().name = name;
+        }
+
+        if command.spec.name == "auth" {
+            Ok(Reply::OK)
         } else {
-            introspection::hello(&self.session)
-        })
+            Ok(introspection::hello(&self.session))
+        }
+    }
+
+    /// Moves the connection to another caller's tenant.
+    fn change_caller(&mut self, backend: Arc<dyn Backend>) -> Result<(), Error> {
+        if !self.subscriptions.is_empty() {
+            return fail("a subscriber cannot change its credentials");
+        }
+
+        self.socket.payer = Some(backend.clone());
+        let old = &self.session;
+        let mut session = Session::new(old.service.clone(), backend, old.client.clone());
+        // The selected database stays, unless the two callers see different keyspaces.
+        if session.backend().caller().only_user == old.backend().caller().only_user {
+            session.prefix = old.prefix.clone();
+        }
+
+        self.subscriptions = Subscriptions::new(session.tenant.clone(), session.client.clone());
+        self.session = session;
+        self.feeds = Vec::new();
+        self.is_verified = false;
+        Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! Follows the changes of prefixes, once for all of a caller's connections, and for as long as one
 //! of them needs it.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,25 +21,41 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Gets each changed key, in order.
 pub(crate) type Sink = Arc<dyn Fn(KeyValuePair) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// `None` while the stream is being opened.
-type State = Option<Result<(), Failure>>;
+#[derive(Clone)]
+enum State {
+    /// The stream has no position yet, so changes may still be missed.
+    Opening,
+    Open,
+    Failed(Failure),
+}
 
 /// Keeps a stream open.
-pub(crate) struct Feed(watch::Receiver<State>);
+pub(crate) struct Feed {
+    state: watch::Receiver<State>,
+}
 
 impl Feed {
     /// Waits until one of some streams has ended, so that changes are missed.
     pub(crate) async fn any_ended(feeds: &mut [Feed]) {
-        let ends = feeds.iter_mut().map(|feed| {
-            async { drop(feed.0.wait_for(|state| matches!(state, Some(Err(_)))).await) }.boxed()
-        });
-        futures::future::select_all(ends.chain([std::future::pending().boxed()])).await;
+        let ends = feeds.iter_mut().map(|feed| feed.ended().boxed());
+        // `select_all` needs at least one future.
+        let never = std::future::pending().boxed();
+        futures::future::select_all(ends.chain([never])).await;
+    }
+
+    async fn ended(&mut self) {
+        // An error means that the stream's task is gone, which is an end too.
+        let _ = self
+            .state
+            .wait_for(|state| matches!(state, State::Failed(_)))
+            .await;
     }
 }
 
 pub(crate) struct Feeds {
     backend: Arc<dyn Backend>,
     sink: Sink,
+    /// By their prefixes. Each has a task.
     open: Mutex<HashMap<Bytes, watch::Sender<State>>>,
 }
 
@@ -58,34 +75,41 @@ impl Feeds {
         wide: &[u8],
         narrow: &[u8],
     ) -> Result<Feed, Failure> {
+        // A narrow stream is only opened after the wide one was denied.
         let was_denied = self.open.lock().contains_key(narrow);
-        match self.join(if was_denied { narrow } else { wide }).await {
+        let preferred = if was_denied { narrow } else { wide };
+
+        match self.join(preferred).await {
             Err(failure) if failure.reason == Reason::PermissionDenied => self.join(narrow).await,
             joined => joined,
         }
     }
 
+    /// Waits until the stream of a prefix is open.
     async fn join(self: &Arc<Self>, prefix: &[u8]) -> Result<Feed, Failure> {
-        let start = |prefix: &Bytes| {
-            let state = watch::Sender::new(None);
-            tokio::spawn(self.clone().serve(prefix.clone(), state.clone()));
-            state
-        };
-        let mut state = self
-            .open
-            .lock()
-            .entry(Bytes::copy_from_slice(prefix))
-            .or_insert_with_key(start)
-            .subscribe();
-        state
-            .wait_for(Option::is_some)
-            .await
-            .map_err(Failure::internal)?
-            .clone()
-            .transpose()?;
-        Ok(Feed(state))
+        let mut state = self.subscribe(prefix);
+        let settled = state.wait_for(|state| !matches!(state, State::Opening));
+        let settled = settled.await.map_err(Failure::internal)?.clone();
+
+        if let State::Failed(failure) = settled {
+            return Err(failure);
+        }
+        Ok(Feed { state })
     }
 
+    /// Returns the state of a prefix's stream, which is started if necessary.
+    fn subscribe(self: &Arc<Self>, prefix: &[u8]) -> watch::Receiver<State> {
+        let mut open = self.open.lock();
+        let entry = open.entry(Bytes::copy_from_slice(prefix));
+        let state = entry.or_insert_with_key(|prefix| {
+            let state = watch::Sender::new(State::Opening);
+            tokio::spawn(self.clone().serve(prefix.clone(), state.clone()));
+            state
+        });
+        state.subscribe()
+    }
+
+    /// Reads a stream until it fails, or until no connection needs it.
     async fn serve(self: Arc<Self>, prefix: Bytes, state: watch::Sender<State>) {
         let mut reading = std::pin::pin!(self.read(&prefix, &state));
         loop {
@@ -93,21 +117,27 @@ impl Feeds {
                 Err(failure) = &mut reading => Some(failure),
                 () = state.closed() => None,
             };
+
             // Connections join under this lock, so none can join a stream that is ending.
             let mut open = self.open.lock();
-            if failure.is_some() || state.is_closed() {
-                state.send_replace(failure.map(Err));
-                open.remove(&prefix);
-                return;
+            if let Some(failure) = failure {
+                state.send_replace(State::Failed(failure));
+            } else if !state.is_closed() {
+                // A connection has joined since the last one left.
+                continue;
             }
+            open.remove(&prefix);
+            return;
         }
     }
 
+    /// Passes the changes of a prefix to the sink. After an interruption, it resumes at the last
+    /// position.
     async fn read(
         &self,
         prefix: &Bytes,
         state: &watch::Sender<State>,
-    ) -> Result<std::convert::Infallible, Failure> {
+    ) -> Result<Infallible, Failure> {
         let mut request = WatchRequest {
             prefix: prefix.clone(),
             ..WatchRequest::default()
@@ -116,28 +146,36 @@ impl Feeds {
             let mut messages = self.backend.watch(request.clone()).await?;
             while let Some(message) = messages.next().await {
                 let message = match message {
-                    Ok(message) if message.position.is_empty() => continue,
                     Ok(message) => message,
-                    Err(failure)
-                        if matches!(failure.advice(), Advice::FixRequest | Advice::Report) =>
-                    {
-                        return Err(failure);
-                    }
+                    Err(failure) if is_permanent(&failure) => return Err(failure),
                     Err(_) => break,
                 };
+                if message.position.is_empty() {
+                    continue;
+                }
+
                 request.position = message.position;
-                state.send_if_modified(|state| state.replace(Ok(())).is_none());
-                for pair in Vec::from_iter(
-                    message
-                        .changes
-                        .into_iter()
-                        .flat_map(|change| change.keys)
-                        .flat_map(|key| key.pair),
-                ) {
-                    (self.sink)(pair).await;
+                mark_open(state);
+                for change in message.changes {
+                    for pair in change.keys.into_iter().filter_map(|key| key.pair) {
+                        (self.sink)(pair).await;
+                    }
                 }
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
+}
+
+fn is_permanent(failure: &Failure) -> bool {
+    matches!(failure.advice(), Advice::FixRequest | Advice::Report)
+}
+
+/// Wakes the stream's connections only the first time.
+fn mark_open(state: &watch::Sender<State>) {
+    state.send_if_modified(|state| {
+        let was_opening = matches!(state, State::Opening);
+        *state = State::Open;
+        was_opening
+    });
 }

@@ -1,13 +1,21 @@
-//! What a node says about itself: HELLO's reply, INFO and COMMAND.
+//! What a node says about itself: HELLO's reply, ROLE, INFO and COMMAND.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use cirrus_proto::v1::StatusResponse;
 use cirrus_redis_commands::arguments::{is, lower};
 use cirrus_redis_commands::names::VERSION;
 use cirrus_redis_commands::{Error, Keys, Kind, Reply, Spec, fail, table};
 
+use crate::client::Client;
+use crate::keyspace;
 use crate::session::Session;
+
+const SECONDS_PER_DAY: u64 = 86_400;
+/// The arity of a command that is only a container: its name, and at least a subcommand.
+const CONTAINER_ARITY: i64 = -2;
 
 fn mode(session: &Session) -> &'static str {
     if session.is_cluster() {
@@ -18,10 +26,11 @@ fn mode(session: &Session) -> &'static str {
 }
 
 pub(crate) fn hello(session: &Session) -> Reply {
+    let protocol = if session.resp3 { 3 } else { 2 };
     Reply::record(vec![
         ("server", "redis".into()),
         ("version", VERSION.into()),
-        ("proto", Reply::Integer(2 + i64::from(session.resp3))),
+        ("proto", Reply::Integer(protocol)),
         ("id", session.client.id.into()),
         ("mode", mode(session).into()),
         ("role", "master".into()),
@@ -29,160 +38,213 @@ pub(crate) fn hello(session: &Session) -> Reply {
     ])
 }
 
+/// `ROLE`: a master at replication offset 0, without replicas.
+pub(crate) fn role() -> Reply {
+    Reply::Array(vec!["master".into(), Reply::Integer(0), Reply::EMPTY])
+}
+
+/// A section of INFO.
+struct Section {
+    title: &'static str,
+    lines: String,
+}
+
+impl Section {
+    fn new(title: &'static str, lines: impl Into<String>) -> Section {
+        Section {
+            title,
+            lines: lines.into(),
+        }
+    }
+
+    fn is_among(&self, wanted: &[Bytes]) -> bool {
+        let names = [self.title, "all", "default", "everything"];
+        let names_this = |word: &Bytes| names.iter().any(|name| is(word, name));
+        wanted.is_empty() || wanted.iter().any(names_this)
+    }
+}
+
+/// `INFO [section ...]`
 pub(crate) async fn info(session: &Session, wanted: &[Bytes]) -> Result<Reply, Error> {
     let status = session.backend().status().await?;
     let clients = session.tenant.clients();
-    let uptime = session.service.started.elapsed().as_secs();
+    let cluster_enabled = u8::from(session.is_cluster());
+
+    let mut sections = vec![
+        server_section(session, &status),
+        clients_section(&clients),
+        memory_section(session, &status),
+        Section::new("Persistence", "loading:0"),
+        Section::new("Replication", "role:master\nconnected_slaves:0"),
+        Section::new("Cluster", format!("cluster_enabled:{cluster_enabled}")),
+    ];
+    // This reads all keys, and clients ask for the other sections whenever they connect.
+    if wanted.iter().any(|word| is(word, "keyspace")) {
+        let lines = keyspace::describe(session).await?;
+        sections.push(Section::new("Keyspace", lines));
+    }
+
+    let mut shown = Vec::new();
+    for section in sections {
+        if section.is_among(wanted) {
+            shown.push(format!("# {}\n{}\n", section.title, section.lines));
+        }
+    }
+    let text = shown.join("\n").replace('\n', "\r\n");
+    Ok(Reply::text(&text))
+}
+
+fn server_section(session: &Session, status: &StatusResponse) -> Section {
     let version = &status.version;
     let mode = mode(session);
     let bits = usize::BITS;
-    let days = uptime / 86_400;
-    let memory: u64 = status
+    let uptime_seconds = session.service.started.elapsed().as_secs();
+    let uptime_days = uptime_seconds / SECONDS_PER_DAY;
+
+    let lines = format!(
+        "redis_version:{VERSION}\n\
+         cirrus_version:{version}\n\
+         redis_mode:{mode}\n\
+         arch_bits:{bits}\n\
+         uptime_in_seconds:{uptime_seconds}\n\
+         uptime_in_days:{uptime_days}"
+    );
+    Section::new("Server", lines)
+}
+
+fn clients_section(clients: &[Arc<Client>]) -> Section {
+    let connected = clients.len();
+    let blocked = clients.iter().filter(|client| client.is_blocked()).count();
+
+    let lines = format!("connected_clients:{connected}\nblocked_clients:{blocked}");
+    Section::new("Clients", lines)
+}
+
+fn memory_section(session: &Session, status: &StatusResponse) -> Section {
+    let bytes: u64 = status
         .shards
         .iter()
         .map(|shard| shard.state_memory_bytes)
         .sum();
-    let mebibytes = memory as f64 / f64::from(1 << 20);
-    let blocked = clients.iter().filter(|client| client.is_blocked()).count();
-    let mut sections = vec![
-        (
-            "Server",
-            format!(
-                "redis_version:{VERSION}\n\
-                 cirrus_version:{version}\n\
-                 redis_mode:{mode}\n\
-                 arch_bits:{bits}\n\
-                 uptime_in_seconds:{uptime}\n\
-                 uptime_in_days:{days}"
-            ),
-        ),
-        (
-            "Clients",
-            format!(
-                "connected_clients:{}\nblocked_clients:{blocked}",
-                clients.len()
-            ),
-        ),
-        (
-            "Memory",
-            format!(
-                "used_memory:{memory}\n\
-                 used_memory_human:{mebibytes:.2}M\n\
-                 maxmemory:0\n\
-                 maxmemory_policy:noeviction\n\
-                 number_of_cached_scripts:{}",
-                session.tenant.scripts.lock().count()
-            ),
-        ),
-        ("Persistence", "loading:0".to_owned()),
-        ("Replication", "role:master\nconnected_slaves:0".to_owned()),
-        (
-            "Cluster",
-            format!("cluster_enabled:{}", u8::from(session.is_cluster())),
-        ),
-    ];
-    // This reads all keys, and clients ask for the other sections whenever they connect.
-    if wanted.iter().any(|word| is(word, "keyspace")) {
-        sections.push(("Keyspace", crate::keyspace::describe(session).await?));
+    let mebibytes = bytes as f64 / f64::from(1 << 20);
+    let scripts = session.tenant.scripts.lock().count();
+
+    let lines = format!(
+        "used_memory:{bytes}\n\
+         used_memory_human:{mebibytes:.2}M\n\
+         maxmemory:0\n\
+         maxmemory_policy:noeviction\n\
+         number_of_cached_scripts:{scripts}"
+    );
+    Section::new("Memory", lines)
+}
+
+/// `COMMAND [COUNT | LIST | GETKEYS command ... | INFO [name ...]]`
+pub(crate) fn command(subcommand: &str, arguments: &[Bytes]) -> Result<Reply, Error> {
+    match subcommand {
+        "count" => Ok(command_names().len().into()),
+        "list" => Ok(Reply::array(command_names())),
+        "getkeys" => command_keys(arguments),
+        _ => command_info(arguments),
     }
-    let is_wanted = |title| {
-        wanted.is_empty()
-            || wanted.iter().any(|word| {
-                [title, "all", "default", "everything"]
-                    .iter()
-                    .any(|name| is(word, name))
-            })
+}
+
+/// Returns the names of all commands, without their subcommands.
+fn command_names() -> BTreeSet<&'static str> {
+    let specs = table::COMMANDS.iter();
+    specs
+        .filter_map(|spec| spec.name.split('|').next())
+        .collect()
+}
+
+fn command_keys(words: &[Bytes]) -> Result<Reply, Error> {
+    let Ok(spec) = table::find(words) else {
+        return fail("Invalid command specified");
     };
-    let shown = sections
-        .into_iter()
-        .filter(|(title, _)| is_wanted(*title))
-        .map(|(title, lines)| format!("# {title}\n{lines}\n"));
-    Ok(Reply::text(
-        &Vec::from_iter(shown).join("\n").replace('\n', "\r\n"),
+
+    let keys = Reply::array(spec.keys_of(words));
+    if keys == Reply::EMPTY {
+        return fail("The command has no key arguments");
+    }
+    Ok(keys)
+}
+
+fn command_info(names: &[Bytes]) -> Result<Reply, Error> {
+    if names.is_empty() {
+        return Ok(Reply::array(command_names().into_iter().map(describe)));
+    }
+    if names.len() > table::COMMANDS.len() {
+        return fail(format!(
+            "{} names, but there are only {} commands",
+            names.len(),
+            table::COMMANDS.len()
+        ));
+    }
+    Ok(Reply::array(
+        names.iter().map(|name| describe(&lower(name))),
     ))
 }
 
 /// Describes a command, or a subcommand as `command|subcommand`.
 fn describe(name: &str) -> Reply {
-    let is_child = |spec: &&Spec| {
-        spec.name
+    let mut subcommands = Vec::new();
+    for spec in table::COMMANDS.iter() {
+        if spec
+            .name
             .strip_prefix(name)
             .is_some_and(|rest| rest.starts_with('|'))
-    };
-    let children = Vec::from_iter(
-        table::COMMANDS
-            .iter()
-            .filter(is_child)
-            .map(|spec| describe(spec.name)),
-    );
+        {
+            subcommands.push(describe(spec.name));
+        }
+    }
+
+    // A container, such as CLIENT, is in the table only through its subcommands.
     let spec = table::COMMANDS.iter().find(|spec| spec.name == name);
-    if spec.is_none() && children.is_empty() {
+    if spec.is_none() && subcommands.is_empty() {
         return Reply::Null;
     }
-    let (arity, kind, keys) = spec.map_or((-2, Kind::Local, Keys::None), |spec| {
-        (spec.arity, spec.kind, spec.keys)
-    });
-    let positions = match keys {
+    let arity = spec.map_or(CONTAINER_ARITY, |spec| spec.arity);
+    let flags = spec.map(flags).unwrap_or_default();
+    let [first_key, last_key, key_step] = match spec.map_or(Keys::None, |spec| spec.keys) {
         Keys::Range(first, last, step) => [first as i64, last as i64, step as i64],
-        Keys::Store => [1; 3],
-        Keys::None | Keys::Counted(_) | Keys::Streams => [0; 3],
+        Keys::Store => [1, 1, 1],
+        Keys::None | Keys::Counted(_) | Keys::Streams => [0, 0, 0],
     };
-    let flags = [
-        ("write", kind > Kind::Read),
-        ("readonly", kind == Kind::Read),
-        ("denyoom", kind == Kind::Write),
-        ("pubsub", spec.is_some_and(|spec| spec.group == "pubsub")),
-        ("noscript", spec.is_some_and(|spec| !spec.is_callable())),
-        ("blocking", spec.is_some_and(|spec| spec.blocks)),
-        ("movablekeys", !matches!(keys, Keys::None | Keys::Range(..))),
-    ];
-    let flags = Reply::Set(
-        flags
-            .into_iter()
-            .filter(|(_, holds)| *holds)
-            .map(|(flag, _)| Reply::status(flag))
-            .collect(),
-    );
-    let head = [name.to_owned().into(), arity.into(), flags]
-        .into_iter()
-        .chain(positions.map(Reply::Integer));
-    Reply::array(head.chain([
+
+    Reply::Array(vec![
+        name.to_owned().into(),
+        arity.into(),
+        Reply::Set(flags),
+        first_key.into(),
+        last_key.into(),
+        key_step.into(),
+        // It has no ACL categories, no tips and no key specifications.
         Reply::Set(Vec::new()),
         Reply::EMPTY,
         Reply::EMPTY,
-        Reply::Array(children),
-    ]))
+        Reply::Array(subcommands),
+    ])
 }
 
-pub(crate) fn command(subcommand: &str, words: &[Bytes]) -> Result<Reply, Error> {
-    let all = BTreeSet::from_iter(
-        table::COMMANDS
-            .iter()
-            .filter_map(|spec| spec.name.split('|').next()),
-    );
-    Ok(match subcommand {
-        "count" => all.len().into(),
-        "list" => Reply::array(all),
-        "getkeys" => {
-            let keys = Reply::array(
-                table::find(words)
-                    .or_else(|_| fail("Invalid command specified"))?
-                    .keys_of(words),
-            );
-            return if keys == Reply::EMPTY {
-                fail("The command has no key arguments")
-            } else {
-                Ok(keys)
-            };
+fn flags(spec: &Spec) -> Vec<Reply> {
+    let candidates = [
+        ("write", spec.kind > Kind::Read),
+        ("readonly", spec.kind == Kind::Read),
+        ("denyoom", spec.kind == Kind::Write),
+        ("pubsub", spec.group == "pubsub"),
+        ("noscript", !spec.is_callable()),
+        ("blocking", spec.blocks),
+        (
+            "movablekeys",
+            !matches!(spec.keys, Keys::None | Keys::Range(..)),
+        ),
+    ];
+
+    let mut flags = Vec::new();
+    for (flag, applies) in candidates {
+        if applies {
+            flags.push(Reply::status(flag));
         }
-        _ if words.is_empty() => Reply::array(all.into_iter().map(describe)),
-        _ if words.len() > table::COMMANDS.len() => {
-            return fail(format!(
-                "{} names, but there are only {} commands",
-                words.len(),
-                table::COMMANDS.len()
-            ));
-        }
-        _ => Reply::array(words.iter().map(|name| describe(&lower(name)))),
-    })
+    }
+    flags
 }

@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use cirrus_limiter::Reservation;
-use cirrus_proto::v1::SlotRange;
-use cirrus_proto::v1::{KeyValuePair, RedisExecuteRequest, RedisUnit, ScanRequest};
+use cirrus_proto::v1::{KeyValuePair, RedisExecuteRequest, RedisUnit, ScanRequest, SlotRange};
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::arguments::flush_mode;
 use cirrus_redis_commands::{Error, Reply, ScanOptions, names, pattern, request};
 
-use crate::channels::{check_name, matching};
 use crate::command::Command;
+use crate::matching;
 use crate::session::Session;
 
 const PAGE_KEYS: usize = 1000;
@@ -20,8 +19,11 @@ const LISTED_BYTES_MAX: usize = 64 << 20;
 
 /// Whether this node runs a command that is not in a transaction.
 pub(crate) fn runs_here(session: &Session, name: &str) -> bool {
-    matches!(name, "keys" | "dbsize" | "flushdb" | "flushall")
-        || session.is_cluster() && matches!(name, "scan" | "randomkey")
+    match name {
+        "keys" | "dbsize" | "flushdb" | "flushall" => true,
+        "scan" | "randomkey" => session.is_cluster(),
+        _ => false,
+    }
 }
 
 /// The stored keys with a prefix. In a Redis Cluster, only those in this node's slots.
@@ -29,21 +31,21 @@ struct Walk<'s> {
     session: &'s Session,
     prefix: Bytes,
     slots: Vec<SlotRange>,
+    /// Where the next page begins; `None` after the last one.
     next: Option<Bytes>,
 }
 
 impl<'s> Walk<'s> {
+    /// The pattern only narrows the walk to its literal beginning. The keys must still be matched.
     async fn new(session: &'s Session, prefix: &[u8], glob: &[u8]) -> Result<Self, Error> {
-        check_name(glob)?;
+        matching::check_length(glob)?;
         let slots = if session.is_cluster() {
-            session
-                .service
-                .topology
-                .own_slots(session.backend())
-                .await?
+            let topology = &session.service.topology;
+            topology.own_slots(session.backend()).await?
         } else {
             vec![SlotRange::ALL]
         };
+
         let prefix = names::stored(prefix, pattern::literal_prefix(glob));
         Ok(Walk {
             session,
@@ -53,118 +55,127 @@ impl<'s> Walk<'s> {
         })
     }
 
+    /// Reads up to `count` keys, and returns those that belong to the walk. So a page may be empty
+    /// although more follow.
     async fn page(&mut self, count: usize) -> Result<Option<Vec<KeyValuePair>>, Failure> {
         let Some(start) = self.next.take() else {
             return Ok(None);
         };
+
+        // One further key tells where the next page begins.
         let request = ScanRequest {
             start,
             prefix: self.prefix.clone(),
             limit: count as u64 + 1,
             keys_only: true,
-            ..Default::default()
+            ..ScanRequest::default()
         };
         let mut pairs = self.session.backend().scan(request).await?;
-        self.next = pairs
-            .drain(count.min(pairs.len())..)
-            .next()
-            .map(|pair| pair.key);
-        pairs.retain(|pair| {
-            !pair.key.starts_with(names::FUNCTIONS)
-                && self.slots.iter().any(|slots| slots.has_key(&pair.key))
-        });
+        self.next = pairs.get(count).map(|pair| pair.key.clone());
+        pairs.truncate(count);
+
+        pairs.retain(|pair| self.includes(&pair.key));
         Ok(Some(pairs))
     }
-}
 
-pub(crate) async fn run(session: &Session, command: &Command) -> Result<Reply, Error> {
-    match command.spec.name {
-        "keys" => keys(session, &command.words[1]).await,
-        "scan" => scan(session, ScanOptions::parse(&command.words[1..], true)?).await,
-        name @ ("flushdb" | "flushall") => {
-            flush_mode(&command.words[1..])?;
-            for prefix in if name == "flushall" {
-                all_prefixes(session)
-            } else {
-                vec![session.prefix.clone()]
-            } {
-                flush(session, prefix).await?;
-            }
-            Ok(Reply::OK)
-        }
-        name => {
-            let mut walk = Walk::new(session, &session.prefix, b"").await?;
-            let mut count = 0;
-            while let Some(pairs) = walk.page(PAGE_KEYS).await? {
-                count += pairs.len();
-                if name == "randomkey" && count > 0 {
-                    return Ok((&pairs[rand::random_range(0..count)].key).into());
-                }
-            }
-            Ok((name == "dbsize").then_some(count).into())
-        }
+    fn includes(&self, key: &[u8]) -> bool {
+        !key.starts_with(names::FUNCTIONS) && self.slots.iter().any(|range| range.has_key(key))
     }
 }
 
+/// Runs a command for which [`runs_here`] holds.
+pub(crate) async fn run(session: &Session, command: &Command) -> Result<Reply, Error> {
+    let arguments = command.arguments();
+    match command.spec.name {
+        "keys" => keys(session, &arguments[0]).await,
+        "scan" => scan(session, ScanOptions::parse(arguments, true)?).await,
+        "randomkey" => random_key(session).await,
+        "flushdb" => flush(session, vec![session.prefix.clone()], arguments).await,
+        "flushall" => flush(session, all_prefixes(session), arguments).await,
+        _ => database_size(session).await,
+    }
+}
+
+/// `DBSIZE`
+async fn database_size(session: &Session) -> Result<Reply, Error> {
+    let mut walk = Walk::new(session, &session.prefix, b"").await?;
+    let mut count = 0;
+    while let Some(pairs) = walk.page(PAGE_KEYS).await? {
+        count += pairs.len();
+    }
+    Ok(count.into())
+}
+
+/// `RANDOMKEY` in a Redis Cluster. It chooses from the first page that has any keys.
+async fn random_key(session: &Session) -> Result<Reply, Error> {
+    let mut walk = Walk::new(session, &session.prefix, b"").await?;
+    while let Some(pairs) = walk.page(PAGE_KEYS).await? {
+        if !pairs.is_empty() {
+            let index = rand::random_range(0..pairs.len());
+            return Ok(Reply::from(&pairs[index].key));
+        }
+    }
+    Ok(Reply::Null)
+}
+
+/// `KEYS pattern`
 async fn keys(session: &Session, glob: &[u8]) -> Result<Reply, Error> {
     let mut walk = Walk::new(session, &session.prefix, glob).await?;
     let mut found = Vec::new();
     let mut bytes = 0;
     let mut reservation = Reservation::default();
+
     while let Some(pairs) = walk.page(PAGE_KEYS).await? {
         for key in names_that_match(session, &pairs, glob).await {
             bytes += key.len() + size_of::<Reply>();
             found.push(Reply::Bulk(key));
         }
+
         if bytes > LISTED_BYTES_MAX {
-            return Err(Failure::too_large(
-                Reason::ResultTooLarge,
-                "reply",
-                bytes,
-                LISTED_BYTES_MAX,
-            )
-            .into());
+            let failure =
+                Failure::too_large(Reason::ResultTooLarge, "reply", bytes, LISTED_BYTES_MAX);
+            return Err(failure.into());
         }
         session.backend().reserve(&mut reservation, bytes)?;
     }
     Ok(Reply::Array(found))
 }
 
+/// Returns the keys that match a pattern, without the session's prefix.
 async fn names_that_match(session: &Session, pairs: &[KeyValuePair], glob: &[u8]) -> Vec<Bytes> {
-    let keys = pairs
-        .iter()
-        .map(|pair| Bytes::copy_from_slice(&pair.key[session.prefix.len()..]))
-        .collect();
-    let glob = Bytes::copy_from_slice(glob);
-    matching(session.backend(), keys, |key| [glob.clone(), key]).await
+    let name = |pair: &KeyValuePair| Bytes::copy_from_slice(&pair.key[session.prefix.len()..]);
+    let names = pairs.iter().map(name).collect();
+    matching::filter_names(session.backend(), names, glob).await
 }
 
-/// A scan keeps the slots with which it began, since its client may be done with their new master
-/// already.
+/// `SCAN` in a Redis Cluster.
 async fn scan(session: &Session, options: ScanOptions<'_>) -> Result<Reply, Error> {
-    let mut walk = Walk::new(session, b"", options.pattern).await?;
+    let backend = session.backend();
     let cursors = &session.service.cursors;
+
+    // A scan keeps the slots with which it began, since its client may be done with their new
+    // master already.
+    let mut walk = Walk::new(session, b"", options.pattern).await?;
     if let Some((next, slots)) = cursors.lock().get(options.cursor, &walk.prefix) {
         walk.next = Some(next);
         walk.slots = slots;
     }
-    let mut pairs = walk
-        .page(options.count.min(PAGE_KEYS))
-        .await?
-        .unwrap_or_default();
+
+    let count = options.count.min(PAGE_KEYS);
+    let mut pairs = walk.page(count).await?.unwrap_or_default();
     pairs.retain(|pair| options.wants(pair.value_type()));
-    let backend = session.backend();
-    let cursor = walk.next.map_or(0, |next| {
-        cursors
+
+    let cursor = match walk.next {
+        Some(next) => cursors
             .lock()
-            .add(backend.tenant(), &next, walk.slots, backend.now_ms())
-    });
-    Ok(Reply::pair(
-        cursor.to_string(),
-        Reply::array(names_that_match(session, &pairs, options.pattern).await),
-    ))
+            .add(backend.tenant(), &next, walk.slots, backend.now_ms()),
+        None => 0,
+    };
+    let keys = names_that_match(session, &pairs, options.pattern).await;
+    Ok(Reply::pair(cursor.to_string(), Reply::array(keys)))
 }
 
+/// Returns the prefixes of all databases that the session can select.
 fn all_prefixes(session: &Session) -> Vec<Bytes> {
     match names::database_of(&session.prefix) {
         Some(_) => (0..names::DATABASES).map(names::database_prefix).collect(),
@@ -183,22 +194,34 @@ pub(crate) async fn describe(session: &Session) -> Result<String, Error> {
             keys += pairs.len();
             expires += pairs.iter().filter(|pair| pair.expires_at_ms != 0).count();
         }
-        lines.extend(
-            (keys > 0).then(|| format!("db{index}:keys={keys},expires={expires},avg_ttl=0")),
-        );
+
+        if keys > 0 {
+            lines.push(format!("db{index}:keys={keys},expires={expires},avg_ttl=0"));
+        }
     }
     Ok(lines.join("\n"))
 }
 
-async fn flush(session: &Session, prefix: Bytes) -> Result<(), Error> {
-    let mut walk = Walk::new(session, &prefix, b"").await?;
+/// `FLUSHDB` and `FLUSHALL`
+async fn flush(session: &Session, prefixes: Vec<Bytes>, options: &[Bytes]) -> Result<Reply, Error> {
+    flush_mode(options)?;
+    for prefix in prefixes {
+        delete_prefix(session, &prefix).await?;
+    }
+    Ok(Reply::OK)
+}
+
+async fn delete_prefix(session: &Session, prefix: &[u8]) -> Result<(), Error> {
+    let mut walk = Walk::new(session, prefix, b"").await?;
     while let Some(pairs) = walk.page(DELETED_AT_ONCE).await? {
-        let mut by_shard = BTreeMap::<_, Vec<Bytes>>::new();
+        // The keys in one range of slots have one shard.
+        let mut by_range = BTreeMap::<_, Vec<Bytes>>::new();
         for KeyValuePair { key, .. } in pairs {
-            let shard = walk.slots.iter().position(|slots| slots.has_key(&key));
-            by_shard.entry(shard).or_default().push(key);
+            let range_index = walk.slots.iter().position(|range| range.has_key(&key));
+            by_range.entry(range_index).or_default().push(key);
         }
-        for keys in by_shard.into_values() {
+
+        for keys in by_range.into_values() {
             delete(session, &keys).await?;
         }
     }
@@ -208,30 +231,32 @@ async fn flush(session: &Session, prefix: Bytes) -> Result<(), Error> {
 /// Deletes keys of one shard. Each has a unit of its own, since many large values together would
 /// exceed a unit's limits.
 async fn delete(session: &Session, mut keys: &[Bytes]) -> Result<(), Error> {
-    let unit = |key: &Bytes| RedisUnit {
-        commands: request::to_bytes(&["DEL".into(), key.clone()]),
-        ..Default::default()
-    };
+    let backend = session.backend();
     while let Some(first) = keys.first() {
-        let units = keys
-            .iter()
-            .take(session.backend().limits().operations)
-            .map(unit)
-            .collect();
+        let batch = keys.iter().take(backend.limits().operations);
         let request = RedisExecuteRequest {
             key: first.clone(),
-            units,
+            units: batch.map(deletion_of).collect(),
             needs_no_space: true,
-            ..Default::default()
+            ..RedisExecuteRequest::default()
         };
-        let results = session.backend().execute(request, true).await?.results;
+        let results = backend.execute(request, true).await?.results;
 
         for reply in results.iter().flat_map(|result| &result.replies) {
             if let Some((Reply::Error(text), _)) = Reply::decode(reply) {
                 return Err(Error::Reply(text.into()));
             }
         }
+
+        // The leader may have run only the first units.
         keys = &keys[results.len()..];
     }
     Ok(())
+}
+
+fn deletion_of(key: &Bytes) -> RedisUnit {
+    RedisUnit {
+        commands: request::to_bytes(&["DEL".into(), key.clone()]),
+        ..RedisUnit::default()
+    }
 }

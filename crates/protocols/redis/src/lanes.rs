@@ -1,5 +1,23 @@
 //! Joins the commands of one caller's connections into few requests. While one request is on its
 //! way, the next one fills.
+//!
+//! A connection submits its units as a job. Jobs that can share a request wait in the same lane,
+//! which a task serves. Here, three connections write to database 0:
+//!
+//! | event | request on its way | waiting |
+//! | --- | --- | --- |
+//! | A submits `a1`, which opens the lane | `a1` | |
+//! | B submits `b1 b2`, and C submits `c1` | `a1` | `b1 b2`, `c1` |
+//! | A gets its result | `b1 b2 c1` | |
+//! | The leader's entry is full after `b1`, so B gets only that result | `c1` | |
+//! | C gets its result, and B submits `b2` again | `b2` | |
+//! | B gets its result, and the lane closes | | |
+//!
+//! Invariants:
+//! - A lane has an entry in the map exactly while it has a task.
+//! - A job has at least one unit, and all its units have the lane's target.
+//! - A lane has at most one request on its way, and its jobs are sent in the order of their
+//!   arrival.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,33 +36,68 @@ use crate::socket::Closed;
 /// A request takes no further job once it has this many units or bytes.
 pub(crate) const UNITS_TARGET: usize = 512;
 pub(crate) const BYTES_TARGET: usize = 256 << 10;
+/// A smaller unit counts as this large, so that one sum enforces both targets.
+const UNIT_BYTES_MIN: usize = BYTES_TARGET / UNITS_TARGET;
 
 /// Units can share a request if they have the same prefix and, without one, the same shard.
-pub(crate) type Target = (Bytes, u32);
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Target {
+    pub(crate) prefix: Bytes,
+    /// 0 if there is a prefix.
+    pub(crate) shard_id: u32,
+}
 
 /// A unit that has not run yet.
 #[derive(Clone)]
-pub(crate) struct Pending {
+pub(crate) struct PendingUnit {
     pub(crate) target: Target,
     /// Its first key, without the prefix.
     pub(crate) key: Bytes,
+    /// The highest among its commands, and at least `Read`.
     pub(crate) kind: Kind,
     pub(crate) unit: RedisUnit,
+    /// The sources for its EVALSHAs.
     pub(crate) scripts: Vec<RedisScript>,
 }
 
-/// One connection's units.
-struct Job {
-    units: Vec<Pending>,
-    done: oneshot::Sender<Result<Vec<RedisResult>, Failure>>,
+impl PendingUnit {
+    fn may_write(&self) -> bool {
+        self.kind > Kind::Read
+    }
 }
 
-/// Reads have lanes of their own, so that their replies are never stored.
-type Lane = (Target, bool);
+/// The results of the first of some units, or why there are none.
+type Outcome = Result<Vec<RedisResult>, Failure>;
+
+/// One connection's units.
+struct Job {
+    units: Vec<PendingUnit>,
+    done: oneshot::Sender<Outcome>,
+}
+
+impl Job {
+    /// Returns what it counts as towards [`BYTES_TARGET`].
+    fn weight(&self) -> usize {
+        let weight = |pending: &PendingUnit| pending.unit.commands.len().max(UNIT_BYTES_MIN);
+        self.units.iter().map(weight).sum()
+    }
+
+    fn finish(self, outcome: Outcome) {
+        // If sending fails, the node is stopping.
+        let _ = self.done.send(outcome);
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct Lane {
+    target: Target,
+    /// Reads have lanes of their own, so that their replies are never stored.
+    may_write: bool,
+}
 
 pub(crate) struct Lanes {
     backend: Arc<dyn Backend>,
-    /// A lane has an entry exactly while it has a task.
+    /// The jobs that their lane's task has not taken yet.
     waiting: Mutex<HashMap<Lane, VecDeque<Job>>>,
 }
 
@@ -60,127 +113,165 @@ impl Lanes {
     /// Fails if an outcome is unknown.
     pub(crate) async fn run(
         self: &Arc<Self>,
-        units: &[Pending],
+        units: &[PendingUnit],
     ) -> Result<Vec<RedisResult>, Closed> {
-        let lane = (
-            units[0].target.clone(),
-            units.iter().any(|one| one.kind > Kind::Read),
+        let Ok(outcome) = self.submit(units).await else {
+            return Err(Closed);
+        };
+        let failure = match outcome {
+            Ok(results) => return Ok(results),
+            Err(failure) => failure,
+        };
+
+        // Another unit may be the cause: a deletion must succeed although a neighbour exceeds the
+        // quota. So the first unit gets a request of its own.
+        if failure.advice() == Advice::FixRequest || failure.reason == Reason::DiskFull {
+            return match Box::pin(self.execute(vec![&units[0]])).await {
+                Ok(results) => Ok(results),
+                Err(failure) => Ok(vec![aborted_result(failure, units)?]),
+            };
+        }
+
+        Ok(vec![aborted_result(failure, units)?; units.len()])
+    }
+
+    pub(crate) async fn run_one(
+        self: &Arc<Self>,
+        unit: &PendingUnit,
+    ) -> Result<RedisResult, Closed> {
+        let mut results = self.run(std::slice::from_ref(unit)).await?;
+        results.pop().ok_or(Closed)
+    }
+
+    /// Adds a job to its lane, which is opened if necessary.
+    fn submit(self: &Arc<Self>, units: &[PendingUnit]) -> oneshot::Receiver<Outcome> {
+        let lane = Lane {
+            target: units[0].target.clone(),
+            may_write: units.iter().any(PendingUnit::may_write),
+        };
+        debug_assert!(
+            units[1..].iter().all(|unit| unit.target == lane.target),
+            "a job's units must have one target"
         );
         let (done, outcome) = oneshot::channel();
-        let start = |lane: &Lane| {
+
+        let mut waiting = self.waiting.lock();
+        let queue = waiting.entry(lane).or_insert_with_key(|lane| {
             tokio::spawn(self.clone().serve(lane.clone()));
             VecDeque::new()
-        };
-        self.waiting
-            .lock()
-            .entry(lane)
-            .or_insert_with_key(start)
-            .push_back(Job {
-                units: units.to_vec(),
-                done,
-            });
-        let (outcome, count) = match outcome.await.or(Err(Closed))? {
-            // Another unit may be the cause: a deletion must succeed although a neighbour exceeds
-            // the quota.
-            Err(failure)
-                if failure.advice() == Advice::FixRequest || failure.reason == Reason::DiskFull =>
-            {
-                (Box::pin(self.execute(vec![&units[0]])).await, 1)
-            }
-            outcome => (outcome, units.len()),
-        };
-        outcome.or_else(|failure| match failure.reason {
-            Reason::OutcomeUnknown if units.iter().any(|one| one.kind > Kind::Read) => Err(Closed),
-            _ => Ok(vec![
-                RedisResult {
-                    replies: vec![Reply::from(Error::from(failure)).to_bytes(false)],
-                    is_aborted: true,
-                    wait: None
-                };
-                count
-            ]),
-        })
+        });
+        queue.push_back(Job {
+            units: units.to_vec(),
+            done,
+        });
+        outcome
     }
 
-    pub(crate) async fn run_one(self: &Arc<Self>, unit: &Pending) -> Result<RedisResult, Closed> {
-        self.run(std::slice::from_ref(unit))
-            .await?
-            .pop()
-            .ok_or(Closed)
-    }
-
+    /// Sends a lane's requests, one after the other, until it has no more jobs.
     async fn serve(self: Arc<Self>, lane: Lane) {
         let mut jobs = Vec::new();
         loop {
             // The connections whose requests have arrived together get their turn first.
             tokio::task::yield_now().await;
-            if !self.fill(&lane, &mut jobs) {
+            self.fill_or_close(&lane, &mut jobs);
+            if jobs.is_empty() {
                 return;
             }
-            let mut outcome = self
-                .execute(jobs.iter().flat_map(|job| &job.units).collect())
-                .await
-                .map(Vec::into_iter);
-            for job in std::mem::take(&mut jobs) {
-                match &mut outcome {
-                    Ok(results) if results.len() == 0 => jobs.push(job),
-                    // If sending fails, the node is stopping.
-                    Ok(results) => _ = job.done.send(Ok(results.take(job.units.len()).collect())),
-                    Err(failure) => _ = job.done.send(Err(failure.clone())),
-                }
-            }
+
+            let units = jobs.iter().flat_map(|job| &job.units).collect();
+            let outcome = self.execute(units).await;
+            jobs = finish_jobs(jobs, outcome);
         }
     }
 
-    /// Adds waiting jobs. If there are none at all, closes the lane and returns false.
-    fn fill(&self, lane: &Lane, jobs: &mut Vec<Job>) -> bool {
-        let weight = |job: &Job| {
-            job.units
-                .iter()
-                .map(|one| one.unit.commands.len().max(BYTES_TARGET / UNITS_TARGET))
-                .sum::<usize>()
-        };
+    /// Adds waiting jobs to those for the next request. If there are none at all, closes the lane.
+    fn fill_or_close(&self, lane: &Lane, jobs: &mut Vec<Job>) {
         let mut waiting = self.waiting.lock();
-        let mut total = jobs.iter().map(weight).sum::<usize>();
-        let queue = waiting.entry(lane.clone()).or_default();
-        while total < BYTES_TARGET
+        let queue = waiting
+            .get_mut(lane)
+            .expect("only a lane's own task removes its entry");
+
+        let mut weight: usize = jobs.iter().map(Job::weight).sum();
+        while weight < BYTES_TARGET
             && let Some(job) = queue.pop_front()
         {
-            total += weight(&job);
+            weight += job.weight();
             jobs.push(job);
         }
+
+        // Jobs are submitted under this lock, so none can join a lane that is closing.
         if jobs.is_empty() {
+            debug_assert!(queue.is_empty(), "a lane must not close with waiting jobs");
             waiting.remove(lane);
         }
-        !jobs.is_empty()
     }
 
-    async fn execute(&self, mut units: Vec<&Pending>) -> Result<Vec<RedisResult>, Failure> {
+    /// Sends as many of the units as one request may have.
+    async fn execute(&self, mut units: Vec<&PendingUnit>) -> Outcome {
         units.truncate(self.backend.limits().operations);
-        let Pending {
-            target: (prefix, _),
-            key,
-            ..
-        } = units[0];
-        let kind = units.iter().map(|one| one.kind).max();
-        let scripts = BTreeMap::from_iter(
-            units
-                .iter()
-                .flat_map(|one| &one.scripts)
-                .map(|script| (&script.sha1, script)),
-        );
-        let request = RedisExecuteRequest {
-            key: names::stored(prefix, key),
-            within_user: !prefix.is_empty(),
-            units: units.iter().map(|one| one.unit.clone()).collect(),
-            scripts: scripts.into_values().cloned().collect(),
-            needs_no_space: kind < Some(Kind::Write),
-            ..RedisExecuteRequest::default()
-        };
-        Ok(self
-            .backend
-            .execute(request, kind > Some(Kind::Read))
-            .await?
-            .results)
+        let may_write = units.iter().any(|unit| unit.may_write());
+
+        let response = self.backend.execute(request_for(&units), may_write).await?;
+        Ok(response.results)
     }
+}
+
+fn request_for(units: &[&PendingUnit]) -> RedisExecuteRequest {
+    // A script that several units name is sent once.
+    let mut scripts = BTreeMap::new();
+    for unit in units {
+        for script in &unit.scripts {
+            scripts.insert(&script.sha1, script);
+        }
+    }
+
+    let first = units[0];
+    let prefix = &first.target.prefix;
+    RedisExecuteRequest {
+        key: names::stored(prefix, &first.key),
+        within_user: !prefix.is_empty(),
+        units: units.iter().map(|pending| pending.unit.clone()).collect(),
+        scripts: scripts.into_values().cloned().collect(),
+        needs_no_space: units.iter().all(|unit| unit.kind < Kind::Write),
+        ..RedisExecuteRequest::default()
+    }
+}
+
+/// Gives each job its part of a request's outcome. Returns the jobs of which no unit has run.
+fn finish_jobs(jobs: Vec<Job>, outcome: Outcome) -> Vec<Job> {
+    let mut results = match outcome {
+        Ok(results) => results.into_iter(),
+        Err(failure) => {
+            for job in jobs {
+                job.finish(Err(failure.clone()));
+            }
+            return Vec::new();
+        }
+    };
+
+    let mut unfinished = Vec::new();
+    for job in jobs {
+        if results.len() == 0 {
+            unfinished.push(job);
+        } else {
+            let own_results = results.by_ref().take(job.units.len()).collect();
+            job.finish(Ok(own_results));
+        }
+    }
+    unfinished
+}
+
+/// Returns the result that reports a job's failure. Fails if the job may have written nevertheless,
+/// since an error would tell the client that it has not.
+fn aborted_result(failure: Failure, units: &[PendingUnit]) -> Result<RedisResult, Closed> {
+    if failure.reason == Reason::OutcomeUnknown && units.iter().any(PendingUnit::may_write) {
+        return Err(Closed);
+    }
+
+    let error = Reply::from(Error::from(failure));
+    Ok(RedisResult {
+        replies: vec![error.to_bytes(false)],
+        is_aborted: true,
+        wait: None,
+    })
 }

@@ -35,6 +35,7 @@ mod handshake;
 mod introspection;
 mod keyspace;
 mod lanes;
+mod matching;
 mod metering;
 mod pipeline;
 mod port;

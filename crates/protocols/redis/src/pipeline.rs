@@ -7,38 +7,66 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cirrus_proto::v1::RedisResult;
 
-use crate::lanes::{BYTES_TARGET, UNITS_TARGET};
-use crate::lanes::{Lanes, Pending};
+use crate::lanes::{BYTES_TARGET, Lanes, PendingUnit, UNITS_TARGET};
 use crate::socket::{Closed, Socket};
+
+/// An empty pipeline keeps room for this many units.
+const IDLE_CAPACITY: usize = 16;
+
+/// A command or a transaction that is ready for its shard.
+pub(crate) struct PreparedUnit {
+    pub(crate) pending: PendingUnit,
+    pub(crate) shape: ReplyShape,
+}
 
 /// How a unit's result becomes the client's reply.
 #[derive(Default)]
-pub(crate) struct Shape {
+pub(crate) struct ReplyShape {
     pub(crate) is_transaction: bool,
-    /// What only this node can answer, by the command's index.
-    pub(crate) own_replies: Vec<(usize, Bytes)>,
+    pub(crate) local_replies: Vec<LocalReply>,
 }
 
-impl Shape {
-    pub(crate) fn reply(self, mut result: RedisResult) -> Bytes {
-        for (index, reply) in self.own_replies.into_iter().filter(|_| !result.is_aborted) {
-            result.replies[index] = reply;
+/// What only this node can answer. It replaces the shard's reply.
+pub(crate) struct LocalReply {
+    /// The command's index in its unit.
+    pub(crate) index: usize,
+    pub(crate) reply: Bytes,
+}
+
+impl ReplyShape {
+    pub(crate) fn reply(self, result: RedisResult) -> Bytes {
+        let mut replies = result.replies;
+        // An aborted unit has one reply, however many commands it has.
+        if result.is_aborted {
+            return replies.pop().unwrap_or_default();
         }
-        if !self.is_transaction || result.is_aborted {
-            return result.replies.pop().unwrap_or_default();
+
+        for local in self.local_replies {
+            replies[local.index] = local.reply;
         }
-        result
-            .replies
-            .insert(0, format!("*{}\r\n", result.replies.len()).into());
-        result.replies.concat().into()
+        if !self.is_transaction {
+            return replies.pop().unwrap_or_default();
+        }
+
+        let array_header = format!("*{}\r\n", replies.len());
+        replies.insert(0, array_header.into());
+        replies.concat().into()
     }
+}
+
+/// The place of a unit's reply among the others.
+struct ReplySlot {
+    shape: ReplyShape,
+    /// The replies that are known already, and come between this one and the next unit's.
+    later_replies: Vec<Bytes>,
 }
 
 #[derive(Default)]
 pub(crate) struct Pipeline {
-    units: Vec<Pending>,
-    /// For each unit, also the replies that are known already and come after its own.
-    shapes: VecDeque<(Shape, Vec<Bytes>)>,
+    units: Vec<PendingUnit>,
+    /// One for each unit, in the same order.
+    slots: VecDeque<ReplySlot>,
+    /// The size of the commands and replies that were added since it was last drained.
     bytes: usize,
 }
 
@@ -46,16 +74,19 @@ impl Pipeline {
     /// Adds a reply that needs no shard.
     pub(crate) fn reply(&mut self, socket: &mut Socket, reply: Bytes) {
         self.bytes += reply.len() + size_of::<Bytes>();
-        match self.shapes.back_mut() {
-            Some((_, later)) => later.push(reply),
+        match self.slots.back_mut() {
+            Some(slot) => slot.later_replies.push(reply),
             None => socket.reply(&reply),
         }
     }
 
-    pub(crate) fn push(&mut self, unit: Pending, shape: Shape) {
-        self.bytes += unit.unit.commands.len();
-        self.units.push(unit);
-        self.shapes.push_back((shape, Vec::new()));
+    pub(crate) fn push(&mut self, prepared: PreparedUnit) {
+        self.bytes += prepared.pending.unit.commands.len();
+        self.units.push(prepared.pending);
+        self.slots.push_back(ReplySlot {
+            shape: prepared.shape,
+            later_replies: Vec::new(),
+        });
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -73,22 +104,35 @@ impl Pipeline {
         socket: &mut Socket,
     ) -> Result<(), Closed> {
         while let Some(first) = self.units.first() {
-            let count = self
-                .units
-                .iter()
-                .take_while(|unit| unit.target == first.target)
-                .count();
+            // Only neighbours go together, so that the commands take effect in their order.
+            let shares_target = |unit: &&PendingUnit| unit.target == first.target;
+            let count = self.units.iter().take_while(shares_target).count();
+
             let results = lanes.run(&self.units[..count]).await?;
-            self.units.drain(..results.len());
-            for ((shape, later), result) in self.shapes.drain(..results.len()).zip(results) {
-                socket.reply(&shape.reply(result));
-                later.iter().for_each(|reply| socket.reply(reply));
-            }
+            self.complete(results, socket);
             socket.flush_if_full().await?;
         }
+
         self.bytes = 0;
-        self.units.shrink_to(16);
-        self.shapes.shrink_to(16);
+        self.units.shrink_to(IDLE_CAPACITY);
+        self.slots.shrink_to(IDLE_CAPACITY);
         socket.flush_if_full().await
+    }
+
+    /// Removes the first units, one for each result, and passes their replies to the socket.
+    fn complete(&mut self, results: Vec<RedisResult>, socket: &mut Socket) {
+        debug_assert_eq!(
+            self.units.len(),
+            self.slots.len(),
+            "each unit must have one slot"
+        );
+
+        self.units.drain(..results.len());
+        for (slot, result) in self.slots.drain(..results.len()).zip(results) {
+            socket.reply(&slot.shape.reply(result));
+            for reply in &slot.later_replies {
+                socket.reply(reply);
+            }
+        }
     }
 }

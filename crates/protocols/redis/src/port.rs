@@ -46,34 +46,28 @@ impl Port {
 
     /// Serves a connection until it ends.
     pub async fn serve(&self, stream: Box<dyn Stream>, address: String, transport: &dyn Transport) {
-        crate::serve(
-            self.service.clone(),
-            stream,
-            address,
-            &Accepted(self, transport),
-        )
-        .await;
+        let login = Accepted {
+            port: self,
+            transport,
+        };
+        crate::serve(self.service.clone(), stream, address, &login).await;
     }
 }
 
-struct Accepted<'a>(&'a Port, &'a dyn Transport);
+/// A connection that has not necessarily logged in.
+struct Accepted<'a> {
+    port: &'a Port,
+    transport: &'a dyn Transport,
+}
 
 #[async_trait]
 impl Login for Accepted<'_> {
     async fn log_in(&self, secret: Option<[&[u8]; 2]>) -> Result<Arc<dyn Backend>, Failure> {
-        let Accepted(
-            Port {
-                gateway,
-                sessions,
-                buffers,
-                ..
-            },
-            transport,
-        ) = self;
+        let session = self.port.sessions.log_in(self.transport, secret).await?;
         Ok(Arc::new(LoggedIn {
-            session: sessions.log_in(*transport, secret).await?,
-            gateway: gateway.clone(),
-            buffers: buffers.clone(),
+            session,
+            gateway: self.port.gateway.clone(),
+            buffers: self.port.buffers.clone(),
         }))
     }
 }
@@ -140,16 +134,16 @@ impl Backend for LoggedIn {
         request: v1::RedisExecuteRequest,
         may_write: bool,
     ) -> Result<v1::RedisExecuteResponse, Failure> {
+        if !may_write {
+            return self.session.read(request).await;
+        }
+
         let attempt = |id, is_first_attempt| v1::RedisExecuteRequest {
             request_id: Some(id),
             is_first_attempt,
             ..request.clone()
         };
-        if may_write {
-            self.session.write(attempt).await
-        } else {
-            self.session.read(request).await
-        }
+        self.session.write(attempt).await
     }
 
     async fn scan(&self, request: v1::ScanRequest) -> Result<Vec<v1::KeyValuePair>, Failure> {

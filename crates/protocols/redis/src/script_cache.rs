@@ -12,6 +12,7 @@ use hashlink::LinkedHashMap;
 use crate::backend::Backend;
 
 const BYTES_MAX: usize = 8 << 20;
+/// What a script counts as, besides its source.
 const SCRIPT_BYTES: usize = 256;
 
 #[derive(Default)]
@@ -26,25 +27,25 @@ impl ScriptCache {
     pub(crate) fn add(&mut self, backend: &dyn Backend, source: &[u8]) -> Result<(), Failure> {
         backend.limits().check_source("script", source)?;
         let sha1 = names::sha1_hex(source);
-        if self.scripts.to_back(&sha1).is_none() {
-            while self.bytes > BYTES_MAX
-                && let Some((_, oldest)) = self.scripts.pop_front()
-            {
-                self.bytes -= oldest.source.len() + SCRIPT_BYTES;
-            }
-            backend.reserve(
-                &mut self.reservation,
-                self.bytes + source.len() + SCRIPT_BYTES,
-            )?;
-            self.bytes += source.len() + SCRIPT_BYTES;
-            self.scripts.insert(
-                sha1.clone(),
-                RedisScript {
-                    sha1: sha1.into(),
-                    source: Bytes::copy_from_slice(source),
-                },
-            );
+        if self.scripts.to_back(&sha1).is_some() {
+            return Ok(());
         }
+
+        while self.bytes > BYTES_MAX
+            && let Some((_, oldest)) = self.scripts.pop_front()
+        {
+            self.bytes -= oldest.source.len() + SCRIPT_BYTES;
+        }
+
+        let bytes = self.bytes + source.len() + SCRIPT_BYTES;
+        backend.reserve(&mut self.reservation, bytes)?;
+        self.bytes = bytes;
+
+        let script = RedisScript {
+            sha1: sha1.clone().into(),
+            source: Bytes::copy_from_slice(source),
+        };
+        self.scripts.insert(sha1, script);
         Ok(())
     }
 

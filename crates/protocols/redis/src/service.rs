@@ -43,21 +43,27 @@ pub struct Service {
 
 #[derive(Default)]
 struct Tenants {
-    active: HashMap<Caller, (Arc<Tenant>, usize)>,
+    active: HashMap<Caller, ActiveTenant>,
+    /// Those without connections, which are kept for their scripts. The oldest comes first.
     idle: LinkedHashMap<Caller, Arc<Tenant>>,
+}
+
+struct ActiveTenant {
+    tenant: Arc<Tenant>,
+    /// At least 1.
+    connections: usize,
 }
 
 impl Service {
     /// Creates the service.
     pub fn new(settings: Settings) -> Arc<Service> {
-        let (connections, cursors, tenants) = Default::default();
         Arc::new(Service {
             topology: Topology::new(settings.port_offset),
             settings,
             started: Instant::now(),
-            connections,
-            cursors,
-            tenants,
+            connections: AtomicU64::new(0),
+            cursors: Mutex::default(),
+            tenants: Mutex::default(),
         })
     }
 
@@ -66,7 +72,7 @@ impl Service {
         self.cursors.lock().forget_users(is_erased);
 
         let tenants = self.tenants.lock();
-        let active = tenants.active.values().map(|(tenant, _)| tenant);
+        let active = tenants.active.values().map(|active| &active.tenant);
         for tenant in active.chain(tenants.idle.values()) {
             tenant.forget_scripts_if_erased();
         }
@@ -74,31 +80,39 @@ impl Service {
 
     /// Counts a connection for a caller, until it leaves.
     pub(crate) fn join(&self, backend: Arc<dyn Backend>) -> Arc<Tenant> {
-        let Tenants { active, idle } = &mut *self.tenants.lock();
+        let mut tenants = self.tenants.lock();
+        let Tenants { active, idle } = &mut *tenants;
+
         let entry = active.entry(backend.caller().clone());
-        let (tenant, connections) = entry.or_insert_with_key(|caller| {
-            (
-                idle.remove(caller).unwrap_or_else(|| Tenant::new(backend)),
-                0,
-            )
+        let joined = entry.or_insert_with_key(|caller| {
+            let tenant = idle.remove(caller).unwrap_or_else(|| Tenant::new(backend));
+            ActiveTenant {
+                tenant,
+                connections: 0,
+            }
         });
-        *connections += 1;
-        tenant.clone()
+        joined.connections += 1;
+        joined.tenant.clone()
     }
 
     pub(crate) fn leave(&self, tenant: &Tenant) {
-        let Tenants { active, idle } = &mut *self.tenants.lock();
-        match active.remove_entry(tenant.backend.caller()) {
-            Some((caller, (tenant, 1))) if tenant.scripts.lock().count() > 0 => {
-                _ = idle.insert(caller, tenant)
-            }
-            Some((caller, (tenant, connections @ 2..))) => {
-                _ = active.insert(caller, (tenant, connections - 1))
-            }
-            _ => {}
+        let mut tenants = self.tenants.lock();
+        let Some((caller, mut left)) = tenants.active.remove_entry(tenant.backend.caller()) else {
+            return;
+        };
+
+        left.connections -= 1;
+        if left.connections > 0 {
+            tenants.active.insert(caller, left);
+            return;
         }
-        if idle.len() > IDLE_TENANTS_MAX {
-            idle.pop_front();
+
+        let has_scripts = left.tenant.scripts.lock().count() > 0;
+        if has_scripts {
+            tenants.idle.insert(caller, left.tenant);
+        }
+        if tenants.idle.len() > IDLE_TENANTS_MAX {
+            tenants.idle.pop_front();
         }
     }
 }

@@ -4,16 +4,27 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cirrus_proto::routing::{key_of_user, slot};
-use cirrus_proto::v1::RedisUnit;
+use cirrus_proto::v1::{RedisScript, RedisUnit};
 use cirrus_redis_commands::{Error, Kind, Reply, names};
 
 use crate::backend::Backend;
 use crate::client::Client;
+use crate::cluster::Routing;
 use crate::command::Command;
-use crate::lanes::Pending;
-use crate::pipeline::Shape;
+use crate::lanes::{PendingUnit, Target};
+use crate::pipeline::{LocalReply, PreparedUnit, ReplyShape};
 use crate::service::Service;
 use crate::tenant::Tenant;
+
+/// Stands in for a command that only this node can run.
+const PLACEHOLDER: Bytes = Bytes::from_static(b"*1\r\n$4\r\nPING\r\n");
+
+/// Where a unit is sent.
+struct Destination {
+    /// Without the prefix.
+    key: Bytes,
+    shard_id: u32,
+}
 
 pub(crate) struct Session {
     pub(crate) service: Arc<Service>,
@@ -30,11 +41,15 @@ impl Session {
         backend: Arc<dyn Backend>,
         client: Arc<Client>,
     ) -> Session {
-        let prefix = match &backend.caller().only_user[..] {
-            [] if service.settings.is_cluster => Bytes::new(),
-            [] => names::FIRST_DATABASE,
-            user => key_of_user(user).into(),
+        let only_user = &backend.caller().only_user;
+        let prefix = if !only_user.is_empty() {
+            key_of_user(only_user).into()
+        } else if service.settings.is_cluster {
+            Bytes::new()
+        } else {
+            names::FIRST_DATABASE
         };
+
         let tenant = service.join(backend);
         tenant.clients.lock().insert(client.id, client.clone());
         Session {
@@ -69,71 +84,60 @@ impl Session {
         outcome.unwrap_or_else(Reply::from).to_bytes(self.resp3)
     }
 
-    /// Makes a unit of some commands. One that only this node can run is replaced, so that the
-    /// others keep their indexes.
-    pub(crate) async fn unit(
+    /// Makes a unit of some commands.
+    pub(crate) async fn prepare(
         &self,
         commands: &[Command],
-        redirects: bool,
-    ) -> Result<(Pending, Shape), Error> {
+        routing: Routing,
+    ) -> Result<PreparedUnit, Error> {
+        // Scripts and subscribers belong to this node, so it does its part of such commands first.
         let mut scripts = Vec::new();
-        let mut shape = Shape::default();
+        let mut shape = ReplyShape::default();
         for (index, command) in commands.iter().enumerate() {
             match command.spec.name {
                 "eval" | "eval_ro" => self.cache_script(command, &command.words[1])?,
                 "script|load" => self.cache_script(command, &command.words[2])?,
-                "evalsha" | "evalsha_ro" => {
-                    scripts.extend(self.tenant.scripts.lock().get(&command.words[1]))
-                }
+                "evalsha" | "evalsha_ro" => scripts.extend(self.cached_script(&command.words[1])),
                 "publish" | "spublish" => {
-                    let count = Box::pin(
-                        self.tenant
-                            .channels
-                            .count_receivers(self.backend(), command),
-                    )
-                    .await;
-                    shape
-                        .own_replies
-                        .push((index, self.encode(Ok(count.into()))));
+                    let channels = &self.tenant.channels;
+                    let count = Box::pin(channels.count_receivers(self.backend(), command)).await;
+                    let reply = self.encode(Ok(count.into()));
+                    shape.local_replies.push(LocalReply { index, reply });
                 }
                 _ => {}
             }
         }
-        let first = commands.iter().flat_map(Command::keys).next().cloned();
-        let (key, shard_id) = match self.is_cluster() {
-            true => Box::pin(self.route(commands, first, redirects)).await?,
-            false => (first.unwrap_or_default(), 0),
-        };
-        let sent = |command: &Command| match command.spec.kind == Kind::Local
-            && !command.spec.is_callable()
-        {
-            true => "*1\r\n$4\r\nPING\r\n".into(),
-            false => command.encoded.clone(),
-        };
-        let encoded = if let [only] = commands {
-            sent(only)
+
+        let first_key = commands.iter().flat_map(Command::keys).next().cloned();
+        let Destination { key, shard_id } = if self.is_cluster() {
+            Box::pin(self.route(commands, first_key, routing)).await?
         } else {
-            Vec::from_iter(commands.iter().map(sent)).concat().into()
+            Destination {
+                key: first_key.unwrap_or_default(),
+                shard_id: 0,
+            }
         };
-        let kind = commands
-            .iter()
-            .map(|command| command.spec.kind)
-            .fold(Kind::Read, Kind::max);
-        let unit = RedisUnit {
-            commands: encoded,
-            resp3: self.resp3,
-            watched: Vec::new(),
-        };
-        Ok((
-            Pending {
-                target: (self.prefix.clone(), shard_id),
-                key,
-                kind,
-                unit,
-                scripts,
+
+        let kinds = commands.iter().map(|command| command.spec.kind);
+        let pending = PendingUnit {
+            target: Target {
+                prefix: self.prefix.clone(),
+                shard_id,
             },
-            shape,
-        ))
+            key,
+            kind: kinds.fold(Kind::Read, Kind::max),
+            unit: RedisUnit {
+                commands: encode_for_shard(commands),
+                resp3: self.resp3,
+                watched: Vec::new(),
+            },
+            scripts,
+        };
+        Ok(PreparedUnit { pending, shape })
+    }
+
+    fn cached_script(&self, sha1: &[u8]) -> Option<RedisScript> {
+        self.tenant.scripts.lock().get(sha1)
     }
 
     /// Keeps a script's source for EVALSHA, unless the shard's leader is going to refuse it.
@@ -149,29 +153,33 @@ impl Session {
         Ok(())
     }
 
+    /// Finds the shard of some commands in a Redis Cluster.
     async fn route(
         &self,
         commands: &[Command],
-        first: Option<Bytes>,
-        redirects: bool,
-    ) -> Result<(Bytes, u32), Error> {
-        let redirects = redirects && first.is_some();
-        let key = first.unwrap_or(names::FIRST_DATABASE);
-        let own_slot = slot(&key);
-        if commands
-            .iter()
-            .flat_map(Command::keys)
-            .any(|other| slot(other) != own_slot)
-        {
-            return Err(Error::Reply(
-                "CROSSSLOT Keys in request don't hash to the same slot".into(),
-            ));
+        first_key: Option<Bytes>,
+        routing: Routing,
+    ) -> Result<Destination, Error> {
+        // A client may send a command without keys to any node.
+        let routing = if first_key.is_some() {
+            routing
+        } else {
+            Routing::Forward
+        };
+        let key = first_key.unwrap_or(names::FIRST_DATABASE);
+
+        let first_slot = slot(&key);
+        for command in commands {
+            if command.keys().any(|other| slot(other) != first_slot) {
+                return Err(Error::Reply(
+                    "CROSSSLOT Keys in request don't hash to the same slot".into(),
+                ));
+            }
         }
-        self.service
-            .topology
-            .route(self.backend(), &key, redirects)
-            .await
-            .map(|shard_id| (key, shard_id))
+
+        let topology = &self.service.topology;
+        let shard_id = topology.route(self.backend(), &key, routing).await?;
+        Ok(Destination { key, shard_id })
     }
 }
 
@@ -180,4 +188,23 @@ impl Drop for Session {
         self.tenant.clients.lock().remove(&self.client.id);
         self.service.leave(&self.tenant);
     }
+}
+
+/// Joins a unit's commands. One that only this node can run is replaced, so that the others keep
+/// their indexes.
+fn encode_for_shard(commands: &[Command]) -> Bytes {
+    let encode = |command: &Command| {
+        if command.is_local() && !command.spec.is_callable() {
+            PLACEHOLDER
+        } else {
+            command.encoded.clone()
+        }
+    };
+
+    // A single command needs no copy.
+    if let [only] = commands {
+        return encode(only);
+    }
+    let parts: Vec<Bytes> = commands.iter().map(encode).collect();
+    parts.concat().into()
 }

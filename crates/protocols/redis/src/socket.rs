@@ -16,9 +16,13 @@ use futures::future::poll_fn;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 
 use crate::backend::{Backend, FREE_BYTES};
+use crate::command::Request;
 
 const READ_BYTES: usize = 4096;
 const READ_BYTES_MAX: usize = 64 << 10;
+/// The largest first request that is awaited before the login. The free buffer then still has room
+/// for an incomplete header.
+const FIRST_REQUEST_BYTES_MAX: usize = FREE_BYTES - 32;
 /// Maximum size of the requests that wait while their client does not read, or is blocked.
 const INPUT_BYTES_MAX: usize = 64 << 20;
 /// If others have used up the node's buffers, a client must take its replies in this time.
@@ -40,71 +44,74 @@ pub(crate) struct Socket {
     reservation: Reservation,
     pub(crate) output: Vec<u8>,
     /// How many further replies the client does not want.
-    pub(crate) muted: u64,
+    muted_replies: u64,
 }
 
 impl Socket {
     pub(crate) fn new(stream: Box<dyn Stream>, timeout: Duration) -> Socket {
-        let (input, framer, reservation) = Default::default();
         Socket {
             stream,
             timeout,
             payer: None,
-            input,
-            framer,
+            input: BytesMut::new(),
+            framer: Framer::default(),
             held_bytes: 0,
-            reservation,
+            reservation: Reservation::default(),
             output: Vec::new(),
-            muted: 0,
+            muted_replies: 0,
         }
     }
 
-    /// Returns the next request that has arrived, and its words.
-    pub(crate) fn next(&mut self) -> Result<Option<(Bytes, Vec<Bytes>)>, Error> {
+    /// Returns the next request that has arrived completely. Empty ones are skipped.
+    pub(crate) fn next_request(&mut self) -> Result<Option<Request>, Error> {
         while !self.input.is_empty() {
-            let bytes_max = self
-                .payer
-                .as_ref()
-                .map_or(FREE_BYTES, |payer| payer.limits().write_set_bytes);
+            let bytes_max = match &self.payer {
+                Some(payer) => payer.limits().write_set_bytes,
+                None => FREE_BYTES,
+            };
             let Some(length) = self.framer.frame(&self.input, bytes_max)? else {
                 break;
             };
+
             let encoded = self.input.split_to(length).freeze();
             let words = request::words(&encoded)?;
-            match words.first() {
-                None => {}
-                // A web page can make a browser send commands as the body of a request.
-                Some(name) if is(name, "post") || is(name, "host:") => {
-                    return fail("Protocol error: this port does not speak HTTP");
-                }
-                Some(_) => return Ok(Some((encoded, words))),
+            let Some(name) = words.first() else {
+                continue;
+            };
+
+            // A web page can make a browser send commands as the body of a request.
+            if is(name, "post") || is(name, "host:") {
+                return fail("Protocol error: this port does not speak HTTP");
             }
+            return Ok(Some(Request { encoded, words }));
         }
         Ok(None)
     }
 
     /// Waits for more bytes. It may be cancelled.
     pub(crate) async fn read(&mut self) -> Result<(), Closed> {
+        // A client may be silent for any time, unless it holds a large buffer.
         if self.input.len() <= FREE_BYTES {
             return poll_fn(|context| self.poll_read(context)).await;
         }
-        tokio::time::timeout(self.timeout, poll_fn(|context| self.poll_read(context)))
-            .await
-            .or(Err(Closed))?
+
+        let read = tokio::time::timeout(self.timeout, poll_fn(|context| self.poll_read(context)));
+        read.await.unwrap_or(Err(Closed))
     }
 
-    /// Waits for the first request, unless it is large, and returns whether it may be a login.
+    /// Waits for the first request, unless it is large, and returns whether it may be a login. The
+    /// request stays in the input.
     pub(crate) async fn begins_with_credentials(&mut self) -> Result<bool, Closed> {
-        while matches!(
-            Framer::default().frame(&self.input, FREE_BYTES - 32),
-            Ok(None)
-        ) {
+        while let Ok(None) = Framer::default().frame(&self.input, FIRST_REQUEST_BYTES_MAX) {
             self.read().await?;
         }
-        let start = request::take(&mut Bytes::copy_from_slice(
-            &self.input[..self.input.len().min(FREE_BYTES)],
-        ));
-        Ok(start.is_ok_and(|words| is(&words[0], "auth") || is(&words[0], "hello")))
+
+        let length = self.input.len().min(FREE_BYTES);
+        let mut start = Bytes::copy_from_slice(&self.input[..length]);
+        let Ok(words) = request::take(&mut start) else {
+            return Ok(false);
+        };
+        Ok(is(&words[0], "auth") || is(&words[0], "hello"))
     }
 
     /// Reads until the client has left.
@@ -134,41 +141,64 @@ impl Socket {
         if !is_paid || self.input.len() > INPUT_BYTES_MAX {
             return Poll::Ready(Err(Closed));
         }
-        self.input
-            .reserve((2 * self.held_bytes).clamp(READ_BYTES, READ_BYTES_MAX));
+
+        // The reads grow while the client sends much.
+        let room = (2 * self.held_bytes).clamp(READ_BYTES, READ_BYTES_MAX);
+        self.input.reserve(room);
         let Poll::Ready(read) = pin!(self.stream.read_buf(&mut self.input)).poll(context) else {
+            // Once it pauses, the little that is left moves out, so that the large buffer is freed.
             if self.held_bytes > READ_BYTES && self.input.len() <= READ_BYTES {
-                self.input = self.input[..].into();
+                self.input = BytesMut::from(&self.input[..]);
                 self.held_bytes = 0;
             }
             return Poll::Pending;
         };
+
         self.held_bytes = self.held_bytes.max(self.input.len());
-        Poll::Ready(read.ok().filter(|bytes| *bytes > 0).map(drop).ok_or(Closed))
+        match read {
+            Ok(0) | Err(_) => Poll::Ready(Err(Closed)),
+            Ok(_) => Poll::Ready(Ok(())),
+        }
     }
 
-    /// Adds a command's reply to what is sent next.
+    /// Adds a command's reply to what is sent next, unless the client does not want it.
     pub(crate) fn reply(&mut self, encoded: &[u8]) {
-        match self.muted.checked_sub(1) {
-            Some(left) => self.muted = left,
-            None => self.output.extend_from_slice(encoded),
+        if self.muted_replies > 0 {
+            self.muted_replies -= 1;
+        } else {
+            self.output.extend_from_slice(encoded);
         }
+    }
+
+    /// Drops all further replies.
+    pub(crate) fn mute(&mut self) {
+        self.muted_replies = u64::MAX;
+    }
+
+    pub(crate) fn unmute(&mut self) {
+        self.muted_replies = 0;
+    }
+
+    /// Drops at least this many of the next replies.
+    pub(crate) fn skip_replies(&mut self, count: u64) {
+        self.muted_replies = self.muted_replies.max(count);
     }
 
     pub(crate) async fn flush_if_full(&mut self) -> Result<(), Closed> {
         if self.output.len() < FREE_BYTES {
-            Ok(())
-        } else {
-            self.flush().await
+            return Ok(());
         }
+        self.flush().await
     }
 
     pub(crate) async fn flush(&mut self) -> Result<(), Closed> {
+        // Output that the stream takes at once needs neither a timer nor a reservation.
         let mut sent = 0;
         let outcome = match poll_fn(|context| self.poll_write(context, &mut sent)).now_or_never() {
             Some(outcome) => outcome,
             None => Box::pin(self.flush_slowly(sent)).await,
         };
+
         self.output.clear();
         self.output.shrink_to(READ_BYTES);
         outcome
@@ -178,12 +208,13 @@ impl Socket {
     /// reply.
     async fn flush_slowly(&mut self, mut sent: usize) -> Result<(), Closed> {
         let mut reservation = Reservation::default();
-        let mut is_reading = true;
-        let is_paid = self
-            .payer
-            .as_ref()
-            .is_some_and(|payer| payer.reserve(&mut reservation, self.output.len()).is_ok());
+        let is_paid = match &self.payer {
+            Some(payer) => payer.reserve(&mut reservation, self.output.len()).is_ok(),
+            None => false,
+        };
         let timeout = if is_paid { self.timeout } else { GRACE };
+
+        let mut is_reading = true;
         let exchange = poll_fn(|context| {
             let written = self.poll_write(context, &mut sent);
             while written.is_pending() && is_reading {
@@ -193,21 +224,22 @@ impl Socket {
         });
         tokio::time::timeout(timeout, exchange)
             .await
-            .or(Err(Closed))?
+            .unwrap_or(Err(Closed))
     }
 
+    /// Writes the output from `sent` on, and advances that.
     fn poll_write(
         &mut self,
         context: &mut Context<'_>,
         sent: &mut usize,
     ) -> Poll<Result<(), Closed>> {
+        let mut stream = Pin::new(&mut self.stream);
         while *sent < self.output.len() {
-            let written =
-                ready!(Pin::new(&mut self.stream).poll_write(context, &self.output[*sent..]));
-            *sent += written.ok().filter(|bytes| *bytes > 0).ok_or(Closed)?;
+            match ready!(stream.as_mut().poll_write(context, &self.output[*sent..])) {
+                Ok(0) | Err(_) => return Poll::Ready(Err(Closed)),
+                Ok(written) => *sent += written,
+            }
         }
-        Pin::new(&mut self.stream)
-            .poll_flush(context)
-            .map_err(|_| Closed)
+        stream.poll_flush(context).map_err(|_| Closed)
     }
 }

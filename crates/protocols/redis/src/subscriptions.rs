@@ -8,11 +8,11 @@ use cirrus_limiter::Reservation;
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::{Error, Reply, names};
 
-use crate::channels::Family;
-use crate::channels::check_name;
+use crate::channels::{ByFamily, Family};
 use crate::client::Client;
 use crate::command::Command;
 use crate::feeds::Feed;
+use crate::matching;
 use crate::tenant::Tenant;
 
 /// What a subscription counts as, besides its name.
@@ -22,7 +22,8 @@ const BYTES_MAX: usize = 32 << 20;
 pub(crate) struct Subscriptions {
     tenant: Arc<Tenant>,
     client: Arc<Client>,
-    by_family: [BTreeSet<Bytes>; 3],
+    names: ByFamily<BTreeSet<Bytes>>,
+    /// What all subscriptions count as. It is 0 exactly if there are none.
     bytes: usize,
     reservation: Reservation,
     /// It stays after the last subscription, since some clients subscribe for each job.
@@ -34,7 +35,7 @@ impl Subscriptions {
         Subscriptions {
             tenant,
             client,
-            by_family: Default::default(),
+            names: ByFamily::default(),
             bytes: 0,
             reservation: Reservation::default(),
             feed: None,
@@ -51,56 +52,41 @@ impl Subscriptions {
         command: &Command,
         prefix: &[u8],
     ) -> Result<Vec<Reply>, Error> {
-        let family = Family::of(command.spec.name);
-        let adds = !command.spec.name.contains("unsub");
-        let mut named = command.words[1..].to_vec();
-        if adds {
-            self.prepare(&named, prefix).await?;
-        } else if named.is_empty() {
-            named.extend(self.by_family[family as usize].iter().cloned());
-        }
-        let mut replies = Vec::new();
-        for name in named
-            .iter()
-            .map(Some)
-            .chain(named.is_empty().then_some(None))
-        {
-            name.inspect(|name| self.set(family, Bytes::copy_from_slice(name), adds));
-            let counts @ [channels, patterns, shard_channels] =
-                self.by_family.each_ref().map(BTreeSet::len);
-            self.client.details.lock().subscriptions = counts;
-            let count = if family == Family::ShardChannel {
-                shard_channels
-            } else {
-                channels + patterns
-            };
-            replies.push(Reply::Push(vec![
-                command.spec.name.into(),
-                name.into(),
-                count.into(),
-            ]));
-        }
-        self.tenant
-            .backend
-            .reserve(&mut self.reservation, self.bytes)?;
-        Ok(replies)
+        let confirmations = if command.unsubscribes() {
+            self.unsubscribe(command)
+        } else {
+            self.prepare(command.arguments(), prefix).await?;
+            self.subscribe(command)
+        };
+
+        let backend = &self.tenant.backend;
+        backend.reserve(&mut self.reservation, self.bytes)?;
+        Ok(confirmations)
     }
 
-    async fn prepare(&mut self, named: &[Bytes], prefix: &[u8]) -> Result<(), Error> {
-        let bytes = self.bytes
-            + named
-                .iter()
-                .map(|name| check_name(name).map(|()| name.len() + SUBSCRIPTION_BYTES))
-                .sum::<Result<usize, _>>()?;
-        if bytes > BYTES_MAX {
-            return Err(Failure::too_large(
-                Reason::ResultTooLarge,
-                "a connection's subscriptions",
-                bytes,
-                BYTES_MAX,
-            )
-            .into());
+    /// Checks the limits for further subscriptions, and makes sure that their messages will arrive.
+    async fn prepare(&mut self, new_names: &[Bytes], prefix: &[u8]) -> Result<(), Error> {
+        let mut bytes = self.bytes;
+        for name in new_names {
+            matching::check_length(name)?;
+            bytes += name.len() + SUBSCRIPTION_BYTES;
         }
+        if bytes > BYTES_MAX {
+            let subject = "a connection's subscriptions";
+            return Err(
+                Failure::too_large(Reason::ResultTooLarge, subject, bytes, BYTES_MAX).into(),
+            );
+        }
+
+        let feed = self.follow_messages(prefix).await?;
+        self.feed = Some(feed);
+
+        self.tenant.backend.reserve(&mut self.reservation, bytes)?;
+        Ok(())
+    }
+
+    async fn follow_messages(&self, prefix: &[u8]) -> Result<Feed, Failure> {
+        // The messages of a Redis Cluster are stored with database 0.
         let own = if prefix.is_empty() {
             &names::FIRST_DATABASE
         } else {
@@ -112,37 +98,94 @@ impl Subscriptions {
         } else {
             own
         };
-        self.feed = Some(
-            self.tenant
-                .messages
-                .follow(
-                    &names::stored(names::MESSAGES, all),
-                    &names::stored(names::MESSAGES, own),
-                )
-                .await?,
-        );
-        Ok(self.tenant.backend.reserve(&mut self.reservation, bytes)?)
+
+        let wide = names::stored(names::MESSAGES, all);
+        let narrow = names::stored(names::MESSAGES, own);
+        self.tenant.messages.follow(&wide, &narrow).await
     }
 
-    fn set(&mut self, family: Family, name: Bytes, is_subscribed: bool) {
-        let own = &mut self.by_family[family as usize];
-        let bytes = name.len() + SUBSCRIPTION_BYTES;
-        if is_subscribed && own.insert(name.clone()) {
-            self.bytes += bytes;
-            self.tenant.channels.add(family, name, &self.client);
-        } else if !is_subscribed && own.remove(&name) {
-            self.bytes -= bytes;
-            self.tenant.channels.remove(family, &name, &self.client);
+    fn subscribe(&mut self, command: &Command) -> Vec<Reply> {
+        let family = Family::of(command.spec.name);
+        let mut confirmations = Vec::new();
+        for name in command.arguments() {
+            self.add(family, name);
+            confirmations.push(self.confirmation(command, Some(name)));
         }
+        confirmations
+    }
+
+    /// Without names, the command ends all subscriptions of its family.
+    fn unsubscribe(&mut self, command: &Command) -> Vec<Reply> {
+        let family = Family::of(command.spec.name);
+        let names: Vec<Bytes> = match command.arguments() {
+            [] => self.names[family].iter().cloned().collect(),
+            given => given.to_vec(),
+        };
+        if names.is_empty() {
+            return vec![self.confirmation(command, None)];
+        }
+
+        let mut confirmations = Vec::new();
+        for name in &names {
+            self.remove(family, name);
+            confirmations.push(self.confirmation(command, Some(name)));
+        }
+        confirmations
+    }
+
+    fn add(&mut self, family: Family, name: &[u8]) {
+        // A slice would keep the socket's whole buffer.
+        let name = Bytes::copy_from_slice(name);
+        let is_new = self.names[family].insert(name.clone());
+        if is_new {
+            self.bytes += name.len() + SUBSCRIPTION_BYTES;
+            self.tenant.channels.add(family, name, &self.client);
+            self.update_client_details();
+        }
+    }
+
+    fn remove(&mut self, family: Family, name: &[u8]) {
+        let was_subscribed = self.names[family].remove(name);
+        if was_subscribed {
+            self.bytes -= name.len() + SUBSCRIPTION_BYTES;
+            self.tenant.channels.remove(family, name, &self.client);
+            self.update_client_details();
+        }
+    }
+
+    fn update_client_details(&self) {
+        let counts = ByFamily {
+            channels: self.names.channels.len(),
+            patterns: self.names.patterns.len(),
+            shard_channels: self.names.shard_channels.len(),
+        };
+        debug_assert_eq!(
+            self.is_empty(),
+            counts == ByFamily::default(),
+            "the bytes must be 0 exactly if there are no subscriptions"
+        );
+        self.client.details.lock().subscription_counts = counts;
+    }
+
+    fn confirmation(&self, command: &Command, name: Option<&Bytes>) -> Reply {
+        // Channels and patterns are counted together, and shard channels by themselves.
+        let count = match Family::of(command.spec.name) {
+            Family::Channel | Family::Pattern => {
+                self.names.channels.len() + self.names.patterns.len()
+            }
+            Family::ShardChannel => self.names.shard_channels.len(),
+        };
+        Reply::Push(vec![command.spec.name.into(), name.into(), count.into()])
     }
 }
 
 impl Drop for Subscriptions {
     fn drop(&mut self) {
-        for (family, own) in Family::ALL.into_iter().zip(&self.by_family) {
-            own.iter()
-                .for_each(|name| self.tenant.channels.remove(family, name, &self.client));
+        for family in Family::ALL {
+            for name in &self.names[family] {
+                self.tenant.channels.remove(family, name, &self.client);
+            }
         }
-        self.client.details.lock().subscriptions = [0; 3];
+        self.client.details.lock().subscription_counts = ByFamily::default();
     }
 }

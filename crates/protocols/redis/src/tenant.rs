@@ -12,8 +12,7 @@ use crate::backend::Backend;
 use crate::channels::Channels;
 use crate::client::Client;
 use crate::config::Config;
-use crate::feeds::Feeds;
-use crate::feeds::Sink;
+use crate::feeds::{Feeds, Sink};
 use crate::lanes::Lanes;
 use crate::script_cache::ScriptCache;
 use crate::waiters::Waiters;
@@ -38,19 +37,12 @@ impl Tenant {
     pub(crate) fn new(backend: Arc<dyn Backend>) -> Arc<Tenant> {
         let waiters = Arc::<Waiters>::default();
         let channels = Arc::<Channels>::default();
-        let woken = waiters.clone();
-        let receivers = (channels.clone(), backend.clone());
-        let wake: Sink = Arc::new(move |pair| {
-            woken.note_change(&pair);
-            tokio::task::consume_budget().boxed()
-        });
-        let deliver: Sink = Arc::new(move |pair| {
-            let (channels, backend) = receivers.clone();
-            async move { channels.deliver(&*backend, pair).await }.boxed()
-        });
-        let changes = Feeds::new(backend.clone(), wake);
-        let messages = Feeds::new(backend.clone(), deliver);
-        let (clients, scripts, config) = Default::default();
+        let changes = Feeds::new(backend.clone(), waking_sink(waiters.clone()));
+        let messages = Feeds::new(
+            backend.clone(),
+            delivering_sink(channels.clone(), backend.clone()),
+        );
+
         Arc::new(Tenant {
             lanes: Lanes::new(backend.clone()),
             erasures: AtomicU32::new(backend.erasures()),
@@ -59,9 +51,9 @@ impl Tenant {
             changes,
             channels,
             messages,
-            clients,
-            scripts,
-            config,
+            clients: Mutex::default(),
+            scripts: Mutex::default(),
+            config: Mutex::default(),
         })
     }
 
@@ -82,4 +74,19 @@ impl Tenant {
     pub(crate) fn clients(&self) -> Vec<Arc<Client>> {
         self.clients.lock().values().cloned().collect()
     }
+}
+
+fn waking_sink(waiters: Arc<Waiters>) -> Sink {
+    Arc::new(move |pair| {
+        waiters.note_change(&pair);
+        tokio::task::consume_budget().boxed()
+    })
+}
+
+fn delivering_sink(channels: Arc<Channels>, backend: Arc<dyn Backend>) -> Sink {
+    Arc::new(move |pair| {
+        let channels = channels.clone();
+        let backend = backend.clone();
+        async move { channels.deliver(&*backend, pair).await }.boxed()
+    })
 }

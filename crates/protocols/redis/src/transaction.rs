@@ -10,11 +10,10 @@ use cirrus_redis_commands::arguments::integer;
 use cirrus_redis_commands::{Error, Reply, fail, names};
 
 use crate::backend::Backend;
+use crate::cluster::Routing;
 use crate::command::Command;
-use crate::lanes::Pending;
-use crate::pipeline::Shape;
+use crate::pipeline::PreparedUnit;
 use crate::session::Session;
-use crate::socket::Closed;
 
 /// What each word and each watched key counts as, besides its length.
 const ENTRY_BYTES: usize = 64;
@@ -22,12 +21,13 @@ const ENTRY_BYTES: usize = 64;
 #[derive(Default)]
 pub(crate) struct Transaction {
     /// `None` before MULTI.
-    pub(crate) queued: Option<Vec<Command>>,
+    queued: Option<Vec<Command>>,
     /// Whether a command after MULTI was refused.
-    pub(crate) is_spoiled: bool,
+    is_spoiled: bool,
     /// Whether a WATCH has failed. A client that has not waited for its reply must not commit
     /// without it.
-    pub(crate) has_lost_watch: bool,
+    has_lost_watch: bool,
+    /// The stored keys, with the tokens that their shard has given out for them.
     watched: BTreeMap<Bytes, i64>,
     sent_bytes: usize,
     entries: usize,
@@ -35,9 +35,33 @@ pub(crate) struct Transaction {
 }
 
 impl Transaction {
+    /// `MULTI`
+    pub(crate) fn begin(&mut self) {
+        debug_assert!(!self.is_open(), "transactions must not be nested");
+        self.queued = Some(Vec::new());
+    }
+
+    /// Whether the connection is between MULTI and EXEC.
+    pub(crate) fn is_open(&self) -> bool {
+        self.queued.is_some()
+    }
+
+    /// Makes EXEC fail, because a command was refused.
+    pub(crate) fn spoil_if_open(&mut self) {
+        if self.is_open() {
+            self.is_spoiled = true;
+        }
+    }
+
+    pub(crate) fn commands(&self) -> &[Command] {
+        self.queued.as_deref().unwrap_or_default()
+    }
+
+    /// Counts a command towards the transaction's limit, and towards the caller's memory.
     fn grow(&mut self, backend: &dyn Backend, command: &Command) -> Result<(), Failure> {
         self.sent_bytes += command.encoded.len();
         self.entries += command.words.len();
+
         let limit = backend.limits().write_set_bytes;
         if self.sent_bytes > limit {
             return Err(Failure::too_large(
@@ -47,10 +71,9 @@ impl Transaction {
                 limit,
             ));
         }
-        backend.reserve(
-            &mut self.reservation,
-            self.sent_bytes + self.entries * ENTRY_BYTES,
-        )
+
+        let held_bytes = self.sent_bytes + self.entries * ENTRY_BYTES;
+        backend.reserve(&mut self.reservation, held_bytes)
     }
 
     pub(crate) async fn queue(
@@ -58,89 +81,94 @@ impl Transaction {
         session: &Session,
         command: &Command,
     ) -> Result<Reply, Error> {
-        if command.spec.name.ends_with("subscribe")
+        if command.changes_subscriptions()
             || matches!(command.spec.name, "auth" | "hello" | "client|reply")
         {
             return fail("Command not allowed inside a transaction");
         }
-        let first = command.keys().next().filter(|_| session.is_cluster());
-        if let Some(key) = first {
-            session
-                .service
-                .topology
-                .route(session.backend(), key, true)
+
+        // The client is redirected now or never: EXEC forwards.
+        if session.is_cluster()
+            && let Some(key) = command.keys().next()
+        {
+            let topology = &session.service.topology;
+            topology
+                .route(session.backend(), key, Routing::Redirect)
                 .await?;
         }
         self.grow(session.backend(), command)?;
+
         // A slice would keep the socket's whole buffer.
-        self.queued
-            .get_or_insert_default()
-            .push(Command::decode(Bytes::copy_from_slice(&command.encoded))?);
+        let copy = Command::decode(Bytes::copy_from_slice(&command.encoded))?;
+        self.queued.get_or_insert_default().push(copy);
         Ok(Reply::status("QUEUED"))
     }
 
+    /// `WATCH key [key ...]`
     pub(crate) async fn watch(
         &mut self,
         session: &Session,
         command: &Command,
     ) -> Result<Reply, Error> {
-        let (unit, shape) = session.unit(std::slice::from_ref(command), true).await?;
-        let had_lost_watch = std::mem::replace(&mut self.has_lost_watch, true);
+        let commands = std::slice::from_ref(command);
+        let PreparedUnit { pending, shape } = session.prepare(commands, Routing::Redirect).await?;
+
+        // The watch counts as lost until all its tokens are stored, which covers each early return.
+        let had_lost_watch = self.has_lost_watch;
+        self.has_lost_watch = true;
         self.grow(session.backend(), command)?;
-        let result = session
-            .tenant
-            .lanes
-            .run_one(&unit)
-            .await
-            .or_else(|Closed| fail("the node is stopping"))?;
-        let (reply, _) = Reply::decode(&shape.reply(result))
-            .ok_or_else(|| Failure::internal("the reply to WATCH is malformed"))?;
-        let Reply::Array(tokens) = reply else {
-            return Ok(reply);
+
+        let Ok(result) = session.tenant.lanes.run_one(&pending).await else {
+            return fail("the node is stopping");
         };
+        let tokens = match Reply::decode(&shape.reply(result)) {
+            Some((Reply::Array(tokens), _)) => tokens,
+            Some((refusal, _)) => return Ok(refusal),
+            None => return Err(Failure::internal("the reply to WATCH is malformed").into()),
+        };
+
         for (key, token) in command.keys().zip(tokens) {
-            self.watched
-                .entry(names::stored(&session.prefix, key))
-                .or_insert(integer(&token.word().unwrap_or_default())?);
+            let stored_key = names::stored(&session.prefix, key);
+            let token = integer(&token.word().unwrap_or_default())?;
+            // A key that is watched already keeps its token, so that a change since then counts.
+            self.watched.entry(stored_key).or_insert(token);
         }
         self.has_lost_watch = had_lost_watch;
         Ok(Reply::OK)
     }
 
     /// Returns the unit for EXEC.
-    pub(crate) async fn unit(&self, session: &Session) -> Result<(Pending, Shape), Error> {
+    pub(crate) async fn prepare(&self, session: &Session) -> Result<PreparedUnit, Error> {
         if self.is_spoiled || self.has_lost_watch {
             return Err(Error::Reply(
                 "EXECABORT Transaction discarded because of previous errors.".into(),
             ));
         }
-        let (mut pending, shape) = session
-            .unit(self.queued.as_deref().unwrap_or_default(), false)
-            .await?;
-        pending.unit.watched = self
-            .watched
-            .iter()
-            .map(|(key, token)| RedisWatch {
+
+        let PreparedUnit {
+            mut pending,
+            mut shape,
+        } = session.prepare(self.commands(), Routing::Forward).await?;
+        shape.is_transaction = true;
+        for (key, token) in &self.watched {
+            let watch = RedisWatch {
                 key: key.clone(),
                 token: *token,
-            })
-            .collect();
+            };
+            pending.unit.watched.push(watch);
+        }
+
         // The leader that has given out the tokens must run it, even if its commands name no key
         // there.
-        if let Some(key) = self.watched.keys().next().filter(|_| session.is_cluster()) {
-            pending.target.1 = session
-                .service
-                .topology
-                .route(session.backend(), key, false)
+        if session.is_cluster()
+            && let Some(key) = self.watched.keys().next()
+        {
+            let topology = &session.service.topology;
+            pending.target.shard_id = topology
+                .route(session.backend(), key, Routing::Forward)
                 .await?;
             pending.key = key.clone();
         }
-        Ok((
-            pending,
-            Shape {
-                is_transaction: true,
-                ..shape
-            },
-        ))
+        Ok(PreparedUnit { pending, shape })
     }
 }

@@ -11,80 +11,115 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 #[derive(Default)]
-pub(crate) struct Waiters(Mutex<Queues>);
+pub(crate) struct Waiters {
+    queues: Mutex<Queues>,
+}
 
 #[derive(Default)]
 struct Queues {
-    /// By key, and then by the wanted type and the ticket.
-    by_key: HashMap<Bytes, BTreeMap<(ValueType, u64), Arc<Notify>>>,
-    tickets: u64,
+    /// A key without waiters has no entry.
+    by_key: HashMap<Bytes, Queue>,
+    last_ticket: u64,
+}
+
+/// The clients that wait for one key.
+#[derive(Default)]
+struct Queue {
+    waiters: BTreeMap<Place, Arc<Notify>>,
+}
+
+/// The clients that want the same type are neighbours in a queue, in the order of their arrival.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    value_type: ValueType,
+    ticket: u64,
+}
+
+impl Queue {
+    /// Returns the clients that want a type, beginning with the one that has waited longest.
+    fn waiting_for(&self, value_type: ValueType) -> impl Iterator<Item = (&Place, &Arc<Notify>)> {
+        let start = Place {
+            value_type,
+            ticket: 0,
+        };
+        let end = Place {
+            value_type,
+            ticket: u64::MAX,
+        };
+        self.waiters.range(start..end)
+    }
 }
 
 /// A client's places in the queues of its keys.
 pub(crate) struct Waiter<'w> {
     waiters: &'w Waiters,
-    wait: &'w RedisWait,
-    ticket: u64,
+    keys: &'w [Bytes],
+    place: Place,
     pub(crate) changed: Arc<Notify>,
-}
-
-impl Queues {
-    fn wake(&self, key: &[u8], value_type: ValueType, count: usize) {
-        let queue = self
-            .by_key
-            .get(key)
-            .into_iter()
-            .flat_map(|queue| queue.range((value_type, 0)..(value_type, u64::MAX)));
-        queue
-            .take(count)
-            .for_each(|(_, changed)| changed.notify_one());
-    }
 }
 
 impl Waiters {
     pub(crate) fn add<'w>(&'w self, wait: &'w RedisWait) -> Waiter<'w> {
-        let Queues { by_key, tickets } = &mut *self.0.lock();
-        let changed = Arc::<Notify>::default();
-        *tickets += 1;
+        let mut queues = self.queues.lock();
+        queues.last_ticket += 1;
+        let place = Place {
+            value_type: wait.value_type(),
+            ticket: queues.last_ticket,
+        };
+
+        let changed = Arc::new(Notify::new());
         for key in &wait.keys {
-            by_key
+            let queue = queues
+                .by_key
                 .entry(Bytes::copy_from_slice(key))
-                .or_default()
-                .insert((wait.value_type(), *tickets), changed.clone());
+                .or_default();
+            queue.waiters.insert(place, changed.clone());
         }
         Waiter {
             waiters: self,
-            wait,
-            ticket: *tickets,
+            keys: &wait.keys,
+            place,
             changed,
         }
     }
 
     pub(crate) fn note_change(&self, pair: &KeyValuePair) {
-        let queues = self.0.lock();
-        queues.wake(&pair.key, pair.value_type(), 1);
-        queues.wake(&pair.key, ValueType::Stream, usize::MAX);
+        let queues = self.queues.lock();
+        let Some(queue) = queues.by_key.get(&pair.key) else {
+            return;
+        };
+
+        if let Some((_, changed)) = queue.waiting_for(pair.value_type()).next() {
+            changed.notify_one();
+        }
+        for (_, changed) in queue.waiting_for(ValueType::Stream) {
+            changed.notify_one();
+        }
     }
 }
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        let mut queues = self.waiters.0.lock();
-        let value_type = self.wait.value_type();
-        for key in &self.wait.keys {
+        let mut queues = self.waiters.queues.lock();
+        let Place { value_type, ticket } = self.place;
+
+        for key in self.keys {
             let Some(queue) = queues.by_key.get_mut(key) else {
                 continue;
             };
-            queue.remove(&(value_type, self.ticket));
-            if queue.is_empty() {
+            queue.waiters.remove(&self.place);
+            if queue.waiters.is_empty() {
                 queues.by_key.remove(key);
-            } else if value_type != ValueType::Stream
-                && queue
-                    .range((value_type, 0)..(value_type, self.ticket))
-                    .next()
-                    .is_none()
+                continue;
+            }
+
+            // If this client was the first, changes have woken nobody else, although the key may
+            // have elements left.
+            if value_type != ValueType::Stream
+                && let Some((next, changed)) = queue.waiting_for(value_type).next()
+                && next.ticket > ticket
             {
-                queues.wake(key, value_type, 1);
+                changed.notify_one();
             }
         }
     }
