@@ -3,6 +3,7 @@
 //! | file | does |
 //! | --- | --- |
 //! | `scripts`, `functions` | EVAL and FCALL, and the commands that load code |
+//! | `shebang` | reads the first line of a script or a library |
 //! | `machine`, `result` | compile and run code within limits, and convert what it returns |
 //! | `machine_cache` | keeps a machine for each recent caller |
 //! | `*.luau` | what a script sees. The libraries are written in Luau, so that a script's limits apply to them |
@@ -18,5 +19,6 @@ mod machine;
 mod machine_cache;
 mod result;
 mod scripts;
+mod shebang;
 
 pub use scripts::Interpreter;

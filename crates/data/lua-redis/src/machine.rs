@@ -10,13 +10,14 @@ use cirrus_proto::limits::Limits;
 use cirrus_proto::{Failure, Reason};
 use cirrus_redis_commands::arguments::{is, shown};
 use cirrus_redis_commands::{
-    Context, Error, Kind, Reply, Result, SCRIPT_CPU_FACTOR, fail, names, table,
+    Context, Error, Keys, Kind, Reply, Result, SCRIPT_CPU_FACTOR, Spec, fail, names, table,
 };
 use hashlink::LinkedHashMap;
 use mlua::chunk::ChunkMode;
-use mlua::{Function, LuaString, MultiValue, Table, Value};
+use mlua::{Function, Lua, LuaString, MultiValue, Table, Value};
 
 use crate::result::{self, failure};
+use crate::shebang;
 
 /// What a script or a function can declare. Only the first has an effect here.
 pub(crate) const FLAGS: [&str; 5] = [
@@ -33,17 +34,51 @@ const COMPILED_MAX: usize = 256;
 const COMPILED_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Code {
+pub(crate) enum CodeKind {
     Script,
     Library,
+}
+
+impl CodeKind {
+    /// Returns what the code is called where an error names a line in it.
+    fn chunk_name(self) -> &'static str {
+        match self {
+            CodeKind::Script => "user_script",
+            CodeKind::Library => "user_function",
+        }
+    }
+
+    /// Returns what is put before the source. It has no line break, so the lines keep their
+    /// numbers.
+    fn prologue(self) -> &'static [u8] {
+        match self {
+            CodeKind::Script => b"local KEYS, ARGV = ...; ",
+            CodeKind::Library => b"",
+        }
+    }
+
+    fn syntax_error(self, message: &str) -> Error {
+        let subject = match self {
+            CodeKind::Script => "script (new function)",
+            CodeKind::Library => "function",
+        };
+        let chunk_name = self.chunk_name();
+        Error::new(format!("Error compiling {subject}: {chunk_name}:{message}"))
+    }
 }
 
 pub(crate) struct Machine {
     vm: VirtualMachine,
     /// What `environment.luau` returns.
     exports: Table,
-    /// By source, so that nobody can put code under another's hash.
-    compiled: LinkedHashMap<Vec<u8>, (Code, Function)>,
+    /// By source, so that nobody can put code under another's hash. The one that was used last
+    /// comes last.
+    compiled: LinkedHashMap<Vec<u8>, Compiled>,
+}
+
+struct Compiled {
+    kind: CodeKind,
+    function: Function,
 }
 
 /// A function of a library.
@@ -52,6 +87,34 @@ pub(crate) struct Registered {
     pub(crate) description: Option<String>,
     pub(crate) flags: Vec<String>,
     pub(crate) callback: Function,
+}
+
+impl Registered {
+    /// Reads what `redis.register_function` in `environment.luau` has recorded.
+    fn from_table(table: &Table) -> mlua::Result<Registered> {
+        Ok(Registered {
+            name: table.raw_get(1)?,
+            callback: table.raw_get(2)?,
+            flags: table.raw_get(3)?,
+            description: table.raw_get(4)?,
+        })
+    }
+}
+
+/// What a script or a function declares about its writes.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Access {
+    /// It is a script without a shebang, so its command decides.
+    Undeclared,
+    /// It has the flag `no-writes`.
+    ReadOnly,
+    ReadWrite,
+}
+
+/// A script or a function that is ready to run.
+pub(crate) struct Callable {
+    pub(crate) function: Function,
+    pub(crate) access: Access,
 }
 
 pub(crate) struct Invocation<'a> {
@@ -71,74 +134,64 @@ impl ExtensionState for Stateless {
     fn end_call(&mut self) {}
 }
 
-fn shebang_line(source: &[u8]) -> &[u8] {
-    source
-        .split(|byte| *byte == b'\n')
-        .next()
-        .filter(|line| line.starts_with(b"#!"))
-        .unwrap_or_default()
-}
-
-/// Returns the engine and the options in a first line such as `#!lua name=x`.
-pub(crate) fn shebang(source: &[u8]) -> Option<(String, Vec<String>)> {
-    let line = String::from_utf8_lossy(shebang_line(source.starts_with(b"#!").then_some(source)?));
-    let (engine, options) = line[2..]
-        .trim_end()
-        .split_once(' ')
-        .unwrap_or((line[2..].trim_end(), ""));
-    Some((
-        engine.to_owned(),
-        options.split_whitespace().map(str::to_owned).collect(),
-    ))
-}
-
 /// The environment must not be marked as safe: Luau would then use the names that it has found
 /// among the procedures' globals.
-fn load(lua: &mlua::Lua, environment: Table, chunk: &str, source: &[u8]) -> mlua::Result<Function> {
+fn load(lua: &Lua, environment: Table, chunk_name: &str, source: &[u8]) -> mlua::Result<Function> {
     let levels = Levels {
         optimization: 1,
         safepoints: Safepoints::Dense,
     };
-    let loaded = lua
-        .load(bytecode(source, levels)?)
-        .set_mode(ChunkMode::Binary);
-    loaded
-        .set_name(format!("={chunk}"))
+    lua.load(bytecode(source, levels)?)
+        .set_mode(ChunkMode::Binary)
+        .set_name(format!("={chunk_name}"))
         .set_environment(environment)
         .into_function()
 }
 
-fn install(vm: &VirtualMachine) -> mlua::Result<Table> {
-    let lua = vm.lua();
-    let globals = vm.shared_globals()?;
-    let libraries = lua.create_table()?;
+/// Compiles the argument of `loadstring`.
+fn load_string(lua: &Lua, environment: Table, source: &[u8]) -> mlua::Result<Function> {
+    Limits::DEFAULT
+        .check_source("source", source)
+        .map_err(mlua::Error::runtime)?;
+    load(lua, environment, "string", source)
+}
+
+/// Returns a table with the libraries that Redis adds to Lua's own.
+fn load_libraries(lua: &Lua) -> mlua::Result<Table> {
     let sources = [
         ("bit", include_str!("bit.luau")),
         ("cjson", include_str!("cjson.luau")),
         ("cmsgpack", include_str!("cmsgpack.luau")),
         ("struct", include_str!("struct.luau")),
     ];
+
+    let libraries = lua.create_table()?;
     for (name, source) in sources {
-        libraries.raw_set(name, run_prelude::<Table>(lua, source, ())?)?;
+        let library: Table = run_prelude(lua, source, ())?;
+        libraries.raw_set(name, library)?;
     }
+    Ok(libraries)
+}
+
+/// Runs `environment.luau`, and returns its exports.
+fn install(vm: &VirtualMachine) -> mlua::Result<Table> {
+    let lua = vm.lua();
+    let globals = vm.shared_globals()?;
+    let libraries = load_libraries(lua)?;
+
     let sha1 = lua.create_function(|_, text: LuaString| Ok(names::sha1_hex(&text.as_bytes())))?;
     let log = lua.create_function(|_, text: LuaString| {
         tracing::debug!(text = shown(&text.as_bytes()), "redis.log");
         Ok(())
     })?;
     let compile = lua.create_function(|lua, (environment, source): (Table, LuaString)| {
-        let checked = Limits::DEFAULT
-            .check_source("source", &source.as_bytes())
-            .map_err(mlua::Error::runtime);
-        Ok(checked
-            .and_then(|()| load(lua, environment, "string", &source.as_bytes()))
-            .map_err(|error| error.to_string()))
+        // The inner error is not raised: the script gets nil and its text.
+        let loaded = load_string(lua, environment, &source.as_bytes());
+        Ok(loaded.map_err(|error| error.to_string()))
     })?;
-    let exports: Table = run_prelude(
-        lua,
-        include_str!("environment.luau"),
-        (globals, libraries, FLAGS, sha1, log, compile),
-    )?;
+
+    let imports = (globals, libraries, FLAGS, sha1, log, compile);
+    let exports: Table = run_prelude(lua, include_str!("environment.luau"), imports)?;
     lua.gc_restart();
     Ok(exports)
 }
@@ -153,188 +206,209 @@ impl Machine {
         };
         let vm =
             VirtualMachine::new(Arc::default(), Platform::default(), &bare).map_err(failure)?;
+        let exports = install(&vm).map_err(failure)?;
+
         Ok(Machine {
-            exports: install(&vm).map_err(failure)?,
             vm,
+            exports,
             compiled: LinkedHashMap::new(),
         })
     }
 
     /// Returns the size of the heap, and of the sources beside it.
     pub(crate) fn held_bytes(&self) -> usize {
-        self.vm.lua().used_memory() + self.compiled.keys().map(Vec::len).sum::<usize>()
+        self.vm.lua().used_memory() + self.source_bytes()
+    }
+
+    fn source_bytes(&self) -> usize {
+        self.compiled.keys().map(Vec::len).sum()
     }
 
     /// Starts the limits of one command. A transaction's scripts share their time.
-    pub(crate) fn begin(&self, cx: &Context<'_, '_>) -> Result<()> {
-        let limits = cx.transaction().limits();
-        let call_cpu_ms = (limits.call_cpu_ms * SCRIPT_CPU_FACTOR)
-            .saturating_sub(cx.script_time.as_millis() as u64);
-        self.vm
-            .begin(
-                &Limits {
-                    call_cpu_ms,
-                    ..*limits
-                },
-                None,
-            )
-            .map_err(failure)
+    pub(crate) fn begin(&self, context: &Context<'_, '_>) -> Result<()> {
+        let limits = context.transaction().limits();
+        let allowed_ms = limits.call_cpu_ms * SCRIPT_CPU_FACTOR;
+        let used_ms = context.script_time.as_millis() as u64;
+
+        let remaining = Limits {
+            call_cpu_ms: allowed_ms.saturating_sub(used_ms),
+            ..*limits
+        };
+        self.vm.begin(&remaining, None).map_err(failure)
     }
 
     /// Fails if the command has run out of time, whatever it has returned.
-    pub(crate) fn end(&self, cx: &mut Context<'_, '_>) -> Result<()> {
+    pub(crate) fn end(&self, context: &mut Context<'_, '_>) -> Result<()> {
         let used = self.vm.budget().used();
-        cx.script_time += used;
-        let spent = cx.spend((used.as_nanos() / NANOSECONDS_PER_WORK) as usize);
+        context.script_time += used;
+
+        // The work is counted in any case, but a timeout is the error that the client gets.
+        let work = (used.as_nanos() / NANOSECONDS_PER_WORK) as usize;
+        let spent = context.spend(work);
         if self.vm.budget().is_exhausted() {
-            let limit_ms = cx.transaction().limits().call_cpu_ms * SCRIPT_CPU_FACTOR;
-            return Err(Failure::new(
-                Reason::CallTimeout,
-                format!("the script was killed after {limit_ms} ms, and has changed nothing"),
-            )
-            .into());
+            let limit_ms = context.transaction().limits().call_cpu_ms * SCRIPT_CPU_FACTOR;
+            let message =
+                format!("the script was killed after {limit_ms} ms, and has changed nothing");
+            return Err(Failure::new(Reason::CallTimeout, message).into());
         }
         spent
     }
 
+    /// Returns the main function of a source, which is only compiled if it is not in the cache.
     pub(crate) fn compile(
         &mut self,
-        cx: &Context<'_, '_>,
-        code: Code,
+        context: &Context<'_, '_>,
+        kind: CodeKind,
         source: &[u8],
     ) -> Result<Function> {
-        if let Some((_, function)) = self
-            .compiled
-            .to_back(source)
-            .filter(|(known, _)| *known == code)
+        if let Some(compiled) = self.compiled.to_back(source)
+            && compiled.kind == kind
         {
-            return Ok(function.clone());
+            return Ok(compiled.function.clone());
         }
-        cx.transaction().limits().check_source("script", source)?;
-        let (chunk, what, head) = match code {
-            Code::Script => (
-                "user_script",
-                "script (new function)",
-                "local KEYS, ARGV = ...; ",
-            ),
-            Code::Library => ("user_function", "function", ""),
-        };
-        let text = [head.as_bytes(), &source[shebang_line(source).len()..]].concat();
-        let function = match load(
-            self.vm.lua(),
-            self.exports.raw_get("environment").map_err(failure)?,
-            chunk,
-            &text,
-        ) {
+
+        let limits = context.transaction().limits();
+        limits.check_source("script", source)?;
+        let text = [kind.prologue(), shebang::strip(source)].concat();
+        let environment = self.exports.raw_get("environment").map_err(failure)?;
+        let function = match load(self.vm.lua(), environment, kind.chunk_name(), &text) {
+            Ok(function) => function,
             Err(mlua::Error::SyntaxError { message, .. }) => {
-                return fail(format!("Error compiling {what}: {chunk}:{message}"));
+                return Err(kind.syntax_error(&message));
             }
-            loaded => loaded.map_err(failure)?,
+            Err(error) => return Err(failure(error)),
         };
-        while self.compiled.len() >= COMPILED_MAX
-            || self.compiled.keys().map(Vec::len).sum::<usize>() > COMPILED_BYTES_MAX
-        {
+
+        while self.compiled.len() >= COMPILED_MAX || self.source_bytes() > COMPILED_BYTES_MAX {
             self.compiled.pop_front();
         }
-        self.compiled
-            .insert(source.to_vec(), (code, function.clone()));
+        let compiled = Compiled {
+            kind,
+            function: function.clone(),
+        };
+        self.compiled.insert(source.to_vec(), compiled);
         Ok(function)
     }
 
     /// Runs a library, and returns its functions.
     pub(crate) fn register(
         &mut self,
-        cx: &Context<'_, '_>,
+        context: &Context<'_, '_>,
         source: &[u8],
     ) -> Result<Vec<Registered>> {
-        let main = self.compile(cx, Code::Library, source)?;
-        let outcome = self
-            .exports
-            .raw_get::<Function>("register")
-            .and_then(|register| register.call(main));
-        let (problem, functions): (Option<String>, Vec<Table>) = outcome.map_err(failure)?;
-        problem.map_or(Ok(()), fail)?;
-        let read = |one: &Table| {
-            Ok(Registered {
-                name: one.raw_get(1)?,
-                callback: one.raw_get(2)?,
-                flags: one.raw_get(3)?,
-                description: one.raw_get(4)?,
-            })
-        };
-        functions
-            .iter()
-            .map(read)
-            .collect::<mlua::Result<_>>()
-            .map_err(failure)
+        let main = self.compile(context, CodeKind::Library, source)?;
+        let register: Function = self.exports.raw_get("register").map_err(failure)?;
+        let (problem, tables): (Option<String>, Vec<Table>) =
+            register.call(main).map_err(failure)?;
+        if let Some(problem) = problem {
+            return fail(problem);
+        }
+
+        let mut functions = Vec::with_capacity(tables.len());
+        for table in &tables {
+            functions.push(Registered::from_table(table).map_err(failure)?);
+        }
+        Ok(functions)
     }
 
+    /// Runs a script or a function, and converts what it returns.
     pub(crate) fn invoke(
         &self,
-        cx: &mut Context<'_, '_>,
+        context: &mut Context<'_, '_>,
         invocation: &Invocation<'_>,
     ) -> Result<Reply> {
         let lua = self.vm.lua();
-        let mut fault = None;
+        let mut runner = CommandRunner {
+            context,
+            may_write: invocation.may_write,
+            fatal_error: None,
+        };
+
         let outcome = lua.scope(|scope| {
-            let call =
+            let run_command =
                 scope.create_function_mut(|lua, (resp3, mut arguments): (bool, MultiValue)| {
-                    cx.resp3 = resp3;
-                    match fault.clone().map_or_else(
-                        || call(cx, arguments.make_contiguous(), invocation.may_write),
-                        Err,
-                    ) {
-                        Err(error @ Error::Failure(_)) => Err(mlua::Error::runtime(
-                            fault.insert(error).clone().into_text(),
-                        )),
-                        outcome => Ok((
-                            outcome.is_ok(),
-                            redis_reply(lua, outcome.unwrap_or_else(Reply::from), resp3)?,
-                        )),
-                    }
+                    runner.context.resp3 = resp3;
+                    runner.call(lua, arguments.make_contiguous())
                 })?;
-            let list = |words: &[Bytes]| redis_reply(lua, Reply::array(words), false);
-            let given = (
-                call,
-                &invocation.function,
-                shown(&invocation.name),
-                list(invocation.keys)?,
-                list(invocation.arguments)?,
-            );
-            self.exports
-                .raw_get::<Function>("invoke")?
-                .call::<(Value, bool)>(given)
+            let name = shown(&invocation.name);
+            let keys = redis_reply(lua, Reply::array(invocation.keys), false)?;
+            let arguments = redis_reply(lua, Reply::array(invocation.arguments), false)?;
+
+            let invoke: Function = self.exports.raw_get("invoke")?;
+            invoke.call::<(Value, bool)>((run_command, &invocation.function, name, keys, arguments))
         });
-        let returned;
-        (returned, cx.resp3) = fault.map_or_else(|| outcome.map_err(failure), Err)?;
-        result::convert(cx, returned, result::DEPTH_MAX)
+
+        // The script may have caught this error, and returned as if nothing had happened.
+        if let Some(error) = runner.fatal_error {
+            return Err(error);
+        }
+        let (returned, resp3) = outcome.map_err(failure)?;
+        context.resp3 = resp3;
+        result::convert(context, returned, result::DEPTH_MAX)
     }
 }
 
-fn call(cx: &mut Context<'_, '_>, arguments: &[Value], may_write: bool) -> Result<Reply> {
-    let words = redis_command(cx, arguments)?;
-    let spec = table::find(&words).or_else(|error| match error.into_text() {
-        _ if ["client", "cluster", "config"]
-            .iter()
-            .any(|name| is(&words[0], name)) =>
-        {
-            fail("This Redis command is not allowed from script")
+/// Runs the commands that one script sends with `redis.call` and `redis.pcall`.
+struct CommandRunner<'r, 'a, 'b> {
+    context: &'r mut Context<'a, 'b>,
+    may_write: bool,
+    /// A failure ends the whole script, so no further command runs after it.
+    fatal_error: Option<Error>,
+}
+
+impl CommandRunner<'_, '_, '_> {
+    /// Returns to Lua whether the command has succeeded, and its reply or its error.
+    fn call(&mut self, lua: &Lua, arguments: &[Value]) -> mlua::Result<(bool, Value)> {
+        if let Some(error) = &self.fatal_error {
+            return Err(mlua::Error::runtime(error.clone().into_text()));
         }
-        text if text.starts_with("ERR unknown") => fail("Unknown Redis command called from script"),
-        _ => fail("Wrong number of args calling Redis command from script"),
-    })?;
-    if spec.kind > Kind::Read && spec.is_callable() && !may_write {
-        return fail("Write commands are not allowed from read-only scripts.");
+
+        let resp3 = self.context.resp3;
+        match self.run(arguments) {
+            Ok(reply) => Ok((true, redis_reply(lua, reply, resp3)?)),
+            Err(error @ Error::Reply(_)) => Ok((false, redis_reply(lua, error.into(), resp3)?)),
+            Err(error @ Error::Failure(_)) => {
+                self.fatal_error = Some(error.clone());
+                Err(mlua::Error::runtime(error.into_text()))
+            }
+        }
     }
-    let mut options = words
+
+    fn run(&mut self, arguments: &[Value]) -> Result<Reply> {
+        let words = redis_command(self.context, arguments)?;
+        let spec = table::find(&words).map_err(|error| reword_lookup_error(&words[0], error))?;
+
+        if spec.kind > Kind::Read && spec.is_callable() && !self.may_write {
+            return fail("Write commands are not allowed from read-only scripts.");
+        }
+        if spec.keys == Keys::Streams && has_block_option(spec, &words) {
+            return fail(format!(
+                "{} command is not allowed with BLOCK option from scripts",
+                shown(&words[0])
+            ));
+        }
+        self.context.call(spec, &words)
+    }
+}
+
+/// Returns what a script is told if its words do not fit any command.
+fn reword_lookup_error(name: &[u8], error: Error) -> Error {
+    if is(name, "client") || is(name, "cluster") || is(name, "config") {
+        Error::new("This Redis command is not allowed from script")
+    } else if error.into_text().starts_with("ERR unknown") {
+        Error::new("Unknown Redis command called from script")
+    } else {
+        Error::new("Wrong number of args calling Redis command from script")
+    }
+}
+
+/// Whether an XREAD or an XREADGROUP asks to block.
+fn has_block_option(spec: &Spec, words: &[Bytes]) -> bool {
+    // In `XREADGROUP GROUP group consumer`, the two names could be anything.
+    let first_option = if spec.name == "xread" { 1 } else { 4 };
+    words
         .iter()
-        .skip(if spec.name == "xread" { 1 } else { 4 })
-        .take_while(|word| !is(word, "streams"));
-    if spec.keys == cirrus_redis_commands::Keys::Streams && options.any(|word| is(word, "block")) {
-        return fail(format!(
-            "{} command is not allowed with BLOCK option from scripts",
-            shown(&words[0])
-        ));
-    }
-    cx.call(spec, &words)
+        .skip(first_option)
+        .take_while(|word| !is(word, "streams"))
+        .any(|word| is(word, "block"))
 }

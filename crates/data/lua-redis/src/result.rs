@@ -9,90 +9,132 @@ use mlua::{LuaString, Table, Value};
 pub(crate) const DEPTH_MAX: usize = 100;
 /// What converting one value counts as, in bytes.
 const VALUE_WORK: usize = 256;
+/// What a table counts as on top of that, without its elements.
+const TABLE_WORK: usize = 4 * VALUE_WORK;
+/// What each byte of a string counts as.
+const STRING_BYTE_WORK: usize = 4;
+
+/// The fields that make a table something other than an array. The first that fits counts.
+const TAGS: [&str; 7] = [
+    "err",
+    "ok",
+    "double",
+    "big_number",
+    "verbatim_string",
+    "map",
+    "set",
+];
+/// The length of a verbatim string's format, such as `txt`.
+const FORMAT_BYTES: usize = 3;
 
 /// Converts an error that a script could not catch.
 pub(crate) fn failure(error: mlua::Error) -> Error {
-    Failure::new(
-        Reason::ProcedureFailed,
-        format!("the script was stopped, and has changed nothing: {error}"),
-    )
-    .into()
+    let message = format!("the script was stopped, and has changed nothing: {error}");
+    Failure::new(Reason::ProcedureFailed, message).into()
 }
 
-fn bytes(cx: &Context<'_, '_>, text: &LuaString) -> Result<Bytes> {
-    let bytes = text.as_bytes();
-    cx.spend(4 * bytes.len())
-        .map(|()| Bytes::copy_from_slice(&bytes))
-}
-
-pub(crate) fn convert(cx: &Context<'_, '_>, value: Value, depth_left: usize) -> Result<Reply> {
-    cx.spend(VALUE_WORK)?;
+pub(crate) fn convert(context: &Context<'_, '_>, value: Value, depth_left: usize) -> Result<Reply> {
+    context.spend(VALUE_WORK)?;
     Ok(match value {
-        Value::String(text) => bytes(cx, &text)?.into(),
+        Value::String(text) => Reply::Bulk(copy_string(context, &text)?),
         Value::Integer(number) => Reply::Integer(number),
         Value::Number(number) => Reply::Integer(number as i64),
-        Value::Boolean(is_true) if cx.resp3 => Reply::Boolean(is_true),
+        Value::Boolean(is_true) if context.resp3 => Reply::Boolean(is_true),
         Value::Boolean(true) => Reply::Integer(1),
         Value::Table(_) if depth_left == 0 => Error::new("reached lua stack limit").into(),
-        Value::Table(table) => convert_table(cx, &table, depth_left - 1)?,
+        Value::Table(table) => convert_table(context, &table, depth_left - 1)?,
         _ => Reply::Null,
     })
 }
 
-fn convert_table(cx: &Context<'_, '_>, table: &Table, depth_left: usize) -> Result<Reply> {
-    cx.spend(4 * VALUE_WORK)?;
-    for tag in [
-        "err",
-        "ok",
-        "double",
-        "big_number",
-        "verbatim_string",
-        "map",
-        "set",
-    ] {
-        return Ok(match (tag, table.raw_get(tag).map_err(failure)?) {
-            ("err", Value::String(text)) => {
-                Reply::Error(String::from_utf8_lossy(&bytes(cx, &text)?).into_owned())
-            }
-            ("ok", Value::String(text)) => Reply::Status(bytes(cx, &text)?),
-            ("double", Value::Integer(number)) => (number as f64).into(),
-            ("double", Value::Number(number)) => number.into(),
-            ("big_number", Value::String(text)) => Reply::BigNumber(
-                String::from_utf8_lossy(&bytes(cx, &text)?)
-                    .replace(['\r', '\n'], " ")
-                    .into(),
-            ),
-            ("verbatim_string", Value::Table(inner)) => {
-                let (Ok(format), Ok(text)) = (inner.raw_get("format"), inner.raw_get("string"))
-                else {
-                    continue;
-                };
-                let format = bytes(cx, &format)?.into_iter().chain(*b"   ").take(3);
-                Reply::Verbatim(format.chain(*b":").chain(bytes(cx, &text)?).collect())
-            }
-            ("map" | "set", Value::Table(inner)) => {
-                let mut elements = Vec::new();
-                for pair in inner.pairs() {
-                    let (key, value) = pair.map_err(failure)?;
-                    elements.push(convert(cx, key, depth_left)?);
-                    elements.extend(
-                        (tag == "map")
-                            .then(|| convert(cx, value, depth_left))
-                            .transpose()?,
-                    );
-                }
-                if tag == "map" {
-                    Reply::Map(elements)
-                } else {
-                    Reply::Set(elements)
-                }
-            }
-            _ => continue,
-        });
+fn copy_string(context: &Context<'_, '_>, text: &LuaString) -> Result<Bytes> {
+    let bytes = text.as_bytes();
+    context.spend(STRING_BYTE_WORK * bytes.len())?;
+    Ok(Bytes::copy_from_slice(&bytes))
+}
+
+fn convert_table(context: &Context<'_, '_>, table: &Table, depth_left: usize) -> Result<Reply> {
+    context.spend(TABLE_WORK)?;
+
+    for tag in TAGS {
+        let value: Value = table.raw_get(tag).map_err(failure)?;
+        if !value.is_nil()
+            && let Some(reply) = convert_tagged(context, tag, value, depth_left)?
+        {
+            return Ok(reply);
+        }
     }
-    table
-        .sequence_values()
-        .map(|value| convert(cx, value.map_err(failure)?, depth_left))
-        .collect::<Result<_>>()
-        .map(Reply::Array)
+
+    let mut elements = Vec::new();
+    for value in table.sequence_values() {
+        let value = value.map_err(failure)?;
+        elements.push(convert(context, value, depth_left)?);
+    }
+    Ok(Reply::Array(elements))
+}
+
+/// Converts the value in one of the [`TAGS`]; `None` if it does not fit that tag.
+fn convert_tagged(
+    context: &Context<'_, '_>,
+    tag: &str,
+    value: Value,
+    depth_left: usize,
+) -> Result<Option<Reply>> {
+    let reply = match (tag, value) {
+        ("err", Value::String(text)) => {
+            let text = copy_string(context, &text)?;
+            Reply::Error(String::from_utf8_lossy(&text).into_owned())
+        }
+        ("ok", Value::String(text)) => Reply::Status(copy_string(context, &text)?),
+        ("double", Value::Integer(number)) => Reply::from(number as f64),
+        ("double", Value::Number(number)) => Reply::from(number),
+        ("big_number", Value::String(text)) => {
+            let digits = copy_string(context, &text)?;
+            let line = String::from_utf8_lossy(&digits).replace(['\r', '\n'], " ");
+            Reply::BigNumber(line.into())
+        }
+        ("verbatim_string", Value::Table(fields)) => return convert_verbatim(context, &fields),
+        ("map", Value::Table(map)) => convert_map(context, &map, depth_left)?,
+        ("set", Value::Table(set)) => convert_set(context, &set, depth_left)?,
+        _ => return Ok(None),
+    };
+    Ok(Some(reply))
+}
+
+/// Converts `{ format = "txt", string = "..." }`; `None` unless it has both.
+fn convert_verbatim(context: &Context<'_, '_>, fields: &Table) -> Result<Option<Reply>> {
+    let format = fields.raw_get::<LuaString>("format");
+    let text = fields.raw_get::<LuaString>("string");
+    let (Ok(format), Ok(text)) = (format, text) else {
+        return Ok(None);
+    };
+    let format = copy_string(context, &format)?;
+    let text = copy_string(context, &text)?;
+
+    // The format is cut or padded to its fixed length.
+    let mut verbatim: Vec<u8> = format.into_iter().take(FORMAT_BYTES).collect();
+    verbatim.resize(FORMAT_BYTES, b' ');
+    verbatim.push(b':');
+    verbatim.extend_from_slice(&text);
+    Ok(Some(Reply::Verbatim(verbatim.into())))
+}
+
+fn convert_map(context: &Context<'_, '_>, map: &Table, depth_left: usize) -> Result<Reply> {
+    let mut elements = Vec::new();
+    for pair in map.pairs::<Value, Value>() {
+        let (key, value) = pair.map_err(failure)?;
+        elements.push(convert(context, key, depth_left)?);
+        elements.push(convert(context, value, depth_left)?);
+    }
+    Ok(Reply::Map(elements))
+}
+
+/// A set's members are the table's keys.
+fn convert_set(context: &Context<'_, '_>, set: &Table, depth_left: usize) -> Result<Reply> {
+    let mut members = Vec::new();
+    for pair in set.pairs::<Value, Value>() {
+        let (member, _) = pair.map_err(failure)?;
+        members.push(convert(context, member, depth_left)?);
+    }
+    Ok(Reply::Set(members))
 }

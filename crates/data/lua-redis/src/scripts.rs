@@ -9,8 +9,9 @@ use cirrus_redis_commands::{
 };
 
 use crate::functions;
-use crate::machine::{Code, FLAGS, Invocation, Machine, shebang};
+use crate::machine::{Access, Callable, CodeKind, FLAGS, Invocation, Machine};
 use crate::machine_cache::MachineCache;
+use crate::shebang::Shebang;
 
 /// Runs one shard's scripts. It has no virtual machine until the first one arrives.
 #[derive(Default)]
@@ -21,93 +22,131 @@ pub struct Interpreter {
 impl Scripts for Interpreter {
     fn run(
         &mut self,
-        cx: &mut Context<'_, '_>,
+        context: &mut Context<'_, '_>,
         owner: ScriptOwner,
         spec: &Spec,
         words: &[Bytes],
         sources: &[RedisScript],
     ) -> Result<Reply> {
-        let mut machine = self.machines.take(&owner).map_or_else(Machine::new, Ok)?;
-        machine.begin(cx)?;
+        let mut machine = match self.machines.take(&owner) {
+            Some(machine) => machine,
+            None => Machine::new()?,
+        };
+
+        machine.begin(context)?;
         let outcome = cirrus_guarded_stack::run(|| match spec.name {
-            "script|load" => load(&mut machine, cx, &words[2]).map(|_| sha1_hex(&words[2]).into()),
-            "function|load" => functions::load(&mut machine, cx, &words[2..]),
-            "function|list" => functions::list(&mut machine, cx, &words[2..]),
-            "function|delete" => functions::delete(cx, &words[2]),
-            "function|flush" => functions::flush(cx, &words[2..]),
-            _ => invoke(&mut machine, cx, spec, words, sources),
+            "script|load" => script_load(&mut machine, context, &words[2]),
+            "function|load" => functions::load(&mut machine, context, &words[2..]),
+            "function|list" => functions::list(&mut machine, context, &words[2..]),
+            "function|delete" => functions::delete(context, &words[2]),
+            "function|flush" => functions::flush(context, &words[2..]),
+            _ => invoke(&mut machine, context, spec, words, sources),
         });
-        let ended = machine.end(cx);
+        let ended = machine.end(context);
         self.machines.put(owner, machine);
-        ended.and(outcome)
+
+        // An exceeded limit counts, whatever the command has returned.
+        ended?;
+        outcome
     }
 }
 
-/// Also returns whether the script declares that it writes; `None` if it declares nothing.
-fn load(
+/// `SCRIPT LOAD source`. It only checks the source, which the connection's node keeps.
+fn script_load(machine: &mut Machine, context: &Context<'_, '_>, source: &[u8]) -> Result<Reply> {
+    compile_script(machine, context, source)?;
+    Ok(sha1_hex(source).into())
+}
+
+fn compile_script(
     machine: &mut Machine,
-    cx: &Context<'_, '_>,
+    context: &Context<'_, '_>,
     source: &[u8],
-) -> Result<(mlua::Function, Option<bool>)> {
-    let mut writes = None;
-    if let Some((engine, options)) = shebang(source) {
-        if engine != "lua" {
-            return fail(format!("Unexpected engine in script shebang: #!{engine}"));
-        }
-        for option in &options {
-            let Some(flags) = option.strip_prefix("flags=") else {
-                return fail(format!("Unknown lua shebang option: {option}"));
-            };
-            if let Some(flag) = flags
-                .split_terminator(',')
-                .find(|flag| !FLAGS.contains(flag))
-            {
+) -> Result<Callable> {
+    let access = declared_access(source)?;
+    let function = machine.compile(context, CodeKind::Script, source)?;
+    Ok(Callable { function, access })
+}
+
+/// Checks a script's shebang, such as `#!lua flags=no-writes,allow-stale`.
+fn declared_access(source: &[u8]) -> Result<Access> {
+    let Some(Shebang { engine, options }) = Shebang::parse(source) else {
+        return Ok(Access::Undeclared);
+    };
+    if engine != "lua" {
+        return fail(format!("Unexpected engine in script shebang: #!{engine}"));
+    }
+
+    let mut access = Access::ReadWrite;
+    for option in &options {
+        let Some(flags) = option.strip_prefix("flags=") else {
+            return fail(format!("Unknown lua shebang option: {option}"));
+        };
+        for flag in flags.split_terminator(',') {
+            if !FLAGS.contains(&flag) {
                 return fail(format!("Unexpected flag in script shebang: {flag}"));
             }
+            if flag == "no-writes" {
+                access = Access::ReadOnly;
+            }
         }
-        writes = Some(!options.iter().any(|option| option.contains("no-writes")));
     }
-    Ok((machine.compile(cx, Code::Script, source)?, writes))
+    Ok(access)
 }
 
+/// `EVAL | EVALSHA | FCALL code numkeys [key ...] [argument ...]`, and their forms with `_RO`.
 fn invoke(
     machine: &mut Machine,
-    cx: &mut Context<'_, '_>,
+    context: &mut Context<'_, '_>,
     spec: &Spec,
     words: &[Bytes],
     sources: &[RedisScript],
 ) -> Result<Reply> {
-    let key_count = usize::try_from(integer(&words[2])?)
-        .or_else(|_| fail("Number of keys can't be negative"))?;
-    let (keys, arguments) = words[3..]
-        .split_at_checked(key_count)
-        .ok_or_else(|| Error::new("Number of keys can't be greater than number of args"))?;
-    let ((function, writes), name) = match spec.name {
-        "eval" | "eval_ro" => (load(machine, cx, &words[1])?, sha1_hex(&words[1]).into()),
-        "fcall" | "fcall_ro" => (functions::find(machine, cx, &words[1])?, words[1].clone()),
-        _ => match sources
-            .iter()
-            .find(|script| script.sha1.eq_ignore_ascii_case(&words[1]))
-        {
-            Some(script) => (load(machine, cx, &script.source)?, script.sha1.clone()),
-            None => {
-                return Err(Error::Reply(
-                    "NOSCRIPT No matching script. Please use EVAL.".into(),
-                ));
-            }
-        },
+    let code = &words[1];
+    let Ok(key_count) = usize::try_from(integer(&words[2])?) else {
+        return fail("Number of keys can't be negative");
     };
-    if spec.kind == Kind::Read && writes == Some(true) {
-        return fail("Can not execute a script with write flag using *_ro command.");
-    }
-    machine.invoke(
-        cx,
-        &Invocation {
-            function,
-            name,
-            keys,
-            arguments,
-            may_write: writes.unwrap_or(spec.kind != Kind::Read),
-        },
-    )
+    let Some((keys, arguments)) = words[3..].split_at_checked(key_count) else {
+        return fail("Number of keys can't be greater than number of args");
+    };
+
+    let (callable, name) = match spec.name {
+        "eval" | "eval_ro" => (
+            compile_script(machine, context, code)?,
+            sha1_hex(code).into(),
+        ),
+        "fcall" | "fcall_ro" => (functions::find(machine, context, code)?, code.clone()),
+        _ => {
+            let script = find_script(sources, code)?;
+            (
+                compile_script(machine, context, &script.source)?,
+                script.sha1.clone(),
+            )
+        }
+    };
+
+    let is_read_only_command = spec.kind == Kind::Read;
+    let may_write = match callable.access {
+        Access::Undeclared => !is_read_only_command,
+        Access::ReadOnly => false,
+        Access::ReadWrite if is_read_only_command => {
+            return fail("Can not execute a script with write flag using *_ro command.");
+        }
+        Access::ReadWrite => true,
+    };
+
+    let invocation = Invocation {
+        function: callable.function,
+        name,
+        keys,
+        arguments,
+        may_write,
+    };
+    machine.invoke(context, &invocation)
+}
+
+fn find_script<'s>(sources: &'s [RedisScript], sha1: &[u8]) -> Result<&'s RedisScript> {
+    sources
+        .iter()
+        .find(|script| script.sha1.eq_ignore_ascii_case(sha1))
+        .ok_or_else(|| Error::Reply("NOSCRIPT No matching script. Please use EVAL.".into()))
 }
